@@ -4,7 +4,10 @@
 # make proofs more seeds, more combinations, whole trainings, and every launcher
 # Each target sets up .venv by itself; Python 3.11 or newer and pip are all that is needed.
 
-PYTHON ?= python3
+# pyenv builds Python without optimizations, and tests then take a third longer. So the system's Python is used if it
+# has pip and the version of python3.
+version = $(shell $(1) -c 'import sys, pip; print(sys.version_info[:2])' 2>/dev/null || echo '[$(1)]')
+PYTHON ?= $(if $(findstring $(call version,python3),$(call version,/usr/bin/python3)),/usr/bin/python3,python3)
 VENV   := .venv
 BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.ready
