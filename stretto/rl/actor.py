@@ -11,6 +11,7 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any, Final
 
+import numpy as np
 import torch
 from torch import nn
 
@@ -156,5 +157,6 @@ def _run_actor(function: Callable[[str, int], object], address: str, secret: str
         return
     torch.set_num_threads(1)  # (threads of the learner do not exist in a fork)
     torch.seed()
+    np.random.seed()  # (else all actors would draw the numbers of the learner, from which they are forked)
     os.environ["STRETTO_SECRET"] = secret
     function(address, number)

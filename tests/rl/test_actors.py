@@ -6,6 +6,7 @@ import os
 import signal
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -52,7 +53,7 @@ def test_actors_use_the_published_policy_and_are_replaced_when_they_die() -> Non
 
 
 def act_once(address: str, number: int) -> None:
-    Actor(address, constant_policy()).push(number=number)
+    Actor(address, constant_policy()).push(number=number, drawn=np.random.rand())
 
 
 @pytest.mark.network
@@ -62,6 +63,13 @@ def test_a_learner_does_not_wait_for_actors_that_have_returned() -> None:
         assert sorted(rollout.data["number"] for rollout in learner.take(2)) == [0, 1]
         with pytest.raises(ScriptFailed, match="all actors have returned"):
             learner.take(1)
+
+
+@pytest.mark.network
+def test_actors_draw_different_random_numbers() -> None:
+    with Learner(constant_policy(), secret=SECRET) as learner:
+        learner.start_actors(2, act_once)
+        assert len({rollout.data["drawn"] for rollout in learner.take(2)}) == 2
 
 
 @pytest.mark.network
