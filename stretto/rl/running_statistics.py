@@ -7,6 +7,8 @@ from typing import Final
 import torch
 from torch import Tensor, nn
 
+from stretto.errors import UsageError
+
 _PRIOR: Final = 1e-4
 """The number of samples that the initial mean 0 and variance 1 stand for, as in Stable-Baselines3."""
 
@@ -48,8 +50,18 @@ class RunningStatistics(nn.Module):
 
     @torch.no_grad()
     def add(self, samples: Tensor) -> None:
-        """Add samples, of shape [n, *shape]."""
-        samples = samples.double()
+        """Add one sample, or several: of shape [..., *shape].
+
+        Raises:
+            UsageError: They have another shape.
+        """
+        shape = self.total.shape
+        if samples.shape[max(0, samples.dim() - len(shape)) :] != shape:
+            raise UsageError(
+                f"RunningStatistics.add(): the shape {list(samples.shape)} does not end with {list(shape)}: give "
+                "RunningStatistics() the shape of one sample"
+            )
+        samples = samples.double().reshape(-1, *shape)
         self.count += len(samples)
         self.total += samples.sum(0)
         self.squares += samples.square().sum(0)

@@ -14,7 +14,7 @@ from torch import nn
 
 from stretto import rl
 from stretto.agent.agent import Agent
-from stretto.errors import Disagreement
+from stretto.errors import Disagreement, UsageError
 
 UPDATES, STEPS = 12, 8
 
@@ -45,6 +45,15 @@ def test_an_agent_that_returns_within_an_update_with_local_steps_ends_it_with_th
         run.start(1)
         first, _, returned = run.results()
     assert first == returned and first[0] == UPDATES - 1 and first[2] == 2
+
+
+def test_running_statistics_take_single_samples_and_refuse_other_shapes() -> None:
+    samples, statistics = torch.arange(12.0).view(4, 3), rl.RunningStatistics((3,))
+    for part in (samples[0], samples[1:2], samples[2:].view(2, 1, 3)):
+        statistics.add(part)
+    assert statistics.mean.tolist() == pytest.approx(samples.mean(0).tolist(), rel=1e-3)
+    with pytest.raises(UsageError, match=r"the shape \[4, 1\] does not end with \[3\]"):
+        statistics.add(samples[:, :1])
 
 
 def train_unevenly(agent: Agent, strategy: str) -> None:
