@@ -5,6 +5,9 @@ an agent with few samples of a policy would count as much as one with many. Here
 gradients, and how many samples it is a sum of. Divided by each other these are the mean over the samples of all agents,
 whoever has contributed, as if one process had all of them.
 
+A codec would change these numbers. So with compressed gradients the agents add them up in an exchange of their own,
+and divide before they send.
+
 All policies are exchanged together, one exchange for each minibatch, so agents cannot confuse them. An agent without
 samples takes part with nothing. All agents have all policies, so none is lost if an agent dies.
 """
@@ -19,6 +22,7 @@ from torch import Tensor, nn
 
 from stretto.agent.agent import Agent
 from stretto.autotune import parse_strategy_or_auto
+from stretto.codecs import Identity
 from stretto.core import Strategy
 from stretto.errors import UsageError
 from stretto.parameter_server import ServerOptions
@@ -68,6 +72,7 @@ class Policies:
         self._checks_samples = chosen.signal != "gradient" and agent.launched_size > 1
         self._sample_counts = SampleCounts(len(self._networks))
         agent.prepare(*self._networks.values(), self._sample_counts, *objects, strategy=chosen)
+        self._prepared = agent._synchronizers.prepared[-1]
 
     def backward(self, losses: Mapping[str, Tensor]) -> None:
         """Compute the gradients of the mean loss of each policy, over the samples of all agents.
@@ -92,6 +97,23 @@ class Policies:
         self._checks_samples = False
         for p in (self._sample_counts.numbers, *(p for parameters in self._parameters for p in parameters)):
             p.grad = None
+        strategy = self._prepared.strategy
+        if strategy.signal == "gradient" and strategy.codec != Identity():
+            self._backward_of_means(losses, counts)
+        else:
+            self._backward_of_sums(losses, counts)
+
+    def _backward_of_means(self, losses: Mapping[str, Tensor], counts: Tensor) -> None:
+        """Exchange the numbers of samples, and then gradients that are divided by them."""
+        totals = add_up(self._agent, counts.double() * self._agent.weight) / self._agent.size
+        loss = self._sample_counts(torch.zeros_like(counts))
+        for name, total in zip(self._networks, totals.tolist(), strict=True):
+            if total and name in losses:
+                loss = loss + losses[name].sum() / total
+        loss.backward()
+
+    def _backward_of_sums(self, losses: Mapping[str, Tensor], counts: Tensor) -> None:
+        """Exchange the gradients together with the numbers of samples, and then divide."""
         loss = self._sample_counts(counts)
         for samples in losses.values():
             loss = loss + samples.sum()

@@ -20,7 +20,7 @@ from pettingzoo import ParallelEnv
 from pettingzoo.utils import BaseParallelWrapper
 
 from stretto.agent.agent import Agent
-from stretto.errors import Disagreement, UsageError
+from stretto.errors import Disagreement, ScriptFailed, UsageError
 
 _CALL: Final = "SharedWorld.step()"
 _TOLERANCE: Final = 1e-4
@@ -91,23 +91,39 @@ class SharedWorld(BaseParallelWrapper):  # type: ignore[misc]
         """Make one step together with the other agents. Those without living actors of their own call it, too.
 
         Args:
-            actions: The actions of the :attr:`own` actors. If an agent is lost, its actors do nothing in this step.
+            actions: The actions of the :attr:`own` actors; others are ignored. If an agent is lost, its actors do
+                nothing in this step.
 
         Returns:
             What the environment returns, for the actors of all agents.
 
         Raises:
             UsageError: An action is missing.
+            ScriptFailed: An action is NaN.
             Disagreement: The worlds of the agents differ.
         """
-        missing = set(self.own) - set(actions)
-        if missing:
-            raise UsageError(f"SharedWorld.step(): there is no action for {min(missing)}, which this process holds")
-        decided = self._exchange({actor: np.asarray(action).reshape(-1) for actor, action in actions.items()})
+        decided = self._exchange({actor: self._encode(actor, actions) for actor in self.own})
         joint = {actor: self._decode(actor, decided.get(actor)) for actor in self.agents}
         result: tuple[Any, Any, Any, Any, Any] = super().step(joint)
         self._steps, self._fingerprint = self._steps + 1, self._sum(result[0])
         return result
+
+    def _encode(self, actor: Any, actions: Mapping[Any, Any]) -> Any:
+        """Return the action of an own actor as a flat array.
+
+        Raises:
+            UsageError: There is none.
+            ScriptFailed: It is NaN, which would spoil the worlds of all agents.
+        """
+        if actor not in actions:
+            raise UsageError(f"SharedWorld.step(): there is no action for {actor}, which this process holds")
+        action = np.asarray(actions[actor]).reshape(-1)
+        if np.isnan(action).any():
+            raise ScriptFailed(
+                f"agent {self._agent.label}, step {self._steps:,} of the episode: the action of {actor} is NaN: look "
+                "at its policy"
+            )
+        return action
 
     def _exchange(self, actions: dict[Any, Any]) -> dict[Any, Any]:
         """Return the actions of all agents.

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 import stretto
 from stretto.agent.agent import Agent
-from stretto.errors import Disagreement, UsageError
+from stretto.errors import Disagreement, ScriptFailed, UsageError
 
 pytest.importorskip("pettingzoo", reason="the extra rl is not installed")
 
@@ -138,6 +138,20 @@ def test_the_others_train_on_with_equal_weights(ends: list[Any]) -> None:
     assert ends[0]["steps"] == STEPS + 6
 
 
+def compress_gradients(agent: Agent) -> list[Any]:
+    """The gradient of each sample is 1, which the codec sends exactly. It could not send these numbers of samples."""
+    nets = {name: nn.Linear(1, 1, bias=False) for name in ("many", "few", "none")}
+    policies = Policies(agent, nets, optimizer_of(nets), strategy="allreduce(codec=int4)")
+    policies.backward({name: nets[name](torch.ones(number, 1)) for name, number in (("many", 100), ("few", 1))})
+    return [None if net.weight.grad is None else float(net.weight.grad) for net in nets.values()]
+
+
+@pytest.mark.network
+def test_a_policy_with_few_samples_gets_their_mean_also_if_gradients_are_compressed() -> None:
+    for many, few, none in agents(2, compress_gradients):
+        assert [many, few] == pytest.approx([1.0, 1.0], abs=0.1) and none is None
+
+
 def test_policies_say_what_they_cannot_train() -> None:
     alone = stretto.join(environ={})
     nets = networks()
@@ -157,6 +171,13 @@ def test_a_world_needs_a_seed_and_an_action_for_each_own_actor() -> None:
     world.reset(seed=1)
     with pytest.raises(UsageError, match="there is no action for adversary_0"):
         world.step({"agent_0": 1})
+
+
+def test_an_action_that_is_nan_does_not_reach_the_world() -> None:
+    world = SharedWorld(stretto.join(environ={}), make_world(continuous_actions=True))
+    world.reset(seed=1)
+    with pytest.raises(ScriptFailed, match="agent 0, step 0 of the episode: the action of adversary_0 is NaN"):
+        world.step({actor: [float("nan")] * 5 for actor in world.own})
 
 
 def play_with_own_seed(agent: Agent) -> None:

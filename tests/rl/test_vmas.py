@@ -46,12 +46,13 @@ class Walk:
 
 
 def play(agent: Agent) -> list[Any]:
-    """Each actor goes to the right with a speed that differs between the worlds."""
+    """Each actor goes to the right with a speed that differs between the worlds. Only its own agent decides that."""
     world = SharedWorld(agent, VmasWorlds(Walk()))
     world.reset(seed=4)
     steps = []
     while world.agents:
-        seen, rewards, ends, _, infos = world.step({actor: [0, 1, 2] for actor in world.own})
+        actions = {actor: [0, 1, 2] if actor in world.own else [2, 2, 0] for actor in world.agents}
+        seen, rewards, ends, _, infos = world.step(actions)
         steps.append([seen["left"].tolist(), rewards["right"].tolist(), infos["left"]["ended"].tolist(), ends["left"]])
         if len(steps) == 4:
             break
