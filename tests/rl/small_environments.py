@@ -43,6 +43,21 @@ class Signals(gymnasium.Env[Any, Any]):
         return (3 * np.sin(angles) + 1).astype(np.float32)
 
 
+class Goals(gymnasium.ObservationWrapper[Any, Any, Any]):
+    """The signals as a dictionary with goals, as hindsight experience replay needs it."""
+
+    def __init__(self) -> None:
+        super().__init__(Signals())
+        keys = ("observation", "achieved_goal", "desired_goal")
+        self.observation_space = gymnasium.spaces.Dict(dict.fromkeys(keys, self.env.observation_space))
+
+    def observation(self, observation: Any) -> Any:
+        return dict.fromkeys(self.observation_space, observation)
+
+    def compute_reward(self, achieved: Any, desired: Any, info: Any) -> Any:
+        return -np.abs(achieved - desired).sum(-1)
+
+
 def environments(count: int, **options: Any) -> DummyVecEnv:
     return DummyVecEnv([lambda: Signals(**options)] * count)
 

@@ -111,8 +111,67 @@ def test_two_agents_train_what_one_process_with_all_environments_trains() -> Non
     assert first["observed, gradients"] == statistics and first["observed, experience"] == statistics
 
 
+def train_with_a_step_for_each_transition(agent: Agent, path: str) -> Any:
+    model = make("DQN", agent.launched_size, gradient_steps=-1)
+    rl.prepare(agent, model)
+    model.learn(32)
+    if agent.rank == 0:
+        model.save(path)
+    return summary(model)
+
+
+def test_gradient_steps_count_the_transitions_of_all_agents_and_a_saved_model_keeps_its_settings(
+    tmp_path: Path,
+) -> None:
+    first, _ = agents(2, train_with_a_step_for_each_transition, str(tmp_path / "model.zip"))
+    alone = make("DQN", gradient_steps=-1).learn(32)
+    assert first[1:] == summary(alone)[1:] and first[0] == pytest.approx(summary(alone)[0], rel=1e-3)
+    assert alone.load(tmp_path / "model.zip").target_update_interval == alone.target_update_interval
+
+
+def replace_environments(model: Any) -> Any:
+    from small_environments import environments
+    from stable_baselines3.common.vec_env import VecNormalize
+
+    env = VecNormalize(environments(model.n_envs))
+    env.seed(11)
+    model.set_env(env)
+    return model
+
+
+def train_in_other_environments(agent: Agent) -> Any:
+    model = make("A2C", agent.launched_size, normalises=True)
+    rl.prepare(agent, model)
+    seen = observed(replace_environments(model.learn(32)).learn(32))
+    model = make("A2C", agent.launched_size)
+    rl.prepare(agent, model)
+    with pytest.raises(UsageError, match="cannot share the statistics of this VecNormalize"):
+        replace_environments(model).learn(32)
+    return seen
+
+
+def test_environments_that_replace_others_have_seeds_of_their_own_and_shared_statistics() -> None:
+    expected = observed(replace_environments(make("A2C", normalises=True)).learn(32))
+    assert agents(2, train_in_other_environments) == [pytest.approx(expected, rel=1e-3)] * 2
+
+
+def test_what_was_observed_before_the_first_update_is_kept() -> None:
+    model, alone = (make("DQN", normalises=True, learning_starts=100) for _ in range(2))
+    with join(environ={}) as agent:
+        rl.prepare(agent, model)
+        assert observed(model.learn(16)) == observed(alone.learn(16))
+
+
 def train_with_a_death(agent: Agent, life: int, kind: str, strategy: str, exchange: str = "gradients") -> Any:
-    """Agent 1 dies when half is trained. The other one waits until it is there again, so that the test is certain."""
+    """Agent 1 dies in the middle of the training."""
+    model = make(kind, 2, seed=None)
+    rl.prepare(agent, model, strategy, exchange=exchange)
+    model.learn(512, callback=dying(agent, life, 128))
+    return [*summary(model), model._team._progress.dropped_episodes]
+
+
+def dying(agent: Agent, life: int, steps: int) -> Any:
+    """Return a callback by which agent 1 dies. The other one waits until it is back, so that the test is certain."""
     from stable_baselines3.common.callbacks import BaseCallback
 
     class Dies(BaseCallback):  # type: ignore[misc]
@@ -120,17 +179,14 @@ def train_with_a_death(agent: Agent, life: int, kind: str, strategy: str, exchan
             return True
 
         def _on_rollout_start(self) -> None:
-            if agent.label == 1 and not life and self.model.num_timesteps >= 128:
+            if agent.label == 1 and not life and self.model.num_timesteps >= steps:
                 kill_this_agent()
             communicator = agent._components.communicator
             while not agent.is_waiting and agent.size == 1 and not communicator.agent_waiting_to_join:
                 agent.event_log.event("alone")
                 time.sleep(0.02)
 
-    model = make(kind, 2, seed=None)
-    rl.prepare(agent, model, strategy, exchange=exchange)
-    model.learn(512, callback=Dies())
-    return [*summary(model), model._team._progress.dropped_episodes]
+    return Dies()
 
 
 @pytest.mark.sampled(1)
@@ -149,8 +205,33 @@ def test_an_agent_that_dies_is_replaced_and_its_episodes_are_counted(settings: t
         run.start(1)
         first, died, again = run.results()
     assert died == KILLED and isinstance(first, list) and isinstance(again, list), (first, again)
-    assert [first[0], first[1], first[3]] == [again[0], again[1], again[3]]
+    assert first == again
     assert first[1] >= 512 and first[3] == ENVIRONMENTS // 2
+
+
+def train_in_several_calls(agent: Agent, life: int, kind: str, strategy: str) -> Any:
+    """Agent 1 dies in the second call. Each update has eight steps."""
+    options = {"n_steps": 2, "batch_size": 2, "target_kl": None} if kind == "PPO" else {"gradient_steps": 8}
+    model = make(kind, 2, **options)
+    rl.prepare(agent, model, strategy)
+    for steps, dies_at in ((8, 100), (40, 8)):
+        model.learn(steps, callback=dying(agent, life, dies_at))
+        size = agent.mean(agent.size)
+    return [*summary(model), size]
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("strategy", ["allreduce", "diloco(every=3)", "delayed"])
+@pytest.mark.parametrize("kind", ["PPO", "DQN"])
+def test_an_agent_that_returns_continues_with_the_call_and_the_update_of_the_others(
+    kind: str, strategy: str, tmp_path: Path
+) -> None:
+    """It counts the same updates, too. Else later checkpoints could not be read."""
+    with running(2, train_in_several_calls, kind, strategy, folder=tmp_path) as run:
+        run.processes[0].wait("alone")
+        run.start(1)
+        first, _, again = run.results()
+    assert first == again and first[-1] == 2
 
 
 def train_on_one_machine(agent: Agent, life: int, dies: bool) -> Any:
@@ -267,6 +348,17 @@ def test_all_agents_end_together_if_a_callback_of_one_ends_the_training(strategy
     assert 128 <= first[0][0] < 256 == first[0][1]
 
 
+def train_on_after_an_early_end(agent: Agent) -> Any:
+    model = make("A2C", agent.launched_size)
+    rl.prepare(agent, model, "delayed")
+    return [model.learn(128, callback=lambda *_, on=on: on).num_timesteps for on in (False, True)]
+
+
+def test_a_wish_to_end_that_comes_with_delayed_gradients_does_not_end_the_next_call() -> None:
+    for early, late in agents(2, train_on_after_an_early_end):
+        assert early < 128 == late
+
+
 def train_with_a_fault(agent: Agent, faults: list[dict[str, Any]]) -> Any:
     model = make("PPO", agent.launched_size, environment=faults[agent.label])
     rl.prepare(agent, model)
@@ -290,6 +382,65 @@ def test_a_fault_in_an_environment_names_the_agent_and_the_step(fault: dict[str,
 def test_agents_with_other_environments_are_refused() -> None:
     for error in agents(2, train_with_a_fault, [{}, {"size": 4}], keep_errors=True):
         assert isinstance(error, Disagreement) and str(error).startswith("agent 1 has observation_space=Box(")
+
+
+def train_differently(agent: Agent) -> None:
+    for name in ("gamma", "learning_rate"):
+        with pytest.raises(Disagreement, match=f"agent 1 has {name}=0.25, and others have {name}=0.5"):
+            rl.prepare(agent, make("A2C", **{name: 0.5 / (1 + agent.rank)}))
+    with pytest.raises(UsageError, match="error feedback would add gradients of the actor's loss"):
+        rl.prepare(agent, make("SAC"), "demo")
+    model = make("A2C")
+    rl.prepare(agent, model)
+    model.learn(64 * (1 + agent.rank))
+
+
+def test_settings_with_which_agents_would_learn_something_else_are_refused() -> None:
+    for error in agents(2, train_differently, keep_errors=True):
+        assert isinstance(error, Disagreement) and "agent 1 is to learn from environment step 0 to 128" in str(error)
+
+
+def train_with_own_limits(agent: Agent, place: str) -> Any:
+    """The limit of the divergence ends the update of agent 0 only."""
+    model = make("PPO", agent.launched_size)
+    rl.prepare(agent, model, "diloco(every=4)")
+    model.target_kl = 1.0 if agent.rank else 1e-9
+    is_resumed = agent.checkpoint(place)
+    return [is_resumed, summary(model.learn(64))]
+
+
+def test_a_run_with_local_steps_is_resumed_although_its_agents_end_updates_differently(tmp_path: Path) -> None:
+    (_, trained), _ = agents(2, train_with_own_limits, str(tmp_path))
+    assert agents(2, train_with_own_limits, str(tmp_path)) == [[True, trained]] * 2
+
+
+def test_a_resumed_run_does_not_continue_an_earlier_call_that_a_callback_has_ended(tmp_path: Path) -> None:
+    ends = []
+    for _ in range(2):
+        with join(environ={}) as agent:
+            model = make("A2C")
+            rl.prepare(agent, model)
+            agent.checkpoint(str(tmp_path))
+            model.learn(128, callback=lambda *_: bool(ends))
+            ends.append(summary(model.learn(32)))
+    assert ends[0] == ends[1]
+
+
+def test_a_replay_buffer_with_dictionaries_and_goals_is_resumed(tmp_path: Path) -> None:
+    """The episode that the checkpoint has interrupted is not continued by the next one."""
+    from small_environments import EPISODE, Goals
+    from stable_baselines3 import DQN, HerReplayBuffer
+
+    buffers, options = [], {"buffer_size": 64, "learning_starts": EPISODE, "policy_kwargs": {"net_arch": [8]}}
+    for steps in (16, 16 + EPISODE):
+        with join(environ={}) as agent:
+            model = DQN("MultiInputPolicy", Goals(), replay_buffer_class=HerReplayBuffer, device="cpu", **options)
+            rl.prepare(agent, model, save_replay_buffer=True)
+            agent.checkpoint(str(tmp_path))
+            buffers.append(model.learn(steps).replay_buffer)
+    saved, resumed = (buffer.observations["observation"][:16] for buffer in buffers)
+    assert np.array_equal(saved, resumed)
+    assert buffers[1].ep_length[: 16 + EPISODE, 0].tolist() == [EPISODE] * EPISODE + [0] * 4 + [EPISODE] * EPISODE
 
 
 def test_a_run_continues_from_a_checkpoint_with_its_replay_buffer(tmp_path: Path) -> None:
@@ -339,9 +490,9 @@ def test_a_replay_buffer_of_another_size_is_refused(size: int, environments: int
     buffer = ReplayBuffer(4, Discrete(2), Discrete(2))
     for _ in range(4):
         buffer.add(np.zeros(1), np.zeros(1), np.zeros(1), np.zeros(1), np.zeros(1), [{}])
-    other = Experience(ReplayBuffer(size, Discrete(2), Discrete(2), n_envs=environments))
+    other = ReplayBuffer(size, Discrete(2), Discrete(2), n_envs=environments)
     with pytest.raises(Disagreement, match="the replay buffer of the run has observations of shape"):
-        other.load_state_dict(Experience(buffer).state_dict())
+        Experience(lambda: other).load_state_dict(Experience(lambda: buffer).state_dict())
 
 
 @pytest.mark.parametrize(

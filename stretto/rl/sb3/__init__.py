@@ -34,8 +34,11 @@ __all__ = ["prepare"]
 _SETTINGS: Final = (
     *SPACES, "n_envs", "n_steps", "batch_size", "n_epochs", "target_kl",
     "normalize_advantage", "train_freq", "gradient_steps", "learning_starts",
+    "gamma", "gae_lambda", "ent_coef", "vf_coef", "max_grad_norm", "tau", "target_update_interval", "use_sde",
 )  # fmt: skip
 """Attributes of algorithms that must be equal, so that all agents make the same steps."""
+_SCHEDULES: Final = {"learning_rate": "lr_schedule", "clip_range": "clip_range"}
+"""Settings that may be functions, and the attributes that hold these. Their first values must be equal."""
 
 
 Exchanged: TypeAlias = Literal["gradients", "experience"]
@@ -79,7 +82,8 @@ def prepare(
     """
     check_arguments(agent, model, strategy)
     check_exchange(model, strategy, exchange)
-    settings = {name: str(getattr(model, name)) for name in _SETTINGS if hasattr(model, name)} | {"exchange": exchange}
+    experience = Experience(lambda: model.replay_buffer) if save_replay_buffer else None
+    settings = describe_settings(model) | {"exchange": exchange}
     compare_settings(agent, settings)
     give_own_seeds(agent, model)
     if agent.rank != 0 or agent.is_waiting:
@@ -92,7 +96,6 @@ def prepare(
     modules += [] if statistics is None else [statistics]
     progress = LearningProgress(model, settings)
     agent.prepare(*modules, *optimizers, progress, strategy=strategy, nonfinite="raise")
-    experience = Experience(model.replay_buffer) if save_replay_buffer else None
     joins_rollouts = exchange == "experience" and agent.link != "none"
     team = Team(agent, model, progress, optimizers, early_end, statistics, experience, joins_rollouts=joins_rollouts)
     join_team(model, team)
@@ -120,6 +123,12 @@ def check_arguments(agent: Agent, model: BaseAlgorithm, strategy: Strategy | str
             f"{strategy}: parameter servers make the optimizer's steps, and {name} makes its own: take allreduce or "
             "diloco"
         )
+    feeds_back = isinstance(parsed, Strategy) and parsed.signal == "gradient" and "feedback(" in str(parsed.codec)
+    if isinstance(model, SAC) and feeds_back and agent.link != "none":
+        raise UsageError(
+            f"{strategy}: error feedback would add gradients of the actor's loss to those of the critic of {name}: "
+            "take a codec without feedback, or diloco"
+        )
     in_episodes = isinstance(model, OffPolicyAlgorithm) and model.train_freq.unit == TrainFrequencyUnit.EPISODE
     if in_episodes and agent.link != "none":
         raise UsageError(
@@ -146,6 +155,12 @@ def check_exchange(model: BaseAlgorithm, strategy: Strategy | str, exchange: str
         raise UsageError(f"exchange='experience' works with the buffers of Stable-Baselines3, not with {name}")
     if not isinstance(parsed, Strategy) or not averages_in_backward(parsed):
         raise UsageError(f"exchange='experience' is for agents that make each step together, not for {strategy}")
+
+
+def describe_settings(model: BaseAlgorithm) -> dict[str, str]:
+    """Return what must be equal on all agents, as texts."""
+    settings = {name: str(getattr(model, name)) for name in _SETTINGS if hasattr(model, name)}
+    return settings | {name: f"{getattr(model, at)(1.0):g}" for name, at in _SCHEDULES.items() if hasattr(model, at)}
 
 
 def compare_settings(agent: Agent, settings: dict[str, str]) -> None:

@@ -7,12 +7,15 @@ from math import isfinite
 from typing import Any, Final
 
 import numpy as np
+from stable_baselines3 import DQN
 from stable_baselines3.common.base_class import BaseAlgorithm
 from stable_baselines3.common.buffers import RolloutBuffer
 from stable_baselines3.common.callbacks import BaseCallback, CallbackList, ConvertCallback
+from stable_baselines3.common.on_policy_algorithm import OnPolicyAlgorithm
+from stable_baselines3.common.type_aliases import RolloutReturn
 
 from stretto.errors import ScriptFailed, StrettoError
-from stretto.rl.sb3.team import Team
+from stretto.rl.sb3.team import Team, replaced
 
 _FROM_ENVIRONMENT: Final = ("rewards", "new_obs", "actions")
 """Variables of ``collect_rollouts()`` that are checked after each step."""
@@ -71,18 +74,43 @@ class TeamAlgorithm(BaseAlgorithm):  # type: ignore[misc]
         Raises:
             ScriptFailed: an environment or the policy has failed. The message names the agent and the step.
         """
+        if self._team.is_behind:  # (a callback may have ended this call before all its steps were made)
+            return False if isinstance(self, OnPolicyAlgorithm) else RolloutReturn(0, 0, continue_training=False)
         try:
-            return super().collect_rollouts(*args, **kwargs)
+            result = super().collect_rollouts(*args, **kwargs)
         except StrettoError:
             raise
         except Exception as e:
             raise ScriptFailed(
                 f"agent {self._team.agent.label}, environment step {self.num_timesteps:,}: {type(e).__name__}: {e}"
             ) from e
+        if isinstance(result, RolloutReturn):  # (with gradient_steps=-1 the next update has so many steps)
+            return result._replace(episode_timesteps=result.episode_timesteps * self._team.agent.size)
+        return result
+
+    def _on_step(self) -> None:
+        """Count the steps of all agents until DQN updates its target network. A saved model has the whole interval."""
+        if not isinstance(self, DQN):
+            super()._on_step()
+            return
+        with replaced(self, target_update_interval=max(1, self.target_update_interval // self._team.agent.size)):
+            super()._on_step()
 
     def train(self, *args: Any, **kwargs: Any) -> None:
         """Update the policy together with the other agents."""
-        self._team.update(partial(super().train, *args, **kwargs))
+        train = super().train
+        if isinstance(self, OnPolicyAlgorithm):
+            self._team.update_from_rollout(partial(train, *args, **kwargs))
+        else:
+            planned = args[0] if args else kwargs.pop("gradient_steps")
+            self._team.update_from_replay(lambda steps: train(steps, *args[1:], **kwargs), planned)
+
+    def set_env(self, *args: Any, **kwargs: Any) -> None:
+        """Replace the environments. If they were given a seed, each agent gets seeds of its own, as at the start."""
+        super().set_env(*args, **kwargs)
+        seed = getattr(self.env.unwrapped, "_seeds", [None])[0]
+        if seed is not None and self._team.agent.link != "none":
+            self.env.seed(seed + self._team.agent.label * self.n_envs)
 
     def _excluded_save_params(self) -> list[str]:
         return [*super()._excluded_save_params(), "_team"]

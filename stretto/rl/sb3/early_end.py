@@ -21,18 +21,22 @@ class EarlyEnd(nn.Module):
     """The wishes of all agents to end the training.
 
     They travel with the next average over all agents, as a model buffer, so that all learn of them after the same step.
+
+    Attributes:
+        has_asked: whether this agent had a wish in the present training.
     """
 
     wishes: Tensor
 
     def __init__(self, agent: Agent) -> None:
         super().__init__()
-        self._agent = agent
+        self._agent, self.has_asked = agent, False
         self.register_buffer("wishes", torch.zeros(()))
 
     def ask(self) -> None:
         """A callback of this agent has ended the training."""
         self.wishes += 1
+        self.has_asked = True
         synchronizer = self._agent._components.state.synchronizer
         if synchronizer is not None:  # (with gossip there would be no exchange with all agents before the end)
             synchronizer.request_full_synchronization()
@@ -49,6 +53,7 @@ class EarlyEnd(nn.Module):
     def forget(self) -> float:
         """The training has ended on all agents. Wishes that they do not know of are dropped."""
         self.wishes.fill_(self._common)
+        self.has_asked = False
         return self._common
 
     @property

@@ -23,10 +23,14 @@ class NormalizerStatistics(nn.Module):
 
     @property
     def _own(self) -> list[RunningMeanStd]:
-        """The statistics in the environment; there are none of observations that are not normalised."""
-        observed = getattr(self._env, "obs_rms", None)
-        several = [observed[key] for key in sorted(observed)] if isinstance(observed, dict) else [observed]
-        return [one for one in (*several, self._env.ret_rms) if one is not None]
+        return _statistics_of(self._env)
+
+    def follow(self, env: VecNormalize) -> bool:
+        """Share the statistics of ``env`` from now on, if they have the same shapes. Returns whether they have."""
+        fits = [own.mean.shape for own in _statistics_of(env)] == [part.total.shape for part in self.parts]
+        if fits:
+            self._env = env
+        return fits
 
     def read(self) -> None:
         """Take over what this agent's environments have returned."""
@@ -37,3 +41,10 @@ class NormalizerStatistics(nn.Module):
         """Normalise with the statistics of all agents from now on."""
         for part, own in zip(self.parts, self._own, strict=True):
             own.mean, own.var, own.count = part.mean.numpy(), part.variance.numpy(), float(part.count)
+
+
+def _statistics_of(env: VecNormalize) -> list[RunningMeanStd]:
+    """Return the statistics in an environment; there are none of observations that are not normalised."""
+    observed = getattr(env, "obs_rms", None)
+    several = [observed[key] for key in sorted(observed)] if isinstance(observed, dict) else [observed]
+    return [one for one in (*several, env.ret_rms) if one is not None]

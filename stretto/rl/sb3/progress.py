@@ -19,13 +19,18 @@ class LearningProgress:
     Attributes:
         call: the number of the present call, from 0; -1 before the first one.
         steps_made: how many steps the optimizer has made in the present update.
+        steps_planned: how many it makes in the present update, unless that is ended early.
+        updates_before: the algorithm's count of updates when the present one began.
+        has_joined: whether this agent has received the state of the others in the present update.
         dropped_episodes: how many episodes were lost with agents, or interrupted by a checkpoint.
         wishes: to end a call early, as far as they were followed (:mod:`stretto.rl.sb3.early_end`).
     """
 
     def __init__(self, model: BaseAlgorithm, settings: dict[str, str]) -> None:
         self._model, self._settings = model, settings
-        self.call, self.steps_made, self.dropped_episodes, self.wishes = -1, 0, 0, 0.0
+        self.call, self.dropped_episodes, self.wishes = -1, 0, 0.0
+        self.steps_made = self.steps_planned = self.updates_before = 0
+        self.has_joined = False
         self._ends: list[int] = []
         self._loaded: dict[str, Any] | None = None
 
@@ -41,6 +46,19 @@ class LearningProgress:
         self._ends = [*self._ends[: self.call], self._model.num_timesteps]
         return True
 
+    def begin_update(self, steps: int) -> None:
+        """An update with so many steps of the optimizer begins."""
+        self.steps_made, self.steps_planned, self.updates_before = 0, steps, self._model._n_updates
+        self.has_joined = False
+
+    def is_update_over(self) -> bool:
+        """Whether all steps of the present update are made. Those before this agent has joined count, too."""
+        return self.steps_made >= self.steps_planned
+
+    def end_update(self) -> None:
+        """The update has ended."""
+        self.steps_made = self.steps_planned = self.updates_before = 0
+
     @property
     def is_behind(self) -> bool:
         """Whether this agent's script is in a call that the others have finished."""
@@ -53,6 +71,7 @@ class LearningProgress:
             "call": self.call,
             "ends": list(self._ends),
             "steps_made": self.steps_made,
+            "update": [self.steps_planned, self.updates_before],
             "dropped": self.dropped_episodes,
             "wishes": self.wishes,
             "counters": counters,
@@ -60,7 +79,7 @@ class LearningProgress:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load what :meth:`state_dict` returned. The counters wait until the script makes the same call.
+        """Load what :meth:`state_dict` returned. The number of steps waits until the script makes the same call.
 
         An agent that joins others needs all their settings. A run that is resumed may have other numbers of agents and
         environments.
@@ -75,12 +94,16 @@ class LearningProgress:
                     "agents the same environments and settings"
                 )
         self._ends, self.steps_made, self.dropped_episodes = list(state["ends"]), state["steps_made"], state["dropped"]
-        self.wishes = state["wishes"]
+        self.wishes, self.has_joined = state["wishes"], True
+        self.steps_planned, self.updates_before = state.get("update", (0, 0))
+        for name, value in state["counters"].items():
+            if name != "num_timesteps":  # (learn() does not reset the others, and the present update adds to them)
+                setattr(self._model, name, value)
         self._loaded = state
         self._follow_loaded()
 
     def _follow_loaded(self) -> None:
-        """Take over the counters, or end this call at once if the run is further."""
+        """Take over the number of steps, or end this call at once if the run is further."""
         loaded = self._loaded
         if loaded is None or self.call < 0:
             return
@@ -89,5 +112,4 @@ class LearningProgress:
             return
         self._loaded = None
         if self.call == loaded["call"]:
-            for name, value in loaded["counters"].items():
-                setattr(self._model, name, value)
+            self._model.num_timesteps = loaded["counters"]["num_timesteps"]

@@ -119,31 +119,3 @@ def shared_rollout(model: OnPolicyAlgorithm, agent: Agent, updates: Updates) -> 
         yield
     finally:
         vars(model).update(before)
-
-
-def count_steps(model: OnPolicyAlgorithm) -> int:
-    """Return how many steps the optimizer makes in an update that is not ended early."""
-    samples: int = model.n_steps * model.n_envs
-    batch_size, epochs = getattr(model, "batch_size", None) or samples, getattr(model, "n_epochs", 1)
-    return int(epochs * -(-samples // batch_size))
-
-
-class LocalRollout:
-    """Yields the minibatches of a rollout buffer until the update is over.
-
-    Agents that train their own weights make the same number of steps in each update. One that has joined within an
-    update of the others ends it together with them.
-    """
-
-    def __init__(self, buffer: RolloutBuffer, is_over: Callable[[], bool]) -> None:
-        self._buffer, self._is_over = buffer, is_over
-
-    def get(self, batch_size: int | None = None) -> Iterator[Any]:
-        """Yield the minibatches of an epoch."""
-        for samples in self._buffer.get(batch_size):
-            if self._is_over():
-                return
-            yield samples
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._buffer, name)
