@@ -44,6 +44,7 @@ class PreparedModels:
         gradient_changes: finds out whether the script changes gradients, if parameter servers make the steps.
         initial_values: with local training: the values of new parameters before their first step, by ``id``.
         optimizer_hooks: what runs before and after each optimizer step.
+        gradient_exchanges: how often gradients were sent to other agents at the end of a backward pass.
     """
 
     index: int
@@ -61,6 +62,7 @@ class PreparedModels:
     gradient_changes: GradientChanges | None = None
     initial_values: dict[int, Tensor] = field(default_factory=dict)
     optimizer_hooks: OptimizerHooks | None = None
+    gradient_exchanges: int = 0
 
     @property
     def optimizers(self) -> list[Optimizer]:

@@ -163,6 +163,7 @@ class BackwardAdapter(CommunicatorAdapter):
         assert self._communicator is not None
         if index == 0:
             self._is_barrier = self._current_step.on_gradients_sent(self._group)
+            self._prepared.gradient_exchanges += 1
         check = self._prepared.nonfinite_check
         check.before_send(index, bucket)
         wait = self._communicator.all_reduce(

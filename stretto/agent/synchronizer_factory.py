@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 
 from stretto.agent.communication import AgentProgress, CommunicatorAdapter, run_blocking
 from stretto.agent.current_step import CurrentStep
@@ -139,13 +140,14 @@ class SynchronizerFactory:
             GradientCheckingAdapter(self._progress, self._communicator, prepared.index, prepared),
             self._progress,
             joining=joining,
-            on_backward_end=self._run_delayed_exchange,
+            on_backward_end=partial(self._run_delayed_exchange, prepared),
             context=LossScale(prepared, strategy),
         )
 
-    def _run_delayed_exchange(self, synchronizer: DelayedGradientSynchronizer) -> None:
+    def _run_delayed_exchange(self, prepared: PreparedModels, synchronizer: DelayedGradientSynchronizer) -> None:
         """Runs at the end of each backward pass if gradients are applied one step late."""
         self._current_step.on_all_sent()
+        prepared.gradient_exchanges += self._communicator is not None
         run_blocking(synchronizer.exchange())
 
     def _create_local_training(

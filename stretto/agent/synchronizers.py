@@ -15,6 +15,7 @@ from torch import nn
 from stretto.agent.communication import AgentProgress
 from stretto.agent.current_step import CurrentStep
 from stretto.agent.gradient_weight import GradientWeight
+from stretto.agent.mixed_residuals import MixedResiduals
 from stretto.agent.optimizer_closures import check_closures
 from stretto.agent.optimizer_hooks import OptimizerHooks
 from stretto.agent.prepared_models import PreparedModels
@@ -83,6 +84,7 @@ class Synchronizers:
             self._report_new_layout,
         )
         self._optimizer_check = OptimizerCheck(self._prepared, state, lambda: not self.is_alone)
+        self._mixed_residuals = MixedResiduals(self._prepared, lambda: progress.rank == 0)
         state.exchanged_buffers = self._get_exchanged_buffers
 
     def _report_new_layout(self, prepared: PreparedModels) -> None:

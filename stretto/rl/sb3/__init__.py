@@ -17,6 +17,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from stretto.agent.agent import Agent
+from stretto.agent.mixed_residuals import feeds_back_gradients
 from stretto.agent.synchronizer_factory import averages_in_backward
 from stretto.autotune import parse_strategy_or_auto
 from stretto.core import Strategy
@@ -123,7 +124,7 @@ def check_arguments(agent: Agent, model: BaseAlgorithm, strategy: Strategy | str
             f"{strategy}: parameter servers make the optimizer's steps, and {name} makes its own: take allreduce or "
             "diloco"
         )
-    feeds_back = isinstance(parsed, Strategy) and parsed.signal == "gradient" and "feedback(" in str(parsed.codec)
+    feeds_back = isinstance(parsed, Strategy) and feeds_back_gradients(parsed)
     if isinstance(model, SAC) and feeds_back and agent.link != "none":
         raise UsageError(
             f"{strategy}: error feedback would add gradients of the actor's loss to those of the critic of {name}: "
