@@ -12,6 +12,7 @@ StrettoError            1
 ├── DataError           5   missing or damaged files
 │   └── NonFinite           NaN or infinity in a tensor that a codec cannot send
 ├── ScriptFailed        6   the training script raised an exception in an agent
+│   └── ActingFailed        an environment or the policy failed in one agent, and the others go on
 ├── Diverged            7   the loss or the weights are no longer finite
 ├── TurnedAway          8   an agent came too late, and the others do not need it
 └── RunLost             1   state that exists nowhere else was lost; resume from the last checkpoint
@@ -100,3 +101,7 @@ class TurnedAway(StrettoError):
 
 class ScriptFailed(StrettoError):
     exit_code = 6
+
+
+class ActingFailed(ScriptFailed):
+    """An environment or the policy of one agent has failed. The others go on; ``stretto run`` restarts the agent."""

@@ -13,7 +13,7 @@ from enum import Enum
 from typing import Final
 
 from stretto.core import FIRST_SERVER, name_of
-from stretto.errors import NetworkError
+from stretto.errors import ActingFailed, NetworkError
 from stretto.launch.output import HeldTraceback, Pipe
 from stretto.launch.process_groups import ProcessGroup
 
@@ -117,6 +117,11 @@ class ProcessRun:
     @property
     def is_running(self) -> bool:
         return self.exit_code is None
+
+    @property
+    def has_failed_to_act(self) -> bool:
+        """Whether an environment or the policy has ended the script. That is no reason for the others to end."""
+        return (self.held_traceback.last_error() or "").startswith(f"{ActingFailed.__module__}.{ActingFailed.__name__}")
 
     def set_exit_code(self, code: int, now: float) -> None:
         """Record that the leader has exited, and that its output was read to the end."""

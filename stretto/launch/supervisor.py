@@ -1,6 +1,8 @@
 """Supervises the agents of one launch: restarts them, or ends all together.
 
-* An agent that is killed is restarted with the same number, while the others train and keep the model for it.
+* An agent that is killed is restarted with the same number, while the others train and keep the model for it. If
+  these die too before it has joined them, the run ends.
+* So is an agent whose environment has failed in reinforcement learning (its error is an ``ActingFailed``).
 * So is an agent that lost the others (its error is a ``NetworkError``), unless within a moment another agent turns out
   to be the cause.
 * An agent whose script failed ends the run, because the others would fail for the same reason. Its traceback is shown,
@@ -17,6 +19,7 @@ they are terminated here.
 from __future__ import annotations
 
 import contextlib
+import copy
 import os
 import signal
 import time
@@ -29,10 +32,13 @@ from stretto.errors import NetworkError, ScriptFailed, TurnedAway
 from stretto.launch.agent_process import AgentProcess, Outcome, ProcessRun, RestartPolicy
 from stretto.launch.process_poller import LineHandler, ProcessPoller
 from stretto.membership.coordinator_process import CoordinatorHandle, CoordinatorOptions, with_import_path
+from stretto.membership.leader import MODEL_LOST
 from stretto.membership.next_view import describe_members
 
 _CAUSE_SECONDS: Final = 1.0
 """How long to wait for the cause when the first agent to fail only lost another one."""
+_SAME_FAULT_SECONDS: Final = 3.0
+"""How long to wait before a restart after a fault of an environment: those of all others may have it too."""
 _TERMINATE_SECONDS: Final = 1.2
 """Time between SIGTERM and SIGKILL; everything ends within 2 s."""
 _IDLE_SERVER_SECONDS: Final = 15.0
@@ -70,7 +76,9 @@ class Supervisor:
         servers_elsewhere: bool = False,
         restarts: int | None = None,
     ) -> None:
-        self._poller = ProcessPoller(show, self._on_signal)
+        self._show, self._poller = show, ProcessPoller(self._on_line, self._on_signal)
+        self._is_model_lost = False
+        self._last_death: AgentProcess | None = None
         self._piped = piped
         self._agents_elsewhere = agents_elsewhere
         self._run_is_shared = agents_elsewhere or servers_elsewhere
@@ -156,6 +164,12 @@ class Supervisor:
     def _print(self, line: str) -> None:
         self._poller.show(f"stretto: {line}", True)
 
+    def _on_line(self, line: str, is_error: bool) -> None:
+        if is_error and MODEL_LOST in line and not self._agents_elsewhere and self._last_death is not None:
+            self._is_model_lost = True
+        else:
+            self._show(line, is_error)
+
     def _on_exit(self, run: ProcessRun) -> None:
         if run is self._coordinator:
             self._on_coordinator_exit(run)
@@ -171,7 +185,7 @@ class Supervisor:
                 self._disconnected.append(agent)
             case Outcome.FAILED if agent.restarts.deaths and run.exit_code == TurnedAway.exit_code:
                 self._poller.show_traceback(run)
-            case Outcome.FAILED if agent.restarts.deaths:
+            case Outcome.FAILED if agent.restarts.deaths or run.has_failed_to_act:
                 self._poller.show_traceback(run)
                 self._handle_death(agent)
             case Outcome.FAILED:
@@ -198,7 +212,8 @@ class Supervisor:
                 self._coordinator_handle.begin_without(agent.label)
         else:
             self._print(f"{event}; {agent.restarts}")
-            agent.restart_at = run.ended_at + agent.restarts.delay
+            agent.restart_at = run.ended_at + max(agent.restarts.delay, _SAME_FAULT_SECONDS * run.has_failed_to_act)
+            self._last_death = self._last_death if agent.is_server else copy.copy(agent)
 
     def _no_agent_runs(self) -> bool:
         """Whether no agent, here or elsewhere, can have the model."""
@@ -211,6 +226,9 @@ class Supervisor:
         """Do what is due by now."""
         if self._ending_since is None:
             self._handle_disconnected(now)
+        if self._ending_since is None and self._is_model_lost and self._last_death is not None:
+            self._end_with_failure(self._last_death)
+            self._ended_with_it = []  # (they had no model, and only waited)
         if self._ending_since is None:
             self._restart_agents(now)
             self._kill_late_agents(now)

@@ -38,6 +38,8 @@ from stretto.membership.paxos import Proposal, accept, empty_vote, majority, pro
 from stretto.membership.rendezvous import label_taken
 from stretto.membership.state import LEFT, NO_BALLOT, RUN_IS_OVER
 
+MODEL_LOST: Final = "training cannot continue: all agents that had the model have died and were started again"
+"""How the message begins that says so. A launcher that reads it ends the run."""
 LEAVE_DELAY: Final = 1.0
 """Seconds that the leader waits after a member has left, since other agents may be about to leave too."""
 LABEL_DELAY: Final = 3.5
@@ -452,9 +454,10 @@ class Leader(Follower, ABC):
             return f"training waits for {describe_members([self._label(uid) for uid in slow])} to report its progress"
         votes, needed, voters = len(proposal.supporters), majority(self.view.voters), len(self.view.voters)
         if votes >= needed:
-            absent = [
-                agent.label for agent in self.view.agents if agent.uid not in proposal.reports and agent.has_model
-            ]
+            holders = [agent for agent in self.view.agents if agent.uid not in proposal.reports and agent.has_model]
+            absent = [agent.label for agent in holders]
+            if holders and all(self._holder_of_label(agent.uid, agent.label) for agent in holders):
+                return f"{MODEL_LOST} ({describe_members(absent)}); start the whole run again"
             one_of = "one of " if len(absent) > 1 else ""
             return (
                 f"training waits for {one_of}{describe_members(absent)}: no other process has the model; start "

@@ -20,7 +20,7 @@ from pettingzoo import ParallelEnv
 from pettingzoo.utils import BaseParallelWrapper
 
 from stretto.agent.agent import Agent
-from stretto.errors import Disagreement, ScriptFailed, UsageError
+from stretto.errors import ActingFailed, Disagreement, UsageError
 
 _CALL: Final = "SharedWorld.step()"
 _TOLERANCE: Final = 1e-4
@@ -99,7 +99,7 @@ class SharedWorld(BaseParallelWrapper):  # type: ignore[misc]
 
         Raises:
             UsageError: An action is missing.
-            ScriptFailed: An action is NaN.
+            ActingFailed: An action is NaN.
             Disagreement: The worlds of the agents differ.
         """
         decided = self._exchange({actor: self._encode(actor, actions) for actor in self.own})
@@ -113,13 +113,13 @@ class SharedWorld(BaseParallelWrapper):  # type: ignore[misc]
 
         Raises:
             UsageError: There is none.
-            ScriptFailed: It is NaN, which would spoil the worlds of all agents.
+            ActingFailed: It is NaN, which would spoil the worlds of all agents.
         """
         if actor not in actions:
             raise UsageError(f"SharedWorld.step(): there is no action for {actor}, which this process holds")
         action = np.asarray(actions[actor]).reshape(-1)
         if np.isnan(action).any():
-            raise ScriptFailed(
+            raise ActingFailed(
                 f"agent {self._agent.label}, step {self._steps:,} of the episode: the action of {actor} is NaN: look "
                 "at its policy"
             )

@@ -50,6 +50,20 @@ def test_a_killed_agent_is_restarted_with_its_number_while_others_train(tmp_path
     assert sorted(line for line in lines if "| " in line) == ["0| life 1", "1| life 2", "2| life 1"]
 
 
+ACTING_FAILED = "class ActingFailed(Exception): __module__ = 'stretto.errors'\n"
+
+
+def test_an_agent_whose_environment_fails_is_restarted_while_others_train(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("stretto.launch.supervisor._SAME_FAULT_SECONDS", 0.0)
+    lines: list[str] = []
+    act = "if rank == 1 and life == 1: raise ActingFailed('the motor is stuck')\nwait(1, 2)\nprint('life', life)\n"
+    assert run_agents(script(RANK, ACTING_FAILED, count_starts(tmp_path), act), 2, on_line=lines.append) == 0
+    assert "1| stretto.errors.ActingFailed: the motor is stuck" in lines
+    assert sorted(line for line in lines if "| life" in line) == ["0| life 1", "1| life 2"]
+
+
 def test_child_processes_of_a_killed_agent_are_gone_before_its_restart(tmp_path: Path) -> None:
     """Its communicator would keep its sockets, and its number in the run."""
     communicator = "import subprocess\nif rank == 1 and life == 1: old = subprocess.Popen(['sleep', '600']).pid\n"
@@ -119,6 +133,24 @@ def test_when_no_agent_is_left_all_restart_from_their_checkpoint(tmp_path: Path)
         "stretto: agent 1 was killed by SIGKILL, and no other agent is left that has the model; "
         "all are started again (1st time), to continue from the checkpoint runs/a"
     ) in lines
+
+
+@pytest.mark.usefixtures("forked_agents")
+def test_the_run_ends_if_the_last_agent_dies_before_a_restarted_one_has_the_model(tmp_path: Path) -> None:
+    """Then both are running again, and would wait for each other."""
+    act = """
+import stretto, torch
+if life > 1: wait(0, 2)
+agent = stretto.join()
+model = agent.prepare(torch.nn.Linear(1, 1))
+model(torch.ones(1)).backward()
+agent.gather(None)
+if rank == 0: open(f"{folder}/heard", "w").close(); wait(1, 2)
+heard(); kill()
+"""
+    (path := tmp_path / "train.py").write_text(f"{RANK}{KILL}{count_starts(tmp_path)}{HEARD}{act}")
+    with pytest.raises(ScriptFailed, match="was killed by SIGKILL, and no other agent is left that has the model"):
+        run_agents([sys.executable, str(path)], 2, on_line=print)
 
 
 def test_an_agent_killed_after_the_others_have_finished_is_not_restarted(tmp_path: Path) -> None:
