@@ -78,6 +78,8 @@ class Curve:
 
 RECENT: Final = 10.0
 """Seconds over which speeds are averaged."""
+RECENT_UPDATES: Final = 300.0
+"""The same for steps in environments. None are made while the policy is updated, which may take a minute."""
 SILENT_FACTOR: Final = 5.0
 """An agent may be stuck if it writes nothing for so many times its usual interval."""
 _MAX_EVENTS: Final = 400
@@ -335,17 +337,17 @@ class Run:
     def _on_round(self, event: Round, time: float) -> None:
         self._add_happening(time, "round", event.what, event.step)
 
-    def _add_trained(self, samples: int, time: float) -> None:
-        """All agents had trained so many samples."""
+    def _add_trained(self, samples: int, time: float, recent: float = RECENT) -> None:
+        """All agents had trained so many samples. The speed is that of the last ``recent`` seconds."""
         self._trained = max(self._trained, samples)
         self._speeds.append((time, self._trained))
-        while len(self._speeds) > 2 and self._speeds[0][0] < time - RECENT:
+        while len(self._speeds) > 2 and self._speeds[0][0] < time - recent:
             self._speeds.popleft()
 
     def _on_return(self, event: Return, time: float) -> None:
         """Episodes of an agent that acts in environments. Each of its steps there is a sample."""
         self._returns.add(time, event.environment_steps, event.mean)
-        self._add_trained(event.environment_steps, time)
+        self._add_trained(event.environment_steps, time, RECENT_UPDATES)
 
     def _on_loss(self, event: Loss, time: float) -> None:
         """A loss from a script that writes no pulses."""

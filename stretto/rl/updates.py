@@ -6,13 +6,16 @@ written, only between two updates: an agent that joined within one would have no
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+import torch
 from torch.optim import Optimizer
 
 from stretto.agent.agent import Agent
+from stretto.core.logging import logger
 from stretto.errors import Disagreement
 
 
@@ -56,6 +59,7 @@ class Updates:
 
     def __iter__(self) -> Iterator[int]:
         self.watch([o for prepared in self._agent._synchronizers.prepared for o in prepared.optimizers])
+        self._compare_seeds()
         self.resume()
         while self.number < self._count:
             self.save_if_due()
@@ -64,6 +68,16 @@ class Updates:
             self.number += 1
         self._agent.synchronise()
         self._compare_total_steps()
+
+    def _compare_seeds(self) -> None:
+        """Warn if agents draw the same random numbers. With equal seeds of environments they would all see the same."""
+        states = self._agent.gather(zlib.crc32(torch.get_rng_state().numpy().tobytes()))
+        if len(set(states)) < len(states) and self._agent.rank == 0:
+            logger.warning(
+                "agents draw the same random numbers. If their environments have the same seeds too, they collect the "
+                "same experience, and learn no more than one agent: add agent.rank to the seeds of torch, NumPy and "
+                "the environments"
+            )
 
     def _compare_total_steps(self) -> None:
         """Check that all agents have made equally many steps. With local steps nothing else would show it.

@@ -29,6 +29,16 @@ def test_returns_are_shown_over_the_steps_of_all_environments() -> None:
     assert "stretto_return 100.0" in prometheus_text(snapshot)
 
 
+def test_the_speed_includes_both_acting_and_updating() -> None:
+    """Agents make 1,000 steps in two seconds, and then update the policy for 18."""
+    shown = Run("a run")
+    for update in range(10):
+        for second in range(3):
+            steps = 1000 * update + 500 * second
+            shown.add_event(event("return", 0, 20 * update + second, environment_steps=steps, mean=1.0, episodes=1))
+    assert shown.snapshot().speed == pytest.approx(50, rel=0.15)
+
+
 def test_options_for_training_data_are_refused() -> None:
     pytest.importorskip("stable_baselines3")
     result = CliRunner().invoke(train, ["cartpole", "--epochs", "3"])

@@ -173,6 +173,7 @@ def test_a_world_needs_a_seed_and_an_action_for_each_own_actor() -> None:
         world.step({"agent_0": 1})
 
 
+@pytest.mark.slow
 def test_an_action_that_is_nan_does_not_reach_the_world() -> None:
     world = SharedWorld(stretto.join(environ={}), make_world(continuous_actions=True))
     world.reset(seed=1)

@@ -17,7 +17,7 @@ from processes import agents, running
 from stretto import rl
 from stretto.agent.agent import Agent
 from stretto.agent.join import join
-from stretto.errors import Disagreement, ScriptFailed, UsageError
+from stretto.errors import ActingFailed, Disagreement, ScriptFailed, UsageError
 
 pytestmark = [pytest.mark.network, pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 
@@ -359,6 +359,32 @@ def test_a_wish_to_end_that_comes_with_delayed_gradients_does_not_end_the_next_c
         assert early < 128 == late
 
 
+def train_with_saving_callbacks(agent: Agent, folder: str) -> Any:
+    """Each agent has a folder for its callbacks, so that one sees who has written. Both save the end to one path."""
+    from small_environments import environments
+    from stable_baselines3.common.callbacks import CallbackList, CheckpointCallback, EvalCallback
+
+    model, own = make("A2C", agent.launched_size), f"{folder}/{agent.rank}"
+    rl.prepare(agent, model)
+    evaluation = EvalCallback(environments(1), eval_freq=8, n_eval_episodes=1, best_model_save_path=own, log_path=own)
+    model.learn(32, callback=CallbackList([CheckpointCallback(8, own), evaluation]))
+    with open(f"{folder}/end.zip", "rb") as before:
+        agent.gather(None)
+        model.save(f"{folder}/end")
+        return [before.read().decode(), float(evaluation.last_mean_reward), summary(model)[0]]
+
+
+def test_agents_never_write_into_the_same_file_of_a_model(tmp_path: Path) -> None:
+    from stable_baselines3 import A2C
+
+    (tmp_path / "end.zip").write_text("former")
+    ends = agents(2, train_with_saving_callbacks, str(tmp_path))
+    assert all(before == "former" and np.isfinite(reward) for before, reward, _ in ends)
+    written = sorted(str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*") if path.is_file())
+    assert written == ["0/best_model.zip", "0/evaluations.npz", "0/rl_model_32_steps.zip", "end.zip"]
+    assert summary(A2C.load(tmp_path / "end"))[0] == ends[0][2]
+
+
 def train_with_a_fault(agent: Agent, faults: list[dict[str, Any]]) -> Any:
     model = make("PPO", agent.launched_size, environment=faults[agent.label])
     rl.prepare(agent, model)
@@ -376,7 +402,7 @@ def train_with_a_fault(agent: Agent, faults: list[dict[str, Any]]) -> Any:
 def test_a_fault_in_an_environment_names_the_agent_and_the_step(fault: dict[str, Any], message: str) -> None:
     """The others go on."""
     first, second = agents(2, train_with_a_fault, [{}, fault], keep_errors=True, min_agents=1)
-    assert first >= 256 and isinstance(second, ScriptFailed) and message in str(second)
+    assert first >= 256 and isinstance(second, ActingFailed) and message in str(second)
 
 
 def test_agents_with_other_environments_are_refused() -> None:

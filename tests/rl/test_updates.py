@@ -56,6 +56,18 @@ def test_running_statistics_take_single_samples_and_refuse_other_shapes() -> Non
         statistics.add(samples[:, :1])
 
 
+def train_with_seed(agent: Agent, per_rank: int) -> None:
+    torch.manual_seed(1 + per_rank * agent.rank)
+    assert [*rl.Updates(agent, 0)] == []
+
+
+@pytest.mark.network
+def test_agents_with_the_same_seed_get_a_warning(capfd: pytest.CaptureFixture[str]) -> None:
+    for per_rank, warnings in (0, 1), (1, 0):
+        agents(2, train_with_seed, per_rank)
+        assert capfd.readouterr().err.count("add agent.rank to the seeds") == warnings
+
+
 def train_unevenly(agent: Agent, strategy: str) -> None:
     """Agent 1 has one minibatch more in each update."""
     network = nn.Linear(2, 1)

@@ -19,6 +19,7 @@ from stretto.experiments.workloads.worlds import WORLDS, choose_world
 from stretto.rl import ActorEnvironments
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", list(WORLDS))
 def test_a_film_shows_the_world(name: str, tmp_path: Path) -> None:
@@ -43,6 +44,7 @@ def test_a_saved_run_continues_with_its_own_settings(epochs: int, tmp_path: Path
     assert choose_world("spread", None) is WORLDS["spread"]
 
 
+@pytest.mark.slow
 def test_each_actor_of_each_world_is_an_environment() -> None:
     from mpe2 import simple_spread_v4
 

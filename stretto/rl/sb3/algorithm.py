@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 from math import isfinite
+from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
@@ -14,7 +15,8 @@ from stable_baselines3.common.callbacks import BaseCallback, CallbackList, Conve
 from stable_baselines3.common.on_policy_algorithm import OnPolicyAlgorithm
 from stable_baselines3.common.type_aliases import RolloutReturn
 
-from stretto.errors import ScriptFailed, StrettoError
+from stretto.errors import ActingFailed, StrettoError
+from stretto.rl.sb3.saved_files import find_writers, save_whole, without_files
 from stretto.rl.sb3.team import Team, replaced
 
 _FROM_ENVIRONMENT: Final = ("rewards", "new_obs", "actions")
@@ -26,12 +28,13 @@ _FROM_POLICY: Final = ("values", "log_probs")
 class TeamCallbacks(CallbackList):  # type: ignore[misc]
     """Tells the team where the algorithm is, before the callbacks of the user.
 
-    So these see the steps of all agents. If one of them ends the training, all agents end it together.
+    So these see the steps of all agents. If one of them ends the training, all agents end it together. Those
+    that save models do so on the first agent only.
     """
 
     def __init__(self, team: Team, callbacks: list[BaseCallback]) -> None:
         super().__init__(callbacks)
-        self._team = team
+        self._team, self._writers = team, [*find_writers(callbacks)]
 
     def _on_training_start(self) -> None:
         self._team.begin_learning()
@@ -44,7 +47,11 @@ class TeamCallbacks(CallbackList):  # type: ignore[misc]
     def _on_step(self) -> bool:
         self._team.after_environment_step(self.locals["infos"])
         check_step(self.locals)
-        return self._team.goes_on(wanted=super()._on_step())
+        agent = self._team.agent
+        if not self._writers or (agent.rank == 0 and not agent.is_waiting):
+            return self._team.goes_on(wanted=super()._on_step())
+        with without_files(self._writers):
+            return self._team.goes_on(wanted=super()._on_step())
 
     def _on_rollout_end(self) -> None:
         buffer = self.locals.get("rollout_buffer")
@@ -72,7 +79,7 @@ class TeamAlgorithm(BaseAlgorithm):  # type: ignore[misc]
         """Act in the environments.
 
         Raises:
-            ScriptFailed: an environment or the policy has failed. The message names the agent and the step.
+            ActingFailed: an environment or the policy has failed. The message names the agent and the step.
         """
         if self._team.is_behind:  # (a callback may have ended this call before all its steps were made)
             return False if isinstance(self, OnPolicyAlgorithm) else RolloutReturn(0, 0, continue_training=False)
@@ -81,7 +88,7 @@ class TeamAlgorithm(BaseAlgorithm):  # type: ignore[misc]
         except StrettoError:
             raise
         except Exception as e:
-            raise ScriptFailed(
+            raise ActingFailed(
                 f"agent {self._team.agent.label}, environment step {self.num_timesteps:,}: {type(e).__name__}: {e}"
             ) from e
         if isinstance(result, RolloutReturn):  # (with gradient_steps=-1 the next update has so many steps)
@@ -111,6 +118,14 @@ class TeamAlgorithm(BaseAlgorithm):  # type: ignore[misc]
         seed = getattr(self.env.unwrapped, "_seeds", [None])[0]
         if seed is not None and self._team.agent.link != "none":
             self.env.seed(seed + self._team.agent.label * self.n_envs)
+
+    def save(self, path: Any, *args: Any, **kwargs: Any) -> None:
+        """Save the model. The file is whole also if several agents save to the same path."""
+        save = super().save
+        if isinstance(path, str | Path) and self._team.agent.link != "none":
+            save_whole(lambda own: save(own, *args, **kwargs), Path(path))
+        else:
+            save(path, *args, **kwargs)
 
     def _excluded_save_params(self) -> list[str]:
         return [*super()._excluded_save_params(), "_team"]

@@ -279,7 +279,7 @@ def use_fused_step(optimizer: Optimizer) -> None:
 
 
 @contextmanager
-def replaced(model: BaseAlgorithm, **attributes: Any) -> Iterator[None]:
+def replaced(model: object, **attributes: Any) -> Iterator[None]:
     """Replace attributes of ``model`` inside the context."""
     before = {name: vars(model)[name] for name in attributes}
     vars(model).update(attributes)
