@@ -39,7 +39,7 @@ from benchmarks.rl.results import (
     Run,
     sections,
 )
-from benchmarks.rl.task import PROCESSES, TASKS, Case, Outcome, Task
+from benchmarks.rl.task import EXPERIENCE, PROCESSES, TASKS, Case, Outcome, Task
 from benchmarks.rl.with_stretto import train
 from stretto.errors import ScriptFailed
 from stretto.experiments.benchmarks.processes import end_with_parent
@@ -53,11 +53,13 @@ PACKAGES: Final = {"RLlib": "ray", "TorchRL": "torchrl"}
 """The package of each other system."""
 TURNS: Final = 3
 """How often each speed is measured."""
+PEER_SECONDS: Final = 1800
+"""How long a training with another system may take. After an error TorchRL does not end by itself."""
 ISOLATED: Final = (
     *("unshare", "--net", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc"),
-    *("sh", "-c", 'hostname localhost && ip link set lo up && "$@"', "sh"),
+    *("sh", "-c", 'hostname localhost && mount --bind /dev/null /etc/resolv.conf && ip link set lo up && "$@"', "sh"),
 )
-"""Starts a command that reaches only itself, and whose processes all end with it."""
+"""Starts a command that reaches only itself and asks no name server. All its processes end with it."""
 ABOUT: Final = (
     "All systems train PPO with the same settings, networks and number of environments, which are divided among the "
     "processes. Steps are those in all environments, and of all actors.\n\n"
@@ -92,12 +94,21 @@ def plans(*, busy: bool, quick: bool) -> Iterator[Plan]:
     """Return all runs. The systems take turns, so that disturbances of the machine affect all of them."""
     turns, steps, slow = (1, QUICK_STEPS, QUICK_STEPS) if quick else (TURNS, STEPS, SLOW_STEPS)
     for task in TASKS if not busy else ():
-        yield from (Plan(SPEEDS, shortened(task, steps), system, n) for n, system in product(range(turns), SYSTEMS))
+        for turn, system in product(range(turns), systems(SPEEDS, task)):
+            yield Plan(SPEEDS, shortened(task, steps), system, turn)
     for turn, system in product(range(turns), (SYNCHRONOUS, *LOCAL)) if not busy else ():
         yield Plan(NETWORK, shortened(TASKS[0], slow if system == SYNCHRONOUS else steps), system, turn)
     for task in TASKS:
         whole, seeds = (shortened(task, steps), 1) if quick else (task, task.seeds)
-        yield from (Plan(RETURNS, whole, system, seed) for seed, system in product(range(seeds), SYSTEMS))
+        for seed, system in product(range(seeds), systems(RETURNS, task)):
+            yield Plan(RETURNS, whole, system, seed)
+
+
+def systems(part: str, task: Task) -> tuple[str, ...]:
+    """Return the systems to measure. Local steps are for the slow network, where only the first task is trained."""
+    if task == TASKS[0]:
+        return SYSTEMS
+    return (*([APART] if part == SPEEDS else []), ALONE, SYNCHRONOUS, EXPERIENCE, *PEERS)
 
 
 def shortened(task: Task, steps: int) -> Task:
@@ -129,14 +140,18 @@ def train_with_peer(case: Case, system: str, python: str) -> Outcome:
     with TemporaryDirectory(prefix="stretto-rl-", ignore_cleanup_errors=True) as folder:
         environ = os.environ | private_ray.variables(Path(folder))
         environ |= {"PYTHONPATH": str(Path.cwd()), "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
-        ended = subprocess.run(
-            command,
-            capture_output=True,
-            text=True,
-            check=False,
-            env=environ,
-            preexec_fn=end_with_parent,
-        )
+        try:
+            ended = subprocess.run(
+                command,
+                capture_output=True,
+                text=True,
+                check=False,
+                env=environ,
+                preexec_fn=end_with_parent,
+                timeout=PEER_SECONDS,
+            )
+        except subprocess.TimeoutExpired as e:
+            raise ScriptFailed(f"{system} has not ended in {PEER_SECONDS} s: {(e.stderr or b'')[:3000]!r}") from None
     if ended.returncode:
         raise ScriptFailed(f"{system} failed: {ended.stderr[:3000]}")  # (what follows are errors of the shutdown)
     return msgspec.json.decode(ended.stdout.splitlines()[-1], type=Outcome)

@@ -6,16 +6,17 @@ import sys
 from typing import Any
 
 import msgspec
+import numpy as np
 import ray
 from ray.rllib.algorithms.ppo import PPOConfig
 from ray.rllib.core.rl_module.default_model_config import DefaultModelConfig
-from ray.rllib.core.rl_module.rl_module import RLModuleSpec
 from ray.rllib.env.wrappers.pettingzoo_env import ParallelPettingZooEnv
 from ray.tune.registry import register_env
 
 from benchmarks.rl.task import (
     CLIP,
     HIDDEN,
+    HIDDEN_GAIN,
     MAX_GRAD_NORM,
     PROCESSES,
     VALUE_COEFFICIENT,
@@ -26,15 +27,24 @@ from benchmarks.rl.task import (
 )
 
 
-def log_return(*, episode: Any, metrics_logger: Any, **_: Any) -> None:
-    """Called by RLlib at the end of each episode."""
-    metrics_logger.log_value("returns", episode.get_return(), reduce="item_series")
+def log_return(*, episode: Any, prev_episode_chunks: list[Any], metrics_logger: Any, **_: Any) -> None:
+    """Called by RLlib at the end of each episode. ``episode`` is only the part since the last update."""
+    total = sum(chunk.get_return() for chunk in (*prev_episode_chunks, episode))
+    metrics_logger.log_value("returns", total, reduce="item_series")
 
 
 def make_config(task: Task, seed: int) -> PPOConfig:
     """Return the settings of the task in RLlib's terms."""
     batch = task.environments * task.rollout // PROCESSES
     worlds = task.environments // PROCESSES
+    networks = DefaultModelConfig(
+        fcnet_hiddens=list(HIDDEN),
+        fcnet_activation="tanh",
+        fcnet_kernel_initializer="orthogonal_",
+        fcnet_kernel_initializer_kwargs={"gain": HIDDEN_GAIN},
+        fcnet_bias_initializer="zeros_",
+        vf_share_layers=False,
+    )
     config = (
         PPOConfig()
         .environment(task.name)
@@ -54,18 +64,13 @@ def make_config(task: Task, seed: int) -> PPOConfig:
             use_kl_loss=False,
             grad_clip=MAX_GRAD_NORM,
         )
-        .rl_module(model_config=DefaultModelConfig(fcnet_hiddens=list(HIDDEN), fcnet_activation="tanh"))
+        .rl_module(model_config=networks)
         .callbacks(on_episode_end=log_return)
         .debugging(seed=seed, log_level="ERROR")
     )
     if task.actors > 1:
         register_env(task.name, lambda _: ParallelPettingZooEnv(_make_world(task.name)))
         config = config.multi_agent(policies={"shared"}, policy_mapping_fn=lambda *_, **__: "shared")
-        config = config.rl_module(
-            rl_module_spec=RLModuleSpec(
-                model_config=DefaultModelConfig(fcnet_hiddens=list(HIDDEN), fcnet_activation="tanh")
-            )
-        )
     return config
 
 
@@ -90,7 +95,7 @@ def main(case: Case) -> None:
     while steps < task.steps:
         found = algorithm.train()["env_runners"]
         steps = int(found["num_env_steps_sampled_lifetime"]) * task.actors
-        recorder.add(steps, (value / task.actors for value in found.get("returns", ())))
+        recorder.add(steps, np.atleast_1d(found.get("returns", [])) / task.actors)  # (a single one is not in a list)
     outcome = recorder.outcome(steps)
     algorithm.stop()
     ray.shutdown()

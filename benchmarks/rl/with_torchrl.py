@@ -1,12 +1,14 @@
 """Trains one case with TorchRL's distributed collectors: ``python -m benchmarks.rl.with_torchrl JSON``.
 
-As many collectors as agents act in the environments, and one process trains.
+As many collectors as agents act in the environments, and one process trains. They collect the next rollout meanwhile,
+so their policy is one update old.
 """
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -24,9 +26,12 @@ from torchrl.objectives.value import GAE
 from benchmarks.rl.task import (
     CLIP,
     HIDDEN,
+    HIDDEN_GAIN,
     MAX_GRAD_NORM,
+    POLICY_GAIN,
     PROCESSES,
     VALUE_COEFFICIENT,
+    VALUE_GAIN,
     Case,
     Recorder,
     Task,
@@ -42,6 +47,15 @@ class Keys:
 
     def __call__(self, name: str) -> Any:
         return ("agent", name) if self._nested else name
+
+
+class Collector(DistributedSyncCollector):  # type: ignore[misc]
+    """Receives each rollout in memory of its own. In TorchRL 0.15.0 all share one, and the last overwrites the rest."""
+
+    def _make_container(self) -> None:
+        super()._make_container()
+        self._tensordict_out: Any = self._tensordict_out.clone().lock_()
+        self._single_tds = self._tensordict_out.unbind(0)
 
 
 def make_environment(task: Task) -> Any:
@@ -60,12 +74,27 @@ def make_environment(task: Task) -> Any:
     return TransformedEnv(worlds, RewardSum(in_keys=[keys("reward")], out_keys=[keys("episode_reward")]))
 
 
-def network(inputs: int, outputs: int) -> nn.Module:
+def start_collector(task: Task, seed: int) -> Any:
+    """Return the environments of a collector, and seed them and its process."""
+    environment = make_environment(task)
+    environment.set_seed(seed)
+    torch.manual_seed(seed)
+    return environment
+
+
+def linear(inputs: int, outputs: int, gain: float) -> nn.Linear:
+    layer = nn.Linear(inputs, outputs)
+    nn.init.orthogonal_(layer.weight, gain)
+    nn.init.zeros_(layer.bias)
+    return layer
+
+
+def network(inputs: int, outputs: int, gain: float) -> nn.Module:
     layers: list[nn.Module] = []
     for width in HIDDEN:
-        layers += [nn.Linear(inputs, width), nn.Tanh()]
+        layers += [linear(inputs, width, HIDDEN_GAIN), nn.Tanh()]
         inputs = width
-    return nn.Sequential(*layers, nn.Linear(inputs, outputs))
+    return nn.Sequential(*layers, linear(inputs, outputs, gain))
 
 
 def make_networks(task: Task) -> tuple[Any, Any]:
@@ -74,14 +103,16 @@ def make_networks(task: Task) -> tuple[Any, Any]:
     inputs = environment.observation_spec[keys("observation")].shape[-1]
     actions = int(environment.full_action_spec[keys("action")].space.n)
     policy = ProbabilisticActor(
-        TensorDictModule(network(inputs, actions), in_keys=[keys("observation")], out_keys=[keys("logits")]),
+        TensorDictModule(
+            network(inputs, actions, POLICY_GAIN), in_keys=[keys("observation")], out_keys=[keys("logits")]
+        ),
         in_keys={"logits": keys("logits")},
         out_keys=[keys("action")],
         distribution_class=Categorical,
         return_log_prob=True,
         log_prob_key=keys("log_prob"),
     )
-    value = ValueOperator(network(inputs, 1), in_keys=[keys("observation")], out_keys=[keys("state_value")])
+    value = ValueOperator(network(inputs, 1, VALUE_GAIN), in_keys=[keys("observation")], out_keys=[keys("state_value")])
     return policy, value
 
 
@@ -138,8 +169,8 @@ def main(case: Case) -> None:
     policy, value = make_networks(task)
     step, keys = make_step(task, policy, value), Keys(task)
     batch = task.environments * task.rollout
-    collector = DistributedSyncCollector(
-        [lambda: make_environment(task)] * PROCESSES,
+    collector = Collector(
+        [partial(start_collector, task, 1000 * (case.seed + 1) + 100 * rank) for rank in range(PROCESSES)],
         policy,
         frames_per_batch=batch,
         total_frames=-(-task.steps // task.actors // batch) * batch,
@@ -148,6 +179,7 @@ def main(case: Case) -> None:
     )
     recorder = Recorder(task)
     for data in collector:
+        assert not torch.equal(*data[keys("observation")][:2]), "two collectors have returned the same rollout"
         steps += data.numel() * task.actors
         ended = data["next", "done"].squeeze(-1)
         recorder.add(steps, data["next", keys("episode_reward")][ended].flatten().tolist())
