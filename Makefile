@@ -13,7 +13,7 @@ BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.ready
 PAGES  := $(VENV)/.pages
 COMPILED := $(VENV)/.compiled
-LAUNCHERS := $(VENV)/.launchers
+PROOFS := $(VENV)/.proofs
 # Most tests wait for processes or for sockets, so there are more workers than cores.
 WORKERS ?= $(shell expr 2 \* $$(nproc) + 1)
 PYTEST = $(BIN)/python -m pytest -n $(WORKERS) --dist loadgroup
@@ -37,7 +37,7 @@ quick: $(COMPILED)
 	@$(PYTEST) -n $$(expr 1 + $$(nproc)) -m 'not proof and not slow and not network'
 
 test: $(STAMP)
-	@$(MAKE) --no-print-directory -j 2 lint tests
+	@$(MAKE) --no-print-directory -j 2 lint tests docs
 
 tests: $(PAGES) $(COMPILED)
 	$(call say,pytest)
@@ -57,10 +57,9 @@ fuzz: $(STAMP)
 	$(call say,five minutes of fuzzing)
 	@$(BIN)/python tests/fuzz 300
 
-proofs: $(LAUNCHERS)
+proofs: $(PROOFS)
 	$(call say,more of everything: this takes about an hour on two cores)
-	@HYPOTHESIS_PROFILE=proofs $(PYTEST) -m proof
-	@HYPOTHESIS_PROFILE=proofs $(PYTEST) tests/contracts
+	@HYPOTHESIS_PROFILE=proofs $(PYTEST) --timeout 0 -m 'proof or hypothesis'
 
 storms: $(STAMP)
 	@mkdir -p docs/results
@@ -113,7 +112,7 @@ blame: $(STAMP)
 watching: $(PAGES)
 	@$(BIN)/python -m benchmarks.monitoring.costs
 
-docs: $(STAMP)
+docs: $(PAGES)
 	$(call say,doctests in docs and modules)
 	@$(BIN)/python -m pytest --doctest-modules --doctest-glob='*.md' stretto docs README.md
 
@@ -140,6 +139,6 @@ $(COMPILED): $(STAMP)
 		import pytest, torch._dynamo; pytest.main(["--collect-only", "-qq"])' >/dev/null 2>&1 || true
 	@touch $@
 
-$(LAUNCHERS): $(PAGES)
-	@$(INSTALL) '.[launchers]'
+$(PROOFS): $(PAGES)
+	@$(INSTALL) '.[proofs]'
 	@touch $@

@@ -6,10 +6,10 @@ import gc
 import itertools
 import os
 import signal
-import zlib
 
 import hypothesis
 import pytest
+import sampling
 import torch
 from huge_pages import use_huge_pages
 from hypothesis.internal.conjecture import providers
@@ -58,21 +58,11 @@ def _own_state(tmp_path_factory: pytest.TempPathFactory) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark all but a sample of the cases of tests with the marker ``sampled`` as proofs; run long tests first.
+    """Choose the cases of sampled tests, and run long tests first.
 
     Tests of a module that share a fixture run in the same worker, so that it is set up once.
     """
-    cases: dict[str, list[pytest.Item]] = {}
-    for item in items:
-        if item.get_closest_marker("sampled") and not item.get_closest_marker("proof"):
-            cases.setdefault(item.nodeid.partition("[")[0], []).append(item)
-    for name, found in cases.items():
-        (count,) = found[0].get_closest_marker("sampled").args  # type: ignore[union-attr]
-        first = zlib.crc32(name.encode())  # tests differ in where they begin, else all would use the same link
-        kept = {(first + i * len(found) // count) % len(found) for i in range(count)}
-        for i, item in enumerate(found):
-            if i not in kept:
-                item.add_marker("proof")
+    sampling.mark_proofs(items)
     for item in items:
         fixtures = item._fixtureinfo.name2fixturedefs.values()  # type: ignore[attr-defined]
         grouped = item.get_closest_marker("xdist_group")

@@ -134,8 +134,9 @@ def _run_child(
         threading._shutdown()  # type: ignore[attr-defined]
         atexit._run_exitfuncs()
     finally:
-        sys.stdout.flush()
-        sys.stderr.flush()
+        for stream in sys.stdout, sys.stderr:
+            with suppress(OSError, ValueError):  # (else this process would go on as pytest)
+                stream.flush()
         os._exit(code)
 
 

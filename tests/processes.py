@@ -286,7 +286,7 @@ def warm_up() -> None:
 
 def _fork(rank: int, env: Mapping[str, str], function: Callable[..., Any], args: Sequence[Any]) -> _Child:
     reading, writing = os.pipe()
-    pid = fork(lambda: _run_agent(env, writing, function, args))
+    pid = fork(lambda: _run_agent(env, writing, function, args), prepare=lambda: os.setpgid(0, 0))
     os.close(writing)
     return _Child(rank, pid, reading)
 
@@ -295,7 +295,6 @@ def _run_agent(env: Mapping[str, str], pipe: int, function: Callable[..., Any], 
     """Run one agent's process from start to end."""
     code = 1
     try:
-        os.setpgid(0, 0)
         signal.signal(signal.SIGINT, signal.default_int_handler)
         gc.freeze()  # what pytest has opened must not be closed when it is collected: others use the numbers then
         _replace_inherited_files(pipe)

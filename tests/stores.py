@@ -9,7 +9,7 @@ import socket
 import subprocess
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -37,6 +37,8 @@ class Server:
                 return self
             except OSError:
                 time.sleep(0.05)
+        with suppress(ProcessLookupError):
+            self.kill()
         raise AssertionError(f"the server did not start: {self._log.read_text()[-2000:]}")
 
     def kill(self) -> None:

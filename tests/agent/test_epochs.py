@@ -148,6 +148,7 @@ def train_growing_data(agent: Agent, new: bool) -> list[list[float]]:
     return epochs
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("new", [False, True], ids=["one loader", "new loaders"])
 def test_samples_that_are_added_between_epochs_are_trained(new: bool) -> None:
     expected = [DATA[:n].flatten().tolist() for n in (8, 16, 24)]

@@ -311,6 +311,7 @@ def train_with_strategy(agent: Agent, place: str, strategy: str) -> str:
     return str(agent.strategy)
 
 
+@pytest.mark.slow
 def test_a_run_of_an_older_version_keeps_its_default_arguments(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def older(holds: AgentState, *names: Any, **options: Any) -> dict[str, Any]:
         """Write the strategy as a version did whose default was 0.7, and which left out default values."""

@@ -65,6 +65,7 @@ def train(agent: Agent, strategy: str) -> Any:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("link", ["tcp", "shm"])
 def test_weigh_tokens_gives_the_gradient_of_one_process(link: str) -> None:

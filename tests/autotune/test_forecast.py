@@ -38,6 +38,7 @@ def test_an_all_reduce_takes_what_the_bandwidth_allows(agents: int) -> None:
     assert found.sent == pytest.approx(2 * (agents - 1) / agents * NBYTES, rel=0.001)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", names("strategy"))
 def test_every_strategy_can_be_forecast(name: str) -> None:
     found = forecast(name, situation(costs=Costs()))
@@ -84,6 +85,7 @@ def test_agents_of_one_machine_share_its_link() -> None:
     assert found.seconds == pytest.approx(4 * NBYTES / RATE, rel=0.01)  # two agents, each to two on the other machine
 
 
+@pytest.mark.slow
 def test_a_law_from_few_agents_holds_for_twice_as_many() -> None:
     sizes = (8, 16, 32)
     for text in ("allreduce(topology=tree)", "allreduce(topology=ring)", "gossip_sgd"):
@@ -91,12 +93,14 @@ def test_a_law_from_few_agents_holds_for_twice_as_many() -> None:
         assert fit_scaling(sizes, seconds[:-1])(64) == pytest.approx(seconds[-1], rel=0.2), text
 
 
+@pytest.mark.slow
 def test_more_than_can_be_simulated_are_scaled_and_it_is_said() -> None:
     found: list[Forecast] = [forecast_scaling("allreduce", situation(), n) for n in (64, 10_000)]
     assert [one.simulated for one in found] == [True, False]
     assert found[1].error > found[0].error and found[1].agents == 10_000
 
 
+@pytest.mark.slow
 def test_costs_are_found_from_how_long_steps_took() -> None:
     true = Costs(message=300e-6, byte=20e-9, order=5e-3, share=0.8)
     texts = ("allreduce(topology=ring)", "allreduce(topology=star)", "allreduce(codec=int8)", "local_sgd(2)")

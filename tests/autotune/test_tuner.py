@@ -61,6 +61,7 @@ class Adversary:
         return random.Random(f"{self.seed} {phase.random}").randrange(len(candidates))
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("policy", POLICIES)
 def test_equal_tuners_with_equal_metrics_decide_the_same(policy: str) -> None:
@@ -217,6 +218,7 @@ def _estimated_extra_samples(first: str, then: str, seed: int) -> float:
     return tuner._progress_terms.predict(extra_samples("local_sgd(48)")).mean
 
 
+@pytest.mark.slow
 def test_the_estimate_does_not_depend_on_which_strategy_was_tried_first() -> None:
     early, late = (
         [_estimated_extra_samples(*order, seed) for seed in range(8)]

@@ -34,6 +34,7 @@ def test_a_damaged_tensor_is_named_and_an_older_checkpoint_is_used(where: str) -
         storage.own(storage.at_step(2), 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["part-0.json", "part-0.safetensors"])
 @pytest.mark.parametrize("size", [0, 1, 100])
 def test_a_truncated_file_is_detected(where: str, name: str, size: int) -> None:

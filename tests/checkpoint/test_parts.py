@@ -38,6 +38,7 @@ def test_shared_tensors_are_written_once_and_own_ones_by_their_agent(where: str)
     assert sorted((n, p) for state, n, p in stored if state == "own") == [(0, 0), (0, 1), (0, 2)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("parts", [1, 2, 5, 11])
 def test_checkpoints_of_any_number_of_agents_can_be_read(where: str, parts: int) -> None:
     storage = opened(where)

@@ -53,6 +53,7 @@ def trained(tmp_path: Path) -> Callable[..., Path]:
     return run
 
 
+@pytest.mark.slow
 def test_texts_get_predictions(trained: Callable[..., Path], tmp_path: Path) -> None:
     model = trained("text", QUESTIONS)
     (tmp_path / "new.csv").write_text('id,text\n1,"my card, where"\n2,a rate\n')
@@ -87,6 +88,7 @@ def test_the_first_row_of_ratings_without_names_is_predicted(trained: Callable[.
         ask(model, tmp_path / "new.csv")
 
 
+@pytest.mark.slow
 def test_a_text_is_continued(trained: Callable[..., Path], tmp_path: Path) -> None:
     model = trained("shakespeare", "to be or not to be. " * 100, "own.txt")
     (tmp_path / "new.txt").write_text("to be\n")
@@ -120,6 +122,7 @@ def test_a_run_is_found_by_its_workload(monkeypatch: pytest.MonkeyPatch, tmp_pat
     assert not kept[0].exists() and not kept[1].exists() and kept[-1].exists()
 
 
+@pytest.mark.slow
 def test_a_folder_of_data_does_not_hide_the_run_of_its_workload(
     trained: Callable[..., Path], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -134,6 +137,7 @@ def test_a_folder_of_data_does_not_hide_the_run_of_its_workload(
     assert rows(ask("text", "text/new.txt"))[0]["prediction"] == "card"
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("strategy", ["allreduce", "local_sgd(4)"])
 def test_a_checkpoint_has_all_that_predictions_need(tmp_path: Path, strategy: str) -> None:
@@ -153,6 +157,7 @@ def test_a_checkpoint_has_all_that_predictions_need(tmp_path: Path, strategy: st
         train(agent, workloads.get("text"), "words", batch_size=8, epochs=3, data=tmp_path / "data.csv")
 
 
+@pytest.mark.slow
 def test_the_weights_load_in_plain_pytorch(trained: Callable[..., Path]) -> None:
     safetensors = pytest.importorskip("safetensors.torch")
     model = WordBag(classes=2, buckets=16384)

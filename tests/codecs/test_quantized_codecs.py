@@ -73,6 +73,7 @@ def test_packed_codes_are_twos_complement_at_the_top_of_a_byte(bits: int, n: int
     assert (tops.astype(int) == (codes.astype(int) - (1 << bits - 1)) << 8 - bits).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", LENGTHS)
 @pytest.mark.parametrize(("codec", "levels"), [(Int8(), 127), (Int4(), 7)], ids=str)
 def test_integer_codecs_round_to_nearest_within_each_block(codec: Int8 | Int4, levels: int, n: int) -> None:
@@ -133,6 +134,7 @@ def test_a_vector_of_zeros_is_decoded_as_zeros(codec: Codec) -> None:
     assert (through(codec, torch.zeros(CHUNK + 5)) == 0).all()
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("codec", RANDOM, ids=str)
 def test_stochastic_rounding_returns_one_of_the_two_nearest_levels(codec: Int8) -> None:
@@ -143,6 +145,7 @@ def test_stochastic_rounding_returns_one_of_the_two_nearest_levels(codec: Int8) 
     assert ((low <= x) & (x <= high))[low < high].all()
 
 
+@pytest.mark.slow
 def test_random_numbers_are_uniform_over_draws_and_over_elements() -> None:
     draws = torch.stack(
         [stochastic(0.0, 3 * CHUNK, seed).rows(2 * CHUNK, torch.empty(1, 500))[0] for seed in range(500)]

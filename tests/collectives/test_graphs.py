@@ -34,6 +34,7 @@ SIZES = (*range(1, 18), 31, 32)
 every_graph = pytest.mark.parametrize("graph", GRAPHS, ids=str)
 
 
+@pytest.mark.slow
 @every_graph
 @for_each("size", SIZES)
 def test_columns_of_the_mixing_matrix_sum_to_one_and_in_balanced_graphs_also_rows(
@@ -59,6 +60,7 @@ def test_senders_and_receivers_of_a_graph_match(graph: GossipGraph, size: int) -
         assert len(outgoing) == sum(len(row.sends_to) for row in rows) == sum(len(row.receives_from) for row in rows)
 
 
+@pytest.mark.slow
 @every_graph
 @for_each("size", SIZES)
 def test_every_graph_is_connected_over_time(graph: GossipGraph, size: int) -> None:
@@ -144,6 +146,7 @@ def test_the_spectral_gap_of_random_pairs_matches_its_formula(size: int) -> None
     assert spectral_gap(Matching(), size) == pytest.approx(1 - left)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("graph", [Matching(), RandomPush()], ids=str)
 @pytest.mark.parametrize("size", [2, 5, 8])

@@ -100,6 +100,7 @@ def gradients(size: int, number: int) -> list[Tensor]:
     return [torch.randn(GRADIENTS + EXTRAS, generator=generator) for _ in range(size)]
 
 
+@pytest.mark.slow
 @every_codec
 @pytest.mark.parametrize("topology", ["auto", "ring", "star", "tree", "double_tree", "butterfly"])
 def test_gradients_are_compressed_and_values_sent_with_them_are_not(codec: str, topology: str) -> None:
@@ -109,6 +110,7 @@ def test_gradients_are_compressed_and_values_sent_with_them_are_not(codec: str, 
     assert not torch.equal(mean[:GRADIENTS], exact[:GRADIENTS])
 
 
+@pytest.mark.slow
 @every_codec
 def test_rolling_back_a_round_restores_the_codec_state(codec: str) -> None:
     agents, twin = SimulatedAgents(3, codec), SimulatedAgents(3, codec)
@@ -120,6 +122,7 @@ def test_rolling_back_a_round_restores_the_codec_state(codec: str) -> None:
         assert torch.equal(agents.step(gradients(3, number)), twin.step(gradients(3, number)))
 
 
+@pytest.mark.slow
 @every_codec
 def test_rolling_back_after_the_world_ended_keeps_the_earlier_residual(codec: str) -> None:
     agents, twin = SimulatedAgents(3, codec), SimulatedAgents(3, codec)
@@ -140,6 +143,7 @@ def test_cpu_seconds_and_bytes_of_codecs_are_counted() -> None:
     assert [(m.seconds, m.dense, m.coded) for m in meters] == 2 * [(3 + 4, 3 * 4 * GRADIENTS // 2, 3 * half)]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("codec", [codec for codec in STATEFUL_CODECS if "feedback" in codec and "decay" not in codec])
 def test_error_feedback_loses_nothing_when_members_change(codec: str) -> None:
@@ -156,6 +160,7 @@ def test_error_feedback_loses_nothing_when_members_change(codec: str) -> None:
     torch.testing.assert_close(total_output + agents.mean_residual(), total_input, atol=1e-4, rtol=1e-4)
 
 
+@pytest.mark.slow
 @every_codec
 def test_joining_agents_use_the_same_random_numbers(codec: str) -> None:
     agents = SimulatedAgents(3, codec)
@@ -166,6 +171,7 @@ def test_joining_agents_use_the_same_random_numbers(codec: str) -> None:
         agents.step(gradients(4, number))
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(3)
 @every_codec
 def test_restored_codecs_continue_bit_for_bit(codec: str) -> None:

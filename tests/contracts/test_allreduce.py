@@ -49,6 +49,7 @@ def check_mean(xs: list[Tensor], means: list[Tensor]) -> None:
         assert ((mean.double() - exact).abs() <= SLACK[mean.dtype] * scale).all()
 
 
+@pytest.mark.slow
 @every_graph
 @for_each("size", (1, 2, 3, 4, 5, 8, 13, 17))
 def test_all_agents_get_the_same_correct_mean(topology: Topology, size: int) -> None:
@@ -64,6 +65,7 @@ def test_the_mean_has_the_dtype_of_the_tensor(topology: Topology, dtype: torch.d
     check_mean(xs, reduce(Simulator(5), xs, topology))
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(11)
 @every_graph
 @given(
@@ -128,6 +130,7 @@ def test_a_mean_in_other_memory_has_the_same_bits_and_leaves_the_tensor_unchange
             assert torch.equal(mean, same)
 
 
+@pytest.mark.slow
 @every_graph
 @for_each("size", [2, 5, 8])
 def test_the_number_of_bytes_and_messages_follows_from_the_trees(topology: Topology, size: int) -> None:
@@ -142,6 +145,7 @@ def test_the_number_of_bytes_and_messages_follows_from_the_trees(topology: Topol
         assert world.messages == edges
 
 
+@pytest.mark.slow
 @every_graph
 @for_each("victim", range(4))
 def test_if_an_agent_dies_the_others_finish_or_raise_peer_lost(topology: Topology, victim: int) -> None:
@@ -180,6 +184,7 @@ def test_lost_packets_in_one_direction_do_not_stop_the_other_one() -> None:
     assert world.now < 1.1 * (nbytes / rate + 2 * delay)
 
 
+@pytest.mark.slow
 @every_graph
 def test_the_predicted_time_is_close_to_the_simulated_time(topology: Topology) -> None:
     for nbytes in (4096, 1 << 20, 1 << 24):

@@ -62,6 +62,7 @@ def test_a_receive_from_any_finds_a_message_behind_more_than_a_window_of_others(
     assert run(kind, 2, once)[1] == [5.0]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @every_kind
 def test_receives_started_in_advance_fill_their_tensors(kind: str) -> None:
@@ -79,6 +80,7 @@ def test_receives_started_in_advance_fill_their_tensors(kind: str) -> None:
     assert all(run(kind, 3, once))
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @every_kind
 def test_a_tensor_may_be_modified_after_flush(kind: str) -> None:

@@ -87,6 +87,7 @@ def test_a_full_disk_stops_the_log_but_not_the_training(capfd: pytest.CaptureFix
     assert capfd.readouterr().err == "stretto: agent 3 stopped writing its event log: No space left on device\n"
 
 
+@pytest.mark.slow
 def test_the_log_of_a_day_stays_below_20_megabytes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Simulates a possible event every 50 ms, each as long as a real pulse event."""
     now = [0.0]

@@ -27,7 +27,13 @@ def split_hugging_face() -> Any:
 
 
 @pytest.mark.parametrize(
-    "split", [lambda: random_split(DATA, [150, 50])[0], split_tensors, split_hugging_face], ids=["Subset", "", "HF"]
+    "split",
+    [
+        lambda: random_split(DATA, [150, 50])[0],
+        split_tensors,
+        pytest.param(split_hugging_face, marks=pytest.mark.proof),
+    ],
+    ids=["Subset", "", "HF"],
 )
 def test_parts_that_were_split_without_a_seed_have_different_checksums(split: Callable[[], Any]) -> None:
     one, other = split(), split()

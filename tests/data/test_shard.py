@@ -275,6 +275,7 @@ def test_whole_batches_are_trained_exactly_once_an_epoch_when_agents_fail_or_joi
     team.check(samples)
 
 
+@pytest.mark.slow
 def test_loader_workers_keep_running_when_members_change() -> None:
     other_processes = children()
     team = Team(partial(Shard, Numbers(61), 3, workers=2), 3, 2)

@@ -65,6 +65,7 @@ def test_a_stream_that_each_worker_would_read_whole_raises_an_error() -> None:
     assert torch.cat(list(Shard(Whole(), 4, num_workers=1))).tolist() == list(range(23))
 
 
+@pytest.mark.slow
 def test_a_resumed_shard_yields_the_remaining_batches_of_the_workers() -> None:
     whole, first, rest = (Shard(Lines(), 4, num_workers=2, epochs=2) for _ in range(3))
     wanted, batches = [str(batch) for batch in whole], iter(first)
@@ -87,6 +88,7 @@ def test_a_run_that_resumes_with_other_workers_within_an_epoch_raises_an_error()
         next(iter(rest))
 
 
+@pytest.mark.proof
 def test_hugging_face_datasets_are_read_in_their_format() -> None:
     datasets: Any = pytest.importorskip("datasets", reason="Hugging Face datasets is an optional package")
     table = datasets.Dataset.from_dict(

@@ -64,7 +64,7 @@ def test_n_agents_equal_one_process_on_the_whole_batch(link: str, strategy: str)
             assert difference <= 1e-6
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, among="tcp|shm")
 @every_link
 def test_all_agents_have_the_same_digest_at_every_step_of_a_longer_run(link: str) -> None:
     lives = train(4, "allreduce", link, epochs=4, width=WIDE)

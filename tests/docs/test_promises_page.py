@@ -1,4 +1,4 @@
-"""docs/promises.md names tests that are there."""
+"""docs/promises.md names tests that are there, and that `make test` runs."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ import re
 from pathlib import Path
 
 import pytest
+import sampling
 
 ROOT = Path(__file__).parents[2]
-ROWS = [row for row in (ROOT / "docs" / "promises.md").read_text(encoding="utf-8").splitlines() if "tests/" in row]
+ROWS = [row for row in (ROOT / "docs" / "promises.md").read_text(encoding="utf-8").splitlines() if "| `tests/" in row]
 
 
 @pytest.mark.parametrize("row", ROWS, ids=lambda row: row.split("|")[2].strip()[:40])
@@ -20,3 +21,4 @@ def test_every_promise_names_its_tests(row: str) -> None:
             assert path.exists(), name
         else:
             assert path is not None and f"def {name}(" in path.read_text(encoding="utf-8"), name
+            assert f"{path.relative_to(ROOT)}::{name}" not in sampling.only_proofs

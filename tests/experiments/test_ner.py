@@ -115,6 +115,7 @@ def recording(trained: list[torch.nn.Module]) -> SingleAgent:
     return Agent()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", ["bilstm-crf", "transformer"])
 def test_entities_of_a_file_are_learned_and_predicted(model: str, tmp_path: Path) -> None:
     path, trained = written(tmp_path, TEXT * 20), list[torch.nn.Module]()
@@ -142,6 +143,7 @@ def test_word_vectors_beside_the_training_file_are_the_initial_embedding(tmp_pat
         ner.WORKLOAD.load(path)
 
 
+@pytest.mark.slow
 @pytest.mark.xdist_group("frameworks")  # (for its import of transformers)
 def test_a_pretrained_model_tags_words_of_several_tokens(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)

@@ -27,6 +27,7 @@ def write_texts(path: Path, count: int = 120, header: str = "text,label\n", form
     return path
 
 
+@pytest.mark.slow
 def test_texts_of_ones_own_are_learned(tmp_path: Path) -> None:
     path = write_texts(tmp_path / "own.csv")
     outcome = train(SingleAgent(), workloads.get("text"), "words", batch_size=16, epochs=3, data=path)

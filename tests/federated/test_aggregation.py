@@ -35,6 +35,7 @@ def test_krum_needs_enough_clients() -> None:
         parse("krum(2)", "aggregation").combine(HONEST, EVEN[:5])
 
 
+@pytest.mark.slow
 @pytest.mark.xdist_group("privacy")  # (for its import of opacus)
 def test_private_updates_are_clipped_and_noisy_and_the_cost_is_known() -> None:
     pytest.importorskip("opacus", reason="pip install 'stretto[privacy]'")
@@ -49,6 +50,7 @@ def test_private_updates_are_clipped_and_noisy_and_the_cost_is_known() -> None:
     assert 0 < once < often < rule.epsilon([1.0] * 100, 100)
 
 
+@pytest.mark.slow
 @pytest.mark.xdist_group("privacy")  # (for its import of opacus)
 def test_noise_of_the_clients_costs_more_than_that_of_the_server() -> None:
     pytest.importorskip("opacus", reason="pip install 'stretto[privacy]'")

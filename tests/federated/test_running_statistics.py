@@ -53,6 +53,7 @@ def test_a_client_with_absurd_statistics_does_not_spoil_the_median() -> None:
     assert server.weights[-2:].tolist() == pytest.approx([1.2, 1.04], abs=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.xdist_group("privacy")  # (for its import of opacus)
 @pytest.mark.parametrize("rule", ["clipped(1)", "clipped(1, median)", "private_mean(0.001, clip=1)"])
 def test_an_update_that_is_scaled_down_leaves_a_variance(rule: str) -> None:

@@ -72,6 +72,7 @@ def test_one_step_of_all_clients_is_a_step_of_one_process_on_all_data() -> None:
     assert all(torch.allclose(value, result.weights[name], atol=1e-6) for name, value in net.state_dict().items())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_every_strategy_learns_from_uneven_data(strategy: str) -> None:
     parts = splits.dirichlet(digits.load().train[1], 10, 0.5)
@@ -80,6 +81,7 @@ def test_every_strategy_learns_from_uneven_data(strategy: str) -> None:
     assert max(r.test["accuracy"] for r in result.history) > 0.75
 
 
+@pytest.mark.slow
 def test_the_result_does_not_depend_on_the_number_of_processes() -> None:
     def mislabel(number: int, y: Tensor) -> Tensor:
         return (y + random.randrange(2) + int(np.random.randint(2))) % 10
@@ -92,6 +94,7 @@ def test_the_result_does_not_depend_on_the_number_of_processes() -> None:
     assert all(torch.equal(x, results[1].weights[name]) for name, x in results[0].weights.items())
 
 
+@pytest.mark.slow
 def test_scaffold_finds_the_optimum_of_all_samples_together() -> None:
     """Client 1 has three times the samples of client 0, another optimum, and a steeper loss."""
     weights, optima, curvatures = (1, 3), (0.0, 1.0), (1.0, 2.0)
@@ -159,6 +162,7 @@ def test_a_simulated_secure_sum_is_the_mean() -> None:
     assert torch.equal(weights[0]["3.bias"], weights[1]["3.bias"])
 
 
+@pytest.mark.slow
 def test_lying_clients_spoil_the_mean_but_not_the_median() -> None:
     """A fifth of the clients trains on wrong labels, and with a higher rate."""
     parts = splits.dirichlet(digits.load().train[1], 10, 100.0)
@@ -176,6 +180,7 @@ def test_lying_clients_spoil_the_mean_but_not_the_median() -> None:
     assert min(accuracy(name) for name in ("median", "krum(2, keep=4)")) > 0.7
 
 
+@pytest.mark.slow
 def test_own_layers_stay_with_their_clients() -> None:
     """Each client has its own permutation of labels, which only its own last layer can learn."""
     y = digits.load().train[1]

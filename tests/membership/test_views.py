@@ -34,6 +34,7 @@ def view(*reports: Report, agents: tuple[Participant, ...] = AGENTS) -> View:
 # Random faults. For a longer search run `python tests/membership/fault_search.py 0 100000`.
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("start", range(0, 300, 50))
 def test_after_random_faults_all_processes_agree_and_continue(start: int) -> None:

@@ -188,6 +188,8 @@ def test_when_all_processes_are_killed_the_run_resumes_from_its_checkpoint(
     wanted = json.loads((alone / "0.json").read_text())
     assert 4 <= len(rest["losses"]) < 16
     assert rest["losses"] == pytest.approx(wanted["losses"][-len(rest["losses"]) :], rel=1e-5)
+    whole, _ = run(tmp_path / "whole", agents, "sharded=2")
+    assert rest["losses"] == whole["losses"][-len(rest["losses"]) :]
     with pytest.raises(DataError, match="has checkpoints of agents with sharded=2, and this one has one process"):
         Saver(kept, 1.0, Keep(), print).choose_checkpoint()
 

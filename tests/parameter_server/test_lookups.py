@@ -65,6 +65,7 @@ def trained(
     return it
 
 
+@pytest.mark.slow
 @STALENESS
 @pytest.mark.parametrize("seed", range(4))
 def test_rows_that_are_looked_up_respect_the_staleness_limit(staleness: int | None, seed: int) -> None:
@@ -89,6 +90,7 @@ def test_with_delay_compensation_all_replicas_know_each_agents_rows(seed: int) -
             assert torch.equal(stock.store.state()["sent"][uid].view(-1), table.view(-1)[slot.start : slot.stop])
 
 
+@pytest.mark.slow
 def test_an_agent_receives_only_the_rows_that_it_looks_up() -> None:
     """Eight agents use five of 1,500 rows of 64 numbers at a time. Both numbers contain what they push."""
     every, some = (trained(ServerOptions(slot=50_000, lazy=lazy), 0, 8, 1500, 64).nbytes for lazy in (False, True))

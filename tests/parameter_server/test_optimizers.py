@@ -35,6 +35,7 @@ def cut(elements: int, cuts: Sequence[int], border: int) -> list[Partition]:
     return found
 
 
+@pytest.mark.slow
 @dense
 @settings(max_examples=15, deadline=None)
 @given(seed=seeds, data=st.data())
@@ -76,6 +77,7 @@ def test_parameters_longer_than_a_range_have_the_same_bits(kind: str) -> None:
     assert torch.equal(values, whole)
 
 
+@pytest.mark.slow
 @tables
 @settings(max_examples=15, deadline=None)
 @given(seed=seeds, data=st.data())

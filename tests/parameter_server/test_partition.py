@@ -78,6 +78,7 @@ def bits(store: PartitionStore) -> Tensor:
 # -- staleness 0 ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", DENSE)
 @settings(max_examples=8, deadline=None)
 @given(
@@ -120,6 +121,7 @@ def test_with_staleness_0_rows_pushed_by_several_agents_are_averaged() -> None:
     assert store.rows_changed_since(0).tolist() == [0, 2, 7]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("before", [0, 1, 3])
 @pytest.mark.parametrize("members", [(1,), (1, 2)], ids=["alone", "two"])
@@ -179,6 +181,7 @@ def test_pushes_applied_on_arrival_cannot_be_rolled_back() -> None:
 # -- on arrival ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(data=st.data(), agents=st.integers(1, 5), bound=st.integers(1, 4))
 def test_agents_are_at_most_k_steps_ahead_and_reach_that(data: st.DataObject, agents: int, bound: int) -> None:
@@ -389,6 +392,7 @@ def test_changed_rows_are_those_that_were_pushed(data: st.DataObject) -> None:
         assert store.rows_changed_since(version).tolist() == sorted(set().union(*history[version:]))
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("kind", ["adam", "adagrad of a table"])
 @pytest.mark.parametrize(

@@ -179,6 +179,7 @@ def test_a_failure_costs_one_copy_of_each_partition(sizes: list[int], ranks: int
     assert all(len(set(a) - set(left[slot])) <= 1 for slot, a in enumerate(after) if 0 in before[slot])
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("current", [{}, {slot: tuple(range(300)) for slot in range(1200)}], ids=["nobody", "all"])
 def test_three_hundred_processes_are_assigned_quickly(current: dict[int, tuple[int, ...]]) -> None:

@@ -200,6 +200,7 @@ def test_random_schedules_converge_and_apply_every_update_exactly_once(mixing: A
     assert max(ratios) < 10
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @every_mixing
 @pytest.mark.parametrize("codec", ["int8", "int4", "ternary", "topk(0.5)", "feedback(topk(0.2))", "bf16"])
@@ -211,6 +212,7 @@ def test_lossy_codecs_do_not_change_the_sum_over_agents(mixing: Any, codec: str)
         assert not unanswered(agents)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @every_mixing
 @pytest.mark.parametrize("seeds", [range(5), pytest.param(range(5, 50), marks=pytest.mark.proof)], ids=str)
@@ -222,6 +224,7 @@ def test_agents_converge_without_gradients(mixing: Any, seeds: range) -> None:
         assert spread(torch.stack([a.x for a in agents])) < 1e-3 * spread(training.begin), f"seed {seed}"
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @every_mixing
 def test_agents_that_need_a_dead_agent_raise_peer_lost(mixing: Any) -> None:

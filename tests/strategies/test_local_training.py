@@ -115,7 +115,7 @@ def test_all_agents_end_with_equal_weights_and_train_every_sample_once(strategy:
 # Checkpoints
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, among="feedback.*-3$")  # (with outer momentum and residuals)
 @pytest.mark.parametrize("size", [3, 1])
 @pytest.mark.parametrize(
     ("strategy", "steps"),

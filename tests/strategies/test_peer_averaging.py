@@ -85,6 +85,7 @@ def test_gossip_on_the_complete_graph_gives_all_agents_the_same_mean(size: int) 
     assert torch.allclose(out[0].double(), torch.stack(xs).double().mean(0), atol=1e-6)
 
 
+@pytest.mark.slow
 @along_balanced
 def test_gossip_preserves_the_mean_up_to_rounding(graph: GossipGraph) -> None:
     world, xs = Simulator(8), numbers(8, dtype=torch.float32)
@@ -94,6 +95,7 @@ def test_gossip_preserves_the_mean_up_to_rounding(graph: GossipGraph) -> None:
     assert (torch.stack(xs).double().mean(0) - mean).abs().max() < 1e-6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("graph", [g for g in BALANCED if g not in (Matching(), OnePeer(), Complete())], ids=str)
 @pytest.mark.parametrize("size", [3, 4, 6, 12, 16])
 def test_gossip_converges_at_the_rate_of_the_spectral_gap(graph: GossipGraph, size: int) -> None:
@@ -146,6 +148,7 @@ def test_a_changing_graph_advances_once_per_averaging() -> None:
     assert distance(xs) < 1e-12
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(27)
 @pytest.mark.parametrize("codec", LOSSY, ids=str)
 @pytest.mark.parametrize("mixing", [Gossip(Matching(), rate=0.5), Gossip(Ring()), PushSum(RandomPush())], ids=str)
@@ -161,6 +164,7 @@ def test_no_codec_changes_the_sum_over_agents(mixing: PeerAveraging, codec: Code
         assert (summed - total).abs().max() < 2e-5 * scale
 
 
+@pytest.mark.slow
 def test_randomk_gossip_reaches_consensus() -> None:
     world, xs, known = Simulator(6), numbers(6), codec_slots(numbers(6))
     for clock in range(150):
@@ -184,6 +188,7 @@ def test_gossip_with_a_codec_of_several_passes_raises_a_usage_error(mixing: Peer
         averaged(Simulator(3), mixing, numbers(3), codec=parse("feedback(lowrank(2))", "codec"))
 
 
+@pytest.mark.slow
 @along_any
 @pytest.mark.parametrize("text", ["identity", "int8", "topk(0.1)"])
 def test_an_agent_sends_one_payload_to_each_of_its_receivers(graph: GossipGraph, text: str) -> None:
@@ -200,6 +205,7 @@ def test_an_agent_sends_one_payload_to_each_of_its_receivers(graph: GossipGraph,
             assert world.bytes == [len(row.sends_to) * nbytes for row in rows]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(6)
 @along_any
 @pytest.mark.parametrize("size", [1, 2, 3, 6, 9])
@@ -258,6 +264,7 @@ def test_host_mean_averages_within_each_machine_without_using_the_network(
     assert all(torch.equal(x, y) for x, y in zip(xs, numbers(len(hosts), 1000), strict=True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", STREAMS)
 @pytest.mark.parametrize("mixing", [Gossip(Ring()), PushSum(RandomPush()), HostMean()], ids=str)
 def test_peer_averaging_gives_the_same_result_on_sockets_as_in_the_simulator(kind: str, mixing: PeerAveraging) -> None:

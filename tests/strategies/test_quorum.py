@@ -137,6 +137,7 @@ def test_a_late_pseudo_gradient_is_included_in_the_next_round() -> None:
     assert not agents[3].xs[0].any()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [range(40), pytest.param(range(40, 1000), marks=pytest.mark.proof)], ids=str)
 def test_every_pseudo_gradient_is_used_exactly_once_in_random_schedules(seeds: range) -> None:
     """Each pseudo-gradient is 1 at its own index in each shard. A mean of m then adds 1/m at m indices. A lost
@@ -167,6 +168,7 @@ def test_every_pseudo_gradient_is_used_exactly_once_in_random_schedules(seeds: r
     assert min(merged, kept, late) > 100
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("codec", ["int8", "int4", "ternary", "topk(0.5)", "feedback(topk(0.2))", "bf16"])
 def test_owners_know_the_centre_of_every_agent_exactly_with_lossy_codecs(codec: str) -> None:

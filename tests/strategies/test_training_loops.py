@@ -55,10 +55,9 @@ MOMENTUM = {
 }
 """Strategies with an outer optimizer that has momentum."""
 ONE_OF_EACH_KIND = {"allreduce", "diloco", "async_gossip", "bsp"}
-"""Exchanges of gradients, of pseudo-gradients, with some peers, and with parameter servers."""
+"""Exchanges of gradients, of pseudo-gradients, with some peers, and with parameter servers. `make test` runs these;
+`make proofs` runs the other strategies."""
 SERVED = {"bsp", "ssp", "asp", "delayed_nesterov"}
-QUICK = ONE_OF_EACH_KIND | set(strategies.__all__[::3])
-"""What `make test` runs; `make proofs` runs all strategies."""
 
 
 def unless(quick: bool) -> list[pytest.MarkDecorator]:
@@ -69,11 +68,10 @@ def text(name: str) -> str:
     return (EXACT | OTHERS)[name]
 
 
-@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("name", "size"),
     [
-        pytest.param(name, size, marks=unless(name in QUICK and size == (3 if name in ONE_OF_EACH_KIND else 1)))
+        pytest.param(name, size, marks=unless(name in ONE_OF_EACH_KIND and size == (1 if name == "allreduce" else 3)))
         for name in strategies.__all__
         for size in (1, 3)
     ],
@@ -113,8 +111,9 @@ def check(name: str, lives: list[dict[str, Any]], steps: int) -> None:
     assert "exactly once" in life["proof"]
 
 
-@pytest.mark.sampled(3)
-@pytest.mark.parametrize("name", [pytest.param(name, marks=unless(name in QUICK)) for name in strategies.__all__])
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=unless(name in ONE_OF_EACH_KIND)) for name in strategies.__all__]
+)
 def test_several_losses_optimizers_and_scalers_train_as_in_one_process(name: str) -> None:
     """Weights that are loaded after ``prepare()``, or clamped by the script, are kept."""
     edited = name not in SERVED

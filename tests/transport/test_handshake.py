@@ -175,6 +175,7 @@ def test_random_bytes_are_always_refused(dials: bool, chunks: list[bytes], start
     assert not side.done
 
 
+@pytest.mark.slow
 @given(st.data())
 @settings(max_examples=60, deadline=None)
 def test_messages_may_arrive_in_pieces_of_any_size(data: st.DataObject) -> None:

@@ -84,6 +84,7 @@ def in_order_of_ranks(size: int, numel: int, dtype: torch.dtype) -> Tensor:
     return total.mul_(after)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16, torch.float16], ids=str)
 @pytest.mark.parametrize("numel", [0, 1, 777, SMALL_BYTES // 4, SMALL_BYTES // 4 + 1, 200_003])
@@ -167,6 +168,7 @@ def test_a_finished_round_can_be_read_after_the_world_has_ended(numel: int) -> N
         assert torch.equal(got, in_order_of_ranks(2, numel, torch.float32))
 
 
+@pytest.mark.slow
 @for_each("numel", [10, SMALL_BYTES])
 def test_results_of_a_long_round_are_not_mixed_up_after_the_world_has_ended(numel: int) -> None:
     """The round has more buckets than there are slots, or requests."""

@@ -21,7 +21,7 @@ class FedAvg(FederatedStrategy):
     1602.05629), algorithm 1.
 
     >>> str(FedAvg(20, epochs=5, codec="int8"))
-    'fedavg(20, epochs=5, codec=int8)'
+    'fedavg(20, 5, codec=int8)'
     """
 
 

@@ -1,0 +1,35 @@
+"""Chooses the cases of tests with the marker ``sampled`` that `make test` runs. The others are proofs."""
+
+from __future__ import annotations
+
+import re
+import zlib
+from collections.abc import Sequence
+
+import pytest
+
+only_proofs: set[str] = set()
+"""The collected tests of which `make test` runs no case, as ``path::name``."""
+
+
+def mark_proofs(items: Sequence[pytest.Item]) -> None:
+    """Mark all but a sample of the cases of each sampled test as proofs."""
+    tests: dict[str, list[pytest.Item]] = {}
+    for item in items:
+        cases = tests.setdefault(item.nodeid.partition("[")[0], [])
+        if not item.get_closest_marker("proof"):
+            cases.append(item)
+    for name, cases in tests.items():
+        if not cases:
+            only_proofs.add(name)
+        elif marker := cases[0].get_closest_marker("sampled"):
+            for item in set(cases) - sample(name, cases, *marker.args, **marker.kwargs):
+                item.add_marker("proof")
+
+
+def sample(name: str, cases: Sequence[pytest.Item], count: int, among: str = "") -> set[pytest.Item]:
+    """Return ``count`` cases, evenly spread over those whose id matches the regular expression ``among``."""
+    # (If cases are named on the command line, none may match. Then one of them is run all the same.)
+    found = [item for item in cases if re.search(among, item.name.partition("[")[2][:-1])] or cases
+    first = zlib.crc32(name.encode())  # tests differ in where they begin, else all would use the same link
+    return {found[(first + i * len(found) // count) % len(found)] for i in range(count)}
