@@ -69,11 +69,13 @@ ABOUT: Final = (
     "error.\n\n"
     "Speeds are those of short trainings. They, and their ratios within a turn, are medians; the start of the "
     "processes does not count. The last column is the return after the time that one process takes for the whole "
-    "training."
+    "training, from the speed and the returns over steps."
 )
-WITHOUT_RLLIB: Final = (
-    "RLlib is missing: at its start Ray connects a UDP socket to a public address to learn its own, and no setting was "
-    "found that prevents this in all of its processes."
+ABOUT_PEERS: Final = (
+    "RLlib and TorchRL are made for larger networks and more cores than these. RLlib runs four learners and four "
+    "collectors, and initializes its last layers in its own way. TorchRL's collectors act while one process trains, so "
+    "their policy is one update old. In TorchRL 0.15.0 their rollouts overwrite each other; the benchmark corrects "
+    "that."
 )
 
 
@@ -191,10 +193,10 @@ def main() -> None:
         runs.add(Run(*plan.key, outcome))
         print(*plan.key, f"{outcome.speed:,.0f} steps a second, return {outcome.returns[-1]:.1f}", flush=True)
     where, measured = msgspec.structs.replace(machine(), load=None), {name for run in runs.all for name in run.key[1:3]}
-    missing = [name for name in (*(task.name for task in TASKS), *SYSTEMS) if name not in {*measured, "RLlib"}]
+    missing = [name for name in (*(task.name for task in TASKS), *SYSTEMS) if name not in measured]
     about = f"{ABOUT} {NOT_MEASURED}: not measured."
     about += f" Without results yet: {', '.join(missing)}." if missing else ""
-    about += "" if "RLlib" in measured else f"\n\n{WITHOUT_RLLIB}"
+    about += f"\n\n{ABOUT_PEERS}" if measured & PEERS.keys() else ""
     about += f"\n\n{options.note}" if options.note else ""
     pages.write(options.folder, "rl", "Reinforcement learning beside other systems", about, sections(runs.all), where)
 

@@ -117,6 +117,7 @@ def task_table(results: Results, task: Task) -> Section:
                 name_of(system, trainings),
                 f"{speed:,.0f}" if speed else NOT_MEASURED,
                 f"{ratio:.2f}" if ratio else NOT_MEASURED,
+                str(len(results.find(SPEEDS, task, system)) or NOT_MEASURED),
                 str(len(trainings) or NOT_MEASURED),
                 *(spread_text(results.returns(task, system, mark)) for mark in MARKS),
                 spread_text(results.mean_returns(task, system)),
@@ -125,7 +126,7 @@ def task_table(results: Results, task: Task) -> Section:
         )
     marks = [f"return after {mark * task.steps:,.0f} steps" for mark in MARKS]
     after = [f"return after {seconds:.0f} s"] if alone else []
-    headers = ("", "steps a second", "/ apart", "seeds", *marks, "mean return", *after)
+    headers = ("", "steps a second", "/ apart", "turns", "seeds", *marks, "mean return", *after)
     return Section(title=task.name, headers=headers, cells=tuple(cells))
 
 
