@@ -116,7 +116,7 @@ def test_a_teacher_that_differs_between_agents_is_named() -> None:
         agents(2, teachers_follow)
 
 
-@pytest.mark.sampled(7)
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("link", LINKS)
 @pytest.mark.parametrize(
     ("does", "arguments", "words"),

@@ -85,6 +85,7 @@ def test_agents_of_one_machine_share_its_link() -> None:
     assert found.seconds == pytest.approx(4 * NBYTES / RATE, rel=0.01)  # two agents, each to two on the other machine
 
 
+@pytest.mark.proof
 @pytest.mark.slow
 def test_a_law_from_few_agents_holds_for_twice_as_many() -> None:
     sizes = (8, 16, 32)
@@ -100,6 +101,7 @@ def test_more_than_can_be_simulated_are_scaled_and_it_is_said() -> None:
     assert found[1].error > found[0].error and found[1].agents == 10_000
 
 
+@pytest.mark.proof
 @pytest.mark.slow
 def test_costs_are_found_from_how_long_steps_took() -> None:
     true = Costs(message=300e-6, byte=20e-9, order=5e-3, share=0.8)

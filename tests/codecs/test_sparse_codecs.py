@@ -43,6 +43,7 @@ def topk_by_sorting(x: Tensor, k: int) -> Tensor:
 # topk and threshold
 
 
+@pytest.mark.sampled(9)
 @pytest.mark.slow
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
 @pytest.mark.parametrize("levels", [3, 60_000], ids=["ties", "few ties"])

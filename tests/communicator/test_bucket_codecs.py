@@ -100,6 +100,7 @@ def gradients(size: int, number: int) -> list[Tensor]:
     return [torch.randn(GRADIENTS + EXTRAS, generator=generator) for _ in range(size)]
 
 
+@pytest.mark.sampled(13)
 @pytest.mark.slow
 @every_codec
 @pytest.mark.parametrize("topology", ["auto", "ring", "star", "tree", "double_tree", "butterfly"])
@@ -110,6 +111,7 @@ def test_gradients_are_compressed_and_values_sent_with_them_are_not(codec: str, 
     assert not torch.equal(mean[:GRADIENTS], exact[:GRADIENTS])
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.slow
 @every_codec
 def test_rolling_back_a_round_restores_the_codec_state(codec: str) -> None:
@@ -122,6 +124,7 @@ def test_rolling_back_a_round_restores_the_codec_state(codec: str) -> None:
         assert torch.equal(agents.step(gradients(3, number)), twin.step(gradients(3, number)))
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.slow
 @every_codec
 def test_rolling_back_after_the_world_ended_keeps_the_earlier_residual(codec: str) -> None:
@@ -160,6 +163,7 @@ def test_error_feedback_loses_nothing_when_members_change(codec: str) -> None:
     torch.testing.assert_close(total_output + agents.mean_residual(), total_input, atol=1e-4, rtol=1e-4)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.slow
 @every_codec
 def test_joining_agents_use_the_same_random_numbers(codec: str) -> None:

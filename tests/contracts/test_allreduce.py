@@ -130,6 +130,7 @@ def test_a_mean_in_other_memory_has_the_same_bits_and_leaves_the_tensor_unchange
             assert torch.equal(mean, same)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.slow
 @every_graph
 @for_each("size", [2, 5, 8])

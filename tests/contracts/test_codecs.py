@@ -90,6 +90,7 @@ def test_payloads_have_the_declared_size(codec: Codec, case: Case) -> None:
         assert [(tensor.dtype, tensor.ndim) for tensor in tensors] == [(torch.uint8, 1)]
 
 
+@pytest.mark.sampled(13)
 @each
 @given(cases(rounds=True))
 def test_encoding_modifies_neither_the_tensor_nor_the_state(codec: Codec, case: Case) -> None:
@@ -105,6 +106,7 @@ def test_encoding_modifies_neither_the_tensor_nor_the_state(codec: Codec, case: 
     assert same(first.states, again.states)
 
 
+@pytest.mark.sampled(13)
 @each
 @given(cases(rounds=True))
 def test_a_saved_and_loaded_state_gives_the_same_results(codec: Codec, case: Case) -> None:
@@ -121,6 +123,7 @@ def saved(state: Any) -> Any:
     return unpack(pack(state, lambda nbytes: torch.empty(nbytes, dtype=torch.uint8)))
 
 
+@pytest.mark.sampled(13)
 @each
 @for_each("dtype", DTYPES)
 def test_all_agents_decode_exactly_the_same_values(codec: Codec, dtype: torch.dtype) -> None:
@@ -163,6 +166,7 @@ SIGMAS = 5.3
 """Limit for 16 nearly normal statistics of 1,000 draws: a correct codec fails with a probability of 1e-6."""
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("codec", [c for c in CODECS if c.unbiased], ids=str)
 def test_the_expected_value_of_unbiased_codecs_is_the_tensor(codec: Codec) -> None:
     x = filled((600,), "normal", torch.float32, 1)
@@ -236,6 +240,7 @@ def test_allowed_nan_and_infinity_are_decoded_but_do_not_damage_the_state(
     assert alone(codec, x, like, bad.states[0]).decoded[0].isfinite().all()
 
 
+@pytest.mark.sampled(11)
 @alone_read
 @given(data=st.data())
 def test_a_damaged_payload_raises_an_error_or_gives_finite_values(codec: Codec, data: st.DataObject) -> None:

@@ -28,6 +28,7 @@ def check(tally: Tally, seeds: range) -> None:
     assert tally.outcomes["ended"] > len(seeds) * 3 // 4
 
 
+@pytest.mark.sampled(9)
 @every_strategy
 @pytest.mark.parametrize("seeds", [FEWER, SOME], ids=str)
 def test_without_faults_all_agents_end_with_the_weights_of_a_single_process(strategy: Strategy, seeds: range) -> None:

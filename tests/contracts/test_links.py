@@ -54,6 +54,7 @@ def test_a_receive_from_any_returns_the_source(kind: str) -> None:
     assert run(kind, 4, once)[0] == [(1, 10), (2, 20), (3, 30)]
 
 
+@pytest.mark.sampled(11)
 @pytest.mark.slow
 @every_kind
 @pytest.mark.parametrize("early", [False, True], ids=["posted before", "posted after"])
@@ -83,6 +84,7 @@ def test_a_receive_fills_the_given_tensor(kind: str, early: bool, numel: int) ->
     assert run(kind, 2, once) == [True, True]
 
 
+@pytest.mark.sampled(13)
 @pytest.mark.slow
 @every_kind
 @pytest.mark.parametrize("early", [False, True], ids=["posted before", "posted after"])

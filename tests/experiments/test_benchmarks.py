@@ -234,6 +234,7 @@ def test_a_benchmark_writes_its_rows_as_json(tmp_path: Path) -> None:
     assert {row["contender"] for row in found["section"]["data"]} >= {"shm, through the communicator", "Gloo"}
 
 
+@pytest.mark.proof
 @pytest.mark.slow
 @pytest.mark.network
 def test_ctrl_c_leaves_no_process_behind() -> None:

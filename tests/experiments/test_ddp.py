@@ -12,6 +12,7 @@ pytestmark = [pytest.mark.network, pytest.mark.usefixtures("forked_agents")]
 JOB = Job(workload="digits", model="mlp", strategy="allreduce", link="tcp", batch_size=16, seed=0, folder="", epochs=3)
 
 
+@pytest.mark.proof
 def test_ddp_reaches_the_accuracy_of_allreduce() -> None:
     ours = launch(JOB, 2, lambda progress: None, print)
     job = msgspec.structs.replace(JOB, strategy="ddp")

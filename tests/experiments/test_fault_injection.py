@@ -265,6 +265,7 @@ with open(os.environ["STRETTO_TRACE"], "a", buffering=1) as trace:
 """
 
 
+@pytest.mark.proof
 @pytest.mark.network
 @pytest.mark.skipif(
     os.geteuid() != 0 or not os.path.exists("/dev/net/tun"), reason="an emulated network needs root and a TUN device"

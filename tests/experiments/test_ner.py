@@ -115,6 +115,7 @@ def recording(trained: list[torch.nn.Module]) -> SingleAgent:
     return Agent()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("model", ["bilstm-crf", "transformer"])
 def test_entities_of_a_file_are_learned_and_predicted(model: str, tmp_path: Path) -> None:

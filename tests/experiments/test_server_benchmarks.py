@@ -77,6 +77,7 @@ def test_the_rate_covers_both_agents_and_both_directions() -> None:
     assert parameter_server.rate(row) == pytest.approx(4 * 104.8576e6 * parameter_server.CALLS["100 MB"] / 0.1 / 1e9)
 
 
+@pytest.mark.proof
 @pytest.mark.network
 @pytest.mark.parametrize(
     "peer",
@@ -91,6 +92,7 @@ def test_every_other_system_applies_each_push_once(peer: Peer) -> None:
     assert {row.contender for row in section.data} == {peer.name}  # a lost push raises an error
 
 
+@pytest.mark.proof
 @pytest.mark.network
 def test_stretto_applies_each_push_once() -> None:
     section = parameter_server.run(["tcp", "shm"], ["4 KB"], "", lambda line: None, rounds=1, peers=())

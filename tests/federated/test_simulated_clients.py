@@ -72,6 +72,7 @@ def test_one_step_of_all_clients_is_a_step_of_one_process_on_all_data() -> None:
     assert all(torch.allclose(value, result.weights[name], atol=1e-6) for name, value in net.state_dict().items())
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_every_strategy_learns_from_uneven_data(strategy: str) -> None:
@@ -162,6 +163,7 @@ def test_a_simulated_secure_sum_is_the_mean() -> None:
     assert torch.equal(weights[0]["3.bias"], weights[1]["3.bias"])
 
 
+@pytest.mark.proof
 @pytest.mark.slow
 def test_lying_clients_spoil_the_mean_but_not_the_median() -> None:
     """A fifth of the clients trains on wrong labels, and with a higher rate."""

@@ -232,6 +232,7 @@ def test_requests_wait_for_a_server_that_restarts(run: Run) -> None:
     until(lambda: uids(a) == [1])
 
 
+@pytest.mark.sampled(1)
 def test_a_store_that_does_not_answer_raises_an_error(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     a = run.open()
     for module in (zookeeper, etcd_client):
@@ -310,6 +311,7 @@ def test_joining_processes_find_the_addresses_of_all_participants(run: Run) -> N
     assert join_addresses(run.open()) == ("10.0.0.2:1", "10.0.0.3:1", "10.0.0.1:2")
 
 
+@pytest.mark.sampled(1)
 def test_the_store_voter_repeats_a_request_until_the_store_answers(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     a = run.open()
     answers: queue.SimpleQueue[Answer] = queue.SimpleQueue()

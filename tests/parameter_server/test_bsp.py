@@ -30,6 +30,7 @@ def test_bsp_equals_all_reduce(kind: str, size: int, link: str) -> None:
     assert len({life["digest"] for life in served}) == 1
 
 
+@pytest.mark.proof
 def test_runs_are_identical_for_all_partition_sizes_and_replicas() -> None:
     runs = [agents(3, train, s) for s in ("bsp", "bsp", "bsp(slot=1024)", "bsp(replicas=1)", "bsp(replicas=3)")]
     assert runs[1:] == runs[:-1]

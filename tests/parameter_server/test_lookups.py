@@ -65,6 +65,7 @@ def trained(
     return it
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.slow
 @STALENESS
 @pytest.mark.parametrize("seed", range(4))

@@ -35,6 +35,7 @@ def cut(elements: int, cuts: Sequence[int], border: int) -> list[Partition]:
     return found
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.slow
 @dense
 @settings(max_examples=15, deadline=None)

@@ -161,6 +161,7 @@ def test_a_sample_that_was_never_pushed_is_detected() -> None:
 # Whole runs
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("agents", [1, 2, 3])
 @pytest.mark.parametrize("seed", range(3))
 def test_simulated_bsp_equals_allreduce(seed: int, agents: int) -> None:

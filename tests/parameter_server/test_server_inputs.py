@@ -162,7 +162,7 @@ REFUSED: dict[str, tuple[Callable[..., None], str]] = {
 }
 
 
-@pytest.mark.sampled(7)
+@pytest.mark.sampled(4)
 @pytest.mark.network
 @pytest.mark.parametrize("what", REFUSED)
 def test_all_agents_get_an_error_message(what: str) -> None:

@@ -318,6 +318,7 @@ def run(*arguments: str) -> Any:
     return CliRunner().invoke(command, ["simulate", *arguments])
 
 
+@pytest.mark.proof
 @pytest.mark.slow
 def test_the_simulate_command_reports_every_strategy(tmp_path: Path) -> None:
     path = tmp_path / "result.json"

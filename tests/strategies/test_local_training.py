@@ -86,7 +86,7 @@ def test_post_local_sgd_equals_all_reduce_before_its_start() -> None:
     assert nearly_equal(post[0]["weights"], reduced[0]["weights"])
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.sampled(3)
 @every_link
 @pytest.mark.parametrize(
     "strategy",

@@ -193,6 +193,7 @@ every_deal = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.proof
 @same_worker
 @pytest.mark.slow
 @every_deal

@@ -95,6 +95,7 @@ def test_gossip_preserves_the_mean_up_to_rounding(graph: GossipGraph) -> None:
     assert (torch.stack(xs).double().mean(0) - mean).abs().max() < 1e-6
 
 
+@pytest.mark.sampled(7)
 @pytest.mark.slow
 @pytest.mark.parametrize("graph", [g for g in BALANCED if g not in (Matching(), OnePeer(), Complete())], ids=str)
 @pytest.mark.parametrize("size", [3, 4, 6, 12, 16])
@@ -149,7 +150,7 @@ def test_a_changing_graph_advances_once_per_averaging() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(27)
+@pytest.mark.sampled(11)
 @pytest.mark.parametrize("codec", LOSSY, ids=str)
 @pytest.mark.parametrize("mixing", [Gossip(Matching(), rate=0.5), Gossip(Ring()), PushSum(RandomPush())], ids=str)
 def test_no_codec_changes_the_sum_over_agents(mixing: PeerAveraging, codec: Codec) -> None:
@@ -164,6 +165,7 @@ def test_no_codec_changes_the_sum_over_agents(mixing: PeerAveraging, codec: Code
         assert (summed - total).abs().max() < 2e-5 * scale
 
 
+@pytest.mark.proof
 @pytest.mark.slow
 def test_randomk_gossip_reaches_consensus() -> None:
     world, xs, known = Simulator(6), numbers(6), codec_slots(numbers(6))
@@ -188,6 +190,7 @@ def test_gossip_with_a_codec_of_several_passes_raises_a_usage_error(mixing: Peer
         averaged(Simulator(3), mixing, numbers(3), codec=parse("feedback(lowrank(2))", "codec"))
 
 
+@pytest.mark.sampled(7)
 @pytest.mark.slow
 @along_any
 @pytest.mark.parametrize("text", ["identity", "int8", "topk(0.1)"])
@@ -264,6 +267,7 @@ def test_host_mean_averages_within_each_machine_without_using_the_network(
     assert all(torch.equal(x, y) for x, y in zip(xs, numbers(len(hosts), 1000), strict=True))
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", STREAMS)
 @pytest.mark.parametrize("mixing", [Gossip(Ring()), PushSum(RandomPush()), HostMean()], ids=str)

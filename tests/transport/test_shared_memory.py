@@ -84,6 +84,7 @@ def in_order_of_ranks(size: int, numel: int, dtype: torch.dtype) -> Tensor:
     return total.mul_(after)
 
 
+@pytest.mark.sampled(25)
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16, torch.float16], ids=str)
