@@ -24,6 +24,18 @@ SAMPLES, BATCH = 61, 4
 """The number of samples is prime, so agents' batches are uneven."""
 
 
+def wait_for_joining_agent(agent: Agent) -> None:
+    """Wait until another agent asks to join, or has joined. For runs in which this happens once.
+
+    The request is visible only until the next view, which another member may bring about while this one sleeps.
+    """
+    communicator, log = agent._components.communicator, Path(f"/proc/self/fd/{agent.event_log._file}")
+    assert communicator is not None
+    agent.event_log.event("waits")
+    while not communicator.agent_waiting_to_join and "can join" not in log.read_text():
+        time.sleep(0.01)
+
+
 def model(width: int = 16) -> nn.Sequential:
     """Use float64, so that results do not depend on the order of additions."""
     torch.manual_seed(11)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import os
 import signal
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
+from dying_agents import wait_for_joining_agent
 from processes import Died, agents, running
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import StepLR
@@ -240,14 +240,6 @@ def test_several_agents_resume_a_loop_over_epochs(tmp_path: Path) -> None:
 
 MANY = torch.arange(240.0)[:, None] / 240
 ROUNDS = 4
-
-
-def wait_for_joining_agent(agent: Agent) -> None:
-    """Wait until another agent asks to join, which the test starts now."""
-    assert agent._components.communicator is not None
-    agent.event_log.event("waits")
-    while not agent._components.communicator.agent_waiting_to_join:
-        time.sleep(0.01)
 
 
 def rejoin(agent: Agent, life: int, strategy: str, seeds: bool) -> Any:

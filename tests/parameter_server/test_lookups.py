@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -10,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 from chains import Chains, Life
-from dying_agents import BATCH, KILLED, SAMPLES, data, kill_this_agent
+from dying_agents import BATCH, KILLED, SAMPLES, data, kill_this_agent, wait_for_joining_agent
 from processes import agents, running
 from torch import Tensor, nn
 from torch.nn import functional
@@ -161,8 +160,6 @@ def test_a_lost_table_is_put_together_from_the_rows_of_all_agents(strategy: str)
 
 def dies(agent: Agent, life: int, strategy: str) -> dict[str, Any]:
     """Agent 1 dies in the third step of its first life. The others keep their fourth batch until it returns."""
-    communicator = agent._components.communicator
-    assert communicator is not None
     net = Words()
     net, optimizer = agent.prepare(net, SGD(net.parameters(), lr=0.1), strategy=strategy)
     shard = agent.shard(data(), BATCH, epochs=6, seed=3)
@@ -170,8 +167,8 @@ def dies(agent: Agent, life: int, strategy: str) -> dict[str, Any]:
         functional.cross_entropy(net(numbers % 50), y).backward()
         if agent.label == 1 and life == 0 and shard.batches_drawn == 3:
             kill_this_agent()
-        while agent.label != 1 and shard.batches_drawn == 4 and not communicator.agent_waiting_to_join:
-            time.sleep(0.005)
+        if agent.label != 1 and shard.batches_drawn == 4:
+            wait_for_joining_agent(agent)
         optimizer.step()
         optimizer.zero_grad()
     return {"digest": agent.digest(), "proof": shard.proof()}

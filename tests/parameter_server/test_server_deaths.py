@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 import torch
-from dying_agents import BATCH, KILLED, SAMPLES, data, every_link, kill_this_agent, model
+from dying_agents import BATCH, KILLED, SAMPLES, data, every_link, kill_this_agent, model, wait_for_joining_agent
 from processes import DEADLINE, Run, running
 from pushers import OPTIMIZERS
 from torch import nn
@@ -282,7 +282,6 @@ def test_a_paused_agent_returns_with_the_shared_weights(strategy: str, tmp_path:
 
 def stand_at_the_end(agent: Agent, life: int) -> dict[str, Any]:
     """Train one epoch. Agent 0 keeps its last batch until an agent asks to join; then all agents compare a value."""
-    assert agent._components.communicator is not None
     net = model()
     net, optimizer = agent.prepare(net, OPTIMIZERS["momentum"](net.parameters()), strategy="asp")
     shard = agent.shard(data(), BATCH, seed=3)
@@ -290,8 +289,8 @@ def stand_at_the_end(agent: Agent, life: int) -> dict[str, Any]:
         agent.event_log.event("drawn", step=shard.batches_drawn, samples=numbers.tolist())
         if agent.label == 1:
             kill_this_agent()
-        while (agent.label, shard.batches_drawn) == (0, 2) and not agent._components.communicator.agent_waiting_to_join:
-            time.sleep(0.005)
+        if (agent.label, shard.batches_drawn) == (0, 2):
+            wait_for_joining_agent(agent)
         functional.cross_entropy(net(x), y).backward()
         optimizer.step()
         optimizer.zero_grad()
