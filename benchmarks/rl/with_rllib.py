@@ -71,6 +71,8 @@ def make_config(task: Task, seed: int) -> PPOConfig:
     if task.actors > 1:
         register_env(task.name, lambda _: ParallelPettingZooEnv(_make_world(task.name)))
         config = config.multi_agent(policies={"shared"}, policy_mapping_fn=lambda *_, **__: "shared")
+        # Minibatches count the steps of actors, and the batch those of worlds. RLlib would refuse the larger number.
+        config = config.experimental(_validate_config=False)
     return config
 
 
