@@ -25,6 +25,8 @@ _GRPC_THREAD: Final = "event_engine"
 """Name of the threads that gRPC runs as long as a channel or a server exists."""
 _DIAL_TIMEOUT: Final = 3.0
 """Seconds to wait for one address."""
+_CLOSE_TIMEOUT: Final = 1.0
+"""Seconds that streams have at the end to deliver what was written last."""
 _OPTIONS: Final = (
     ("grpc.max_send_message_length", -1),
     ("grpc.max_receive_message_length", -1),
@@ -112,7 +114,7 @@ class GrpcTunnel:
     def close(self) -> None:
         for channel in self._channels:
             channel.close()
-        self._server.stop(None)
+        self._server.stop(_CLOSE_TIMEOUT).wait()
 
     def _handle_stream(self, incoming: Iterable[bytes], _: Any) -> Iterator[bytes]:
         """Serve a stream that another process has opened."""

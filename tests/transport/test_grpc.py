@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import queue
 import socket
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
 import pytest
@@ -43,3 +44,22 @@ def test_a_quiet_connection_stays_open() -> None:
     A process that has used gRPC may hang when it is forked, so this has one of its own.
     """
     assert run_in_fork(_keep_quiet) == b"still here"
+
+
+def _write_and_close(size: int) -> int:
+    """Return how many bytes arrive from a server that closes its tunnel right after it has written them."""
+    grpc._CLOSE_TIMEOUT = 20.0  # type: ignore[misc]
+    accepted: queue.SimpleQueue[socket.socket] = queue.SimpleQueue()
+    with reserve_tcp() as reserved, closing(grpc.GrpcTunnel(0)) as client, ThreadPoolExecutor(1) as reader:
+        port = reserved.getsockname()[1]
+        with closing(grpc.GrpcTunnel(port)) as server:
+            server.accept_connections(accepted.put)
+            near = client.dial(Member(0, "here", 0, (f"127.0.0.1:{port}",)))
+            arrived = reader.submit(near.makefile("rb").read)
+            with accepted.get(timeout=20) as far:
+                far.sendall(bytes(size))
+        return len(arrived.result(timeout=20))
+
+
+def test_what_was_written_last_arrives_although_the_tunnel_is_closed() -> None:
+    assert run_in_fork(lambda: _write_and_close(8 << 20)) == 8 << 20
