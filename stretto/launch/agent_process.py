@@ -120,7 +120,7 @@ class ProcessRun:
 
     @property
     def has_failed_to_act(self) -> bool:
-        """Whether an environment or the policy has ended the script. That is no reason for the others to end."""
+        """Whether the script has ended with ``ActingFailed``: its environment or policy has failed."""
         return (self.held_traceback.last_error() or "").startswith(f"{ActingFailed.__module__}.{ActingFailed.__name__}")
 
     def set_exit_code(self, code: int, now: float) -> None:

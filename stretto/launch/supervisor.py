@@ -1,10 +1,10 @@
 """Supervises the agents of one launch: restarts them, or ends all together.
 
-* An agent that is killed is restarted with the same number, while the others train and keep the model for it. If
-  these die too before it has joined them, the run ends.
+* An agent that is killed is restarted with the same number, while the others train and keep the model for it.
 * So is an agent whose environment has failed in reinforcement learning (its error is an ``ActingFailed``).
 * So is an agent that lost the others (its error is a ``NetworkError``), unless within a moment another agent turns out
   to be the cause.
+* If all agents with the model die before a restarted one has joined them, the run ends.
 * An agent whose script failed ends the run, because the others would fail for the same reason. Its traceback is shown,
   those of the others are not. All process groups, with communicators and data loaders, get SIGTERM, and SIGKILL a
   moment later.
@@ -38,7 +38,7 @@ from stretto.membership.next_view import describe_members
 _CAUSE_SECONDS: Final = 1.0
 """How long to wait for the cause when the first agent to fail only lost another one."""
 _SAME_FAULT_SECONDS: Final = 3.0
-"""How long to wait before a restart after a fault of an environment: those of all others may have it too."""
+"""Delay of a restart after an environment has failed. If all agents fail within it, the run ends instead."""
 _TERMINATE_SECONDS: Final = 1.2
 """Time between SIGTERM and SIGKILL; everything ends within 2 s."""
 _IDLE_SERVER_SECONDS: Final = 15.0

@@ -39,7 +39,7 @@ from stretto.membership.rendezvous import label_taken
 from stretto.membership.state import LEFT, NO_BALLOT, RUN_IS_OVER
 
 MODEL_LOST: Final = "training cannot continue: all agents that had the model have died and were started again"
-"""How the message begins that says so. A launcher that reads it ends the run."""
+"""A launcher ends the run when it reads this text in the output of its processes."""
 LEAVE_DELAY: Final = 1.0
 """Seconds that the leader waits after a member has left, since other agents may be about to leave too."""
 LABEL_DELAY: Final = 3.5
