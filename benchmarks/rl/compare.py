@@ -73,7 +73,7 @@ ABOUT: Final = (
 )
 ABOUT_PEERS: Final = (
     "RLlib and TorchRL are made for larger networks and more cores than these. RLlib runs four learners and four "
-    "collectors, and initializes its last layers in its own way. TorchRL's collectors act while one process trains, so "
+    "collectors; each learner normalizes its own advantages. TorchRL's collectors act while one process trains, so "
     "their policy is one update old. In TorchRL 0.15.0 their rollouts overwrite each other; the benchmark corrects "
     "that."
 )

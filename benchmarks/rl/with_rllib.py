@@ -8,23 +8,52 @@ from typing import Any
 import msgspec
 import numpy as np
 import ray
+import torch
 from ray.rllib.algorithms.ppo import PPOConfig
+from ray.rllib.algorithms.ppo.torch.default_ppo_torch_rl_module import DefaultPPOTorchRLModule
+from ray.rllib.algorithms.ppo.torch.ppo_torch_learner import PPOTorchLearner
 from ray.rllib.core.rl_module.default_model_config import DefaultModelConfig
+from ray.rllib.core.rl_module.rl_module import RLModuleSpec
 from ray.rllib.env.wrappers.pettingzoo_env import ParallelPettingZooEnv
 from ray.tune.registry import register_env
 
 from benchmarks.rl.task import (
+    ADAM_EPSILON,
     CLIP,
     HIDDEN,
     HIDDEN_GAIN,
     MAX_GRAD_NORM,
+    POLICY_GAIN,
     PROCESSES,
     VALUE_COEFFICIENT,
+    VALUE_GAIN,
     Case,
     Recorder,
     Task,
     print_outcome,
 )
+
+
+class Networks(DefaultPPOTorchRLModule):  # type: ignore[misc]
+    """RLlib's networks, whose last layers are initialized as in the other systems. No setting of RLlib does that."""
+
+    def setup(self) -> None:
+        super().setup()
+        for head, gain in ((self.pi, POLICY_GAIN), (self.vf, VALUE_GAIN)):
+            weight, bias = head.parameters()
+            torch.nn.init.orthogonal_(weight, gain)
+            torch.nn.init.zeros_(bias)
+
+
+class Learner(PPOTorchLearner):  # type: ignore[misc]
+    """RLlib's learner, with the same Adam as in the other systems."""
+
+    def configure_optimizers_for_module(self, module_id: str, config: PPOConfig) -> None:
+        parameters = self.get_parameters(self.module[module_id])
+        optimizer = torch.optim.Adam(parameters, eps=ADAM_EPSILON)
+        self.register_optimizer(
+            module_id=module_id, optimizer=optimizer, params=parameters, lr_or_lr_schedule=config.lr
+        )
 
 
 def log_return(*, episode: Any, prev_episode_chunks: list[Any], metrics_logger: Any, **_: Any) -> None:
@@ -49,7 +78,7 @@ def make_config(task: Task, seed: int) -> PPOConfig:
         PPOConfig()
         .environment(task.name)
         .env_runners(num_env_runners=PROCESSES, num_envs_per_env_runner=worlds, num_cpus_per_env_runner=1)
-        .learners(num_learners=PROCESSES, num_cpus_per_learner=1)
+        .learners(num_learners=PROCESSES, num_cpus_per_learner=1, learner_class=Learner)
         .training(
             train_batch_size_per_learner=batch,
             minibatch_size=batch * task.actors // task.minibatches,
@@ -64,7 +93,7 @@ def make_config(task: Task, seed: int) -> PPOConfig:
             use_kl_loss=False,
             grad_clip=MAX_GRAD_NORM,
         )
-        .rl_module(model_config=networks)
+        .rl_module(rl_module_spec=RLModuleSpec(module_class=Networks), model_config=networks)
         .callbacks(on_episode_end=log_return)
         .debugging(seed=seed, log_level="ERROR")
     )

@@ -24,6 +24,7 @@ from torchrl.objectives import ClipPPOLoss
 from torchrl.objectives.value import GAE
 
 from benchmarks.rl.task import (
+    ADAM_EPSILON,
     CLIP,
     HIDDEN,
     HIDDEN_GAIN,
@@ -145,7 +146,7 @@ def make_step(task: Task, policy: Any, value: Any) -> Callable[[Any, float], Non
         value_target=keys("value_target"),
     )
     parameters = [*policy.parameters(), *value.parameters()]
-    optimizer = torch.optim.Adam(parameters, lr=task.learning_rate, eps=1e-5)
+    optimizer = torch.optim.Adam(parameters, lr=task.learning_rate, eps=ADAM_EPSILON)
 
     def step(data: Any, left: float) -> None:
         optimizer.param_groups[0]["lr"] = task.learning_rate * left
