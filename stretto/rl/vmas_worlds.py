@@ -19,26 +19,29 @@ class VmasWorlds(ParallelEnv[Any, Any, Any]):  # type: ignore[misc]
     """Worlds that VMAS computes together, as one environment of PettingZoo.
 
     Observations, rewards and actions have a row for each world. An actor's episode ends when it has ended in all of
-    them; ``infos[actor]["ended"]`` says in which it has, of shape [worlds].
+    them; ``infos[actor]["ended"]`` says in which it has, of shape [worlds]. These give no more rewards.
 
     Example:
         ```python
-        worlds = stretto.rl.VmasWorlds(vmas.make_env("balance", num_envs=32, continuous_actions=False))
-        world = stretto.rl.SharedWorld(agent, worlds)
+        worlds = vmas.make_env("balance", num_envs=32, continuous_actions=False, max_steps=100)
+        world = stretto.rl.SharedWorld(agent, stretto.rl.VmasWorlds(worlds))
         ```
 
     Args:
         world: What ``vmas.make_env()`` has returned, without a wrapper.
 
     Raises:
-        UsageError: The observations are dictionaries.
+        UsageError: The observations are dictionaries, or the worlds were made with ``terminated_truncated``.
     """
 
     metadata: dict[str, Any] = {"name": "vmas"}  # noqa: RUF012  (PettingZoo declares it so)
     render_mode = None
 
     def __init__(self, world: Any) -> None:
+        if world.terminated_truncated:
+            raise UsageError("VmasWorlds: terminated_truncated=True is not supported: make the worlds without it")
         self._world, count = world, world.num_envs
+        self._ended = np.zeros(count, bool)
         self.possible_agents = [actor.name for actor in world.agents]
         self.agents = list(self.possible_agents)
         self.action_spaces = dict(
@@ -58,7 +61,7 @@ class VmasWorlds(ParallelEnv[Any, Any, Any]):  # type: ignore[misc]
 
     def reset(self, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[Any, Any]:
         """Begin new episodes in all worlds."""
-        self.agents = list(self.possible_agents)
+        self.agents, self._ended = list(self.possible_agents), np.zeros_like(self._ended)
         return self._by_actor(self._world.reset(seed=seed)), {actor: {} for actor in self.agents}
 
     def step(self, actions: dict[Any, Any]) -> tuple[Any, Any, Any, Any, Any]:
@@ -66,16 +69,19 @@ class VmasWorlds(ParallelEnv[Any, Any, Any]):  # type: ignore[misc]
         found, rewards, ended, infos = self._world.step(
             [torch.as_tensor(np.asarray(actions[actor])).clone() for actor in self.agents]
         )
-        ends = dict.fromkeys(self.agents, bool(ended.all()))
-        details = [{**info, _ENDED: ended.numpy()} for info in _values(infos)]
+        # VMAS goes on with a world that has ended: it gives rewards, and may say later that it has not ended.
+        rewards = {actor: np.where(self._ended, 0, reward) for actor, reward in self._by_actor(rewards).items()}
+        self._ended = self._ended | ended.cpu().numpy()
+        ends = dict.fromkeys(self.agents, bool(self._ended.all()))
+        details = [{**info, _ENDED: self._ended.copy()} for info in _values(infos)]
         result = (
             self._by_actor(found),
-            self._by_actor(rewards),
+            rewards,
             ends,
             dict.fromkeys(self.agents, False),
             dict(zip(self.agents, details, strict=True)),
         )
-        if ended.all():
+        if self._ended.all():
             self.agents = []
         return result
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 from processes import agents
@@ -26,7 +27,7 @@ WORLDS = 3
 class Walk:
     """What ``vmas.make_env()`` returns for two actors who walk along a line; it ends where one has come far enough."""
 
-    num_envs = WORLDS
+    num_envs, terminated_truncated = WORLDS, False
 
     def __init__(self, action: Any = None) -> None:
         self.agents = [SimpleNamespace(name="left"), SimpleNamespace(name="right")]
@@ -65,6 +66,24 @@ def test_two_processes_play_in_worlds_of_vmas_what_one_process_plays() -> None:
         expected = play(agent)
     assert agents(2, play) == [expected, expected]
     assert expected[0][2][2:] == [[False, False, True], False]
+
+
+def test_a_world_that_has_ended_stays_so_and_gives_no_rewards_until_the_reset() -> None:
+    """The actors of the first world go back after its end, so VMAS says that it has not ended."""
+    world = VmasWorlds(Walk())
+    for _ in range(2):
+        world.reset(seed=0)
+        steps = [world.step(dict.fromkeys(world.agents, move)) for move in ([6, 0, 0], [-4, 6, 0], [0, -4, 6])]
+        assert [step[4]["left"]["ended"].tolist() for step in steps] == np.tri(3, dtype=bool).tolist()
+        assert [(step[1]["left"] > 0).tolist() for step in steps] == np.tri(3, dtype=bool).T.tolist()
+        assert [step[2]["left"] for step in steps] == [False, False, True] and not world.agents
+
+
+def test_worlds_that_report_time_limits_separately_are_refused() -> None:
+    walk = Walk()
+    walk.terminated_truncated = True
+    with pytest.raises(UsageError, match="terminated_truncated=True is not supported"):
+        VmasWorlds(walk)
 
 
 @pytest.mark.parametrize(
