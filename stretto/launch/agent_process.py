@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 import signal
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import Enum
 from typing import Final
 
@@ -33,18 +33,20 @@ class RestartPolicy:
     Attributes:
         max_restarts: how often it may be restarted; None for no limit.
         deaths: how often it has died.
-        quick_deaths: how often in a row it died within :data:`QUICK_DEATH_SECONDS`.
+        quick_deaths: how often in a row it died within :data:`QUICK_DEATH_SECONDS`, or by an error of its script.
+        errors: how many of these deaths were such errors.
     """
 
     max_restarts: int | None = None
     deaths: int = 0
     quick_deaths: int = 0
+    errors: int = 0
 
-    def after_death(self, lifetime: float) -> RestartPolicy:
+    def after_death(self, lifetime: float, *, by_error: bool = False) -> RestartPolicy:
         """Return the policy after one more death, of a process that ran for ``lifetime`` seconds."""
-        return replace(
-            self, deaths=self.deaths + 1, quick_deaths=self.quick_deaths + 1 if lifetime < QUICK_DEATH_SECONDS else 0
-        )
+        if lifetime >= QUICK_DEATH_SECONDS and not by_error:
+            return RestartPolicy(self.max_restarts, self.deaths + 1)
+        return RestartPolicy(self.max_restarts, self.deaths + 1, self.quick_deaths + 1, self.errors + by_error)
 
     @property
     def delay(self) -> float:
@@ -55,7 +57,9 @@ class RestartPolicy:
     def refusal(self) -> str | None:
         """The reason why the agent is not restarted; None if it is."""
         if self.quick_deaths >= MAX_QUICK_DEATHS:
-            return f"it died {self.quick_deaths} times in a row within {QUICK_DEATH_SECONDS:g} s of its start"
+            causes = ["by an error"] if self.errors else []
+            causes += [f"within {QUICK_DEATH_SECONDS:g} s of its start"] if self.errors < self.quick_deaths else []
+            return f"it died {self.quick_deaths} times in a row {' or '.join(causes)}"
         if self.max_restarts is not None and self.deaths > self.max_restarts:
             return (
                 f"an agent is started again {self.max_restarts} times at most"

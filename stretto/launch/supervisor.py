@@ -199,7 +199,7 @@ class Supervisor:
     def _handle_death(self, agent: AgentProcess) -> None:
         run = agent.run
         agent.restarts = agent.restarts.after_death(
-            0.0 if run.outcome is Outcome.FAILED else run.ended_at - run.started_at
+            run.ended_at - run.started_at, by_error=run.outcome is Outcome.FAILED
         )
         event = f"{agent.name} {run.description}"
         if self._others_have_finished():

@@ -215,6 +215,15 @@ def test_a_failure_of_a_restarted_agent_does_not_end_the_others(tmp_path: Path) 
     assert sum("FileExistsError" in line for line in lines) == 1
 
 
+def test_an_agent_whose_script_fails_again_and_again_is_given_up_however_long_it_has_run() -> None:
+    lives = RestartPolicy()
+    for _ in range(5):
+        assert lives.refusal is None
+        lives = lives.after_death(lifetime=3600.0, by_error=True)
+    assert lives.refusal == "it died 5 times in a row by an error"
+    assert lives.after_death(1.0).refusal == "it died 6 times in a row by an error or within 10 s of its start"
+
+
 def test_restarts_are_delayed_more_and_more_if_an_agent_dies_soon_after_them() -> None:
     lives = RestartPolicy()
     messages = [str(lives := lives.after_death(lifetime=1.0)) for _ in range(4)]
