@@ -10,6 +10,8 @@ import pytest
 
 only_proofs: set[str] = set()
 """The collected tests of which `make test` runs no case, as ``path::name``."""
+unmatched: set[str] = set()
+"""The collected tests whose ``among`` matches none of their cases, as ``path::name``."""
 
 
 def mark_proofs(items: Sequence[pytest.Item]) -> None:
@@ -29,7 +31,9 @@ def mark_proofs(items: Sequence[pytest.Item]) -> None:
 
 def sample(name: str, cases: Sequence[pytest.Item], count: int, among: str = "") -> set[pytest.Item]:
     """Return ``count`` cases, evenly spread over those whose id matches the regular expression ``among``."""
-    # (If cases are named on the command line, none may match. Then one of them is run all the same.)
-    found = [item for item in cases if re.search(among, item.name.partition("[")[2][:-1])] or cases
+    found: Sequence[pytest.Item] = [item for item in cases if re.search(among, item.name.partition("[")[2][:-1])]
+    if not found:  # (no error here, because the command line may name other cases)
+        unmatched.add(name)
+        found = cases
     first = zlib.crc32(name.encode())  # tests differ in where they begin, else all would use the same link
     return {found[(first + i * len(found) // count) % len(found)] for i in range(count)}

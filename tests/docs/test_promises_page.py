@@ -22,3 +22,8 @@ def test_every_promise_names_its_tests(row: str) -> None:
         else:
             assert path is not None and f"def {name}(" in path.read_text(encoding="utf-8"), name
             assert f"{path.relative_to(ROOT)}::{name}" not in sampling.only_proofs
+
+
+def test_sampled_tests_have_the_cases_that_they_ask_for() -> None:
+    """After a case is renamed, `make test` would run another one than the one that shows the promise."""
+    assert not sampling.unmatched
