@@ -1,14 +1,18 @@
-"""``stretto train cartpole``, and how returns are shown."""
+"""``stretto train cartpole``, its example, and how returns are shown."""
 
 from __future__ import annotations
 
 import json
+import runpy
 from pathlib import Path
+from typing import Any
 
 import pytest
 from click.testing import CliRunner
+from processes import agents
 from written_logs import event, run
 
+from stretto.agent.agent import Agent
 from stretto.cli.train import train
 from stretto.cli.watch import _summary
 from stretto.errors import StrettoError, UsageError
@@ -76,3 +80,19 @@ def test_agents_in_one_spread_run_end_with_equal_weights_and_a_film(tmp_path: Pa
     assert len(found["digests"]) == 4 and len(set(found["digests"])) == 1
     with Image.open(places[1]) as film:
         assert film.n_frames > 50 and film.width > 100
+
+
+def run_example(agent: Agent) -> Any:
+    import stretto
+
+    stretto.join = lambda: agent  # type: ignore[assignment]  (the agent of this process has joined already)
+    example = runpy.run_path(str(Path(__file__).parents[2] / "examples" / "train_cartpole.py"))
+    return [example["main"](["--updates", "3"]) > 0, agent.steps, agent.digest()]
+
+
+@pytest.mark.network
+@pytest.mark.slow
+def test_the_example_with_a_plain_loop_runs_with_two_agents() -> None:
+    pytest.importorskip("gymnasium")
+    first, second = agents(2, run_example)
+    assert first == second and first[:2] == [True, 3]
