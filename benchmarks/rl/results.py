@@ -172,7 +172,7 @@ def goals(results: Results) -> Iterator[tuple[str, str, str, bool]]:
                 text = f"{spread_text(own)}, one process {spread_text(others)}"
                 yield "mean return no lower than that of one process", who, text, is_no_lower(own, others)
             if ratio:
-                yield f"speed at least {SPEED_GOAL} of {APART}", who, f"{ratio:.2f}", ratio >= SPEED_GOAL
+                yield f"speed at least {SPEED_GOAL} of {APART}", who, f"{ratio:.3f}", ratio >= SPEED_GOAL
     for system in LOCAL:
         ratio = results.ratio(NETWORK, TASKS[0], system, SYNCHRONOUS)
         own, others = (results.returns(TASKS[0], name, 1.0) for name in (system, SYNCHRONOUS))
