@@ -66,7 +66,7 @@ def test_four_agents_learn_to_balance_the_pole(tmp_path: Path) -> None:
     pytest.importorskip("stable_baselines3")
     result = CliRunner().invoke(train, ["cartpole", "--json", str(tmp_path / "result.json")], catch_exceptions=False)
     found = json.loads((tmp_path / "result.json").read_text())
-    assert result.exit_code == 0 and found["mean_return"] > 300 and len(set(found["digests"])) == 1
+    assert result.exit_code == 0 and found["mean_return"] > 400 and len(set(found["digests"])) == 1
 
 
 @pytest.mark.proof

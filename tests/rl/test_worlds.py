@@ -31,8 +31,8 @@ def test_a_film_shows_the_world(name: str, tmp_path: Path) -> None:
         assert film.n_frames > 1 and film.convert("RGB").getcolors(1 << 20) != [(film.width * film.height, (0, 0, 0))]
 
 
-@pytest.mark.parametrize("epochs", [5, 10])
-def test_a_saved_run_continues_with_its_own_settings(epochs: int, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("name", "epochs"), [("spread", 5), ("spread", 10), ("cartpole", 8), ("cartpole", 10)])
+def test_a_saved_run_continues_with_its_own_settings(name: str, epochs: int, tmp_path: Path) -> None:
     from small_environments import environments
 
     with join(environ={}) as agent:
@@ -40,8 +40,8 @@ def test_a_saved_run_continues_with_its_own_settings(epochs: int, tmp_path: Path
         rl.prepare(agent, model)
         agent.checkpoint(str(tmp_path))
         model.learn(4)
-    assert choose_world("spread", str(tmp_path)).settings["n_epochs"] == epochs
-    assert choose_world("spread", None) is WORLDS["spread"]
+    assert choose_world(name, str(tmp_path)).settings["n_epochs"] == epochs
+    assert choose_world(name, None) is WORLDS[name]
 
 
 @pytest.mark.slow

@@ -26,6 +26,8 @@ TESTS: Final = 12
 """Copies of the world in which each agent tests the policy at the end, for one episode."""
 REPORT_INTERVAL: Final = 2.0
 """Seconds between two lines of progress."""
+REPORTED_EPISODES: Final = 10
+"""These lines show the mean of so many last episodes. The 100 of Stable-Baselines3 would span most of a training."""
 
 
 class PolicyJob(Struct, frozen=True, kw_only=True):
@@ -110,9 +112,8 @@ class Reporter:
     def __call__(self, variables: dict[str, Any], _: dict[str, Any]) -> bool:
         """Called by Stable-Baselines3 after each step in the environments."""
         now, model = time.monotonic(), variables["self"]
-        episodes = model.ep_info_buffer
-        if self._agent.rank == 0 and episodes and now > self._printed + REPORT_INTERVAL:
-            self._printed = now
+        if self._agent.rank == 0 and model.ep_info_buffer and now > self._printed + REPORT_INTERVAL:
+            self._printed, episodes = now, list(model.ep_info_buffer)[-REPORTED_EPISODES:]
             mean = sum(episode["r"] for episode in episodes) / len(episodes)
             print(
                 f"{now - self._begin:6.1f} s  {model.num_timesteps:,} environment steps, return {mean:.1f}", flush=True

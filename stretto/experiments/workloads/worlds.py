@@ -6,7 +6,7 @@ Packages that are optional are imported when a world is created.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from torch import nn
@@ -65,10 +65,10 @@ WORLDS: Final = {
         rollout=16,
         minibatches=1,
         settings={
-            "n_epochs": 10,
+            "n_epochs": 8,
             "gae_lambda": 0.8,
             "gamma": 0.98,
-            "learning_rate": lambda left: 1e-3 * left,
+            "learning_rate": lambda left: 3e-3 * left,
             "clip_range": lambda left: 0.2 * left,
         },
     ),
@@ -89,6 +89,10 @@ WORLDS: Final = {
     ),
 }
 FORMER: Final = {
+    "cartpole": replace(
+        WORLDS["cartpole"],
+        settings={**WORLDS["cartpole"].settings, "n_epochs": 10, "learning_rate": lambda left: 1e-3 * left},
+    ),
     "spread": World(
         create_spread,
         copies=16,
