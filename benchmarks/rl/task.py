@@ -16,7 +16,7 @@ HIDDEN: Final = (64, 64)
 HIDDEN_GAIN, POLICY_GAIN, VALUE_GAIN = 2**0.5, 0.01, 1.0
 """The gains with which Stable-Baselines3 initializes orthogonal weights: of hidden layers, and of the two last ones."""
 ADAM_EPSILON: Final = 1e-5
-"""What Stable-Baselines3 uses for PPO."""
+"""The ``eps`` of Adam in the PPO of Stable-Baselines3."""
 CLIP: Final = 0.2
 VALUE_COEFFICIENT: Final = 0.5
 MAX_GRAD_NORM: Final = 0.5

@@ -76,11 +76,12 @@ def train_policy(
         if not path.exists():
             raise ScriptFailed(f"all {agents} agents ended without a result; run again, and report a bug if it repeats")
         result = msgspec.json.decode(path.read_bytes(), type=PolicyResult)
-    equal, speed = "equal" if len(set(result.digests)) == 1 else "different", result.environment_steps / result.seconds
+    equal = "equal" if len(set(result.digests)) == 1 else "different"
+    steps = result.environment_steps - result.resumed_steps
     console.print(
         f"\nreturn {result.mean_return:.1f} over {result.episodes} episodes\n"
-        f"{result.environment_steps:,} environment steps in {result.seconds:.1f} s "
-        f"({speed:,.0f} a second); {len(result.digests)} agents with {equal} weights"
+        f"{steps:,} environment steps in {result.seconds:.1f} s "
+        f"({steps / result.seconds:,.0f} a second); {len(result.digests)} agents with {equal} weights"
     )
     if film:
         console.print(f"film: {film}")

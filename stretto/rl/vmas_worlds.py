@@ -18,8 +18,8 @@ _ENDED: Final = "ended"
 class VmasWorlds(ParallelEnv[Any, Any, Any]):  # type: ignore[misc]
     """Worlds that VMAS computes together, as one environment of PettingZoo.
 
-    Observations, rewards and actions have a row for each world. An actor's episode ends when it has ended in all of
-    them; ``infos[actor]["ended"]`` says in which it has, of shape [worlds]. These give no more rewards.
+    Observations, rewards and actions have a row for each world. An episode lasts until all worlds have ended.
+    ``infos[actor]["ended"]``, of shape [worlds], marks the worlds that have ended. Their later rewards are 0.
 
     Example:
         ```python
@@ -69,7 +69,7 @@ class VmasWorlds(ParallelEnv[Any, Any, Any]):  # type: ignore[misc]
         found, rewards, ended, infos = self._world.step(
             [torch.as_tensor(np.asarray(actions[actor])).clone() for actor in self.agents]
         )
-        # VMAS goes on with a world that has ended: it gives rewards, and may say later that it has not ended.
+        # VMAS keeps simulating a world after its end. It still gives rewards, and its flag may change back.
         rewards = {actor: np.where(self._ended, 0, reward) for actor, reward in self._by_actor(rewards).items()}
         self._ended = self._ended | ended.cpu().numpy()
         ends = dict.fromkeys(self.agents, bool(self._ended.all()))

@@ -25,5 +25,5 @@ def test_every_promise_names_its_tests(row: str) -> None:
 
 
 def test_sampled_tests_have_the_cases_that_they_ask_for() -> None:
-    """After a case is renamed, `make test` would run another one than the one that shows the promise."""
+    """If ``among`` matches no case, `make test` runs a case that may not test the promise."""
     assert not sampling.unmatched

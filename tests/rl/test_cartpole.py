@@ -62,11 +62,15 @@ def test_a_film_needs_a_world_and_a_place(tmp_path: Path) -> None:
 
 
 @pytest.mark.proof
-def test_four_agents_learn_to_balance_the_pole(tmp_path: Path) -> None:
+def test_four_agents_learn_to_balance_the_pole_and_a_resumed_run_counts_only_its_own_steps(tmp_path: Path) -> None:
     pytest.importorskip("stable_baselines3")
-    result = CliRunner().invoke(train, ["cartpole", "--json", str(tmp_path / "result.json")], catch_exceptions=False)
+    arguments = ["cartpole", "--json", str(tmp_path / "result.json"), "--checkpoint", str(tmp_path / "saved")]
+    result = CliRunner().invoke(train, arguments, catch_exceptions=False)
     found = json.loads((tmp_path / "result.json").read_text())
     assert result.exit_code == 0 and found["mean_return"] > 400 and len(set(found["digests"])) == 1
+    assert found["resumed_steps"] == 0
+    resumed = CliRunner().invoke(train, arguments, catch_exceptions=False)
+    assert "\n0 environment steps in" in resumed.output
 
 
 @pytest.mark.proof

@@ -27,7 +27,7 @@ TESTS: Final = 12
 REPORT_INTERVAL: Final = 2.0
 """Seconds between two lines of progress."""
 REPORTED_EPISODES: Final = 10
-"""These lines show the mean of so many last episodes. The 100 of Stable-Baselines3 would span most of a training."""
+"""How many recent episodes a line of progress averages. Stable-Baselines3 keeps 100, most of a short training."""
 
 
 class PolicyJob(Struct, frozen=True, kw_only=True):
@@ -55,13 +55,15 @@ class PolicyResult(Struct, frozen=True, kw_only=True):
     Attributes:
         mean_return: of the trained policy, over ``episodes`` that were not trained.
         environment_steps: of all agents together.
-        seconds: of training.
+        resumed_steps: how many of these steps were made before the checkpoint from which the run resumed.
+        seconds: of training, since then.
         digests: checksums of the weights of all agents.
     """
 
     mean_return: float
     episodes: int
     environment_steps: int
+    resumed_steps: int
     seconds: float
     digests: list[str]
 
@@ -84,7 +86,8 @@ def train(job: PolicyJob, agent: Agent) -> PolicyResult:
     )
     rl.prepare(agent, model, job.strategy, exchange="experience" if job.strategy == "allreduce" else "gradients")
     begin = time.monotonic()
-    model.learn(world.steps, callback=Reporter(agent, begin))
+    reporter = Reporter(agent, begin)
+    model.learn(world.steps, callback=reporter)
     seconds = time.monotonic() - begin
     test = world.create(TESTS, None)
     test.seed(job.seed + 1000 * (agent.rank + 1))
@@ -98,20 +101,28 @@ def train(job: PolicyJob, agent: Agent) -> PolicyResult:
         mean_return=sum(value for value, _ in results) / len(results),
         episodes=test.num_envs * len(results),
         environment_steps=model.num_timesteps,
+        resumed_steps=model.num_timesteps if reporter.first_step is None else reporter.first_step,
         seconds=seconds,
         digests=[digest for _, digest in results],
     )
 
 
 class Reporter:
-    """Prints the progress of the first agent now and then."""
+    """Prints the progress of the first agent now and then.
+
+    Attributes:
+        first_step: the environment step at which this process began; None if it has made no step.
+    """
 
     def __init__(self, agent: Agent, begin: float) -> None:
         self._agent, self._begin, self._printed = agent, begin, begin
+        self.first_step: int | None = None
 
     def __call__(self, variables: dict[str, Any], _: dict[str, Any]) -> bool:
         """Called by Stable-Baselines3 after each step in the environments."""
         now, model = time.monotonic(), variables["self"]
+        if self.first_step is None:  # (learn() restores the counter from a checkpoint, so it is not known earlier)
+            self.first_step = model.num_timesteps - model.n_envs * self._agent.size
         if self._agent.rank == 0 and model.ep_info_buffer and now > self._printed + REPORT_INTERVAL:
             self._printed, episodes = now, list(model.ep_info_buffer)[-REPORTED_EPISODES:]
             mean = sum(episode["r"] for episode in episodes) / len(episodes)

@@ -6,7 +6,7 @@ Packages that are optional are imported when a world is created.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, Final
 
 from torch import nn
@@ -89,9 +89,19 @@ WORLDS: Final = {
     ),
 }
 FORMER: Final = {
-    "cartpole": replace(
-        WORLDS["cartpole"],
-        settings={**WORLDS["cartpole"].settings, "n_epochs": 10, "learning_rate": lambda left: 1e-3 * left},
+    "cartpole": World(
+        create_cartpole,
+        copies=16,
+        steps=60_000,
+        rollout=16,
+        minibatches=1,
+        settings={
+            "n_epochs": 10,
+            "gae_lambda": 0.8,
+            "gamma": 0.98,
+            "learning_rate": lambda left: 1e-3 * left,
+            "clip_range": lambda left: 0.2 * left,
+        },
     ),
     "spread": World(
         create_spread,
