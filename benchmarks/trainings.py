@@ -22,13 +22,13 @@ import torch
 from msgspec import Struct
 from torch import Tensor, nn
 
+from stretto import workloads
 from stretto.agent import Agent
 from stretto.errors import ScriptFailed
-from stretto.experiments import workloads
 from stretto.experiments.benchmarks.processes import BenchmarkGroup, run_group
-from stretto.experiments.lab import Laboratory
-from stretto.experiments.workloads.base import Data, Split
-from stretto.experiments.workloads.train import count_correct
+from stretto.lab import Laboratory
+from stretto.workloads.base import Data, Split
+from stretto.workloads.train import count_correct
 
 AGENTS: Final = 4
 INTERVAL: Final = 48

@@ -17,7 +17,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import stretto
-from stretto.experiments.workloads import digits
+from stretto.workloads import digits
 
 SAMPLES = 128
 """Batch size of all agents together. Each trains its part, so the result does not depend on the number of agents."""

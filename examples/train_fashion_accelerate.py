@@ -16,8 +16,8 @@ from torch import nn
 from torch.nn import functional as F
 from torch.utils.data import DataLoader, TensorDataset
 
-from stretto.experiments.workloads import mnist
 from stretto.integrations.accelerate import Accelerator  # (1) instead of accelerate.Accelerator
+from stretto.workloads import mnist
 
 
 def main(arguments: list[str] | None = None) -> dict[str, float]:

@@ -19,8 +19,8 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.utils.data import DataLoader, TensorDataset
 
-from stretto.experiments.workloads import mnist
 from stretto.integrations.lightning import StrettoStrategy
+from stretto.workloads import mnist
 
 
 class Classifier(lightning.LightningModule):  # type: ignore[misc]

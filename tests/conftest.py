@@ -9,10 +9,10 @@ import signal
 
 import hypothesis
 import pytest
-import sampling
 import torch
-from huge_pages import use_huge_pages
 from hypothesis.internal.conjecture import providers
+from support import sampling
+from support.huge_pages import use_huge_pages
 
 hypothesis.settings.register_profile("quick", max_examples=6, deadline=None, derandomize=True, database=None)
 hypothesis.settings.register_profile("proofs", max_examples=200, deadline=None, derandomize=True, database=None)
@@ -43,8 +43,7 @@ def _seeded() -> None:
 @pytest.fixture
 def forked_agents(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the launcher fork agents from this process, so that they need not import PyTorch again."""
-    import forked
-    import processes
+    from support import forked, processes
 
     processes.warm_up()
     monkeypatch.setattr("stretto.launch.process_groups.CleanupProcess.start", forked.start)

@@ -13,10 +13,10 @@ import sys
 from collections.abc import Sequence
 
 from benchmarks import pages
+from stretto import workloads
 from stretto.cli._training_jobs import launch
-from stretto.experiments import workloads
 from stretto.experiments.benchmarks.tables import Section, machine
-from stretto.experiments.workloads.result import Job, Result
+from stretto.workloads.result import Job, Result
 
 MODELS = ("mlp", "cnn", "lstm")
 AGENTS = 4

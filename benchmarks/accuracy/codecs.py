@@ -20,7 +20,7 @@ import msgspec
 from benchmarks import pages
 from benchmarks.accuracy.agents import accuracy_text, train
 from stretto.experiments.benchmarks.tables import Section
-from stretto.experiments.workloads.result import Result, machine, versions
+from stretto.workloads.result import Result, machine, versions
 
 DENSE = "identity"
 DEFAULTS = (

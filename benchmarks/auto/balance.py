@@ -18,7 +18,7 @@ from typing import Any
 import torch
 
 from benchmarks import pages
-from stretto.experiments import workloads
+from stretto import workloads
 from stretto.experiments.benchmarks.processes import BenchmarkGroup, run_group
 from stretto.experiments.benchmarks.tables import Section, machine
 

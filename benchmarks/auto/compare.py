@@ -33,11 +33,11 @@ from benchmarks.auto.networks import NETWORKS, SCHEDULES, Schedule
 from benchmarks.auto.page import Curve, Found, Run, sections
 from benchmarks.finished_runs import FinishedRuns
 from benchmarks.trainings import AGENTS, Tester, Training, train
+from stretto import workloads
 from stretto.autotune import Auto
 from stretto.core.event_log import read_events
-from stretto.experiments import workloads
 from stretto.experiments.benchmarks.tables import machine
-from stretto.experiments.lab import Laboratory
+from stretto.lab import Laboratory
 
 WORKLOAD, MODEL = "fashion-mnist", "cnn"
 STEPS = 960

@@ -23,9 +23,9 @@ from benchmarks import pages
 from benchmarks.local_steps.plan import INFINITE, REFERENCE, TASKS, Plan, Task
 from benchmarks.local_steps.runs import Runs, carry_out
 from benchmarks.trainings import Mark
+from stretto import workloads
 from stretto.autotune import Auto
 from stretto.autotune.progress_model import extra_samples
-from stretto.experiments import workloads
 from stretto.experiments.benchmarks.tables import Section
 
 RUNS = "prices.jsonl"

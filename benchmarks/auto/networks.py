@@ -12,7 +12,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from stretto.experiments.lab import Laboratory
+from stretto.lab import Laboratory
 
 
 class Network(Struct, frozen=True, kw_only=True):

@@ -13,7 +13,7 @@ from benchmarks.trainings import AGENTS, Trainer, Training, load
 from stretto.core import Strategy, steps_between
 from stretto.core.registry import parse
 from stretto.experiments.benchmarks.processes import BenchmarkGroup, run_group
-from stretto.experiments.lab import Laboratory
+from stretto.lab import Laboratory
 from stretto.parameter_server import ServerOptions
 
 SECONDS: Final = 2.5

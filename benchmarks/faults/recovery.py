@@ -21,13 +21,13 @@ from typing import Any
 import msgspec
 
 from benchmarks import pages
+from stretto import workloads
 from stretto.errors import StrettoError
-from stretto.experiments import workloads
 from stretto.experiments.benchmarks.tables import Section
-from stretto.experiments.lab import trial
-from stretto.experiments.lab.analysis import FaultReport, median_and_maximum
-from stretto.experiments.lab.trial import FaultOptions, LabOptions, Result
-from stretto.experiments.workloads.result import Job, machine, versions
+from stretto.lab import trial
+from stretto.lab.analysis import FaultReport, median_and_maximum
+from stretto.lab.trial import FaultOptions, LabOptions, Result
+from stretto.workloads.result import Job, machine, versions
 
 NUMBERS = "faults.json"
 ABOUT = """\

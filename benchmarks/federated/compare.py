@@ -28,8 +28,8 @@ from benchmarks import pages, private_ray
 from benchmarks.federated.task import BATCH, Case
 from benchmarks.federated.usage import Usage
 from benchmarks.finished_runs import FinishedRuns
+from stretto import workloads
 from stretto.errors import ScriptFailed
-from stretto.experiments import workloads
 from stretto.experiments.benchmarks.tables import NOT_MEASURED, Section, machine
 from stretto.federated import splits
 

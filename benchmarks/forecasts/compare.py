@@ -27,7 +27,7 @@ from stretto.autotune.forecast import forecast
 from stretto.core import Strategy
 from stretto.core.registry import parse
 from stretto.experiments.benchmarks.processes import run_group
-from stretto.experiments.lab import Laboratory
+from stretto.lab import Laboratory
 from stretto.strategies.schedules import repeating_period
 
 CONGESTION = Path("/proc/sys/net/ipv4/tcp_congestion_control")

@@ -19,10 +19,10 @@ import msgspec
 
 from benchmarks import pages
 from benchmarks.frameworks.task import BATCH_SIZE, DDP, LIGHTNING, RUN, TRAINER, Mark, Task
-from stretto.experiments import workloads
+from stretto import workloads
 from stretto.experiments.benchmarks.processes import free_port, run_group
 from stretto.experiments.benchmarks.tables import Section, machine
-from stretto.experiments.lab import Laboratory
+from stretto.lab import Laboratory
 
 AGENTS, TURNS, EVERY = 2, 3, 16
 STEPS, STEPS_ON_NETWORK = 240, 112

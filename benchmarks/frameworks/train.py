@@ -28,12 +28,12 @@ from torch.nn import functional as F
 from torch.utils.data import DataLoader, Dataset, TensorDataset
 
 from benchmarks.frameworks.task import BATCH_SIZE, DDP, RATE, RUN, TEST_SAMPLES, TRAINER, Mark, Task
+from stretto import workloads
 from stretto.agent.agent import Agent
-from stretto.experiments import workloads
 from stretto.experiments.benchmarks.processes import BenchmarkGroup
-from stretto.experiments.workloads.base import Data
 from stretto.integrations.lightning import StrettoStrategy
 from stretto.integrations.transformers import Trainer
+from stretto.workloads.base import Data
 
 
 class Classifier(nn.Module):

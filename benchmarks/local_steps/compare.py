@@ -35,7 +35,7 @@ from benchmarks.local_steps.plan import (
     grid,
 )
 from benchmarks.local_steps.runs import Runs, carry_out
-from stretto.experiments import workloads
+from stretto import workloads
 
 RUNS = "loose.jsonl"
 SEEDS = 3

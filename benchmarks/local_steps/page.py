@@ -26,7 +26,7 @@ from benchmarks.local_steps.plan import (
 )
 from benchmarks.local_steps.plot import plot
 from stretto.experiments.benchmarks.tables import Section
-from stretto.experiments.workloads.result import machine, versions
+from stretto.workloads.result import machine, versions
 
 CONGESTION = Path("/proc/sys/net/ipv4/tcp_congestion_control")
 NUMBERS = "loose.json"

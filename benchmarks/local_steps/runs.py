@@ -9,7 +9,7 @@ from benchmarks.finished_runs import FinishedRuns
 from benchmarks.local_steps.plan import TUNING_SEED, Network, Plan, Run, Task
 from benchmarks.trainings import AGENTS, Tester, Training, train
 from stretto.errors import ScriptFailed
-from stretto.experiments.lab import Laboratory
+from stretto.lab import Laboratory
 
 
 class Runs:

@@ -25,7 +25,7 @@ from stretto.agent.metrics import MetricsLogger
 from stretto.experiments.benchmarks.processes import BenchmarkGroup, run_group
 from stretto.experiments.benchmarks.tables import Section, machine
 from stretto.monitoring import page
-from tests.written_logs import large_run
+from tests.support.written_logs import large_run
 
 FRAME = "(() => { const begin = performance.now(); draw(); return performance.now() - begin; })()"
 FRAMES = 31

@@ -23,7 +23,7 @@ from torch.utils.data import Dataset
 from benchmarks import pages
 from stretto.experiments.benchmarks.processes import BenchmarkGroup, run_group
 from stretto.experiments.benchmarks.tables import Section, machine
-from stretto.experiments.lab.laboratory import Laboratory
+from stretto.lab.laboratory import Laboratory
 from stretto.monitoring import Run, Tail
 
 AGENTS, BATCH = 4, 8

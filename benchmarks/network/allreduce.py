@@ -27,7 +27,7 @@ from stretto.errors import StrettoError
 from stretto.experiments.benchmarks.processes import BenchmarkGroup, run_group
 from stretto.experiments.benchmarks.tables import Section, machine, number
 from stretto.experiments.benchmarks.timing import take_turns
-from stretto.experiments.lab import Laboratory
+from stretto.lab import Laboratory
 
 AGENTS: Final = 4
 GOAL: Final = 0.92

@@ -20,7 +20,7 @@ from benchmarks.network.streams import run_streams
 from stretto.experiments.benchmarks import allreduce
 from stretto.experiments.benchmarks.processes import BenchmarkGroup, run_group
 from stretto.experiments.benchmarks.tables import Section, machine
-from stretto.experiments.lab import Laboratory
+from stretto.lab import Laboratory
 
 LOSSY: Final = Case("100 mbit, 40 ms, 0.5 % loss on each link", 100e6, 40e-3, 16 << 20, 3, ("ring",), loss="0.5%")
 TURNS: Final = 3

@@ -24,7 +24,7 @@ from stretto.experiments.benchmarks.processes import BenchmarkGroup, run_group
 from stretto.experiments.benchmarks.push_pull.stretto import Pushes
 from stretto.experiments.benchmarks.tables import Section, machine
 from stretto.experiments.benchmarks.timing import take_turns
-from stretto.experiments.lab import Laboratory
+from stretto.lab import Laboratory
 
 GOAL: Final = 0.9
 RATE: Final = 1e9

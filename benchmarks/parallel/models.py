@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from stretto.experiments.workloads.models import Block, cnn, mlp
+from stretto.workloads.models import Block, cnn, mlp
 
 VOCABULARY, CONTEXT = 65, 64
 

@@ -44,7 +44,7 @@ from benchmarks.rl.with_stretto import train
 from stretto.errors import ScriptFailed
 from stretto.experiments.benchmarks.processes import end_with_parent
 from stretto.experiments.benchmarks.tables import NOT_MEASURED, machine
-from stretto.experiments.lab import Laboratory
+from stretto.lab import Laboratory
 
 STEPS, SLOW_STEPS, QUICK_STEPS = 10_000, 3_000, 1_000
 """The least length of trainings for speeds, of those with :data:`SYNCHRONOUS` on the slow network, and of all with

@@ -22,7 +22,7 @@ from benchmarks.rl.task import (
 from stretto import rl
 from stretto.errors import ScriptFailed
 from stretto.experiments.benchmarks.processes import BenchmarkGroup, run_group
-from stretto.experiments.lab import Laboratory
+from stretto.lab import Laboratory
 
 _RUN: Final = "training"
 

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks import pages
-from stretto.experiments.workloads import digits, models
+from stretto.workloads import digits, models
 
 AGENTS, EVERY, BEFORE, AFTER, BATCH, SEEDS = 4, 16, 160, 96, 16, 5
 RULES = {

@@ -12,9 +12,9 @@ import msgspec
 import torch
 
 from stretto.agent.join import join
-from stretto.experiments.workloads.agent_protocol import Agent
-from stretto.experiments.workloads.job import run_job
-from stretto.experiments.workloads.result import Job
+from stretto.workloads.agent_protocol import Agent
+from stretto.workloads.job import run_job
+from stretto.workloads.result import Job
 
 KILLED_AT: Final = "BENCHMARK_KILLED_AT"
 """The variable with the step at which :data:`KILLED` is killed, once."""

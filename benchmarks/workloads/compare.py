@@ -25,11 +25,11 @@ from msgspec import Struct
 from benchmarks import pages
 from benchmarks.finished_runs import FinishedRuns
 from benchmarks.workloads import agent, own_files
+from stretto import workloads
 from stretto.cli._training_jobs import launch
-from stretto.experiments import workloads
 from stretto.experiments.benchmarks.tables import Section, machine
-from stretto.experiments.workloads import prepared_data
-from stretto.experiments.workloads.result import Job, Result
+from stretto.workloads import prepared_data
+from stretto.workloads.result import Job, Result
 
 AGENTS: Final = 4
 ONE, FOUR, KILLED = "one agent", "four agents", "four, one killed"

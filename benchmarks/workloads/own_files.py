@@ -9,9 +9,9 @@ from datetime import datetime
 from pathlib import Path
 from typing import Final
 
-from stretto.experiments import workloads
-from stretto.experiments.workloads import forecast, mnist, ner, recommender, text
-from stretto.experiments.workloads.files import read_table
+from stretto import workloads
+from stretto.workloads import forecast, mnist, ner, recommender, text
+from stretto.workloads.files import read_table
 
 IMAGES: Final = 6000
 PHOTOS: Final = 1500

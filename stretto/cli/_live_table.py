@@ -10,7 +10,7 @@ from rich.live import Live
 from rich.table import Table
 
 from stretto.cli._output import megabytes, percent
-from stretto.experiments.workloads.result import Progress
+from stretto.workloads.result import Progress
 
 LINE_INTERVAL = 5.0
 """Seconds between two plain lines while the accuracy does not change."""

@@ -18,12 +18,12 @@ from stretto.launch.environment import LINKS, LINKS_WITH_SERVERS
 from stretto.launch.local import LaunchOptions
 
 if TYPE_CHECKING:
-    from stretto.experiments.workloads import Workload
-    from stretto.experiments.workloads.result import Job
+    from stretto.workloads import Workload
+    from stretto.workloads.result import Job
 
 
 def _complete_workload(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
-    from stretto.experiments.workloads import WORKLOADS  # noqa: PLC0415  imports torch
+    from stretto.workloads import WORKLOADS  # noqa: PLC0415  imports torch
 
     return [name for name in WORKLOADS if name.startswith(incomplete)]
 
@@ -186,9 +186,9 @@ def build_job(
         UsageError: an option is out of range, or there are more agents than samples.
         DataError: the data are missing or damaged.
     """
-    from stretto.experiments import workloads  # noqa: PLC0415  imports torch, which `stretto run` does not need
-    from stretto.experiments.workloads.result import Job  # noqa: PLC0415
-    from stretto.experiments.workloads.saved_model import settings_to_resume  # noqa: PLC0415
+    from stretto import workloads  # noqa: PLC0415  imports torch, which `stretto run` does not need
+    from stretto.workloads.result import Job  # noqa: PLC0415
+    from stretto.workloads.saved_model import settings_to_resume  # noqa: PLC0415
 
     chosen = workloads.get(workload)
     check_agents(agents)
@@ -227,7 +227,7 @@ def _prepare_data(workload: Workload, found: Path | None) -> tuple[int, str | No
     Returns the number of training samples, and a file with the data for the agents. It is None if the data need no
     files, or outside of a command, at whose end the file is removed.
     """
-    from stretto.experiments.workloads import prepared_data  # noqa: PLC0415  imports torch
+    from stretto.workloads import prepared_data  # noqa: PLC0415  imports torch
 
     context = click.get_current_context(silent=True)
     if context is None or found is None:

@@ -15,11 +15,11 @@ from rich.console import Console
 
 from stretto.cli import INTERRUPTED, _event_logs, _options
 from stretto.errors import ScriptFailed, UsageError
-from stretto.experiments.workloads.film import check_place
-from stretto.experiments.workloads.policy_job import PolicyJob, PolicyResult
 from stretto.launch.local import LaunchOptions, run_agents
+from stretto.workloads.film import check_place
+from stretto.workloads.policy_job import PolicyJob, PolicyResult
 
-_PROGRAM: Final = "stretto.experiments.workloads.policy_job"
+_PROGRAM: Final = "stretto.workloads.policy_job"
 """The module that runs one agent."""
 _OTHER_OPTIONS: Final = ("servers", "model", "replay", "epochs", "seconds", "target", "batch_size", "data")
 """Options of ``stretto train`` for workloads with training data."""

@@ -15,11 +15,11 @@ import msgspec
 
 from stretto.cli import INTERRUPTED
 from stretto.errors import ScriptFailed
-from stretto.experiments.lab.fleet import EmulatedCluster
-from stretto.experiments.lab.inject import wait_for_end
-from stretto.experiments.lab.trial import LabOptions
-from stretto.experiments.workloads.result import PROGRESS_FIFO, Job, Progress, Result, combine, read_outcomes
+from stretto.lab.fleet import EmulatedCluster
+from stretto.lab.inject import wait_for_end
+from stretto.lab.trial import LabOptions
 from stretto.launch.local import DEFAULT_OPTIONS, LaunchOptions, run_agents
+from stretto.workloads.result import PROGRESS_FIFO, Job, Progress, Result, combine, read_outcomes
 
 
 def launch(
@@ -31,7 +31,7 @@ def launch(
     *,
     servers: int = 0,
     environ: Mapping[str, str] | None = None,
-    program: str = "stretto.experiments.workloads.job",
+    program: str = "stretto.workloads.job",
     lab: LabOptions | None = None,
 ) -> Result:
     """Trains a job in several processes on this machine and returns the combined result.

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 if TYPE_CHECKING:
-    from stretto.experiments.workloads import Workload
+    from stretto.workloads import Workload
 
 _WORDS: Final = f"{__name__}.words"
 
@@ -20,7 +20,7 @@ class TrainCommand(click.Command):
         return super().parse_args(ctx, args)
 
     def format_help_text(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        from stretto.experiments.workloads import WORKLOADS  # noqa: PLC0415  imports torch
+        from stretto.workloads import WORKLOADS  # noqa: PLC0415  imports torch
 
         named = next((WORKLOADS[word] for word in ctx.meta[_WORDS] if word in WORKLOADS), None)
         if named is None:

@@ -25,11 +25,11 @@ from stretto.cli._training_jobs import launch
 from stretto.codecs import Identity
 from stretto.core import Strategy, registry
 from stretto.errors import StrettoError, UnknownName, UsageError
-from stretto.experiments.lab import user_namespace
-from stretto.experiments.lab.trial import LabOptions
-from stretto.experiments.workloads.result import Job, Result
+from stretto.lab import user_namespace
+from stretto.lab.trial import LabOptions
 from stretto.monitoring import Run, Tail
 from stretto.monitoring.comparison_page import ComparedRun, comparison_page
+from stretto.workloads.result import Job, Result
 
 NOT_COUNTED: Final = "-"
 _NOISE: Final = 0.1
@@ -313,7 +313,7 @@ class _Comparison:
     def train(self, job: Job, title: str) -> None:
         """Runs one job. A failure is recorded and printed, not raised."""
         self._strategies += [job.strategy] if job.strategy not in self._strategies else []
-        program = "stretto.experiments.benchmarks.ddp" if job.strategy in PEERS else "stretto.experiments.workloads.job"
+        program = "stretto.experiments.benchmarks.ddp" if job.strategy in PEERS else "stretto.workloads.job"
         say = _output.printer(self.console)
         with tempfile.TemporaryDirectory(prefix="stretto-compare-") as folder:
             trace = Path(folder, "trace.jsonl")

@@ -21,12 +21,12 @@ from rich.table import Table
 from stretto.cli import _options, _output
 from stretto.core.quantities import parse_link
 from stretto.errors import Disagreement, UsageError
-from stretto.experiments.lab import switch, trial
-from stretto.experiments.lab.analysis import Summary
-from stretto.experiments.lab.faults import MIX, Kind
-from stretto.experiments.lab.laboratory import subnet_of
-from stretto.experiments.lab.switch import ALL_HOSTS, NetworkEmulator
-from stretto.experiments.lab.trial import FaultOptions, LabOptions, Result
+from stretto.lab import switch, trial
+from stretto.lab.analysis import Summary
+from stretto.lab.faults import MIX, Kind
+from stretto.lab.laboratory import subnet_of
+from stretto.lab.switch import ALL_HOSTS, NetworkEmulator
+from stretto.lab.trial import FaultOptions, LabOptions, Result
 
 DEFAULT_MIX = ",".join(f"{kind}={weight:g}" for kind, weight in MIX.items())
 

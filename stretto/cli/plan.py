@@ -152,7 +152,7 @@ def _program(workload: str, arguments: Sequence[str], agents: int, **workload_op
     limits: dict[str, Any] = {"seed": 0, "epochs": None, "seconds": None, "target": None}
     job = _options.build_job(workload, agents, strategy="allreduce", link="auto", **workload_options, **limits)
     job = msgspec.structs.replace(job, folder=tempfile.gettempdir(), tests=False)
-    return ["-m", "stretto.experiments.workloads.job", msgspec.json.encode(job).decode()]
+    return ["-m", "stretto.workloads.job", msgspec.json.encode(job).decode()]
 
 
 def table(forecasts: Sequence[Forecast]) -> Table:

@@ -16,7 +16,7 @@ from stretto.cli import _event_logs
 from stretto.errors import DataError, UsageError
 
 if TYPE_CHECKING:
-    from stretto.experiments.workloads.saved_model import SavedModel
+    from stretto.workloads.saved_model import SavedModel
 
 FORMATS: Final = ("csv", "jsonl")
 
@@ -69,7 +69,7 @@ def predict(source: str, file: str, output: str, form: str | None) -> None:
 
 
 def _read_model(source: str) -> SavedModel:
-    from stretto.experiments.workloads import saved_model  # noqa: PLC0415  imports torch
+    from stretto.workloads import saved_model  # noqa: PLC0415  imports torch
 
     if "://" in source or (Path(source).is_dir() and not _is_only_a_run(source)):
         return saved_model.read_checkpoint(source)
@@ -85,7 +85,7 @@ def _is_only_a_run(folder: str) -> bool:
 
 def _predict(saved: SavedModel, path: Path) -> Iterator[dict[str, str | int | float]]:
     """Yields the rows of predictions."""
-    from stretto.experiments import workloads  # noqa: PLC0415  imports torch
+    from stretto import workloads  # noqa: PLC0415  imports torch
 
     about = saved.description
     workload = workloads.get(about.workload).with_model(about.model)

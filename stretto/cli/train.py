@@ -16,9 +16,9 @@ from stretto.cli._live_table import progress_view
 from stretto.cli._training_jobs import launch
 from stretto.cli._workload_help import TrainCommand
 from stretto.errors import StrettoError, UsageError
-from stretto.experiments.workloads.result import Job, Result
-from stretto.experiments.workloads.worlds import WORLDS
 from stretto.launch.local import DEFAULT_OPTIONS, LaunchOptions
+from stretto.workloads.result import Job, Result
+from stretto.workloads.worlds import WORLDS
 
 
 @click.command(cls=TrainCommand)

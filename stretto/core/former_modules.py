@@ -12,8 +12,9 @@ from typing import Final
 
 MOVED: Final = {
     "stretto.backend": "stretto.integrations.torch_backend",
+    "stretto.experiments.lab": "stretto.lab",
+    "stretto.experiments.workloads": "stretto.workloads",
     "stretto.graphs": "stretto.collectives.graphs",
-    "stretto.lab": "stretto.experiments.lab",
     "stretto.planner": "stretto.autotune.forecast",
     "stretto.policies": "stretto.autotune",
     "stretto.schedules": "stretto.strategies.schedules",
@@ -23,7 +24,6 @@ MOVED: Final = {
     "stretto.topologies": "stretto.collectives.topologies",
     "stretto.trace": "stretto.core.event_log",
     "stretto.watch": "stretto.monitoring",
-    "stretto.workloads": "stretto.experiments.workloads",
 }
 
 

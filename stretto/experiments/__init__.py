@@ -1,1 +1,1 @@
-"""Example workloads, an emulated network with fault injection, and benchmarks. Training scripts do not need them."""
+"""The measurements behind ``stretto bench``. Training scripts do not need them."""

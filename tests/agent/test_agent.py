@@ -9,8 +9,8 @@ from unittest.mock import Mock
 
 import pytest
 import torch
-from nets import batches, every_link, flat_parameters, mlp, nearly_equal, random_tensor
-from processes import agents, identity
+from support.nets import batches, every_link, flat_parameters, mlp, nearly_equal, random_tensor
+from support.processes import agents, identity
 from torch import Tensor, nn
 from torch.nn import functional
 

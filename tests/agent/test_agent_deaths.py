@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 import torch
-from dying_agents import BATCH, KILLED, SAMPLES, data, every_link, kill_this_agent, model, nearly_equal
-from processes import Run, running
+from support.dying_agents import BATCH, KILLED, SAMPLES, data, every_link, kill_this_agent, model, nearly_equal
+from support.processes import Run, running
+from support.trainings import sgd, weights
 from torch import nn
 from torch.nn import functional
-from trainings import sgd, weights
 
 from stretto.agent.agent import Agent
 from stretto.data import Shard, ShardedLoader

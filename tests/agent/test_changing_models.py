@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import torch
-from changing_models import (
+from support.changing_models import (
     CHANGE_STEP,
     CHANGES,
     SAMPLES,
@@ -22,8 +22,8 @@ from changing_models import (
     steps,
     train_alone,
 )
-from dying_agents import KILLED, check_equal_ends, every_link, nearly_equal, wait_for_batches, wait_for_members
-from processes import agents, running
+from support.dying_agents import KILLED, check_equal_ends, every_link, nearly_equal, wait_for_batches, wait_for_members
+from support.processes import agents, running
 from torch.nn import functional
 
 from stretto.agent.agent import Agent

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 import torch
-from dying_agents import wait_for_members
-from processes import agents, running
+from support.dying_agents import wait_for_members
+from support.processes import agents, running
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.optim import LBFGS, SGD, Adam

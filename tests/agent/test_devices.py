@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import pytest
 import torch
-from nets import mlp, nearly_equal, random_tensor
-from other_device import OtherDeviceTensor, move_to_other_device
-from processes import agents
+from support.nets import mlp, nearly_equal, random_tensor
+from support.other_device import OtherDeviceTensor, move_to_other_device
+from support.processes import agents
 from torch import Tensor
 
 from stretto.agent.agent import Agent

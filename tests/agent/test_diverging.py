@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 from click.testing import CliRunner
-from processes import agents
+from support.processes import agents
 from torch.nn import functional
 
 from stretto.agent.agent import Agent

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 import torch
-from dying_agents import wait_for_joining_agent
-from processes import Died, agents, running
+from support.dying_agents import wait_for_joining_agent
+from support.processes import Died, agents, running
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import StepLR
 from torch.utils.data import IterableDataset, Subset

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 import torch
-from dying_agents import kill_this_agent
-from processes import Died, agents
+from support.dying_agents import kill_this_agent
+from support.processes import Died, agents
 
 from stretto.agent.agent import Agent
 

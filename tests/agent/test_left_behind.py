@@ -13,11 +13,11 @@ from unittest.mock import Mock
 
 import pytest
 import torch
-from dying_agents import BATCH, KILLED, data, model, wait_for_members
-from processes import identity, running
+from support.dying_agents import BATCH, KILLED, data, model, wait_for_members
+from support.processes import identity, running
+from support.trainings import FEATURES, sgd
 from torch import nn
 from torch.nn import functional
-from trainings import FEATURES, sgd
 
 from stretto.agent import join as joining
 from stretto.agent.agent import Agent

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 import torch
-from dying_agents import KILLED, kill_this_agent
-from processes import agents, running
+from support.dying_agents import KILLED, kill_this_agent
+from support.processes import agents, running
 from torch import nn
 
 from stretto.agent.agent import Agent

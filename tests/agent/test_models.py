@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 import torch
-from nets import every_link, flat_parameters, mlp, nearly_equal, random_tensor
-from processes import agents
+from support.nets import every_link, flat_parameters, mlp, nearly_equal, random_tensor
+from support.processes import agents
 from torch import Tensor, nn
 from torch.optim.swa_utils import AveragedModel, update_bn
 

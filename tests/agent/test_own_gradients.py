@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 import torch
-from processes import agents
 from pytest import approx
+from support.processes import agents
 from torch import Tensor, nn
 from torch.func import functional_call, grad
 from torch.nn import functional

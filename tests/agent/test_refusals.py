@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 import torch
-from nets import every_link
-from processes import agents
+from support.nets import every_link
+from support.processes import agents
 from torch import nn
 
 import stretto

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 import torch
-from processes import agents
+from support.processes import agents
 from torch import nn
 
 import stretto

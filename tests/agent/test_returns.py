@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import torch
-from dying_agents import (
+from support.dying_agents import (
     KILLED,
     check_equal_ends,
     every_link,
@@ -19,9 +19,9 @@ from dying_agents import (
     wait_for_batches,
     wait_for_members,
 )
-from processes import running
+from support.processes import running
+from support.trainings import weights
 from torch import nn
-from trainings import weights
 
 from stretto.agent.agent import Agent
 from stretto.errors import Refused

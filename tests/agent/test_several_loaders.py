@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 import torch
-from processes import agents
 from pytest import approx
+from support.processes import agents
 from torch import Tensor, nn
 from torch.nn import functional
 

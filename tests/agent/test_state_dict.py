@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import torch
-from processes import agents
+from support.processes import agents
 from torch import nn
 
 from stretto.agent.agent import Agent

@@ -10,10 +10,10 @@ from typing import Any
 import msgspec
 import pytest
 import torch
-from dying_agents import BATCH, KILLED, check_equal_ends, data, model, wait_for_batches, wait_for_members
-from processes import agents, running
+from support.dying_agents import BATCH, KILLED, check_equal_ends, data, model, wait_for_batches, wait_for_members
+from support.processes import agents, running
+from support.trainings import write_decisions
 from torch.nn import functional
-from trainings import write_decisions
 
 from stretto.agent import auto_strategy
 from stretto.agent.agent import Agent

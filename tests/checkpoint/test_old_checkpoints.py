@@ -8,13 +8,13 @@ from unittest.mock import Mock
 
 import pytest
 import torch
-from processes import agents
+from support.processes import agents
 from torch import nn
 from torch.utils.data import TensorDataset
 
 from stretto.agent import Agent
 from stretto.cli import _options
-from stretto.experiments.workloads.train import TrainingStats
+from stretto.workloads.train import TrainingStats
 
 SAVED = Path(__file__).parent / "format1"
 """Checkpoints after 2 of 4 epochs. Each has another kind of state beside the model."""

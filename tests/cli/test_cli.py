@@ -14,17 +14,17 @@ from typing import Any
 
 import msgspec
 import pytest
-from jobs import PROOF, outcome, progress
 from rich.table import Table
+from support.jobs import PROOF, outcome, progress
 
 from stretto import cli
 from stretto.cli import _live_table, _output, _training_jobs
 from stretto.cli.compare import canonical_text, cost_table, make_row, progress_table, without_codec
 from stretto.core import registry
 from stretto.errors import ScriptFailed
-from stretto.experiments.workloads import WORKLOADS
-from stretto.experiments.workloads.result import Job, ProgressPipe, Result, combine, write_outcome
 from stretto.launch.local import LaunchOptions
+from stretto.workloads import WORKLOADS
+from stretto.workloads.result import Job, ProgressPipe, Result, combine, write_outcome
 
 
 @pytest.fixture

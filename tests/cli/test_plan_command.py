@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from for_each import for_each
+from support.for_each import for_each
 
 from stretto.cli._networks import read
 from stretto.cli.plan import plan

@@ -12,17 +12,17 @@ from pathlib import Path
 import numpy as np
 import pytest
 from click.testing import CliRunner
-from jobs import SingleAgent
+from support.jobs import SingleAgent
 
 import stretto
+from stretto import workloads
 from stretto.cli import _event_logs
 from stretto.cli.predict import predict
 from stretto.errors import DataError
-from stretto.experiments import workloads
-from stretto.experiments.workloads import digits
-from stretto.experiments.workloads.models import WordBag
-from stretto.experiments.workloads.saved_model import settings_to_resume
-from stretto.experiments.workloads.train import train
+from stretto.workloads import digits
+from stretto.workloads.models import WordBag
+from stretto.workloads.saved_model import settings_to_resume
+from stretto.workloads.train import train
 
 QUESTIONS = "text,label\n" + "where is my card,card\nwhat is the rate,rate\n" * 30
 

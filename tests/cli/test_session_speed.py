@@ -6,12 +6,12 @@ import itertools
 from typing import Any
 
 import pytest
-from jobs import SingleAgent, job, outcome, progress
+from support.jobs import SingleAgent, job, outcome, progress
 
+from stretto import workloads
 from stretto.cli import _live_table
-from stretto.experiments import workloads
-from stretto.experiments.workloads.result import combine
-from stretto.experiments.workloads.train import train
+from stretto.workloads.result import combine
+from stretto.workloads.train import train
 
 
 class Resumed(SingleAgent):

@@ -7,8 +7,8 @@ from math import cos, log2, pi
 
 import pytest
 import torch
-from for_each import for_each
-from listed_graphs import BY_HAND, GRAPHS
+from support.for_each import for_each
+from support.listed_graphs import BY_HAND, GRAPHS
 
 import stretto.strategies  # noqa: F401  registers their names
 from stretto.collectives.graphs import (

@@ -10,7 +10,7 @@ from collections.abc import Callable
 import psutil
 import pytest
 import torch
-from processes import agents
+from support.processes import agents
 from torch import Tensor
 
 from stretto.agent.agent import Agent

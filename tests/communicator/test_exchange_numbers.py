@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from for_each import for_each
+from support.for_each import for_each
 
 from stretto.communicator.session import rounds
 from stretto.transport.mesh import EXCHANGE_BITS

@@ -11,8 +11,8 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import NoReturn
 
 import pytest
-from processes import check_no_child_left
-from separate_process import run_in_fork
+from support.processes import check_no_child_left
+from support.separate_process import run_in_fork
 
 import stretto
 from stretto.communicator import fork

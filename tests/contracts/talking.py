@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
-from link_kinds import KINDS, STREAMS
+from support.link_kinds import KINDS, STREAMS
 from torch import Tensor
 
 from stretto.core import ANY, Link

@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 import torch
-from for_each import for_each
 from hypothesis import given
 from hypothesis import strategies as st
+from support.for_each import for_each
 
 from contracts.coding import (
     DTYPES,

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 import torch
-from link_kinds import run
+from support.link_kinds import run
 
 from contracts.talking import MB, Stopped, arrived, every_kind, vector
 from stretto.core import Link

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 import torch
-from link_kinds import AgentResult, MakeCoroutine, raise_first_error, run, run_over
+from support.link_kinds import AgentResult, MakeCoroutine, raise_first_error, run, run_over
 
 from contracts.parts import all_codecs, graphs
 from contracts.talking import MB, bits, every_kind, every_stream, met, numbered

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import torch
-from link_kinds import AgentResult, raise_first_error, run, run_over
+from support.link_kinds import AgentResult, raise_first_error, run, run_over
 
 from contracts.talking import MB, arrived, every_kind, every_stream, numbered, vector
 from stretto.core import ANY, Link, Message

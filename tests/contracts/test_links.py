@@ -6,7 +6,7 @@ from typing import cast
 
 import pytest
 import torch
-from link_kinds import STREAMS, run
+from support.link_kinds import STREAMS, run
 from torch import Tensor
 
 from contracts.talking import MB, arrived, bits, every_kind, numbered, vector

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from for_each import for_each
 from hypothesis import given
 from hypothesis import strategies as st
+from support.for_each import for_each
 
 from contracts.parts import graphs
 from stretto.collectives.topologies import Auto, Butterfly, DoubleTree, Hierarchical, Native, Ring, Star, Tree

@@ -10,7 +10,7 @@ import pytest
 from stretto.core.former_modules import MOVED
 
 
-@pytest.mark.parametrize("former", [*MOVED, "stretto.workloads.digits"])
+@pytest.mark.parametrize("former", [*MOVED, "stretto.experiments.workloads.digits"])
 def test_a_former_path_imports_the_same_module_and_warns(former: str) -> None:
     sys.modules.pop(former, None)
     with pytest.warns(DeprecationWarning, match=f"{former} has moved: import stretto") as warned:

@@ -26,6 +26,8 @@ FOR_OPTIONAL_PARTS = (
     "rich",
     "sklearn",
     "stretto.experiments",
+    "stretto.lab",
+    "stretto.workloads",
     "stretto.parallel",
     "stretto.simulation",
     "sympy",

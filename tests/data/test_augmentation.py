@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from processes import agents
+from support.processes import agents
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 

@@ -11,7 +11,7 @@ from threading import Thread
 from typing import Any
 
 import pytest
-import stores
+from support import stores
 from test_message_sources import shard
 
 from stretto.data.messages import MessageShard

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from processes import agents
+from support.processes import agents
 from torch import Tensor, nn
 from torch.utils.data import IterableDataset
 

@@ -13,18 +13,17 @@ from typing import Any
 import psutil
 import pytest
 import torch
-import trainings
 from contracts.parts import graphs
-from network_namespaces import run_in_own_network
-from processes import agents
+from support import trainings
+from support.network_namespaces import run_in_own_network
+from support.processes import agents
 
 import stretto
+from stretto import workloads
 from stretto.agent.agent import Agent
 from stretto.codecs import Int8
 from stretto.core import Member, Strategy, TensorInfo
 from stretto.errors import NetworkError, NonFinite, UsageError
-from stretto.experiments import workloads
-from stretto.experiments.workloads.train import train as learn
 from stretto.simulation import compressed_strategies
 from stretto.transport import connector
 from stretto.transport.connector import Connector
@@ -32,6 +31,7 @@ from stretto.transport.event_loop import EventLoop
 from stretto.transport.handshake import ANYONE, Claim, Handshake, Purpose, authenticate
 from stretto.transport.sockets import listen_tcp
 from stretto.transport.tls import make_certificate
+from stretto.workloads.train import train as learn
 
 pytestmark = pytest.mark.network
 every_link = pytest.mark.parametrize("link", ["tcp", "shm", "c10d"])

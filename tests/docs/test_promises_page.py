@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 import pytest
-import sampling
+from support import sampling
 
 ROOT = Path(__file__).parents[2]
 ROWS = [row for row in (ROOT / "docs" / "promises.md").read_text(encoding="utf-8").splitlines() if "| `tests/" in row]

@@ -15,15 +15,15 @@ import psutil
 import pytest
 import torch
 from click.testing import CliRunner
-from launched_scripts import wait_until
-from processes import check_no_child_left
+from support.launched_scripts import wait_until
+from support.processes import check_no_child_left
 
 from stretto.cli.bench import bench
 from stretto.errors import ScriptFailed, UnknownName, UsageError
 from stretto.experiments.benchmarks import allreduce, overlap, tables, training_step
 from stretto.experiments.benchmarks.processes import BenchmarkGroup, run_group, why_no_mpi
 from stretto.experiments.benchmarks.timing import Row, Spread, ratio, rows, spread, take_turns
-from stretto.experiments.lab import Laboratory
+from stretto.lab import Laboratory
 
 
 class FakeGroup:

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from stretto.cli._training_jobs import launch
-from stretto.experiments.workloads.result import Job
+from stretto.workloads.result import Job
 
 pytestmark = [pytest.mark.network, pytest.mark.usefixtures("forked_agents")]
 JOB = Job(workload="digits", model="mlp", strategy="allreduce", link="tcp", batch_size=16, seed=0, folder="", epochs=3)

@@ -11,8 +11,8 @@ from textwrap import dedent
 
 import pytest
 import torch
-from forked import ForkedPopen
-from ports import free_port
+from support.forked import ForkedPopen
+from support.ports import free_port
 from torch import nn
 
 from stretto.core.event_log import read_events

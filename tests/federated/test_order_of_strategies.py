@@ -9,8 +9,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from stretto.experiments.workloads import digits
 from stretto.federated import Client, simulate, splits
+from stretto.workloads import digits
 
 CLIENTS, CHOSEN, EPOCHS, ROUNDS = 20, 4, 10, 20
 

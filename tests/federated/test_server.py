@@ -15,7 +15,7 @@ from unittest.mock import Mock
 
 import pytest
 import torch
-from ports import free_port
+from support.ports import free_port
 from torch import Tensor, nn
 
 from stretto.errors import Disagreement, PeerLost, Refused, UsageError

@@ -17,9 +17,9 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from stretto.errors import Diverged, UsageError
-from stretto.experiments.workloads import digits
 from stretto.federated import Client, Round, Scaffold, Simulation, Spread, simulate, splits
 from stretto.federated.updates import Update
+from stretto.workloads import digits
 
 STRATEGIES = ("fedavg", "fedavgm", "fedprox", "fedadam", "fedyogi", "fedadagrad", "scaffold", "fednova", "fedbuff")
 

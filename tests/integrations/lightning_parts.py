@@ -7,8 +7,8 @@ from typing import Any
 
 import lightning
 import torch
-from dying_agents import kill_this_agent
 from lightning.pytorch.callbacks import Callback
+from support.dying_agents import kill_this_agent
 from torch import nn
 from torch.nn import functional
 from torchmetrics.classification import BinaryAccuracy

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 import torch
-from processes import agents
+from support.processes import agents
 from torch import nn
 from torch.nn import functional
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from processes import agents
+from support.processes import agents
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 import torch
-from dying_agents import KILLED, kill_this_agent
-from processes import running
+from support.dying_agents import KILLED, kill_this_agent
+from support.processes import running
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 import stretto

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 import torch
-from dying_agents import KILLED
-from processes import agents, running
+from support.dying_agents import KILLED
+from support.processes import agents, running
 
 from stretto.agent.agent import Agent
 from stretto.errors import UsageError

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from for_each import for_each
-from nets import mlp
-from processes import Died, agents
+from support.for_each import for_each
+from support.nets import mlp
+from support.processes import Died, agents
 from torch import Tensor
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from other_device import OtherDeviceTensor
-from processes import agents
+from support.other_device import OtherDeviceTensor
+from support.processes import agents
 
 import stretto.integrations.torch_backend  # noqa: F401  (registers it)
 from stretto.agent.agent import Agent

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from processes import agents, identity
+from support.processes import agents, identity
 
 from stretto.agent.agent import Agent
 from stretto.integrations.torch_backend.runtime import FutureCompleter

@@ -12,8 +12,8 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from dying_agents import KILLED, kill_this_agent
-from processes import agents, running
+from support.dying_agents import KILLED, kill_this_agent
+from support.processes import agents, running
 
 from stretto.agent.agent import Agent
 from stretto.errors import UsageError

@@ -9,9 +9,9 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from for_each import for_each
 from hypothesis import example, given
 from hypothesis import strategies as st
+from support.for_each import for_each
 
 from stretto.cli import _networks
 from stretto.errors import DataError, UsageError

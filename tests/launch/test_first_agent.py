@@ -12,13 +12,13 @@ from pathlib import Path
 
 import pytest
 import torch
-from ports import free_port
-from processes import identity
+from support.ports import free_port
+from support.processes import identity
 
 from stretto.agent import join as joining
 from stretto.agent.agent import Agent
 from stretto.errors import TurnedAway
-from stretto.experiments.lab import Laboratory
+from stretto.lab import Laboratory
 from stretto.membership import Coordinator, Hello, JoinResult, Participant, encode
 from stretto.membership.connection import Credentials
 from stretto.membership.dialer import connect

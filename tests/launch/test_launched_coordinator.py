@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from launched_scripts import (
+from support.launched_scripts import (
     COMMUNICATOR,
     KILL,
     RANK,
@@ -17,7 +17,7 @@ from launched_scripts import (
     script,
     wait_until,
 )
-from ports import free_port
+from support.ports import free_port
 
 from stretto.launch.local import run_agents
 

@@ -15,9 +15,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
-from forked import ForkedPopen
-from launched_scripts import wait_until
-from ports import free_port
+from support.forked import ForkedPopen
+from support.launched_scripts import wait_until
+from support.ports import free_port
 from torch.distributed.elastic.multiprocessing.subprocess_handler import subprocess_handler
 
 from benchmarks import private_ray

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 from typing import Any, NoReturn
 
 import pytest
-from launched_scripts import wait_until
+from support.launched_scripts import wait_until
 
 from stretto.communicator.fork import fork
 from stretto.errors import ScriptFailed

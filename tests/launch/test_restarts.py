@@ -9,7 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from launched_scripts import KILL, PEER_LOST, RANK, count_starts, script, wait_until
+from support.launched_scripts import KILL, PEER_LOST, RANK, count_starts, script, wait_until
 
 from stretto.errors import ScriptFailed
 from stretto.launch.agent_process import RestartPolicy

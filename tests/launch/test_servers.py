@@ -11,8 +11,8 @@ from pathlib import Path
 
 import psutil
 import pytest
-from forked import SERVER
-from launched_scripts import wait_until
+from support.forked import SERVER
+from support.launched_scripts import wait_until
 
 from stretto.launch.local import run_agents
 

@@ -11,7 +11,16 @@ from pathlib import Path
 
 import psutil
 import pytest
-from launched_scripts import COMMUNICATOR, PEER_LOST, RANK, coordinators, pid_writer, running_pids, script, wait_until
+from support.launched_scripts import (
+    COMMUNICATOR,
+    PEER_LOST,
+    RANK,
+    coordinators,
+    pid_writer,
+    running_pids,
+    script,
+    wait_until,
+)
 
 from stretto.errors import ScriptFailed, UsageError
 from stretto.launch.local import LaunchOptions, run_agents

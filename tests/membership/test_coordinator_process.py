@@ -16,7 +16,7 @@ from types import SimpleNamespace
 
 import psutil
 import pytest
-from ports import free_port
+from support.ports import free_port
 
 from stretto.errors import StrettoError, UsageError
 from stretto.membership import coordinator_main

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 import torch
-from dying_agents import KILLED, kill_this_agent
-from for_each import for_each
-from nets import every_link, random_tensor
-from processes import Died, agents
+from support.dying_agents import KILLED, kill_this_agent
+from support.for_each import for_each
+from support.nets import every_link, random_tensor
+from support.processes import Died, agents
 from torch import nn
 
 from stretto.agent.agent import Agent

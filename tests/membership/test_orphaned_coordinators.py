@@ -7,8 +7,8 @@ import time
 from pathlib import Path
 from typing import NoReturn
 
-import processes
 import pytest
+from support import processes
 
 from stretto.communicator.fork import fork
 from stretto.membership.control_channel import process_state

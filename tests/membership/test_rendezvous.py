@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
-from ports import free_port
+from support.ports import free_port
 
 from stretto.core import Network
 from stretto.errors import NetworkError, Refused, UsageError

@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 import pytest
-import stores as servers
+from support import stores as servers
 from test_stores import SECRET, Run, run, server, until
 
 from stretto.membership.client import MembershipClient

@@ -14,8 +14,8 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-import stores as servers
 from msgspec.structs import replace
+from support import stores as servers
 
 from stretto.errors import NetworkError, ProtocolError, Refused, UnknownName, UsageError
 from stretto.membership.messages import Accepted, Ballot, Decide, Participant, Prepare, Promise, Propose, Report, View

@@ -112,7 +112,7 @@ MAIN = "from stretto.cli import main; import sys; main(['doctor', *sys.argv[1:]]
 @pytest.mark.skipif(os.geteuid() != 0, reason="a laboratory needs root")
 def test_machines_find_each_others_problems(tmp_path: Path) -> None:
     """Host 0 uses loopback, the clock of host 1 is ahead, host 2 has an old version, and host 3 has a slow link."""
-    from stretto.experiments.lab.laboratory import Laboratory
+    from stretto.lab.laboratory import Laboratory
 
     first = {1: SHIFTED, 2: OTHER_VERSION}
     limits: Mapping[int, str] = {2: "ulimit -n 256; "}
@@ -149,7 +149,7 @@ def test_machines_find_each_others_problems(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="a laboratory needs root")
 def test_a_firewall_is_distinguished_from_a_missing_machine(tmp_path: Path) -> None:
-    from stretto.experiments.lab.laboratory import Laboratory
+    from stretto.lab.laboratory import Laboratory
 
     deaf = "import socket; bind = socket.socket.bind; "  # its own port is shut: it listens where nobody knocks
     deaf += "socket.socket.bind = lambda s, a: bind(s, (a[0], a[1] + 1) if a[1] == 29410 else a)\n"

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from written_logs import large_run, pulse, run, write_log
+from support.written_logs import large_run, pulse, run, write_log
 
 from stretto.monitoring import Event, Run, RunServer, Tail, page, serve
 

@@ -20,9 +20,9 @@ from typing import Any
 import msgspec
 import pytest
 from click.testing import CliRunner
-from for_each import for_each
 from rich.console import Console
-from written_logs import WALL, event, pulse, run, write_log
+from support.for_each import for_each
+from support.written_logs import WALL, event, pulse, run, write_log
 
 from stretto.cli import _event_logs
 from stretto.cli.report import report

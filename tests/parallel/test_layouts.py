@@ -7,8 +7,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
-import forked
 import pytest
+from support import forked
 from torch import nn
 
 from stretto.errors import UsageError

@@ -9,21 +9,20 @@ import time
 from pathlib import Path
 from typing import Any
 
-import forked
-import processes
 import pytest
 import torch
 import torch.distributed as dist
-from separate_process import run_in_fork
+from support import forked, processes
+from support.separate_process import run_in_fork
+from support.trainings import write_decisions
 from torch import nn
-from trainings import write_decisions
 
 import stretto
 from stretto.checkpoint import Keep
 from stretto.checkpoint.saver import Saver
 from stretto.errors import DataError, StrettoError, UnknownName, UsageError
-from stretto.experiments.lab import Laboratory
-from stretto.experiments.lab.fleet import EmulatedCluster
+from stretto.lab import Laboratory
+from stretto.lab.fleet import EmulatedCluster
 from stretto.launch.local import run_agents
 from stretto.parallel import ParallelLayout, ReplicaGroup
 from stretto.parallel.parallelize import get_parallel_styles, partition_layers

@@ -6,10 +6,10 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
-from dying_agents import BATCH, data, model
+from support.dying_agents import BATCH, data, model
+from support.trainings import weights
 from torch.nn import functional
 from torch.optim import SGD, Adam, AdamW, Optimizer
-from trainings import weights
 
 from stretto.agent.agent import Agent
 

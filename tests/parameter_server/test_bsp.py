@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from dying_agents import SAMPLES, nearly_equal
-from processes import agents
 from pushers import OPTIMIZERS, train
+from support.dying_agents import SAMPLES, nearly_equal
+from support.processes import agents
 
 pytestmark = pytest.mark.network
 

@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 import torch
 from chains import Chains, Life
-from dying_agents import BATCH, KILLED, SAMPLES, data, kill_this_agent, wait_for_joining_agent
-from processes import agents, running
+from support.dying_agents import BATCH, KILLED, SAMPLES, data, kill_this_agent, wait_for_joining_agent
+from support.processes import agents, running
+from support.trainings import CLASSES
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.optim import SGD
-from trainings import CLASSES
 
 from stretto.agent.agent import Agent
 from stretto.errors import UsageError

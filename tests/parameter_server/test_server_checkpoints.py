@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from dying_agents import SAMPLES
-from processes import agents
 from pushers import train
+from support.dying_agents import SAMPLES
+from support.processes import agents
 
 pytestmark = pytest.mark.network
 

@@ -12,12 +12,21 @@ from typing import Any
 
 import pytest
 import torch
-from dying_agents import BATCH, KILLED, SAMPLES, data, every_link, kill_this_agent, model, wait_for_joining_agent
-from processes import DEADLINE, Run, running
 from pushers import OPTIMIZERS
+from support.dying_agents import (
+    BATCH,
+    KILLED,
+    SAMPLES,
+    data,
+    every_link,
+    kill_this_agent,
+    model,
+    wait_for_joining_agent,
+)
+from support.processes import DEADLINE, Run, running
+from support.trainings import FEATURES
 from torch import nn
 from torch.nn import functional
-from trainings import FEATURES
 
 from stretto.agent.agent import Agent
 from stretto.data import ShardedLoader

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 import torch
-from dying_agents import BATCH, data, model
-from processes import agents
+from support.dying_agents import BATCH, data, model
+from support.processes import agents
 from torch import nn
 from torch.nn import functional
 from torch.optim import LBFGS, SGD, Adafactor, Rprop

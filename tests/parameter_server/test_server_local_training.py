@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 import torch
-from dying_agents import BATCH, KILLED, SAMPLES, data, every_link, kill_this_agent, model
-from processes import agents, running
 from pushers import OPTIMIZERS, train
 from slots import drawn
+from support.dying_agents import BATCH, KILLED, SAMPLES, data, every_link, kill_this_agent, model
+from support.processes import agents, running
+from support.trainings import weights
 from test_server_deaths import stay
 from torch.nn import functional
-from trainings import weights
 
 from stretto.agent.agent import Agent
 from stretto.checkpoint.packing import pack_new, unpack

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 import torch
 from click.testing import CliRunner
-from dying_agents import BATCH, SAMPLES, data, every_link, model
-from processes import DEADLINE, agents, running
 from pushers import OPTIMIZERS, train
+from support.dying_agents import BATCH, SAMPLES, data, every_link, model
+from support.processes import DEADLINE, agents, running
 from torch import nn
 from torch.nn import functional
 from torch.optim import SGD

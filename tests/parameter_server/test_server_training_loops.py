@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 import torch
-from dying_agents import BATCH, data, model, nearly_equal
-from processes import agents
+from support.dying_agents import BATCH, data, model, nearly_equal
+from support.processes import agents
+from support.trainings import CLASSES, FEATURES, weights
 from torch import nn
 from torch.nn import functional
 from torch.optim import SGD, Adam, Optimizer
 from torch.optim.lr_scheduler import OneCycleLR
-from trainings import CLASSES, FEATURES, weights
 
 from stretto.agent.agent import Agent
 

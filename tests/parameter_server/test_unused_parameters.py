@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 import torch
-from processes import agents
 from slots import DENSE, drawn, made
+from support.processes import agents
 from torch import Tensor, nn
 from torch.optim import SGD, Adam, AdamW
 

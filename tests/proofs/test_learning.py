@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 import torch
-from processes import agents
+from support.processes import agents
 from torch import nn
 from torch.optim import Optimizer
 
 from stretto.agent.agent import Agent
 from stretto.data import Shard
-from stretto.experiments.workloads import WORKLOADS
+from stretto.workloads import WORKLOADS
 
 pytestmark = [pytest.mark.network, pytest.mark.slow, pytest.mark.proof]
 SIZE, EPOCHS, BATCH, SEEDS = 8, WORKLOADS["digits"].epochs, 16, 3

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from strategy_changes import check_all_changes
+from support.strategy_changes import check_all_changes
 
 import stretto.strategies  # noqa: F401  registers their names
 from stretto.simulation import all_strategies

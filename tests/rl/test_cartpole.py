@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner
-from processes import agents
-from written_logs import event, run
+from support.processes import agents
+from support.written_logs import event, run
 
 from stretto.agent.agent import Agent
 from stretto.cli.train import train

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import torch
-from processes import agents, running
+from support.processes import agents, running
 from torch import Tensor, nn
 
 import stretto

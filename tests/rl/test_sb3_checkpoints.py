@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-from processes import agents
 from small_models import ENVIRONMENTS, make, summary
+from support.processes import agents
 
 from stretto import rl
 from stretto.agent.agent import Agent

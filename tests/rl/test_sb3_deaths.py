@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from dying_agents import KILLED, kill_this_agent
-from processes import running
 from small_models import ENVIRONMENTS, make, summary
+from support.dying_agents import KILLED, kill_this_agent
+from support.processes import running
 
 from stretto import rl
 from stretto.agent.agent import Agent

@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from processes import agents
 from small_models import make
+from support.processes import agents
 
 from stretto import rl
 from stretto.agent.agent import Agent

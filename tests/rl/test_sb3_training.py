@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from processes import agents
 from small_models import make, observed, summary
+from support.processes import agents
 
 from stretto import rl
 from stretto.agent.agent import Agent

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 import torch
-from dying_agents import KILLED, kill_this_agent
-from processes import agents
+from support.dying_agents import KILLED, kill_this_agent
+from support.processes import agents
 from torch import Tensor, nn
 
 import stretto

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from processes import agents
+from support.processes import agents
 
 from stretto.agent.agent import Agent
 from stretto.agent.join import join

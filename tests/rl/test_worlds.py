@@ -14,9 +14,9 @@ from stable_baselines3 import PPO
 from stretto import rl
 from stretto.agent.join import join
 from stretto.errors import UsageError
-from stretto.experiments.workloads.film import write_film
-from stretto.experiments.workloads.worlds import WORLDS, choose_world
 from stretto.rl import ActorEnvironments
+from stretto.workloads.film import write_film
+from stretto.workloads.worlds import WORLDS, choose_world
 
 
 @pytest.mark.slow

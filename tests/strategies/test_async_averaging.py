@@ -25,9 +25,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-import link_kinds
 import pytest
 import torch
+from support import link_kinds
 from torch import Tensor
 
 from stretto import strategies

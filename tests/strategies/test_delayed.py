@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import torch
-from dying_agents import (
+from support.dying_agents import (
     BATCH,
     KILLED,
     check_equal_ends,
@@ -21,9 +21,9 @@ from dying_agents import (
     wait_for_batches,
     wait_for_members,
 )
-from processes import agents, running
+from support.processes import agents, running
+from support.trainings import weights
 from torch.nn import functional
-from trainings import weights
 
 from stretto.agent.agent import Agent
 from stretto.errors import UsageError

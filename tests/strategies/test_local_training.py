@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 import torch
-from dying_agents import (
+from support.dying_agents import (
     BATCH,
     KILLED,
     SAMPLES,
@@ -28,10 +28,10 @@ from dying_agents import (
     wait_for_batches,
     wait_for_members,
 )
-from processes import Run, agents, running
+from support.processes import Run, agents, running
+from support.trainings import weights
 from torch import nn
 from torch.nn import functional
-from trainings import weights
 
 from stretto.agent.agent import Agent
 from stretto.agent.join import join

@@ -7,15 +7,15 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeAlias
 
-import local_trainings
 import pytest
 import torch
-from dying_agents import nearly_equal
-from processes import agents
+from support import local_trainings
+from support.dying_agents import nearly_equal
+from support.processes import agents
+from support.trainings import BATCH, data, model, weights
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
-from trainings import BATCH, data, model, weights
 
 from stretto.agent.validation import uses_native_allreduce
 from stretto.collectives.graphs import Ring, spectral_gap

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 from click.testing import CliRunner
-from trainings import model
+from support.trainings import model
 
 import stretto
 from stretto.cli import stretto as command

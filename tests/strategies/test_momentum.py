@@ -12,11 +12,11 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from stretto import workloads
 from stretto.checkpoint import state_tree
 from stretto.core import OuterOptimizer, Strategy
 from stretto.core.registry import parse
 from stretto.errors import UsageError
-from stretto.experiments import workloads
 from stretto.parameter_server import OptimizerSpec, Partition, PartitionEntry, PartitionStore, Push, ServerOptions
 from stretto.strategies import allreduce, demo, diloco, sparse_loco
 from stretto.strategies.outer_optimizers import DelayedNesterov, Nesterov

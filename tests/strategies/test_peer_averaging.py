@@ -7,9 +7,9 @@ from math import log
 import pytest
 import torch
 from contracts.parts import all_codecs
-from for_each import for_each
-from link_kinds import STREAMS, run
-from listed_graphs import GRAPHS
+from support.for_each import for_each
+from support.link_kinds import STREAMS, run
+from support.listed_graphs import GRAPHS
 from torch import Tensor
 
 from stretto.codecs import Identity

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from torch import Tensor, nn
 
 from stretto.errors import UsageError
-from stretto.experiments.workloads.models import MatrixFactorization
 from stretto.parameter_server import Rows
 from stretto.strategies.synchronizers.sparse_embeddings import RowBuffer, rows_of, sparse_parameters
+from stretto.workloads.models import MatrixFactorization
 
 
 def allocate(nbytes: int) -> Tensor:

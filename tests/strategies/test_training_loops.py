@@ -7,11 +7,11 @@ import shutil
 from pathlib import Path
 from typing import Any
 
-import loops
 import pytest
-from loops import GOAL
-from processes import agents
 from pytest import approx
+from support import loops
+from support.loops import GOAL
+from support.processes import agents
 
 from stretto import strategies
 from stretto.errors import UsageError

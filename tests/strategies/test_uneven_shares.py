@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
-from processes import agents
+from support.processes import agents
 from torch import nn
 
 from stretto.agent.agent import Agent

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
 import pytest
-from separate_process import run_in_fork
+from support.separate_process import run_in_fork
 
 from stretto.core import Member
 from stretto.transport import grpc

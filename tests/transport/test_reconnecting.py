@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from link_kinds import SECRET, listen
+from support.link_kinds import SECRET, listen
 
 from stretto.core import Member, World
 from stretto.transport import connector

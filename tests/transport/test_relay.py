@@ -14,13 +14,13 @@ from typing import Any
 
 import pytest
 import torch
-from forked import ForkedPopen
-from link_kinds import SECRET
+from support.forked import ForkedPopen
+from support.link_kinds import SECRET
 
 from stretto.core import Member, World
 from stretto.errors import Refused
-from stretto.experiments.lab import Laboratory
-from stretto.experiments.lab.fleet import EmulatedCluster
+from stretto.lab import Laboratory
+from stretto.lab.fleet import EmulatedCluster
 from stretto.transport import connector
 from stretto.transport.addresses import join, split
 from stretto.transport.connector import Connector

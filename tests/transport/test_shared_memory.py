@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from for_each import for_each
+from support.for_each import for_each
 from torch import Tensor
 
 from stretto.errors import PeerLost, UsageError

@@ -1,7 +1,7 @@
 """Trains a job of ``stretto compare`` with DistributedDataParallel.
 
 ``python -m stretto.experiments.benchmarks.ddp JOB``, with the job as JSON, runs one process. Model, data, seeds,
-batches and training loop are those of ``python -m stretto.experiments.workloads.job``. Only the gradients are averaged
+batches and training loop are those of ``python -m stretto.workloads.job``. Only the gradients are averaged
 by ``DistributedDataParallel``, over Gloo or over Stretto's links (:mod:`stretto.integrations.torch_backend`). Bytes are
 not counted.
 """
@@ -25,12 +25,12 @@ from stretto.agent.model_state import model_digest
 from stretto.core import Network
 from stretto.core.event_log import EventLog
 from stretto.data import Shard
-from stretto.experiments.workloads.job import run_job
-from stretto.experiments.workloads.result import Job
 from stretto.integrations.torch_backend import coded
 from stretto.launch.environment import read_identity
 from stretto.transport import addresses
 from stretto.transport.report import Report
+from stretto.workloads.job import run_job
+from stretto.workloads.result import Job
 
 
 class Ddp:

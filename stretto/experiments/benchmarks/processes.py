@@ -39,7 +39,7 @@ from stretto.communicator import Communicator
 from stretto.communicator.fork import fork
 from stretto.communicator.session import world_of
 from stretto.errors import ScriptFailed
-from stretto.experiments.lab import Laboratory
+from stretto.lab import Laboratory
 from stretto.launch.environment import ProcessIdentity
 from stretto.membership import Coordinator
 from stretto.transport.addresses import split

@@ -26,13 +26,13 @@ import torch
 from torch import Tensor, nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
+from stretto import workloads
 from stretto.errors import UsageError
-from stretto.experiments import workloads
 from stretto.experiments.benchmarks.processes import BenchmarkGroup, run_group
 from stretto.experiments.benchmarks.tables import NOT_MEASURED, Section, number, spread_text
 from stretto.experiments.benchmarks.timing import spread
-from stretto.experiments.workloads import Split, Workload
-from stretto.experiments.workloads.train import count_correct
+from stretto.workloads import Split, Workload
+from stretto.workloads.train import count_correct
 
 AGENTS: Final = 4
 SLOW: Final = AGENTS - 1

@@ -18,8 +18,8 @@ from stretto.experiments.benchmarks.contenders import Gloo
 from stretto.experiments.benchmarks.processes import BenchmarkGroup, free_port, run_group
 from stretto.experiments.benchmarks.tables import Section, compared
 from stretto.experiments.benchmarks.timing import Row, rows, take_turns
-from stretto.experiments.workloads import models
 from stretto.integrations.torch_backend import NAME
+from stretto.workloads import models
 
 SIDE: Final = 28
 BATCH: Final = 32

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from nodes import TIMEOUT, Node, connect_as, join_as, next_message, participant, until, wait_for_heartbeats
-from ports import free_port
+from support.ports import free_port
 
 from stretto.membership.dialer import addresses_to_try
 from stretto.membership.messages import Heartbeat, Hello, HoldBarrier, Leave, Ready, encode

@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 import torch
-from network_namespaces import run_in_own_network, set_loopback
 from nodes import (
     SECRET,
     TIMEOUT,
@@ -24,6 +23,7 @@ from nodes import (
     until,
     wait_for_heartbeats,
 )
+from support.network_namespaces import run_in_own_network, set_loopback
 
 from stretto.membership import connection, control_channel, failure_detector
 from stretto.membership.control_channel import process_state

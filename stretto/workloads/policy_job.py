@@ -1,0 +1,145 @@
+"""One agent of ``stretto train`` for worlds: ``python -m stretto.workloads.policy_job JOB``, as JSON.
+
+The agents learn to act with PPO of Stable-Baselines3. Together they have as many copies of the world as one process
+would have.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+import torch
+from msgspec import Struct
+
+from stretto import rl
+from stretto.agent.agent import Agent
+from stretto.agent.join import join
+from stretto.workloads.film import write_film
+from stretto.workloads.worlds import choose_world
+
+TESTS: Final = 12
+"""Copies of the world in which each agent tests the policy at the end, for one episode."""
+REPORT_INTERVAL: Final = 2.0
+"""Seconds between two lines of progress."""
+REPORTED_EPISODES: Final = 10
+"""How many recent episodes a line of progress averages. Stable-Baselines3 keeps 100, most of a short training."""
+
+
+class PolicyJob(Struct, frozen=True, kw_only=True):
+    """What the agents are to do.
+
+    Attributes:
+        world: the name of the world.
+        threads: number of PyTorch's threads in each agent.
+        folder: where the first agent writes the :class:`PolicyResult`, as ``result.json``.
+        film: where it writes a film of what was learned; empty for none.
+    """
+
+    world: str
+    strategy: str
+    link: str
+    seed: int
+    threads: int
+    folder: str
+    film: str = ""
+
+
+class PolicyResult(Struct, frozen=True, kw_only=True):
+    """What they have reached.
+
+    Attributes:
+        mean_return: of the trained policy, over ``episodes`` that were not trained.
+        environment_steps: of all agents together.
+        resumed_steps: how many of these steps were made before the checkpoint from which the run resumed.
+        seconds: of training, since then.
+        digests: checksums of the weights of all agents.
+    """
+
+    mean_return: float
+    episodes: int
+    environment_steps: int
+    resumed_steps: int
+    seconds: float
+    digests: list[str]
+
+
+def train(job: PolicyJob, agent: Agent) -> PolicyResult:
+    """Train a policy and test it."""
+    from stable_baselines3 import PPO  # noqa: PLC0415  (this module is imported without it, too)
+    from stable_baselines3.common.evaluation import evaluate_policy  # noqa: PLC0415
+
+    world = choose_world(job.world, os.environ.get("STRETTO_CHECKPOINT"))
+    environments = world.create(max(1, world.copies // agent.launched_size), None)
+    model = PPO(
+        "MlpPolicy",
+        environments,
+        n_steps=world.rollout,
+        batch_size=world.rollout * environments.num_envs // world.minibatches,
+        seed=job.seed,
+        device="cpu",
+        **world.settings,
+    )
+    rl.prepare(agent, model, job.strategy, exchange="experience" if job.strategy == "allreduce" else "gradients")
+    begin = time.monotonic()
+    reporter = Reporter(agent, begin)
+    model.learn(world.steps, callback=reporter)
+    seconds = time.monotonic() - begin
+    test = world.create(TESTS, None)
+    test.seed(job.seed + 1000 * (agent.rank + 1))
+    mean, _ = evaluate_policy(model, test, n_eval_episodes=test.num_envs)  # (one in each, all at the same time)
+    if job.film and agent.rank == 0:  # (before the others leave)
+        shown = world.create(1, "rgb_array")
+        shown.seed(job.seed)
+        write_film(model, shown, job.film)
+    results = agent.gather([float(mean), agent.digest()])
+    return PolicyResult(
+        mean_return=sum(value for value, _ in results) / len(results),
+        episodes=test.num_envs * len(results),
+        environment_steps=model.num_timesteps,
+        resumed_steps=model.num_timesteps if reporter.first_step is None else reporter.first_step,
+        seconds=seconds,
+        digests=[digest for _, digest in results],
+    )
+
+
+class Reporter:
+    """Prints the progress of the first agent now and then.
+
+    Attributes:
+        first_step: the environment step at which this process began; None if it has made no step.
+    """
+
+    def __init__(self, agent: Agent, begin: float) -> None:
+        self._agent, self._begin, self._printed = agent, begin, begin
+        self.first_step: int | None = None
+
+    def __call__(self, variables: dict[str, Any], _: dict[str, Any]) -> bool:
+        """Called by Stable-Baselines3 after each step in the environments."""
+        now, model = time.monotonic(), variables["self"]
+        if self.first_step is None:  # (learn() restores the counter from a checkpoint, so it is not known earlier)
+            self.first_step = model.num_timesteps - model.n_envs * self._agent.size
+        if self._agent.rank == 0 and model.ep_info_buffer and now > self._printed + REPORT_INTERVAL:
+            self._printed, episodes = now, list(model.ep_info_buffer)[-REPORTED_EPISODES:]
+            mean = sum(episode["r"] for episode in episodes) / len(episodes)
+            print(
+                f"{now - self._begin:6.1f} s  {model.num_timesteps:,} environment steps, return {mean:.1f}", flush=True
+            )
+        return True
+
+
+def main() -> None:
+    job = msgspec.json.decode(sys.argv[1], type=PolicyJob)
+    torch.set_num_threads(job.threads)
+    with join(link=job.link) as agent:
+        result = train(job, agent)
+        if agent.rank == 0:
+            Path(job.folder, "result.json").write_bytes(msgspec.json.encode(result))
+
+
+if __name__ == "__main__":
+    main()

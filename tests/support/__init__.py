@@ -1,0 +1,1 @@
+"""What tests of several packages share: small models, forked agents, real servers, and network namespaces."""

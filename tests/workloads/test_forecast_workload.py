@@ -1,0 +1,194 @@
+"""Hourly series are read in all usual formats, and forecasts know nothing of the time that they are tested on."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from support.jobs import SingleAgent
+
+from stretto import workloads
+from stretto.errors import DataError
+from stretto.workloads import forecast
+from stretto.workloads.files import parse_table
+from stretto.workloads.series import hourly
+from stretto.workloads.train import train
+
+BEGIN = datetime(2024, 1, 30, 5)
+TIMES = [BEGIN + timedelta(hours=i) for i in range(60)]
+
+
+def table(time: Callable[[datetime], object], head: str = "time,load", separator: str = ",") -> str:
+    rows = (f"{time(t)}{separator}{i / 2}" for i, t in enumerate(TIMES))
+    return "\n".join((head.replace(",", separator), *rows)) + "\n"
+
+
+def decimal_commas(text: str) -> str:
+    return text.replace(".0\n", ",0\n").replace(".5\n", ",5\n")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        table(str),
+        table(lambda t: f"{t.isoformat()}Z"),
+        table(lambda t: (t + timedelta(hours=2)).isoformat() + "+02:00"),
+        table(lambda t: int(t.replace(tzinfo=UTC).timestamp())),
+        table(lambda t: int(t.replace(tzinfo=UTC).timestamp() * 1000)),
+        table(lambda t: f"{t:%d.%m.%Y %H:%M}"),
+        table(lambda t: f"{t:%d/%m/%Y %H:%M}"),
+        table(lambda t: f"{t:%m/%d/%Y %I:%M %p}"),
+        table(lambda t: f"{t:%m/%d/%y %H:%M}"),
+        table(lambda t: f"{t:%Y%m%d%H}"),
+        table(lambda t: f"{t:%Y-%m-%d},{t.hour}", "dteday,hr,load"),
+        table(lambda t: f"{t:%Y-%m-%d},{t.hour}.0", "dteday,hr,load"),
+        table(lambda t: f"{t:%d %b %Y %H:%M}"),
+        decimal_commas(table(lambda t: f"{t:%d/%m/%Y};{t:%H.%M.%S}", "Date,Time,load", ";")),
+        table(lambda t: f"7,{t}", "id,time,load"),
+        decimal_commas(table(lambda t: f"{t:%d.%m.%Y};{t:%H:%M}", "Datum,Uhrzeit,load", ";")),
+        table(str).replace("\n", ",\n"),
+    ],
+)  # fmt: skip
+def test_the_series_is_the_same_in_every_format_of_time(text: str) -> None:
+    series = hourly(parse_table(text, "x.csv"))
+    assert (series.name, series.begin) == ("load", BEGIN)
+    assert series.values.tolist() == [i / 2 for i in range(60)]
+
+
+def test_the_first_row_is_read_if_it_names_no_columns() -> None:
+    series = hourly(parse_table(table(str).partition("\n")[2], "x.csv"))
+    assert (series.name, series.begin, series.values.tolist()) == ("column 2", BEGIN, [i / 2 for i in range(60)])
+
+
+@pytest.mark.parametrize(
+    ("form", "separator"),
+    [
+        (lambda x: f"{x:.2f}".replace(".", ","), ";"),
+        (lambda x: f"{x:,.2f}".translate(str.maketrans(",.", ".,")), ";"),
+        (lambda x: f"{x:,.2f}".translate(str.maketrans(",.", "\u202f,")), ";"),
+        (lambda x: f"{x:,.2f}".replace(",", "'"), ","),
+        (lambda x: f'"{x:,.2f}"', ","),
+        (lambda x: f"{x:.3f}", ","),
+    ],
+    ids=["decimal comma", "German", "French", "Swiss", "English", "three decimals"],
+)
+def test_numbers_are_the_same_however_a_spreadsheet_writes_them(form: Callable[[float], str], separator: str) -> None:
+    rows = [f"{t}{separator}7{separator}{form(950 + i * 2.5)}" for i, t in enumerate(TIMES)]
+    series = hourly(parse_table("\n".join([f"time{separator}temperature{separator}load", *rows]), "x.csv"))
+    assert (series.name, series.values.tolist()) == ("load", [950 + i * 2.5 for i in range(60)])
+
+
+def test_whole_numbers_with_points_are_thousands_or_an_error() -> None:
+    rows = [f"{t};{990 + i:,}".replace(",", ".") for i, t in enumerate(TIMES)]
+    assert hourly(parse_table("\n".join(["time;load", *rows]), "x.csv")).values.tolist() == list(range(990, 1050))
+    rows = [f"{t};{value}" for t, value in zip(TIMES, ["998", "1.001", "1.002"] * 20, strict=True)]
+    with pytest.raises(DataError, match=r"x.csv, line 3: 1.001 in column 'load' can mean two numbers"):
+        hourly(parse_table("\n".join(["time;load", *rows]), "x.csv"))
+
+
+def test_rows_can_be_in_any_order_and_hours_can_be_missing() -> None:
+    header, *rows = table(str).splitlines()
+    rows[7] = rows[7].rpartition(",")[0] + ",NA"
+    rows.append(rows[9].rpartition(",")[0] + ",5.5")  # the second 2 o'clock when daylight saving time ends
+    series = hourly(parse_table("\n".join([header, *reversed(rows[:3] + rows[4:])]), "x.csv"))
+    assert np.flatnonzero(np.isnan(series.values)).tolist() == [3, 7]
+    assert series.values[[8, 9]].tolist() == [4.0, 5.0]
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        (table(lambda t: "x"), r"x.csv, line 2: no column has a time such as"),
+        (table(str).replace("2024-01-31 05:00:00", "yesterday"), r"x.csv, line 26: expected a time in .*'yesterday'"),
+        (table(str).replace(",12.0", ",12a"), r"x.csv, line 26: expected a number in column 'load', found '12a'"),
+        (table(lambda t: BEGIN + (t - BEGIN) * 24), r"x.csv: most rows are 24 hours apart"),
+        (table(str) + table(str).partition("\n")[2], r"x.csv, line \d+: .* occurs again; give one series"),
+        (table(str).replace(".0\n", "a\n").replace(".5\n", "b\n"), r"x.csv: no column beside the time has numbers"),
+        ("time,load\n" + "".join(f'{t},"1,234"\n' for t in TIMES), r"x.csv, line 2: 1,234 .* can mean two numbers"),
+    ],
+)  # fmt: skip
+def test_a_wrong_row_is_named_with_its_cause(text: str, message: str) -> None:
+    with pytest.raises(DataError, match=message):
+        hourly(parse_table(text, "x.csv"))
+
+
+def written(folder: Path, value: Callable[[int], float], hours: int = 1200) -> Path:
+    begin = datetime(2024, 3, 1)
+    rows = (f"{begin + timedelta(hours=i)},{value(i)}" for i in range(hours))
+    (folder / "own.csv").write_text("\n".join(("time,load", *rows)))
+    return folder / "own.csv"
+
+
+def daily(hour: int) -> float:
+    """A daily pattern whose level changes from week to week, which the naive forecast does not notice."""
+    return 5 * math.sin(hour / 24 * 2 * math.pi) + 9 * math.sin(hour / 400)
+
+
+def test_training_data_do_not_depend_on_the_time_of_the_test(tmp_path: Path) -> None:
+    one = forecast.load(written(tmp_path, daily))
+    other = forecast.load(written(tmp_path, lambda i: daily(i) if i < 1080 else 1e6))
+    assert one.metadata == other.metadata
+    assert all(torch.equal(a, b) for a, b in zip(one.train, other.train, strict=True))
+    assert one.test[1].shape == (5, 24)
+    assert not torch.equal(one.test[1], other.test[1])
+
+
+def test_the_samples_are_in_the_order_of_time_and_begin_after_their_history(tmp_path: Path) -> None:
+    data = forecast.load(written(tmp_path, float))
+    x, y = data.train
+    step = 1 / data.metadata["scale"]
+    torch.testing.assert_close(y[:, 0] - x[:, forecast.HISTORY - 1], torch.full((len(x),), step), atol=1e-5, rtol=0)
+    torch.testing.assert_close(y[1:, 0] - y[:-1, 0], torch.full((len(x) - 1,), step), atol=1e-5, rtol=0)
+
+
+def test_an_untrained_model_gives_the_naive_forecast(tmp_path: Path) -> None:
+    data = forecast.load(written(tmp_path, float))
+    output = forecast.Forecaster(**data.model_arguments)(data.test[0])
+    metrics = forecast.mean_errors(forecast.sum_errors(output, data.test[1]))
+    assert metrics == {"mean absolute error": pytest.approx(168, 1e-3), "naive forecast": pytest.approx(168, 1e-3)}
+
+
+def test_the_model_learns_more_than_the_naive_forecast(tmp_path: Path) -> None:
+    outcome = train(SingleAgent(), workloads.get("forecast"), "mlp", data=written(tmp_path, daily), epochs=10)
+    assert outcome.metrics["mean absolute error"] < 0.5 * outcome.metrics["naive forecast"]
+    assert outcome.accuracy > 0.7
+
+
+def test_predictions_follow_the_end_of_the_file(tmp_path: Path) -> None:
+    path = written(tmp_path, float)
+    data = forecast.load(path)
+    rows = list(forecast.predict(forecast.Forecaster(**data.model_arguments), path, data.metadata))
+    assert len(rows) == 24 and rows[0]["time"] == "2024-04-20 00:00:00"
+    assert rows[0]["prediction"] == pytest.approx(1200 - 168, abs=0.01)
+
+
+def test_predictions_take_the_column_that_was_trained(tmp_path: Path) -> None:
+    path = written(tmp_path, float)
+    data = forecast.load(path)
+    model = forecast.Forecaster(**data.model_arguments)
+    wanted = list(forecast.predict(model, path, data.metadata))
+    lines = path.read_text().splitlines()
+    path.write_text("\n".join([f"{lines[0]},temperature", *(f"{line},{i % 9}" for i, line in enumerate(lines[1:]))]))
+    assert list(forecast.predict(model, path, data.metadata)) == wanted
+    path.write_text(path.read_text().replace("load", "pressure"))
+    with pytest.raises(DataError, match=r"own.csv, line 1: no column with numbers is named 'load'"):
+        list(forecast.predict(model, path, data.metadata))
+
+
+def test_a_short_or_constant_series_is_an_error(tmp_path: Path) -> None:
+    with pytest.raises(DataError, match=r"own.csv: 100 hours are too few"):
+        forecast.load(written(tmp_path, float, 100))
+    with pytest.raises(DataError, match=r"all values of 'load' are 3"):
+        forecast.load(written(tmp_path, lambda i: 3.0))
+
+
+def test_the_page_shows_the_truth_beside_both_forecasts(tmp_path: Path) -> None:
+    data = forecast.load(written(tmp_path, lambda i: math.nan if i == 1150 else daily(i)))
+    page = forecast.page(forecast.Forecaster(**data.model_arguments), data)
+    assert "Forecast of load" in page and "2024-04-15" in page
+    assert page.count("<polyline") == 2 * 4  # two charts; the missing hour divides the truth
