@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 from benchmarks import pages
-from stretto.strategies.synchronizers.exchanged_models import ExchangedModels
+from stretto.training.buckets.exchanged_models import ExchangedModels
 
 
 def main() -> None:

@@ -21,8 +21,8 @@ from stretto.core import Strategy
 from stretto.data import LoaderSettings, ShardedLoader, describe_loader
 from stretto.data.messages import MessageLoader, MessageStream, Start
 from stretto.errors import UsageError
-from stretto.strategies.synchronizers.buckets import BufferRule
-from stretto.strategies.synchronizers.nonfinite import NonFiniteRule
+from stretto.training.buckets.bucket import BufferRule
+from stretto.training.buckets.nonfinite import NonFiniteRule
 
 if TYPE_CHECKING:
     from stretto.parallel import Pipeline

@@ -1,7 +1,7 @@
 """Chooses the strategy during the training, for ``strategy="auto"``.
 
 When an agent finds that a review is due, it requests one, as for any change of strategy
-(:mod:`stretto.strategies.synchronizers.switch_request`). At the next full synchronization all agents exchange their
+(:mod:`stretto.training.switch_request`). At the next full synchronization all agents exchange their
 metrics, and each decides by itself (:mod:`stretto.autotune.tuner`). As they use the same numbers, they come to the same
 decision. To be sure, the first agent sends its decision to all, with a checksum of what it has learned. An agent that
 decided differently ends with an error.

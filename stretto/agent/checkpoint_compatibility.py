@@ -21,7 +21,7 @@ from stretto.data import LeasedShard, Shard
 from stretto.data.base import parse_shard_state
 from stretto.data.column_dataset import as_column_dataset
 from stretto.errors import DataError
-from stretto.strategies.synchronizers.parameters import parameter_infos
+from stretto.training.buckets.parameters import parameter_infos
 
 _VERSION_DEPENDENT: Final = frozenset(
     {"foreach", "maximize", "capturable", "differentiable", "fused", "decoupled_weight_decay"}

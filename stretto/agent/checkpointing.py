@@ -30,7 +30,7 @@ from stretto.core import World, random_state
 from stretto.core.event_log import EventLog
 from stretto.data.base import commit_pending, parse_shard_state
 from stretto.errors import DataError, Disagreement, Diverged
-from stretto.strategies.synchronizers.local_training import LocalTrainingSynchronizer
+from stretto.training.local.synchronizer import LocalTrainingSynchronizer
 
 _NO_CODEC_STATE: Final[dict[str, Any]] = {"codecs": [], "mixings": [], "slots": {}}
 """The state of a communicator that has never exchanged anything."""

@@ -1,6 +1,6 @@
 """Connects synchronizers to the communicator process.
 
-Synchronizers are written as coroutines (:mod:`stretto.strategies.synchronizers`), so that the simulator can run them in
+Synchronizers are written as coroutines (:mod:`stretto.training`), so that the simulator can run them in
 virtual time. In a real training process there is nothing else to do while an exchange runs. So everything they await
 here blocks until it is done, and :func:`run_blocking` runs a coroutine to its end in one go.
 """
@@ -17,8 +17,8 @@ from stretto.communicator import Communicator
 from stretto.core import Payload, World
 from stretto.core.round import RoundResult
 from stretto.errors import NonFinite
-from stretto.strategies.synchronizers.buckets import Requests
-from stretto.strategies.synchronizers.interface import BucketExchange, ServerProgress, TrainingProgress
+from stretto.training.buckets.bucket import Requests
+from stretto.training.interface import BucketExchange, ServerProgress, TrainingProgress
 
 T = TypeVar("T")
 
@@ -41,7 +41,7 @@ class CommunicatorAdapter:
     """Sends the exchanges of one ``prepare()`` call to the communicator process. An agent alone gets its own values
     back.
 
-    Implements :class:`stretto.strategies.synchronizers.interface.Communication`, and the same for parameter servers.
+    Implements :class:`stretto.training.interface.Communication`, and the same for parameter servers.
 
     Args:
         group: the index of the ``prepare()`` call.

@@ -32,7 +32,7 @@ from stretto.data.messages import MessageLoader, MessageShard, MessageStream
 from stretto.errors import UsageError
 from stretto.parameter_server.leases import Lease
 from stretto.parameter_server.samples import DataOptions
-from stretto.strategies.synchronizers.parameter_server import ParameterServerSynchronizer
+from stretto.training.servers.synchronizer import ParameterServerSynchronizer
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ from typing import Final
 from stretto.agent.current_step import CurrentStep
 from stretto.agent.prepared_models import PreparedModels
 from stretto.agent.state import AgentState
-from stretto.strategies.synchronizers.buckets import exchanged_parameters
+from stretto.training.buckets.bucket import exchanged_parameters
 
 _NEGLIGIBLE: Final = 2.0**-30
 """The weight of a batch without samples, if its gradients are added to those of others: 0 could not be undone."""

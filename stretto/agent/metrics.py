@@ -19,7 +19,7 @@ from stretto.agent.state import AgentState
 from stretto.communicator import Communicator
 from stretto.core.event_log import EventLog
 from stretto.monitoring.metrics import SUMS, AgentMetrics, LinkMetrics, LossTrend
-from stretto.strategies.synchronizers.gradient_noise import GradientNoise
+from stretto.training.buckets.gradient_noise import GradientNoise
 from stretto.transport.report import Report
 from stretto.transport.tcp_info import PeerStats
 

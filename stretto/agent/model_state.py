@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 
 from stretto.checkpoint.state_dict import local_state_dict, unsaved_buffers
 from stretto.core.devices import to_cpu
-from stretto.strategies.synchronizers.parameters import parameter_infos
+from stretto.training.buckets.parameters import parameter_infos
 
 
 def signature(models: Sequence[nn.Module], optimizers: Sequence[Optimizer], strategy: str, buffers: str) -> str:

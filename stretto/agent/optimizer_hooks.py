@@ -9,9 +9,9 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from stretto.agent.optimizer_closures import average_loss, get_closure, with_first_evaluation
-from stretto.strategies.synchronizers.manual_edits import ManualEdits
-from stretto.strategies.synchronizers.nonfinite import NonFiniteCheck
-from stretto.strategies.synchronizers.weighted_step import WeightedStep
+from stretto.training.buckets.manual_edits import ManualEdits
+from stretto.training.buckets.nonfinite import NonFiniteCheck
+from stretto.training.local.weighted_step import WeightedStep
 
 
 class StepContext(Protocol):

@@ -15,8 +15,8 @@ from stretto.agent.validation import check_arguments
 from stretto.autotune import Auto, parse_strategy_or_auto
 from stretto.checkpoint.state_dict import is_dtensor
 from stretto.core import Strategy
-from stretto.strategies.synchronizers.buckets import BufferRule
-from stretto.strategies.synchronizers.nonfinite import NonFiniteRule, check_rule
+from stretto.training.buckets.bucket import BufferRule
+from stretto.training.buckets.nonfinite import NonFiniteRule, check_rule
 
 _MODELS: Final = "the models given to prepare()"
 

@@ -14,14 +14,14 @@ from torch.optim import Optimizer
 from stretto.agent.optimizer_hooks import OptimizerHooks
 from stretto.core import Strategy
 from stretto.core.round import BucketLayout
-from stretto.strategies.synchronizers.base import Synchronizer
-from stretto.strategies.synchronizers.buckets import Bucket, BufferRule, exchanged_parameters
-from stretto.strategies.synchronizers.exchanged_models import ExchangedModels, unfrozen
-from stretto.strategies.synchronizers.gradient_changes import GradientChanges
-from stretto.strategies.synchronizers.memory import BucketMemory
-from stretto.strategies.synchronizers.nonfinite import NonFiniteCheck
-from stretto.strategies.synchronizers.parameter_server import ParameterServerSynchronizer
-from stretto.strategies.synchronizers.residuals import ResidualGradients
+from stretto.training.buckets.bucket import Bucket, BufferRule, exchanged_parameters
+from stretto.training.buckets.exchanged_models import ExchangedModels, unfrozen
+from stretto.training.buckets.memory import BucketMemory
+from stretto.training.buckets.nonfinite import NonFiniteCheck
+from stretto.training.buckets.residuals import ResidualGradients
+from stretto.training.servers.gradient_changes import GradientChanges
+from stretto.training.servers.synchronizer import ParameterServerSynchronizer
+from stretto.training.synchronizer import Synchronizer
 
 
 @dataclass(slots=True)

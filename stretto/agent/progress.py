@@ -28,7 +28,7 @@ from stretto.core.round import RoundResult
 from stretto.data import Ledger, Shard, shares_from_speeds, unsharded_loader_warning
 from stretto.errors import Diverged
 from stretto.parameter_server.partition import TrainingStatus
-from stretto.strategies.synchronizers.buckets import Requests
+from stretto.training.buckets.bucket import Requests
 
 _WINDOW: Final = 64
 """The number of batches over which the speed is measured."""

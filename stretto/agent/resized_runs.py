@@ -19,8 +19,8 @@ from stretto.agent.model_state import copy_in_chunks
 from stretto.agent.state_averaging import average_tensors
 from stretto.core.devices import on_device_of
 from stretto.core.round import RoundResult
-from stretto.strategies.synchronizers.local_training import LocalTrainingSynchronizer
-from stretto.strategies.synchronizers.model_buffers import change_since
+from stretto.training.buckets.model_buffers import change_since
+from stretto.training.local.synchronizer import LocalTrainingSynchronizer
 
 
 class CollectiveOps(Protocol):

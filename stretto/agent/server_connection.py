@@ -14,17 +14,17 @@ from stretto.errors import UsageError
 from stretto.parameter_server.options import ServerOptions
 from stretto.parameter_server.placement import ModelSpec
 from stretto.strategies import allreduce
-from stretto.strategies.synchronizers.buckets import BucketOptions, exchanged_parameters
-from stretto.strategies.synchronizers.exchanged_models import unfrozen
-from stretto.strategies.synchronizers.gradient_changes import GradientChanges
-from stretto.strategies.synchronizers.interface import status_tensors
-from stretto.strategies.synchronizers.model_buffers import BufferAverage
-from stretto.strategies.synchronizers.parameter_server import ParameterServerSynchronizer
-from stretto.strategies.synchronizers.parameters import parameter_infos, push_intervals
-from stretto.strategies.synchronizers.server_gradients import ServerGradients
-from stretto.strategies.synchronizers.server_pseudo_gradients import ServerPseudoGradients
-from stretto.strategies.synchronizers.server_requests import MESSAGE_BYTES
-from stretto.strategies.synchronizers.sparse_embeddings import on_lookup
+from stretto.training.buckets.bucket import BucketOptions, exchanged_parameters
+from stretto.training.buckets.exchanged_models import unfrozen
+from stretto.training.buckets.model_buffers import BufferAverage
+from stretto.training.buckets.parameters import parameter_infos, push_intervals
+from stretto.training.interface import status_tensors
+from stretto.training.servers.gradient_changes import GradientChanges
+from stretto.training.servers.gradients import ServerGradients
+from stretto.training.servers.pseudo_gradients import ServerPseudoGradients
+from stretto.training.servers.requests import MESSAGE_BYTES
+from stretto.training.servers.sparse_embeddings import on_lookup
+from stretto.training.servers.synchronizer import ParameterServerSynchronizer
 
 
 def create_server_synchronizer(

@@ -28,12 +28,12 @@ from stretto.core import OuterOptimizer, Strategy, steps_between
 from stretto.parameter_server.model import ServerModel
 from stretto.parameter_server.placement import ModelSpec
 from stretto.parameter_server.push_codec import PushCodec
-from stretto.strategies.synchronizers.base import Handover
-from stretto.strategies.synchronizers.buckets import BucketOptions
-from stretto.strategies.synchronizers.memory import private_memory
-from stretto.strategies.synchronizers.parameter_server import ParameterServerSynchronizer
-from stretto.strategies.synchronizers.server_gradients import ServerBucket, ServerGradients
-from stretto.strategies.synchronizers.server_pseudo_gradients import ServerPseudoGradients
+from stretto.training.buckets.bucket import BucketOptions
+from stretto.training.buckets.memory import private_memory
+from stretto.training.servers.gradients import ServerBucket, ServerGradients
+from stretto.training.servers.pseudo_gradients import ServerPseudoGradients
+from stretto.training.servers.synchronizer import ParameterServerSynchronizer
+from stretto.training.synchronizer import Handover
 
 _PER_PARAMETER: Final = ("step", "mu_product")
 """State that PyTorch's optimizers keep once per parameter, whatever its shape."""

@@ -8,7 +8,7 @@ first buckets may be exchanged already. Then this agent takes part in that of th
 The others then clip their gradients, and step their optimizers and schedulers; the script of this agent does not. So
 before the next batch this agent receives their weights, and the state of everything else given to ``prepare()``. In the
 same place all agents report how many samples they have skipped, and record it in their ledgers. That samples were
-skipped is announced in the exchange of gradients (:class:`stretto.strategies.synchronizers.buckets.Requests`).
+skipped is announced in the exchange of gradients (:class:`stretto.training.buckets.bucket.Requests`).
 
 If a script accumulates gradients over several batches, batches that are skipped between two exchanges are only counted.
 The same holds with parameter servers, where no agent waits for a missing gradient.
@@ -27,7 +27,7 @@ from stretto.checkpoint import packing
 from stretto.checkpoint.state_dict import load_local_state_dict
 from stretto.communicator import Communicator
 from stretto.errors import UsageError
-from stretto.strategies.synchronizers.exchanged_models import unfrozen
+from stretto.training.buckets.exchanged_models import unfrozen
 
 _CALL: Final = "the report of skipped batches"
 """The name of this exchange in error messages."""

@@ -24,11 +24,11 @@ from stretto.checkpoint.state_dict import (
 from stretto.core import Network
 from stretto.data import LeasedShard, Shard, ShardTracker
 from stretto.errors import DataError
-from stretto.strategies.synchronizers.base import Synchronizer
-from stretto.strategies.synchronizers.exchanged_models import ExchangedModels
-from stretto.strategies.synchronizers.gradient_noise import GradientNoise
-from stretto.strategies.synchronizers.residuals import ResidualGradients
-from stretto.strategies.synchronizers.switch_request import SkippedBatches, SwitchRequest
+from stretto.training.buckets.exchanged_models import ExchangedModels
+from stretto.training.buckets.gradient_noise import GradientNoise
+from stretto.training.buckets.residuals import ResidualGradients
+from stretto.training.switch_request import SkippedBatches, SwitchRequest
+from stretto.training.synchronizer import Synchronizer
 
 T = TypeVar("T")
 _MAX_GROW_CALLS: Final = 100

@@ -1,7 +1,7 @@
 """Changes the strategy during the training, and hands the training state over to the new one.
 
 When the strategy changes, all agents have just synchronized fully, and have agreed on the new strategy (see
-:mod:`stretto.strategies.synchronizers.switch_request`). Then this happens to the state:
+:mod:`stretto.training.switch_request`). Then this happens to the state:
 
 * Weights and buffers stay as they are.
 * Optimizer states stay too. But if the agents trained locally and will exchange gradients from now on, the states must
@@ -38,10 +38,10 @@ from stretto.core.event_log import EventLog
 from stretto.core.registry import parse
 from stretto.parameter_server import ServerOptions
 from stretto.strategies import allreduce
-from stretto.strategies.synchronizers.base import Handover
-from stretto.strategies.synchronizers.buckets import exchanged_parameters
-from stretto.strategies.synchronizers.residuals import residuals_for, residuals_of
-from stretto.strategies.synchronizers.server_gradients import ServerGradients
+from stretto.training.buckets.bucket import exchanged_parameters
+from stretto.training.buckets.residuals import residuals_for, residuals_of
+from stretto.training.servers.gradients import ServerGradients
+from stretto.training.synchronizer import Handover
 
 _MAX_POSTPONED: Final = 100
 """With agents that are not in step: how many synchronizations may pass until all of them train the same parameters."""

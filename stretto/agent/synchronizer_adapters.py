@@ -21,10 +21,10 @@ from stretto.communicator import Communicator
 from stretto.core import Strategy
 from stretto.core.round import RoundResult
 from stretto.errors import UsageError
-from stretto.strategies.synchronizers.buckets import Bucket, Requests
-from stretto.strategies.synchronizers.interface import BucketExchange
-from stretto.strategies.synchronizers.manual_edits import ManualEdits
-from stretto.strategies.synchronizers.nonfinite import NonFiniteParameters
+from stretto.training.buckets.bucket import Bucket, Requests
+from stretto.training.buckets.manual_edits import ManualEdits
+from stretto.training.buckets.nonfinite import NonFiniteParameters
+from stretto.training.interface import BucketExchange
 
 
 class StepObserver(Protocol):
@@ -107,7 +107,7 @@ class OptimizerStepContext:
 class LossScale:
     """The scale of the ``GradScaler`` that was given to ``prepare()``, and the check for gradients that are not finite.
 
-    Implements :class:`stretto.strategies.synchronizers.delayed_gradients.GradientContext`.
+    Implements :class:`stretto.training.gradients.delayed.GradientContext`.
 
     Raises:
         UsageError: ``prepare()`` was given several scalers.
@@ -136,7 +136,7 @@ class LossScale:
 
 
 class BackwardAdapter(CommunicatorAdapter):
-    """Connects a :class:`stretto.strategies.synchronizers.gradients.GradientSynchronizer` with the communicator.
+    """Connects a :class:`stretto.training.gradients.allreduce.GradientSynchronizer` with the communicator.
 
     It also looks for NaN and infinity in the gradients, before they are sent and when their mean has arrived.
 

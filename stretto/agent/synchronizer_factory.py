@@ -1,11 +1,11 @@
 """Creates the synchronizer for the objects of a ``prepare()`` call. Its kind depends on the strategy:
 
-* gradients, after each backward pass: :class:`~stretto.strategies.synchronizers.gradients.GradientSynchronizer`
+* gradients, after each backward pass: :class:`~stretto.training.gradients.allreduce.GradientSynchronizer`
 * gradients that are applied one step later:
-  :class:`~stretto.strategies.synchronizers.delayed_gradients.DelayedGradientSynchronizer`
+  :class:`~stretto.training.gradients.delayed.DelayedGradientSynchronizer`
 * weights, after several local steps:
-  :class:`~stretto.strategies.synchronizers.local_training.LocalTrainingSynchronizer`
-* parameter servers: :class:`~stretto.strategies.synchronizers.parameter_server.ParameterServerSynchronizer`
+  :class:`~stretto.training.local.synchronizer.LocalTrainingSynchronizer`
+* parameter servers: :class:`~stretto.training.servers.synchronizer.ParameterServerSynchronizer`
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ from stretto.communicator import Communicator
 from stretto.core import Strategy
 from stretto.core.round import BucketLayout
 from stretto.parameter_server.options import ServerOptions
-from stretto.strategies.synchronizers.base import Synchronizer
-from stretto.strategies.synchronizers.buckets import BucketOptions, bucket_layouts
-from stretto.strategies.synchronizers.delayed_gradients import DelayedGradientSynchronizer
-from stretto.strategies.synchronizers.exchanged_models import unfrozen
-from stretto.strategies.synchronizers.gradients import GradientSynchronizer
-from stretto.strategies.synchronizers.interface import status_tensors
-from stretto.strategies.synchronizers.local_training import LocalTrainingSynchronizer
-from stretto.strategies.synchronizers.parameters import parameter_infos
-from stretto.strategies.synchronizers.pseudo_gradients import PseudoGradients
+from stretto.training.buckets.bucket import BucketOptions, bucket_layouts
+from stretto.training.buckets.exchanged_models import unfrozen
+from stretto.training.buckets.parameters import parameter_infos
+from stretto.training.gradients.allreduce import GradientSynchronizer
+from stretto.training.gradients.delayed import DelayedGradientSynchronizer
+from stretto.training.interface import status_tensors
+from stretto.training.local.pseudo_gradients import PseudoGradients
+from stretto.training.local.synchronizer import LocalTrainingSynchronizer
+from stretto.training.synchronizer import Synchronizer
 
 
 def averages_in_backward(strategy: Strategy) -> bool:

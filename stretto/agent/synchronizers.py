@@ -31,14 +31,14 @@ from stretto.core import Strategy
 from stretto.core.logging import logger
 from stretto.errors import UsageError
 from stretto.parameter_server import ServerOptions
-from stretto.strategies.synchronizers.buckets import BufferRule, exchanged_parameters
-from stretto.strategies.synchronizers.exchanged_models import ExchangedModels
-from stretto.strategies.synchronizers.memory import BucketMemory, private_memory
-from stretto.strategies.synchronizers.nonfinite import NonFiniteCheck, NonFiniteRule
-from stretto.strategies.synchronizers.parameter_server import ParameterServerSynchronizer
-from stretto.strategies.synchronizers.parameters import parameter_infos
-from stretto.strategies.synchronizers.residuals import ResidualGradients
-from stretto.strategies.synchronizers.server_gradients import ServerGradients
+from stretto.training.buckets.bucket import BufferRule, exchanged_parameters
+from stretto.training.buckets.exchanged_models import ExchangedModels
+from stretto.training.buckets.memory import BucketMemory, private_memory
+from stretto.training.buckets.nonfinite import NonFiniteCheck, NonFiniteRule
+from stretto.training.buckets.parameters import parameter_infos
+from stretto.training.buckets.residuals import ResidualGradients
+from stretto.training.servers.gradients import ServerGradients
+from stretto.training.servers.synchronizer import ParameterServerSynchronizer
 
 
 class Synchronizers:

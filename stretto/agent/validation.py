@@ -25,8 +25,8 @@ from stretto.errors import UsageError
 from stretto.parameter_server import ServerOptions
 from stretto.parameter_server.optimizers import OptimizerSpec
 from stretto.strategies.schedules import PerLayer as PerLayerSchedule
-from stretto.strategies.synchronizers.parameters import parameter_infos
-from stretto.strategies.synchronizers.sparse_embeddings import sparse_parameters
+from stretto.training.buckets.parameters import parameter_infos
+from stretto.training.servers.sparse_embeddings import sparse_parameters
 
 _DTYPES = (torch.float32, torch.float64, torch.float16, torch.bfloat16)
 

@@ -104,7 +104,7 @@ class AgentMetrics:
         sent: bytes sent.
         again: the part of them that was retransmitted.
         given, agreed: sums of squares of its gradients and of the mean gradients
-            (:mod:`stretto.strategies.synchronizers.gradient_noise`).
+            (:mod:`stretto.training.buckets.gradient_noise`).
         memory: bytes that its process uses now.
         review_batch: the batch at which it asked to review the strategy; 0 if it did not.
         loss: logarithms of the losses that the script reported, over thousands of samples that all agents had trained.

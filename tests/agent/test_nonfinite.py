@@ -15,7 +15,7 @@ from torch import Tensor, nn
 import stretto
 from stretto.agent.agent import Agent
 from stretto.errors import Diverged, UsageError
-from stretto.strategies.synchronizers.nonfinite import is_finite
+from stretto.training.buckets.nonfinite import is_finite
 
 BAD = 5
 """The step at which one agent's batch has a NaN in it."""

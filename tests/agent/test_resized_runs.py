@@ -10,9 +10,9 @@ from torch import nn
 
 from stretto.agent.resized_runs import FormerAgent, merge_agents
 from stretto.core.registry import parse
-from stretto.strategies.synchronizers.buckets import BucketOptions
-from stretto.strategies.synchronizers.local_training import LocalTrainingSynchronizer
-from stretto.strategies.synchronizers.pseudo_gradients import PseudoGradients
+from stretto.training.buckets.bucket import BucketOptions
+from stretto.training.local.pseudo_gradients import PseudoGradients
+from stretto.training.local.synchronizer import LocalTrainingSynchronizer
 
 
 @pytest.mark.parametrize("largest", [1 << 20, 4])

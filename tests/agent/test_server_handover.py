@@ -10,9 +10,9 @@ from torch import nn
 
 from stretto.agent.server_handover import join_state, read_optimizer_state
 from stretto.parameter_server.optimizers import DENSE_OPTIMIZERS
-from stretto.strategies.synchronizers.buckets import BucketOptions
-from stretto.strategies.synchronizers.memory import BucketMemory, private_memory
-from stretto.strategies.synchronizers.server_gradients import ServerGradients
+from stretto.training.buckets.bucket import BucketOptions
+from stretto.training.buckets.memory import BucketMemory, private_memory
+from stretto.training.servers.gradients import ServerGradients
 
 
 @pytest.mark.parametrize("kind", DENSE_OPTIMIZERS)

@@ -35,7 +35,7 @@ from stretto.autotune.progress_model import Gaussian, GaussianEstimate, extra_sa
 from stretto.core import Network, ParameterInfo
 from stretto.core.registry import register
 from stretto.monitoring.metrics import AgentMetrics, ClusterMetrics, LinkMetrics, LossTrend, numbers_per_agent
-from stretto.strategies.synchronizers.gradient_noise import GradientNoise
+from stretto.training.buckets.gradient_noise import GradientNoise
 from stretto.transport.report import Report
 
 STRATEGIES = "allreduce; local_sgd(8); diloco(32, codec=int4)"

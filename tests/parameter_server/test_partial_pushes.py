@@ -19,9 +19,9 @@ from stretto.parameter_server.client import Client
 from stretto.parameter_server.messages import PUSH, Request
 from stretto.parameter_server.push_codec import PushCodec
 from stretto.simulation.traffic import bytes_per_step
-from stretto.strategies.synchronizers.buckets import BucketOptions
-from stretto.strategies.synchronizers.parameters import push_intervals
-from stretto.strategies.synchronizers.server_gradients import ServerGradients
+from stretto.training.buckets.bucket import BucketOptions
+from stretto.training.buckets.parameters import push_intervals
+from stretto.training.servers.gradients import ServerGradients
 
 
 def allocate(nbytes: int) -> Tensor:

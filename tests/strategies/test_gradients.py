@@ -16,7 +16,7 @@ from torch.utils.checkpoint import checkpoint
 
 from stretto.core.round import RoundResult
 from stretto.errors import UsageError
-from stretto.strategies.synchronizers.buckets import (
+from stretto.training.buckets.bucket import (
     BUCKET_BYTES,
     EXTRA_NUMEL,
     NO_REQUESTS,
@@ -26,7 +26,7 @@ from stretto.strategies.synchronizers.buckets import (
     make_buckets,
     plan_buckets,
 )
-from stretto.strategies.synchronizers.gradients import GradientSynchronizer
+from stretto.training.gradients.allreduce import GradientSynchronizer
 
 DTYPES = (torch.float32, torch.float64, torch.bfloat16)
 

@@ -23,7 +23,7 @@ from stretto.core import Link
 from stretto.core.registry import parse
 from stretto.data import Shard
 from stretto.strategies.outer_optimizers import Nesterov
-from stretto.strategies.synchronizers.local_training import LocalTrainingSynchronizer
+from stretto.training.local.synchronizer import LocalTrainingSynchronizer
 from stretto.transport import addresses
 from stretto.transport.simulated import Simulator
 

@@ -12,8 +12,8 @@ from stretto.cli import stretto as command
 from stretto.core import Strategy
 from stretto.core.registry import names, parse
 from stretto.errors import UsageError
-from stretto.strategies.synchronizers.buckets import BucketOptions
-from stretto.strategies.synchronizers.pseudo_gradients import PseudoGradients
+from stretto.training.buckets.bucket import BucketOptions
+from stretto.training.local.pseudo_gradients import PseudoGradients
 
 WRITTEN = [
     "asp(codec=int8, pull=int4, damped=true, compensate=0.04, replicas=3, slot=65536)",

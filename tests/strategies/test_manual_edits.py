@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch import nn
 
-from stretto.strategies.synchronizers.manual_edits import ManualEdits
+from stretto.training.buckets.manual_edits import ManualEdits
 
 
 def test_a_change_is_found_beside_a_parameter_without_elements() -> None:

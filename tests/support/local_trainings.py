@@ -1,7 +1,7 @@
 """The same small training with exchanges beside it, by N real agents and by N simulated ones.
 
-Simulated agents run the real :class:`stretto.strategies.synchronizers.local_training.LocalTrainingSynchronizer` (or
-:class:`stretto.strategies.synchronizers.delayed_gradients.DelayedGradientSynchronizer`), each with one link of the
+Simulated agents run the real :class:`stretto.training.local.synchronizer.LocalTrainingSynchronizer` (or
+:class:`stretto.training.gradients.delayed.DelayedGradientSynchronizer`), each with one link of the
 simulator. An exchange runs when it is awaited, in the same order at all agents.
 """
 
@@ -25,12 +25,12 @@ from stretto.core.registry import parse
 from stretto.core.round import BucketLayout, RoundResult
 from stretto.data import Shard
 from stretto.errors import StrettoError
-from stretto.strategies.synchronizers.buckets import NO_REQUESTS, BucketOptions, Requests, bucket_layouts
-from stretto.strategies.synchronizers.delayed_gradients import DelayedGradientSynchronizer
-from stretto.strategies.synchronizers.interface import BucketExchange, status_tensors
-from stretto.strategies.synchronizers.local_training import LocalTrainingSynchronizer
-from stretto.strategies.synchronizers.parameters import parameter_infos
-from stretto.strategies.synchronizers.pseudo_gradients import PseudoGradients
+from stretto.training.buckets.bucket import NO_REQUESTS, BucketOptions, Requests, bucket_layouts
+from stretto.training.buckets.parameters import parameter_infos
+from stretto.training.gradients.delayed import DelayedGradientSynchronizer
+from stretto.training.interface import BucketExchange, status_tensors
+from stretto.training.local.pseudo_gradients import PseudoGradients
+from stretto.training.local.synchronizer import LocalTrainingSynchronizer
 from stretto.transport.simulated import SimNetwork, Simulator
 from support.trainings import BATCH, data, digest, model, weights
 

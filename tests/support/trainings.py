@@ -20,9 +20,9 @@ from stretto.core.event_log import EventLog
 from stretto.core.registry import parse
 from stretto.core.round import RoundResult
 from stretto.data import Shard
-from stretto.strategies.synchronizers.buckets import NO_REQUESTS, Bucket, BucketOptions, Requests, bucket_layouts
-from stretto.strategies.synchronizers.gradients import GradientSynchronizer
-from stretto.strategies.synchronizers.parameters import parameter_infos
+from stretto.training.buckets.bucket import NO_REQUESTS, Bucket, BucketOptions, Requests, bucket_layouts
+from stretto.training.buckets.parameters import parameter_infos
+from stretto.training.gradients.allreduce import GradientSynchronizer
 from stretto.transport.simulated import Simulator
 
 SAMPLES, FEATURES, CLASSES = 157, 12, 5

@@ -22,7 +22,7 @@ from stretto.parameter_server.optimizers import OptimizerSpec, ServerOptimizer
 from stretto.parameter_server.options import ServerOptions
 from stretto.parameter_server.partition import PartitionState
 from stretto.parameter_server.partitioning import Partition
-from stretto.strategies.synchronizers.buckets import BucketOptions
+from stretto.training.buckets.bucket import BucketOptions
 from stretto.transport.simulated.fake_tensor import ByteCounter, fake_tensor
 
 

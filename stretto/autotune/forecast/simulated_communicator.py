@@ -22,8 +22,8 @@ from stretto.core.round import RoundResult
 from stretto.errors import StrettoError
 from stretto.membership import View
 from stretto.parameter_server.model import Factories
-from stretto.strategies.synchronizers.buckets import NO_REQUESTS, Requests
-from stretto.strategies.synchronizers.interface import BucketExchange
+from stretto.training.buckets.bucket import NO_REQUESTS, Requests
+from stretto.training.interface import BucketExchange
 from stretto.transport.event_loop import Future
 from stretto.transport.simulated import SimulatedLink
 
@@ -110,8 +110,8 @@ class PendingResult:
 class SimulatedCommunicator:
     """The session of an agent, the interfaces that it needs, and those that the synchronizers need.
 
-    The latter are :class:`stretto.strategies.synchronizers.interface.Communication` and its counterpart in
-    :mod:`stretto.strategies.synchronizers.server_requests`.
+    The latter are :class:`stretto.training.interface.Communication` and its counterpart in
+    :mod:`stretto.training.servers.requests`.
 
     Args:
         order: seconds from a request of the training process to the communicator, and back.

@@ -28,7 +28,7 @@ from stretto.parameter_server.model import Factories
 from stretto.parameter_server.options import ServerOptions
 from stretto.parameter_server.partition import PartitionState
 from stretto.strategies.schedules import Every, repeating_period, steps_until_first_exchange
-from stretto.strategies.synchronizers.buckets import plan_buckets
+from stretto.training.buckets.bucket import plan_buckets
 from stretto.transport.simulated import SimNetwork, SimulatedLink, Simulator
 from stretto.transport.simulated.fake_tensor import ByteCounter
 

@@ -1,8 +1,8 @@
 """Simulated training loops: computing only takes virtual time, and communication runs the real code.
 
 Local training, delayed gradients and parameter servers use their real synchronizers of
-:mod:`stretto.strategies.synchronizers` with fake tensors. For gradients at every step this module repeats what
-:mod:`stretto.strategies.synchronizers.gradients` does: a bucket is sent when the backward pass has computed all of its
+:mod:`stretto.training` with fake tensors. For gradients at every step this module repeats what
+:mod:`stretto.training.gradients.allreduce` does: a bucket is sent when the backward pass has computed all of its
 gradients. Each parameter is taken to need the same time.
 """
 
@@ -26,22 +26,22 @@ from stretto.parameter_server.placement import ModelSpec
 from stretto.parameter_server.samples import DataOptions
 from stretto.strategies import allreduce
 from stretto.strategies.schedules import PerLayer
-from stretto.strategies.synchronizers.buckets import (
+from stretto.training.buckets.bucket import (
     Bucket,
     BucketOptions,
     bucket_layouts,
     exchanged_parameters,
     make_buckets,
 )
-from stretto.strategies.synchronizers.delayed_gradients import DelayedGradientSynchronizer
-from stretto.strategies.synchronizers.interface import status_tensors
-from stretto.strategies.synchronizers.local_training import LocalTrainingSynchronizer
-from stretto.strategies.synchronizers.model_buffers import ModelBuffers
-from stretto.strategies.synchronizers.parameter_server import ParameterServerSynchronizer
-from stretto.strategies.synchronizers.pseudo_gradients import PseudoGradients
-from stretto.strategies.synchronizers.server_gradients import ServerGradients
-from stretto.strategies.synchronizers.server_pseudo_gradients import ServerPseudoGradients
-from stretto.strategies.synchronizers.server_requests import MESSAGE_BYTES
+from stretto.training.buckets.model_buffers import ModelBuffers
+from stretto.training.gradients.delayed import DelayedGradientSynchronizer
+from stretto.training.interface import status_tensors
+from stretto.training.local.pseudo_gradients import PseudoGradients
+from stretto.training.local.synchronizer import LocalTrainingSynchronizer
+from stretto.training.servers.gradients import ServerGradients
+from stretto.training.servers.pseudo_gradients import ServerPseudoGradients
+from stretto.training.servers.requests import MESSAGE_BYTES
+from stretto.training.servers.synchronizer import ParameterServerSynchronizer
 from stretto.transport.simulated import SimulatedLink
 from stretto.transport.simulated.fake_tensor import ByteCounter
 

@@ -8,7 +8,7 @@ from torch import nn
 
 from stretto.core import Network, ParameterInfo
 from stretto.errors import UsageError
-from stretto.strategies.synchronizers.parameters import parameter_infos
+from stretto.training.buckets.parameters import parameter_infos
 from stretto.transport.simulated import SimNetwork
 
 

@@ -22,7 +22,7 @@ from stretto.experiments.benchmarks.contenders import Gloo, allocate_pair
 from stretto.experiments.benchmarks.processes import BenchmarkGroup, free_port, run_group
 from stretto.experiments.benchmarks.tables import Section, spread_text
 from stretto.experiments.benchmarks.timing import Spread, spread, take_turns
-from stretto.strategies.synchronizers.buckets import plan_buckets
+from stretto.training.buckets.bucket import plan_buckets
 
 LAYERS: Final = 8
 WIDTH: Final = 1024

@@ -25,7 +25,7 @@ from stretto.core.registry import parse_or_check
 from stretto.errors import UsageError
 from stretto.integrations.torch_backend.process_group import StrettoProcessGroup
 from stretto.integrations.torch_backend.runtime import result
-from stretto.strategies.synchronizers.parameters import parameter_infos
+from stretto.training.buckets.parameters import parameter_infos
 
 
 class CodecHook:

@@ -1,12 +1,12 @@
 """Simulated trainers that exchange in the background, with the real synchronizers in virtual time.
 
 They draw batches from the real :class:`stretto.data.Shard`. The trainer itself is the synchronizer's
-:class:`stretto.strategies.synchronizers.interface.Communication`.
+:class:`stretto.training.interface.Communication`.
 
 * :class:`DelayedTrainer` applies gradients one step late
-  (:class:`stretto.strategies.synchronizers.delayed_gradients.DelayedGradientSynchronizer`).
+  (:class:`stretto.training.gradients.delayed.DelayedGradientSynchronizer`).
 * :class:`LocalTrainer` trains locally between synchronizations
-  (:class:`stretto.strategies.synchronizers.local_training.LocalTrainingSynchronizer`). Its own optimizer is plain SGD
+  (:class:`stretto.training.local.synchronizer.LocalTrainingSynchronizer`). Its own optimizer is plain SGD
   without state, so the run can be computed again from the record where all agents synchronize everything at once.
 """
 
@@ -26,12 +26,12 @@ from stretto.data.base import ShardState
 from stretto.simulation.checks import InvariantError
 from stretto.simulation.toy_problem import MOMENTUM, RATE, Part
 from stretto.simulation.trainers.base import BUCKETS, Trainer
-from stretto.strategies.synchronizers.buckets import Bucket, BucketOptions, Requests, bucket_layouts
-from stretto.strategies.synchronizers.delayed_gradients import DelayedGradientSynchronizer as Exchange
-from stretto.strategies.synchronizers.interface import BucketExchange, status_tensors
-from stretto.strategies.synchronizers.local_training import LocalTrainingSynchronizer
-from stretto.strategies.synchronizers.parameters import parameter_infos
-from stretto.strategies.synchronizers.pseudo_gradients import PseudoGradients as Drift
+from stretto.training.buckets.bucket import Bucket, BucketOptions, Requests, bucket_layouts
+from stretto.training.buckets.parameters import parameter_infos
+from stretto.training.gradients.delayed import DelayedGradientSynchronizer as Exchange
+from stretto.training.interface import BucketExchange, status_tensors
+from stretto.training.local.pseudo_gradients import PseudoGradients as Drift
+from stretto.training.local.synchronizer import LocalTrainingSynchronizer
 
 T = TypeVar("T")
 MEMORY: Final = BucketOptions(lambda nbytes: torch.zeros(nbytes, dtype=torch.uint8))

@@ -1,5 +1,5 @@
 """A simulated trainer for strategies with a parameter server. It uses the real
-:class:`stretto.strategies.synchronizers.parameter_server.ParameterServerSynchronizer` in virtual time.
+:class:`stretto.training.servers.synchronizer.ParameterServerSynchronizer` in virtual time.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from stretto.simulation.checks import InvariantError
 from stretto.simulation.toy_problem import MOMENTUM, RATE, Part, positions_in
 from stretto.simulation.trainers.background import MEMORY, Pending
 from stretto.simulation.trainers.base import BUCKETS, Trainer
-from stretto.strategies.synchronizers.buckets import Requests
-from stretto.strategies.synchronizers.interface import BucketExchange, status_tensors
-from stretto.strategies.synchronizers.parameter_server import ParameterServerSynchronizer
-from stretto.strategies.synchronizers.parameters import parameter_infos, push_intervals
-from stretto.strategies.synchronizers.server_gradients import ServerGradients
-from stretto.strategies.synchronizers.server_pseudo_gradients import ServerPseudoGradients
-from stretto.strategies.synchronizers.server_requests import MESSAGE_BYTES
+from stretto.training.buckets.bucket import Requests
+from stretto.training.buckets.parameters import parameter_infos, push_intervals
+from stretto.training.interface import BucketExchange, status_tensors
+from stretto.training.servers.gradients import ServerGradients
+from stretto.training.servers.pseudo_gradients import ServerPseudoGradients
+from stretto.training.servers.requests import MESSAGE_BYTES
+from stretto.training.servers.synchronizer import ParameterServerSynchronizer
 
 
 class ParameterServerTrainer(Trainer):

@@ -1,8 +1,8 @@
 """A simulated trainer that changes its strategy at random moments, with the real
-:class:`stretto.strategies.synchronizers.switch_request.SwitchRequest`.
+:class:`stretto.training.switch_request.SwitchRequest`.
 
 Strategies that average gradients at every step use the real
-:class:`stretto.strategies.synchronizers.delayed_gradients.DelayedGradientSynchronizer` here, and wait for it each time.
+:class:`stretto.training.gradients.delayed.DelayedGradientSynchronizer` here, and wait for it each time.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from stretto.core.round import RoundResult
 from stretto.simulation.toy_problem import MOMENTUM, RATE
 from stretto.simulation.trainers.background import MEMORY, BackgroundTrainer
 from stretto.simulation.trainers.base import BUCKETS
-from stretto.strategies.synchronizers.base import Handover, Synchronizer
-from stretto.strategies.synchronizers.buckets import Bucket, Requests
-from stretto.strategies.synchronizers.delayed_gradients import DelayedGradientSynchronizer
-from stretto.strategies.synchronizers.interface import status_tensors
-from stretto.strategies.synchronizers.local_training import LocalTrainingSynchronizer
-from stretto.strategies.synchronizers.pseudo_gradients import PseudoGradients
-from stretto.strategies.synchronizers.switch_request import StrategyChange, SwitchRequest
+from stretto.training.buckets.bucket import Bucket, Requests
+from stretto.training.gradients.delayed import DelayedGradientSynchronizer
+from stretto.training.interface import status_tensors
+from stretto.training.local.pseudo_gradients import PseudoGradients
+from stretto.training.local.synchronizer import LocalTrainingSynchronizer
+from stretto.training.switch_request import StrategyChange, SwitchRequest
+from stretto.training.synchronizer import Handover, Synchronizer
 
 _REQUEST_FRACTION: Final = 0.1
 """The fraction of steps before which an agent requests another strategy."""

@@ -1,7 +1,7 @@
 """Finds gradients with NaN or infinity, warns with agent, step and parameter, and decides what to do with the step.
 
 Where gradients are averaged over agents, each agent checks its own before they are sent, and reports parameters with
-NaN or infinity in the flags of the bucket (:mod:`stretto.strategies.synchronizers.buckets`). So all agents know it in
+NaN or infinity in the flags of the bucket (:mod:`stretto.training.buckets.bucket`). So all agents know it in
 the same exchange, and do the same. With other strategies each agent checks what its optimizer is about to use.
 
 The check sums up the elements of a tensor: the sum is finite only if all elements are. Only if it is not finite are
@@ -30,7 +30,7 @@ from torch.optim import Optimizer
 from stretto.core import ParameterInfo
 from stretto.core.logging import logger
 from stretto.errors import Diverged, UsageError
-from stretto.strategies.synchronizers.buckets import Bucket
+from stretto.training.buckets.bucket import Bucket
 
 NonFiniteRule: TypeAlias = Literal["warn", "raise", "skip"]
 RULES: Final = ("warn", "raise", "skip")

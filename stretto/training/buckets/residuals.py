@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from stretto.core.devices import on_device_of
-from stretto.strategies.synchronizers.buckets import Bucket
+from stretto.training.buckets.bucket import Bucket
 
 
 def residuals_of(codec_state: Any, buckets: Sequence[Bucket], group: int = 0) -> dict[int, Tensor]:

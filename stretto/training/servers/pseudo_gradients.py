@@ -19,15 +19,15 @@ from stretto.core.round import BucketLayout
 from stretto.parameter_server.optimizers import OptimizerSpec
 from stretto.parameter_server.partitioning import BUCKET_BYTES, ServedBucket
 from stretto.strategies.schedules import steps_until_first_exchange
-from stretto.strategies.synchronizers.buckets import BucketOptions, exchanged_parameters, plan_buckets
-from stretto.strategies.synchronizers.manual_edits import ManualEdits
-from stretto.strategies.synchronizers.server_gradients import make_server_bucket
+from stretto.training.buckets.bucket import BucketOptions, exchanged_parameters, plan_buckets
+from stretto.training.buckets.manual_edits import ManualEdits
+from stretto.training.servers.gradients import make_server_bucket
 
 
 class ServerPseudoGradients:
     """The pseudo-gradients of ``models``. The length of a window is that of the strategy's schedule.
 
-    It has the same methods as :class:`stretto.strategies.synchronizers.server_gradients.ServerGradients`.
+    It has the same methods as :class:`stretto.training.servers.gradients.ServerGradients`.
     """
 
     def __init__(

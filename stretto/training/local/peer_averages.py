@@ -11,8 +11,8 @@ from torch import Tensor
 from stretto.core import AnswersPeers, CodecSlot, HasOuterSteps, PeerAveragingPlan, TensorInfo
 from stretto.core.round import AFTER_FULL_SYNC, BEFORE_FULL_SYNC, WEIGHTS_EDITED
 from stretto.errors import NonFinite
-from stretto.strategies.synchronizers.interface import Communication
-from stretto.strategies.synchronizers.pseudo_gradients import PseudoGradients, diverged_error
+from stretto.training.interface import Communication
+from stretto.training.local.pseudo_gradients import PseudoGradients, diverged_error
 
 
 @dataclass(slots=True)

@@ -16,7 +16,7 @@ from typing import Final
 import torch
 from torch import Tensor, nn
 
-from stretto.strategies.synchronizers.buckets import BucketOptions
+from stretto.training.buckets.bucket import BucketOptions
 
 _ZERO: Final = 2.0**-100
 """Sent where a buffer has changed from infinity to 0."""

@@ -31,9 +31,9 @@ from stretto.core.storages import own_storage
 from stretto.errors import UsageError
 from stretto.parameter_server.optimizers import OptimizerSpec
 from stretto.parameter_server.partitioning import BUCKET_BYTES, ServedBucket
-from stretto.strategies.synchronizers.buckets import BucketOptions, exchanged_parameters, plan_buckets
-from stretto.strategies.synchronizers.manual_edits import ManualEdits
-from stretto.strategies.synchronizers.sparse_embeddings import RowBuffer, RowCache, rows_of, sparse_parameters
+from stretto.training.buckets.bucket import BucketOptions, exchanged_parameters, plan_buckets
+from stretto.training.buckets.manual_edits import ManualEdits
+from stretto.training.servers.sparse_embeddings import RowBuffer, RowCache, rows_of, sparse_parameters
 
 
 class GradientAccumulator(ABC):

@@ -3,7 +3,7 @@
 This is the path of one gradient:
 
 1. Backward computes the gradient of a parameter, and calls the hook that :class:`GradientSynchronizer` has registered
-   on it. The hook copies the gradient into its bucket (:mod:`stretto.strategies.synchronizers.buckets`), and makes
+   on it. The hook copies the gradient into its bucket (:mod:`stretto.training.buckets.bucket`), and makes
    ``.grad`` a view of the bucket. Nothing is copied if it is such a view already, as after
    ``zero_grad(set_to_none=False)``.
 2. When a bucket is complete, it is passed to the communicator (``all_reduce_bucket`` of
@@ -30,17 +30,17 @@ from torch import Tensor, nn
 from stretto.core.devices import on_device_of
 from stretto.core.round import RoundResult
 from stretto.errors import UsageError
-from stretto.strategies.synchronizers.backward_end import BackwardEnd
-from stretto.strategies.synchronizers.base import Synchronizer
-from stretto.strategies.synchronizers.buckets import (
+from stretto.training.buckets.bucket import (
     NO_REQUESTS,
     BucketOptions,
     exchanged_parameters,
     make_buckets,
 )
-from stretto.strategies.synchronizers.interface import GradientCommunication
-from stretto.strategies.synchronizers.kept_gradients import KeptGradients
-from stretto.strategies.synchronizers.model_buffers import ModelBuffers
+from stretto.training.buckets.model_buffers import ModelBuffers
+from stretto.training.gradients.backward_end import BackwardEnd
+from stretto.training.gradients.kept_gradients import KeptGradients
+from stretto.training.interface import GradientCommunication
+from stretto.training.synchronizer import Synchronizer
 
 
 class GradientSynchronizer(Synchronizer):

@@ -12,9 +12,9 @@ from torch import Tensor
 from stretto.core import Schedule
 from stretto.core.round import BACKWARD
 from stretto.strategies.schedules import Every
-from stretto.strategies.synchronizers.buckets import Bucket
-from stretto.strategies.synchronizers.manual_edits import ManualEdits
-from stretto.strategies.synchronizers.model_buffers import BufferAverage, ModelBuffers
+from stretto.training.buckets.bucket import Bucket
+from stretto.training.buckets.manual_edits import ManualEdits
+from stretto.training.buckets.model_buffers import BufferAverage, ModelBuffers
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,16 +30,16 @@ from stretto.core import Strategy
 from stretto.core.devices import on_device_of
 from stretto.core.round import RoundResult
 from stretto.errors import Diverged, UsageError
-from stretto.strategies.synchronizers.buckets import (
+from stretto.strategies.weight_updates import Replace
+from stretto.training.buckets.bucket import (
     BUCKET_BYTES,
     Bucket,
     BucketOptions,
     exchanged_parameters,
     make_buckets,
 )
-from stretto.strategies.synchronizers.manual_edits import ManualEdits
-from stretto.strategies.synchronizers.model_buffers import ModelBuffers
-from stretto.strategies.weight_updates import Replace
+from stretto.training.buckets.manual_edits import ManualEdits
+from stretto.training.buckets.model_buffers import ModelBuffers
 
 _REPLACE = Replace()
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from stretto.core.round import RoundResult
-from stretto.strategies.synchronizers.buckets import Bucket
+from stretto.training.buckets.bucket import Bucket
 
 
 @dataclass(slots=True)

@@ -2,7 +2,7 @@
 
 Before the buckets of an exchange, each agent sends a few numbers: its *status*. It says that the agent takes part,
 whether its weights are finite, and what it requests of the others
-(:class:`stretto.strategies.synchronizers.buckets.Requests`). From the mean of these numbers every agent learns in the
+(:class:`stretto.training.buckets.bucket.Requests`). From the mean of these numbers every agent learns in the
 same exchange whether any agent has diverged or has a request.
 """
 
@@ -17,7 +17,7 @@ from torch import Tensor
 
 from stretto.core import Payload
 from stretto.core.round import RoundResult
-from stretto.strategies.synchronizers.buckets import NO_REQUESTS, Bucket, BucketOptions, Requests
+from stretto.training.buckets.bucket import NO_REQUESTS, Bucket, BucketOptions, Requests
 
 STATUS_NUMEL: Final = 2 + len(NO_REQUESTS)
 """Elements of a status: 1 for an agent that takes part, 1 if its weights are not finite, its requests."""

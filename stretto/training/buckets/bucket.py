@@ -6,7 +6,7 @@ The elements of a bucket are, in this order:
 2. one *flag* for each parameter: 1 if this agent has a gradient for it, else 0,
 3. the *weight* of this agent,
 4. its *requests* to the others (:class:`Requests`),
-5. in the last bucket only: changes of model buffers (:mod:`stretto.strategies.synchronizers.model_buffers`).
+5. in the last bucket only: changes of model buffers (:mod:`stretto.training.buckets.model_buffers`).
 
 All of it is averaged over agents in one exchange. So the mean also says whether any agent has used a parameter, and
 whether any agent has a request.
@@ -33,8 +33,8 @@ from stretto.core import ParameterInfo
 from stretto.core.round import BucketLayout, RoundResult
 from stretto.core.storages import own_storage
 from stretto.errors import UsageError
-from stretto.strategies.synchronizers.exchanged_models import ExchangedModels
-from stretto.strategies.synchronizers.gradient_noise import GradientNoise
+from stretto.training.buckets.exchanged_models import ExchangedModels
+from stretto.training.buckets.gradient_noise import GradientNoise
 
 BUCKET_BYTES = 4 << 20
 """The size of a bucket: it is closed when its parameters have at least so many bytes."""

@@ -31,21 +31,21 @@ from stretto.core.round import RoundResult
 from stretto.parameter_server.leases import Lease
 from stretto.parameter_server.messages import BARRIER, END, GRANTED, SKIP_STEP, WAIT
 from stretto.parameter_server.samples import decode_lease
-from stretto.strategies.synchronizers.base import Synchronizer
-from stretto.strategies.synchronizers.buckets import NO_REQUESTS, Requests
-from stretto.strategies.synchronizers.interface import (
+from stretto.training.buckets.bucket import NO_REQUESTS, Requests
+from stretto.training.buckets.manual_edits import ManualEdits
+from stretto.training.buckets.model_buffers import BufferAverage
+from stretto.training.interface import (
     BucketExchange,
     ServerCommunication,
     ServerProgress,
     read_status,
     write_status,
 )
-from stretto.strategies.synchronizers.manual_edits import ManualEdits
-from stretto.strategies.synchronizers.model_buffers import BufferAverage
-from stretto.strategies.synchronizers.pseudo_gradients import diverged_error
-from stretto.strategies.synchronizers.server_gradients import ServerGradients
-from stretto.strategies.synchronizers.server_pseudo_gradients import ServerPseudoGradients
-from stretto.strategies.synchronizers.server_requests import ServerRequests
+from stretto.training.local.pseudo_gradients import diverged_error
+from stretto.training.servers.gradients import ServerGradients
+from stretto.training.servers.pseudo_gradients import ServerPseudoGradients
+from stretto.training.servers.requests import ServerRequests
+from stretto.training.synchronizer import Synchronizer
 
 
 class ParameterServerSynchronizer(Synchronizer):
@@ -54,7 +54,7 @@ class ParameterServerSynchronizer(Synchronizer):
     Args:
         gradients: what is pushed.
         status: memory for this agent's status and the mean of all
-            (:func:`stretto.strategies.synchronizers.interface.status_tensors`).
+            (:func:`stretto.training.interface.status_tensors`).
         memory: :data:`MESSAGE_BYTES` bytes that the communicator can access.
         joining: this agent joins others that are training already.
         buffers: model buffers, which are averaged when all agents synchronize.

@@ -27,19 +27,19 @@ from torch import Tensor, nn
 
 from stretto.core.devices import on_device_of
 from stretto.core.round import DELAYED_BACKWARD, RoundResult
-from stretto.strategies.synchronizers.backward_end import BackwardEnd
-from stretto.strategies.synchronizers.base import Synchronizer
-from stretto.strategies.synchronizers.buckets import BUCKET_BYTES, BucketOptions, exchanged_parameters, make_buckets
-from stretto.strategies.synchronizers.earlier_gradients import EarlierGradients
-from stretto.strategies.synchronizers.interface import (
+from stretto.training.buckets.bucket import BUCKET_BYTES, BucketOptions, exchanged_parameters, make_buckets
+from stretto.training.buckets.model_buffers import ModelBuffers
+from stretto.training.buckets.nonfinite import NonFiniteParameters
+from stretto.training.gradients.backward_end import BackwardEnd
+from stretto.training.gradients.earlier_gradients import EarlierGradients
+from stretto.training.interface import (
     BucketExchange,
     Communication,
     TrainingProgress,
     read_status,
     write_status,
 )
-from stretto.strategies.synchronizers.model_buffers import ModelBuffers
-from stretto.strategies.synchronizers.nonfinite import NonFiniteParameters
+from stretto.training.synchronizer import Synchronizer
 
 
 class GradientContext(Protocol):
@@ -115,7 +115,7 @@ class DelayedGradientSynchronizer(Synchronizer):
 
     Args:
         status: memory for this agent's status and the mean of all
-            (:func:`stretto.strategies.synchronizers.interface.status_tensors`).
+            (:func:`stretto.training.interface.status_tensors`).
         joining: this agent joins others that are training already.
         on_backward_end: called at the end of each backward; it must run :meth:`exchange`.
 

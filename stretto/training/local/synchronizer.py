@@ -42,19 +42,19 @@ from torch import Tensor
 
 from stretto.core import Strategy, steps_between
 from stretto.core.round import RoundResult
-from stretto.strategies.synchronizers.base import Handover, Synchronizer
-from stretto.strategies.synchronizers.interface import (
+from stretto.strategies.weight_updates import Replace, RestartFromShared
+from stretto.training.buckets.manual_edits import ManualEdits
+from stretto.training.interface import (
     BucketExchange,
     Communication,
     TrainingProgress,
     read_status,
     write_status,
 )
-from stretto.strategies.synchronizers.manual_edits import ManualEdits
-from stretto.strategies.synchronizers.peer_averages import PeerAverages
-from stretto.strategies.synchronizers.pending_exchange import PendingExchange
-from stretto.strategies.synchronizers.pseudo_gradients import PseudoGradients, diverged_error
-from stretto.strategies.weight_updates import Replace, RestartFromShared
+from stretto.training.local.peer_averages import PeerAverages
+from stretto.training.local.pending_exchange import PendingExchange
+from stretto.training.local.pseudo_gradients import PseudoGradients, diverged_error
+from stretto.training.synchronizer import Handover, Synchronizer
 
 
 class LocalTrainingSynchronizer(Synchronizer):
@@ -62,7 +62,7 @@ class LocalTrainingSynchronizer(Synchronizer):
 
     Args:
         status: memory for this agent's status and the mean of all
-            (:func:`stretto.strategies.synchronizers.interface.status_tensors`).
+            (:func:`stretto.training.interface.status_tensors`).
         joining: this agent joins others that are training already. Its first exchange is a full synchronization, which
             gives it their state.
         several_optimizers: whether more than one optimizer updates the parameters.

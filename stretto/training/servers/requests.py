@@ -8,7 +8,7 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from stretto.strategies.synchronizers.interface import ServerCommunication
+from stretto.training.interface import ServerCommunication
 
 MESSAGE_BYTES: Final = (1 << 20) + (1 << 16)
 """Bytes for messages to and from servers: one about the samples of a batch, one about all samples that are trained."""

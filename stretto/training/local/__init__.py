@@ -1,0 +1,1 @@
+"""Strategies with local steps: local SGD, DiLoCo, gossip and elastic averaging."""

@@ -1,0 +1,1 @@
+"""Strategies with parameter servers: agents push gradients or pseudo-gradients, and pull weights."""
