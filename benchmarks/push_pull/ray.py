@@ -21,7 +21,7 @@ from torch import Tensor
 from torch.utils.dlpack import from_dlpack
 
 from benchmarks import private_ray
-from stretto.experiments.benchmarks.processes import end_with_parent
+from stretto.core.linux import end_with_parent
 from stretto.experiments.benchmarks.push_pull.base import OrdinaryMemory, Ready, ServerValues
 
 _NAME = "stretto-bench"

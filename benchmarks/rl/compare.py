@@ -41,8 +41,8 @@ from benchmarks.rl.results import (
 )
 from benchmarks.rl.task import EXPERIENCE, PROCESSES, TASKS, Case, Outcome, Task
 from benchmarks.rl.with_stretto import train
+from stretto.core.linux import end_with_parent
 from stretto.errors import ScriptFailed
-from stretto.experiments.benchmarks.processes import end_with_parent
 from stretto.experiments.benchmarks.tables import NOT_MEASURED, machine
 from stretto.lab import Laboratory
 

@@ -40,6 +40,7 @@ from stretto.communicator.messages import (
 from stretto.communicator.options import CommunicatorOptions
 from stretto.communicator.process import run_communicator
 from stretto.communicator.shared_memory_path import RoundStatus
+from stretto.core.linux import wait_for_exit
 from stretto.core.round import RoundResult
 from stretto.core.signals import leave_signals_to_the_script
 from stretto.errors import NetworkError, StrettoError
@@ -178,10 +179,7 @@ class Connection:
 
     def _killed_by(self) -> int:
         """Return the signal that has killed the communicator process, or 0."""
-        process, poll = os.pidfd_open(self.pid), select.poll()
-        poll.register(process, select.POLLIN)
-        poll.poll(1000)  # (its socket is closed a moment before the process has ended)
-        os.close(process)
+        wait_for_exit(self.pid, 1.0)  # (its socket is closed a moment before the process has ended)
         status = os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
         return status.si_status if status and status.si_code in (os.CLD_KILLED, os.CLD_DUMPED) else 0
 

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import gc
 import os
-import resource
 import select
 import socket
+import time
 import traceback
 from collections.abc import Sequence
 from dataclasses import replace
@@ -281,7 +281,6 @@ class _CommunicatorProcess:
         return CodecStateLoaded()
 
     def _statistics(self) -> Statistics:
-        usage = resource.getrusage(resource.RUSAGE_SELF)
         report, relayed = self._context.mesh.byte_counts(), self._context.relay.byte_counts()
         codec_cpu, dense, coded = self._session.codec_statistics
         return Statistics(
@@ -290,7 +289,7 @@ class _CommunicatorProcess:
                 wire_sent=report.wire_sent + relayed[0],
                 wire_received=report.wire_received + relayed[1],
                 peers=self._context.mesh.peer_stats(),
-                courier_cpu=usage.ru_utime + usage.ru_stime,
+                courier_cpu=time.process_time(),
                 codec_cpu=codec_cpu,
                 dense=dense,
                 coded=coded,

@@ -1,4 +1,4 @@
-"""Shared types, and the Protocols between layers. Nothing here does I/O or reads a clock.
+"""Shared types, and the Protocols between layers.
 
 A collective is written once as ``async def`` over a :class:`Link`. It only sends, receives, sleeps and gathers
 coroutines, so the same code runs on sockets and in the simulator.

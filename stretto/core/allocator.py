@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 from typing import Final
+
+from stretto.core.linux import is_linux, libc
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 _KEPT_BYTES: Final = 32 << 20
@@ -17,7 +18,7 @@ def keep_freed_memory() -> None:
     Otherwise every 4 KiB of a large gradient, or of received data, cause a page fault: a tenth of a short step (see
     mallopt(3)). If the user has set the allocator in the environment, that stays.
     """
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    mallopt = getattr(libc(), "mallopt", None) if is_linux() else None
     if mallopt is not None and not any(name in os.environ for name in _USER_SETTINGS):
         mallopt(_M_MMAP_THRESHOLD, _KEPT_BYTES)
         mallopt(_M_TRIM_THRESHOLD, 8 * _KEPT_BYTES)

@@ -45,7 +45,7 @@ class EventLog:
     def __init__(self, path: Path | None, agent: int, *, rounds: bool = False) -> None:
         self.agent = agent
         self._rounds = rounds
-        flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
+        flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
         self._file = -1 if path is None else os.open(path, flags, 0o644)
         self._begin, self._last = time.monotonic(), 0.0
 

@@ -19,6 +19,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final, Self
 
+from stretto.core.linux import libc
 from stretto.core.quantities import parse_link
 from stretto.errors import UsageError
 from stretto.lab import switch
@@ -99,7 +100,7 @@ class Laboratory:
         """
         try:
             with open(self._namespace(host), "rb") as namespace:
-                if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), _CLONE_NEWNET):
+                if libc().setns(namespace.fileno(), _CLONE_NEWNET):
                     raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
         except OSError as e:
             raise UsageError(f"cannot enter host {host} of the emulated network: {e.strerror}; has it ended?") from e

@@ -3,7 +3,7 @@
 //
 // The namespaces have no names. They exist as file descriptors of this process (NAMESPACES + host), so they cannot clash
 // with other networks on the machine, and disappear when this process ends. It ends at SIGTERM, at the command "stop", or
-// when its owner ends for whatever reason (a pidfd), and kills all processes on its hosts.
+// within a second after its owner has ended for whatever reason, and kills all processes on its hosts.
 //
 // Model: a host has a full-duplex access link with `rate` bytes/s in each direction, `delay` seconds one way between two
 // such hosts (the mean if they differ), packet loss `loss`, and a drop-tail queue of `queue` bytes for incoming packets.
@@ -37,7 +37,6 @@
 #include <sys/prctl.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
-#include <sys/syscall.h>
 #include <sys/un.h>
 #include <time.h>
 #include <unistd.h>
@@ -243,10 +242,12 @@ static int deliver(struct host *h, double t, double *next) {
     return busy;
 }
 
-static void run(int control, int owner) {
-    struct pollfd waits[MAX_HOSTS + 2];
+static void run(int control, pid_t owner) {
+    struct pollfd waits[MAX_HOSTS + 1];
+    double owner_seen = 0;
     while (!stopping) {
         double t = now(), next = t + IDLE;
+        if (owner && t - owner_seen >= IDLE) { if (getppid() != owner) return; owner_seen = t; }
         int busy = 0;
         for (int i = 0; i < count; i++) busy |= deliver(&hosts[i], t, &next);
         for (int i = 0; i < count; i++) {
@@ -256,12 +257,10 @@ static void run(int control, int owner) {
             else waits[i].events = POLLIN;
         }
         waits[count] = (struct pollfd){.fd = control, .events = POLLIN};
-        waits[count + 1] = (struct pollfd){.fd = owner, .events = POLLIN};
         double pause = busy ? 0 : later(0, next - now());
         struct timespec timeout = {(time_t)pause, (long)((pause - (double)(time_t)pause) * 1e9)};
-        if (busy || ppoll(waits, (nfds_t)count + 2, &timeout, NULL) <= 0) { if (busy) obey(control); continue; }
+        if (busy || ppoll(waits, (nfds_t)count + 1, &timeout, NULL) <= 0) { if (busy) obey(control); continue; }
         if (waits[count].revents) obey(control);
-        if (waits[count + 1].revents) return;
     }
 }
 
@@ -292,12 +291,11 @@ static int listen_at(const char *name) {
 
 static int serve(char **given) {
     count = atoi(given[1]), subnet = given[2];
-    int owner = -1, pid = atoi(given[3]);
+    pid_t owner = atoi(given[3]);
     if (count < 2 || count > MAX_HOSTS) { fprintf(stderr, "%d hosts are not possible; use 2 to %d\n", count, MAX_HOSTS); return 2; }
     prctl(PR_SET_TIMERSLACK, 1);
     signal(SIGTERM, on_stop), signal(SIGINT, on_stop);
     srand48(1);
-    if (pid && ((owner = (int)syscall(SYS_pidfd_open, pid, 0)) < 0 || getppid() != pid)) return 1;
     int control = listen_at(given[0]), home = open("/proc/self/ns/net", O_RDONLY | O_CLOEXEC);
     for (int i = 0; i < count; i++) plug(i, given[4]);
     if (setns(home, CLONE_NEWNET)) die("setns");

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import os
-import select
 import shutil
 import socket
 import subprocess
@@ -14,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from stretto.core.linux import wait_for_exit
 from stretto.core.quantities import LinkQuality
 from stretto.errors import UsageError
 
@@ -79,12 +79,8 @@ class NetworkEmulator:
 
     def stop(self) -> None:
         """Ends the emulator and all processes on its hosts."""
-        ended = os.pidfd_open(self.pid)
-        try:
-            self._request("stop")
-            select.select([ended], [], [], _TIMEOUT)
-        finally:
-            os.close(ended)
+        self._request("stop")
+        wait_for_exit(self.pid, _TIMEOUT)
 
     def _check(self, host: int) -> None:
         if not ALL_HOSTS <= host < self.hosts:

@@ -93,16 +93,18 @@ class CleanupProcess:
 
 
 class ProcessGroup:
-    """The processes of one agent. ``pidfd`` becomes readable when the leader (the training process) exits."""
+    """The processes of one agent. Their leader is the training process."""
 
     def __init__(self, leader: subprocess.Popen[bytes]) -> None:
         self.leader = leader
         self.pgid = leader.pid
-        self.pidfd = os.pidfd_open(leader.pid)
+
+    def has_exited(self) -> bool:
+        """Whether the leader has exited."""
+        return self.leader.poll() is not None
 
     def reap(self) -> int:
         """Return the exit code of the leader, which has exited; negative for a signal."""
-        os.close(self.pidfd)
         return self.leader.wait()
 
     def send_signal(self, number: signal.Signals) -> None:

@@ -78,22 +78,20 @@ class ProcessPoller:
         group = self._cleanup.start(command, environ, piped=piped, guarded=guarded, descriptors=descriptors)
         run = ProcessRun(group, prefix, time.monotonic())
         self._runs.append(run)
-        self._selector.register(group.pidfd, selectors.EVENT_READ, run)
         for pipe in run.pipes:
             self._selector.register(pipe.source, selectors.EVENT_READ, (run, pipe))
         return run
 
     def poll(self) -> list[ProcessRun]:
         """Wait briefly for events, and return the processes that have exited."""
-        ended = []
         for key, _ in self._selector.select(_POLL_SECONDS):
-            if isinstance(key.data, ProcessRun):
-                self._handle_exit(key.data)
-                ended.append(key.data)
-            elif key.data is None:
+            if key.data is None:
                 os.read(key.fd, 64)
             else:
                 self._read_pipe(*key.data)
+        ended = [run for run in self._runs if run.is_running and run.group.has_exited()]
+        for run in ended:
+            self._handle_exit(run)
         return ended
 
     def check_timeouts(self, now: float) -> None:
@@ -124,7 +122,7 @@ class ProcessPoller:
             return
         run.group.send_signal(signal.SIGKILL)
         if run.is_running:
-            run.set_exit_code(self._reap(run), time.monotonic())
+            run.set_exit_code(run.group.reap(), time.monotonic())
         run.group.reap_all()
         run.is_gone = True
         self._runs.remove(run)
@@ -134,13 +132,9 @@ class ProcessPoller:
             pipe.close()
 
     def _handle_exit(self, run: ProcessRun) -> None:
-        code = self._reap(run)
+        code = run.group.reap()
         self._read_remaining(run)
         run.set_exit_code(code, time.monotonic())
-
-    def _reap(self, run: ProcessRun) -> int:
-        self._selector.unregister(run.group.pidfd)
-        return run.group.reap()
 
     def _read_pipe(self, run: ProcessRun, pipe: Pipe) -> None:
         self._print(run, pipe, pipe.read())
@@ -167,14 +161,15 @@ class ProcessPoller:
 
 @contextlib.contextmanager
 def _signal_socket(on_signal: Callable[[int], None]) -> Iterator[socket.socket]:
-    """Handle SIGINT and SIGTERM, and yield a socket that becomes readable then. Python allows this only in the main
-    thread.
+    """Handle SIGINT and SIGTERM, and yield a socket that becomes readable then, and when a child exits. Python allows
+    this only in the main thread.
     """
     read, write = socket.socketpair()
     write.setblocking(False)
 
     def handle(number: int, frame: FrameType | None) -> None:
-        on_signal(number)
+        if number != signal.SIGCHLD:
+            on_signal(number)
         with contextlib.suppress(BlockingIOError):
             write.send(b"\0")
 
@@ -182,7 +177,7 @@ def _signal_socket(on_signal: Callable[[int], None]) -> Iterator[socket.socket]:
         if threading.current_thread() is not threading.main_thread():
             yield read
             return
-        before = {number: signal.signal(number, handle) for number in (signal.SIGINT, signal.SIGTERM)}
+        before = {number: signal.signal(number, handle) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGCHLD)}
         before |= {number: signal.signal(number, do_nothing) for number in FOR_SCRIPTS}
         try:
             yield read

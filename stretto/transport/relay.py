@@ -7,7 +7,6 @@ so the relay can read nothing.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import socket
 import threading
@@ -75,6 +74,8 @@ class Relay:
         """Copy everything that ``source`` sends to ``sink``. Another thread does the other direction; the last one
         closes both.
         """
+        import fcntl  # noqa: PLC0415  (Windows has none, and scripts that train alone import this module)
+
         reading, writing = os.pipe()
         try:
             with suppress(OSError):  # (the system may limit a user to small pipes)

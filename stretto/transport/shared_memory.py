@@ -31,6 +31,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from stretto.core.linux import libc, memory_file
 from stretto.errors import PeerLost, UsageError
 
 SMALL_BYTES = 64 << 10
@@ -69,7 +70,7 @@ class SharedMemory:
     def create(cls, nbytes: int) -> SharedMemory:
         """Allocate zeroed memory, rounded up to whole pages."""
         nbytes = cls.round_to_pages(nbytes)
-        fd = os.memfd_create("stretto", os.MFD_CLOEXEC)
+        fd = memory_file("stretto")
         os.ftruncate(fd, nbytes)
         return cls(fd, nbytes)
 
@@ -113,14 +114,13 @@ class _Timespec(ctypes.Structure):
 
 _FUTEX = {"x86_64": 202, "aarch64": 98}.get(platform.machine(), -1)
 _WAIT, _WAKE = 0, 1
-_libc = ctypes.CDLL(None, use_errno=True)
 _recheck_timeout = _Timespec(int(_RECHECK_SECONDS), int(_RECHECK_SECONDS % 1 * 1e9))
 
 
 def _futex(address: int, operation: int, value: int, timeout: _Timespec | None = None) -> None:
     if _FUTEX < 0:
         raise UsageError(f"shared memory is not supported on {platform.machine()}; use --link tcp")
-    _libc.syscall(
+    libc().syscall(
         _FUTEX, ctypes.c_void_p(address), operation, ctypes.c_uint(value), ctypes.byref(timeout) if timeout else None
     )
 

@@ -16,6 +16,8 @@ import threading
 from functools import cache
 from typing import NamedTuple
 
+from stretto.core.linux import memory_file
+
 TLS_FIRST_BYTE = b"\x16"
 """First byte of every TLS connection (a handshake record, RFC 8446 §5.1), and of no unencrypted Stretto connection."""
 
@@ -117,7 +119,7 @@ def _server_context(pem: bytes) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.num_tickets = 0
-    in_memory = os.memfd_create(_NAME, os.MFD_CLOEXEC)  # ssl reads certificates from files only
+    in_memory = memory_file(_NAME)  # ssl reads certificates from files only
     try:
         os.write(in_memory, pem)
         context.load_cert_chain(f"/proc/self/fd/{in_memory}")

@@ -11,7 +11,6 @@ On an emulated network each process has its own host, and the coordinators run o
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import importlib.util
 import math
 import os
@@ -38,6 +37,7 @@ from stretto.agent.connect import connect
 from stretto.communicator import Communicator
 from stretto.communicator.fork import fork
 from stretto.communicator.session import world_of
+from stretto.core.linux import end_with_parent, has_exited
 from stretto.errors import ScriptFailed
 from stretto.lab import Laboratory
 from stretto.launch.environment import ProcessIdentity
@@ -50,8 +50,8 @@ MAX_VALUES: Final = 16
 _CONFIG_VARIABLE: Final = "STRETTO_BENCH_SEAT"
 _FIRST_PORT: Final = 29600
 """Ports of the coordinators on an emulated host: this one and the following."""
-_PR_SET_PDEATHSIG: Final = 1
-_libc = ctypes.CDLL(None)
+_POLL_MILLISECONDS: Final = 100
+"""How often the parent looks for processes that have ended. More often would disturb the measurement."""
 
 
 class GroupConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -291,11 +291,6 @@ def _by_mpi(config: GroupConfig) -> tuple[int, list[_Process]]:
     return out, [_Process(process.pid)]
 
 
-def end_with_parent(number: signal.Signals = signal.SIGKILL) -> None:
-    """Makes the kernel send this process a signal when its parent ends."""
-    _libc.prctl(_PR_SET_PDEATHSIG, int(number), 0, 0, 0)
-
-
 def _run_process(config: GroupConfig, rank: int, out: int, work: Work, parent: int) -> NoReturn:
     """Runs the work of one process, and ends the process."""
     code = 1
@@ -325,34 +320,19 @@ def _lines(out: int, processes: Sequence[_Process], end: float) -> Iterator[Any]
     """
     poll = select.poll()
     poll.register(out, select.POLLIN)
-    running = {os.pidfd_open(p.pid): p for p in processes}
-    for fd in running:
-        poll.register(fd, select.POLLIN)
-    rest, open_ = b"", True
-    try:
-        while open_ or running:
-            ready = poll.poll(None if end == math.inf else max(0.0, 1e3 * (end - time.monotonic())))
-            if not ready:
-                return
-            for fd, _ in ready:
-                if fd == out:
-                    data = os.read(out, 1 << 16)
-                    *lines, rest = (rest + data).split(b"\n")
-                    yield from map(msgspec.json.decode, lines)
-                    if not data:
-                        poll.unregister(out)
-                        open_ = False
-                else:
-                    poll.unregister(fd)
-                    code = running.pop(fd)()
-                    os.close(fd)
-                    if code:
-                        raise ScriptFailed(
-                            f"a process of the benchmark ended with exit code {code}; see its error above"
-                        )
-    finally:
-        for fd in running:
-            os.close(fd)
+    running, rest, is_open = list(processes), b"", True
+    while (is_open or running) and time.monotonic() < end:
+        if poll.poll(_POLL_MILLISECONDS):
+            data = os.read(out, 1 << 16)
+            *lines, rest = (rest + data).split(b"\n")
+            yield from map(msgspec.json.decode, lines)
+            if not data:
+                poll.unregister(out)
+                is_open = False
+        for process in [one for one in running if has_exited(one.pid)]:
+            running.remove(process)
+            if code := process():
+                raise ScriptFailed(f"a process of the benchmark ended with exit code {code}; see its error above")
 
 
 def _end(processes: Sequence[_Process]) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import select
 import signal
 import sys
 import traceback
@@ -17,8 +16,8 @@ import torch
 from torch import Tensor
 
 from stretto.communicator.fork import fork
+from stretto.core.linux import end_with_parent, wait_for_exit
 from stretto.errors import ScriptFailed
-from stretto.experiments.benchmarks.processes import end_with_parent
 
 Ready = Callable[[str], None]
 """Called by a server with its address as soon as it listens."""
@@ -77,12 +76,10 @@ def _write_address(into: int, address: str) -> None:
 
 def _end(pid: int) -> None:
     """Ends the process with SIGTERM, or with SIGKILL if that takes too long."""
-    process = os.pidfd_open(pid)
     with contextlib.suppress(ProcessLookupError):
         os.kill(pid, signal.SIGTERM)
-    if not select.select([process], [], [], _MAX_SHUTDOWN_SECONDS)[0]:
+    if not wait_for_exit(pid, _MAX_SHUTDOWN_SECONDS):
         os.kill(pid, signal.SIGKILL)
-    os.close(process)
     os.waitpid(pid, 0)
 
 

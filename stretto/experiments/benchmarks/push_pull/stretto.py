@@ -16,8 +16,9 @@ from stretto.agent.connect import connect
 from stretto.communicator import Communicator, run_server
 from stretto.communicator.fork import fork
 from stretto.core import ParameterInfo
+from stretto.core.linux import end_with_parent
 from stretto.core.round import BucketLayout
-from stretto.experiments.benchmarks.processes import BenchmarkGroup, end_with_parent, join_communicator
+from stretto.experiments.benchmarks.processes import BenchmarkGroup, join_communicator
 from stretto.experiments.benchmarks.push_pull.base import Ready
 from stretto.launch.environment import ProcessIdentity
 from stretto.membership import Coordinator

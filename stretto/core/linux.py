@@ -1,0 +1,101 @@
+"""What Stretto needs from the operating system beyond portable Python. This module can be imported on every system.
+
+Which functions ``os`` has depends on the C library for which Python was built: the Pythons of conda-forge have no
+``memfd_create`` and no ``pidfd_open``. Kernels before 5.3 have no pidfds at all. So Stretto uses neither function.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import platform
+import signal
+import sys
+import time
+from functools import cache
+from pathlib import Path
+from typing import Final
+
+from stretto.errors import UsageError
+
+_MEMFD_CREATE: Final = {"x86_64": 319, "aarch64": 279}
+"""Numbers of the system call, for C libraries that have no function for it (glibc before 2.27)."""
+_MFD_CLOEXEC: Final = 1
+_PR_SET_PDEATHSIG: Final = 1
+_POLL_SECONDS: Final = 0.002
+
+
+def is_linux() -> bool:
+    return platform.system() == "Linux"
+
+
+def require_linux(feature: str) -> None:
+    """Raise a :class:`UsageError` that names ``feature``, unless this is Linux."""
+    if not is_linux():
+        system = platform.system().replace("Darwin", "macOS")
+        raise UsageError(
+            f"{feature} needs Linux, and this is {system}: use a Linux machine, a container or WSL 2; here a script "
+            "can train alone (python train.py)"
+        )
+
+
+@cache
+def libc() -> ctypes.CDLL:
+    """Return the C library of this process."""
+    return ctypes.CDLL(None, use_errno=True)
+
+
+def memory_file(name: str) -> int:
+    """Return the descriptor of a new, empty file that exists only in memory. Started programs do not inherit it."""
+    if hasattr(libc(), "memfd_create"):
+        descriptor: int = libc().memfd_create(name.encode(), _MFD_CLOEXEC)
+    else:
+        descriptor = libc().syscall(_MEMFD_CREATE.get(platform.machine(), -1), name.encode(), _MFD_CLOEXEC)
+    if descriptor < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, f"memfd_create: {os.strerror(number)}")
+    return descriptor
+
+
+def end_with_parent(number: signal.Signals | None = None) -> None:
+    """Let the kernel send this process a signal, by default SIGKILL, when the thread that has started it ends."""
+    libc().prctl(_PR_SET_PDEATHSIG, int(number or signal.SIGKILL), 0, 0, 0)
+
+
+def has_exited(pid: int) -> bool:
+    """Return whether a process has exited. If it is a child of this process, its exit code can still be collected."""
+    try:
+        return os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
+    except ChildProcessError:
+        pass
+    try:
+        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[0] in (b"Z", b"X")
+    except (FileNotFoundError, ProcessLookupError):
+        return True
+
+
+def wait_for_exit(pid: int, seconds: float) -> bool:
+    """Wait until a process has exited, and return True; or return False after ``seconds``."""
+    deadline = time.monotonic() + seconds
+    while not has_exited(pid):
+        if time.monotonic() >= deadline:
+            return False
+        time.sleep(_POLL_SECONDS)
+    return True
+
+
+def usable_cores() -> int:
+    """Return the number of cores on which this process may run. Works on every system."""
+    return len(os.sched_getaffinity(0)) if is_linux() else os.cpu_count() or 1
+
+
+def peak_memory() -> int:
+    """Return the most bytes that this process has had in memory at a time. Works on every system."""
+    try:
+        import resource  # noqa: PLC0415
+    except ImportError:  # Windows
+        import psutil  # noqa: PLC0415
+
+        usage = psutil.Process().memory_info()
+        return int(getattr(usage, "peak_wset", usage.rss))
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
