@@ -13,10 +13,10 @@ from typing import Any, Final
 import torch
 from torch import nn
 from torch.optim import Optimizer
-from torch.utils._pytree import tree_leaves
 
 from stretto.checkpoint.state_dict import Stateful
 from stretto.core import random_state
+from stretto.core.torch_internals import tree_leaves
 from stretto.data import LeasedShard, Shard
 from stretto.data.base import parse_shard_state
 from stretto.data.column_dataset import as_column_dataset

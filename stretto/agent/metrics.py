@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import math
-import resource
 import time
 from collections.abc import Sequence
 from typing import Any, Final
@@ -18,6 +17,7 @@ from stretto.agent.progress import Progress
 from stretto.agent.state import AgentState
 from stretto.communicator import Communicator
 from stretto.core.event_log import EventLog
+from stretto.core.linux import peak_memory
 from stretto.monitoring.metrics import SUMS, AgentMetrics, LinkMetrics, LossTrend
 from stretto.training.buckets.gradient_noise import GradientNoise
 from stretto.transport.report import Report
@@ -123,7 +123,7 @@ class StepMeter:
             again=statistics.retransmitted - self._retransmitted,
             given=self._gradient_noise.local_squares - self._local_squares,
             agreed=self._gradient_noise.mean_squares - self._mean_squares,
-            memory=resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024,
+            memory=peak_memory(),
             loss=self._loss,
             links=tuple(self._links.get(uid, LinkMetrics()) for uid in uids) if with_links else (),
         )

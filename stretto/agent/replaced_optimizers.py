@@ -8,20 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import cache
-from typing import Any, Final
+from typing import Any
 from weakref import WeakKeyDictionary, ref
 
-import torch
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from stretto.agent.prepared_models import PreparedModels
 from stretto.agent.state import AgentState
+from stretto.core.torch_internals import is_in_backward, step_hooks
 from stretto.errors import UsageError
-
-_NO_BACKWARD: Final = -1
-_HOOKS: Final = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
-
 
 _callbacks: list[tuple[ref[Any], Callable[[Any, Optimizer], None]]] = []
 
@@ -57,10 +53,9 @@ def parameter_ids(optimizer: Optimizer) -> set[int]:
 
 def move_hooks(before: Optimizer, after: Optimizer) -> None:
     """Move Stretto's step hooks from one optimizer to another. The script's own hooks stay where they are."""
-    for name in _HOOKS:
-        hooks = getattr(before, name)
+    for hooks, new_hooks in zip(step_hooks(before), step_hooks(after), strict=True):
         for key in [key for key, hook in hooks.items() if hook.__module__.startswith("stretto.")]:
-            getattr(after, name)[key] = hooks.pop(key)
+            new_hooks[key] = hooks.pop(key)
 
 
 def replace_in(parts: Sequence[Any], before: Optimizer, after: Optimizer) -> list[Any]:
@@ -112,7 +107,7 @@ class OptimizerCheck:
             )
 
     def _check_after_backward(self, optimizer: Optimizer) -> None:
-        if torch._C._current_graph_task_id() == _NO_BACKWARD or not self._has_others():
+        if not is_in_backward() or not self._has_others():
             return
         if any(not parameter_ids(optimizer).isdisjoint(_whole_ids(prepared)) for prepared in self._prepared):
             raise UsageError(

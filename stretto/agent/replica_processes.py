@@ -17,7 +17,6 @@ encrypts: use this only in a network that you trust.
 from __future__ import annotations
 
 import atexit
-import ctypes
 import os
 import signal
 import socket
@@ -35,6 +34,7 @@ import torch.distributed as dist
 
 from stretto.agent.agent import Agent
 from stretto.core import World
+from stretto.core.linux import end_with_parent
 from stretto.errors import UsageError
 from stretto.membership.coordinator_process import start_coordinator
 from stretto.parallel import ParallelLayout, ReplicaGroup
@@ -43,7 +43,6 @@ from stretto.transport.c10d import external_addresses
 from stretto.transport.sockets import configure, listen_tcp
 
 VARIABLE: Final = "STRETTO_PART"
-_DEATH_SIGNAL: Final = 1
 FIRST_PROCESS_ONLY: Final = ("STRETTO_STATE", "STRETTO_TRACE", "STRETTO_SERVERS")
 """Variables that only the first process of an agent gets."""
 ERROR_DELAY: Final = 0.5
@@ -103,7 +102,7 @@ def read_member(environ: Mapping[str, str]) -> ReplicaMember | None:
     if VARIABLE not in environ:
         return None
     member = msgspec.json.decode(environ[VARIABLE], type=ReplicaMember)
-    ctypes.CDLL(None).prctl(_DEATH_SIGNAL, signal.SIGKILL, 0, 0, 0)
+    end_with_parent()
     if os.getppid() != member.parent:
         os.kill(os.getpid(), signal.SIGKILL)
     return member

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-import torch
 from torch import Tensor
 
 from stretto.agent.checkpointing import RunCheckpointer
@@ -14,6 +13,7 @@ from stretto.agent.state import AgentState
 from stretto.agent.synchronizers import Synchronizers
 from stretto.checkpoint import packing
 from stretto.core.round import RoundResult
+from stretto.core.torch_internals import hide_writes
 
 
 class StateTransfer:
@@ -43,9 +43,7 @@ class StateTransfer:
         models = self._state.models
         # This may happen between the forward and the backward pass of another loss. Autograd must not complain that its
         # inputs have changed: the gradients of this step count nothing here.
-        with torch.autograd.grad_mode._unsafe_preserve_version_counter(
-            tuple(x for model in models for x in (*model.parameters(), *model.buffers()))
-        ):
+        with hide_writes(x for model in models for x in (*model.parameters(), *model.buffers())):
             self._state.load_shared_state(state, join=True)
         self._synchronizers.gradient_weight.ignore_current_step()
         self._skipped_batches.reset()

@@ -20,6 +20,7 @@ from stretto.collectives import AllReduce
 from stretto.collectives.topologies import Auto, Native
 from stretto.core import Strategy
 from stretto.core.devices import has_data
+from stretto.core.torch_internals import has_step_hooks
 from stretto.data import LeasedShard, Shard
 from stretto.errors import UsageError
 from stretto.parameter_server import ServerOptions
@@ -56,7 +57,7 @@ def check_arguments(objects: Sequence[Any], buffers: str, prepared: Sequence[nn.
         _check_parameters(model, prepared_ids)
     all_ids = {id(p) for m in models for p in m.parameters()} | prepared_ids
     for optimizer in (o for o in objects if isinstance(o, Optimizer)):
-        if not hasattr(optimizer, "_optimizer_step_post_hooks"):
+        if not has_step_hooks(optimizer):
             raise UsageError(
                 f"the steps of this {type(optimizer).__name__} cannot be followed, since its __init__() does not call "
                 "that of torch.optim.Optimizer: give prepare() the optimizer that it wraps"

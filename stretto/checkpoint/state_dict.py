@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeGuard, runtime_checkable
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from stretto.core.torch_internals import is_persistent, own_buffers
+
 if TYPE_CHECKING:
     from torch.distributed.tensor import DTensor
 
@@ -44,8 +46,8 @@ def unsaved_buffers(model: nn.Module) -> dict[str, Tensor]:
     return {
         f"{path}.{name}" if path else name: b
         for path, module in model.named_modules()
-        for name, b in module._buffers.items()
-        if b is not None and name in module._non_persistent_buffers_set and not b.is_meta
+        for name, b in own_buffers(module).items()
+        if b is not None and not is_persistent(module, name) and not b.is_meta
     }
 
 

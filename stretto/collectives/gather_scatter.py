@@ -44,7 +44,7 @@ async def sum_sparse(link: Link, x: Tensor, scale: float) -> None:
     sparse = x.coalesce()
     indices, values = sparse.indices().contiguous(), sparse.values().contiguous()
     counts = torch.empty(link.size, dtype=torch.int64)
-    await all_to_all(link, [torch.tensor([sparse._nnz()])] * link.size, counts.split(1))
+    await all_to_all(link, [torch.tensor([len(values)])] * link.size, counts.split(1))
     all_indices = [indices.new_empty(len(indices), n) for n in counts.tolist()]
     all_values = [values.new_empty(n, *values.shape[1:]) for n in counts.tolist()]
     for inputs, outputs in ((indices, all_indices), (values, all_values)):

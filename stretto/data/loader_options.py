@@ -26,6 +26,7 @@ from torch.utils.data import (
 from torch.utils.data.distributed import DistributedSampler
 
 from stretto.core.logging import logger
+from stretto.core.torch_internals import has_num_samples
 from stretto.data.column_dataset import as_column_dataset
 from stretto.data.dataset_equality import datasets_equal
 from stretto.errors import UsageError
@@ -338,7 +339,7 @@ def _with_sampler(options: LoaderOptions, sampler: Any) -> LoaderOptions:
         shuffle, sampler = sampler.shuffle, SequentialSampler(sampler.dataset)
         sampler = RandomSampler(sampler.data_source) if shuffle else sampler
     shuffle = _is_of_pytorch(sampler, "RandomSampler")
-    all_once = not (sampler.replacement or sampler._num_samples) if shuffle else type(sampler) is SequentialSampler
+    all_once = not (sampler.replacement or has_num_samples(sampler)) if shuffle else type(sampler) is SequentialSampler
     if not all_once or len(sampler) != options.count_samples():
         return replace(options, sampler=sampler)
     generator = getattr(sampler, "generator", None)

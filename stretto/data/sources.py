@@ -12,10 +12,10 @@ from typing import Any, Protocol, TypeVar
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_map
 from torch.utils.data import DataLoader
 
 from stretto.core import derive_seed
+from stretto.core.torch_internals import tree_map
 from stretto.data.assignment import Ranges
 from stretto.data.column_dataset import ColumnDataset, as_column_dataset
 from stretto.data.ledger import Ledger

@@ -14,9 +14,9 @@ from zlib import crc32
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader, IterDataPipe, get_worker_info
 
+from stretto.core.torch_internals import tree_leaves
 from stretto.data.loader_options import CollateFunction, LoaderOptions
 from stretto.errors import UsageError
 

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from stretto.core.torch_internals import has_step_hooks
 from stretto.errors import UsageError
 
 Correct = Callable[[list[nn.Parameter], float], None]
@@ -33,9 +34,7 @@ class LocalOptimizers:
     def __init__(self, optimizers: Sequence[Optimizer], correct: Correct) -> None:
         if not optimizers:
             raise UsageError("prepare() got no optimizer: pass the model and its optimizer")
-        self.all: list[Optimizer] = [
-            x if hasattr(x, "_optimizer_step_pre_hooks") else getattr(x, "optimizer", x) for x in optimizers
-        ]
+        self.all: list[Optimizer] = [x if has_step_hooks(x) else getattr(x, "optimizer", x) for x in optimizers]
         self._correct = correct
         self.steps, self.lr_sum, self.unused_batches = 0, 0.0, 0
         self._is_training = self._has_ended = False

@@ -8,16 +8,15 @@ returns the same model with such parameters.
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Callable
-from typing import Any, Self, cast
+from typing import Self, cast
 
-import torch
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 from torch.utils.hooks import RemovableHandle
 
 from stretto.checkpoint.state_dict import as_dtensor
+from stretto.core.torch_internals import as_subclass, own_children, own_parameters, replace_parts, set_local_tensor
 
 
 class LocalParameter(nn.Parameter):
@@ -32,7 +31,7 @@ class LocalParameter(nn.Parameter):
     @classmethod
     def of(cls, whole: DTensor) -> LocalParameter:
         """Return the local part of a parameter."""
-        parameter = torch.Tensor._make_subclass(cls, whole.to_local().detach(), whole.requires_grad)
+        parameter = as_subclass(cls, whole.to_local().detach(), whole.requires_grad)
         parameter.whole = whole
         return parameter
 
@@ -70,7 +69,7 @@ class LocalParameter(nn.Parameter):
     @data.setter
     def data(self, local: Tensor) -> None:
         Tensor.data.__set__(self, local)  # type: ignore[attr-defined]
-        self.whole._local_tensor = local
+        set_local_tensor(self.whole, local)
 
     def register_post_accumulate_grad_hook(self, hook: Callable[[Tensor], None]) -> RemovableHandle:
         handle: RemovableHandle = self.whole.register_post_accumulate_grad_hook(lambda _: hook(self))
@@ -95,19 +94,16 @@ def _copy_module(
     if id(module) in copies:
         return copies[id(module)]
     copy = copies[id(module)] = object.__new__(type(module))
-    copy.__dict__ = dict(module.__dict__)
-    attributes: dict[str, Any] = copy.__dict__
-    attributes["localised"] = module
-    attributes["_parameters"] = {
+    copy.__dict__ = module.__dict__ | {"localised": module}
+    parameters = {
         name: None
         if p is None
         else local_parameters.setdefault(id(p), LocalParameter.of(p) if isinstance(p, DTensor) else p)
-        for name, p in module._parameters.items()
+        for name, p in own_parameters(module).items()
     }
-    attributes["_modules"] = {
+    children = {
         name: None if child is None else _copy_module(child, local_parameters, copies)
-        for name, child in module._modules.items()
+        for name, child in own_children(module).items()
     }
-    for hooks in ("_state_dict_hooks", "_state_dict_pre_hooks", "_load_state_dict_pre_hooks"):
-        attributes[hooks] = OrderedDict()
+    replace_parts(copy, parameters, children)
     return copy

@@ -19,10 +19,10 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
-from torch.utils._pytree import tree_leaves
 
 from stretto.core import Strategy
 from stretto.core.registry import parse
+from stretto.core.torch_internals import set_group_timeout, tree_leaves
 from stretto.errors import UnknownName, UsageError
 from stretto.parallel.clipping import patch_clip_grad_norm
 from stretto.parallel.copies import ReplicatedParameters, results_may_differ
@@ -116,7 +116,7 @@ class ReplicaGroup:
         self._share = 1.0
         self.mesh: DeviceMesh = init_device_mesh("cpu", sizes, mesh_dim_names=names)
         for group in self.mesh.get_all_groups():  # (new groups do not take over the timeout)
-            dist.distributed_c10d._set_pg_timeout(GLOO_TIMEOUT, group)
+            set_group_timeout(group, GLOO_TIMEOUT)
         self._copies = ReplicatedParameters(self.mesh) if self.has("tensor") else None
         self._models: list[nn.Module] = []
         patch_clip_grad_norm({kind: self.rank_and_size(kind)[0] for kind in ("sharded", "tensor")}, self._models)

@@ -21,6 +21,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from stretto.core import World
+from stretto.core.torch_internals import create_gloo_group
 from stretto.errors import PeerLost
 from stretto.transport.addresses import is_loopback, split
 from stretto.transport.channel import Channel
@@ -53,8 +54,10 @@ class GlooGroups:
             master_listen_fd=os.dup(listener) if rank == 0 else None,
         )
         ip = "127.0.0.1" if len(set(world.hosts)) == 1 else external_addresses(world, rank)[0][0]
-        self.messages = _group(dist.PrefixStore("messages", store), rank, world.size, ip)  # type: ignore[attr-defined]
-        self.all_reduces = _group(dist.PrefixStore("sums", store), rank, world.size, ip)  # type: ignore[attr-defined]
+        self.messages, self.all_reduces = (
+            create_gloo_group(dist.PrefixStore(name, store), rank, world.size, ip, GLOO_TIMEOUT)  # type: ignore[attr-defined]
+            for name in ("messages", "sums")
+        )
         self.store = store
 
 
@@ -68,14 +71,6 @@ def store_address(world: World) -> tuple[str, int]:
     """Return where agent 0's store listens."""
     host, port = external_addresses(world, 0)[0]
     return ("127.0.0.1", port) if len(set(world.hosts)) == 1 else (host, port)
-
-
-def _group(store: Gloo, rank: int, size: int, ip: str) -> Gloo:
-    gloo: Any = dist.ProcessGroupGloo
-    options = gloo._Options()
-    options._devices = [gloo.create_device(hostname=ip)]
-    options._timeout = GLOO_TIMEOUT
-    return gloo(store, rank, size, options)
 
 
 class GlooMesh(Mesh):

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-import torch
-
 from stretto.core.registry import register
+from stretto.core.torch_internals import add_each_, subtract_each
 from stretto.errors import UsageError
 from stretto.federated.strategies.base import FederatedStrategy, Gradients
 
@@ -30,5 +29,5 @@ class FedProx(FederatedStrategy):
             raise UsageError(f"{self}: mu must be 0 or more")
 
     def correct_gradients(self, step: Gradients) -> None:
-        moved = torch._foreach_sub(step.parameters, step.start)
-        torch._foreach_add_(step.gradients, moved, alpha=self.mu * step.scale)
+        moved = subtract_each(step.parameters, step.start)
+        add_each_(step.gradients, moved, alpha=self.mu * step.scale)

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from stretto.core.registry import register
+from stretto.core.torch_internals import add_each_
 from stretto.errors import UsageError
 from stretto.federated.aggregation import Mean
 from stretto.federated.strategies.base import FederatedStrategy, Finished, Gradients
@@ -44,7 +45,7 @@ class Scaffold(FederatedStrategy):
 
     def correct_gradients(self, step: Gradients) -> None:
         if step.correction is not None:
-            torch._foreach_add_(step.gradients, step.correction, alpha=step.scale)
+            add_each_(step.gradients, step.correction, alpha=step.scale)
 
     def client_correction(self, state: dict[str, Any], correction: Tensor) -> Tensor:
         """Return what a client adds to its gradients."""

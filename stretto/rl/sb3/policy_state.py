@@ -10,11 +10,11 @@ from zlib import crc32
 import torch
 from stable_baselines3.common.on_policy_algorithm import OnPolicyAlgorithm
 from torch import Tensor, nn
-from torch._utils import _flatten_dense_tensors
 from torch.optim import Optimizer
 
 from stretto.agent.agent import Agent
 from stretto.communicator.client import SCRATCH
+from stretto.core.torch_internals import flatten
 
 _HEADER: Final = 8
 """Bytes before each piece of a copy."""
@@ -50,7 +50,7 @@ def flat_weights(model: OnPolicyAlgorithm) -> Tensor:
 def _flatten(tensors: Iterable[Tensor]) -> Tensor:
     """Return all elements as one tensor on the CPU."""
     found = list(tensors)
-    flat: Tensor = _flatten_dense_tensors(found) if found else torch.empty(0)
+    flat: Tensor = flatten(found) if found else torch.empty(0)
     return flat.cpu()
 
 

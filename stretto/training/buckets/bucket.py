@@ -27,11 +27,11 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 
 import torch
 from torch import Tensor, nn
-from torch._utils import _flatten_dense_tensors
 
 from stretto.core import ParameterInfo
 from stretto.core.round import BucketLayout, RoundResult
 from stretto.core.storages import own_storage
+from stretto.core.torch_internals import flatten
 from stretto.errors import UsageError
 from stretto.training.buckets.exchanged_models import ExchangedModels
 from stretto.training.buckets.gradient_noise import GradientNoise
@@ -261,7 +261,7 @@ class Bucket:
         """Copy the gradients that have not been copied yet. Those of a small model are copied together."""
         gradients = [p.grad for p in self.parameters] if self.is_small and not any(self.arrived) else []
         if gradients and all(g is not None and g.is_cpu and not g.is_sparse for g in gradients):
-            flat = _flatten_dense_tensors(gradients)
+            flat = flatten(gradients)
             self._check_dtype(flat)
             self.local_elements.copy_(flat)
             self.arrived, self.missing = [True] * len(self.views), 0

@@ -25,6 +25,7 @@ from torch.nn.modules.module import (
 )
 from torch.utils.hooks import RemovableHandle
 
+from stretto.core.torch_internals import own_children, own_parameters
 from stretto.errors import UsageError
 
 _REQUIRES_GRAD: Final = attrgetter("requires_grad")
@@ -60,7 +61,7 @@ class ExchangedModels(list[nn.Module]):
         """
         self._not_exchanged = [p for key, p in _parameters(self).items() if key not in self.exchanged]
         layers = [layer for model in self for layer in model.modules()]
-        self._children = [held for layer in layers for held in (layer._parameters, layer._modules) if held]
+        self._children = [held for layer in layers for held in (own_parameters(layer), own_children(layer)) if held]
         self._counts = [*map(len, self._children)]
 
     @property
@@ -258,9 +259,9 @@ def _parameters(models: Sequence[nn.Module]) -> dict[int, nn.Parameter]:
 
 
 def _collect_parameters(module: nn.Module, found: dict[int, nn.Parameter]) -> None:
-    for p in module._parameters.values():
+    for p in own_parameters(module).values():
         if p is not None:
             found[id(p)] = p
-    for child in module._modules.values():
+    for child in own_children(module).values():
         if child is not None:
             _collect_parameters(child, found)

@@ -11,7 +11,8 @@ from typing import Any, Final
 
 import torch
 from torch import Tensor
-from torch._utils import _flatten_dense_tensors
+
+from stretto.core.torch_internals import flatten
 
 _SLICE_NUMEL: Final = 1 << 14
 
@@ -57,7 +58,7 @@ class ManualEdits:
 
     def _copy(self) -> list[Tensor]:
         """Return the elements that are compared after this step."""
-        together = [_flatten_dense_tensors(group) for group in self._together]  # (new memory for more than one tensor)
+        together = [flatten(group) for group in self._together]  # (new memory for more than one tensor)
         return together + [self._slice(p).clone() for p in self._alone]
 
     def _slice(self, p: Tensor) -> Tensor:

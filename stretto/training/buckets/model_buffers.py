@@ -16,6 +16,7 @@ from typing import Final
 import torch
 from torch import Tensor, nn
 
+from stretto.core.torch_internals import own_buffers
 from stretto.training.buckets.bucket import BucketOptions
 
 _ZERO: Final = 2.0**-100
@@ -39,7 +40,7 @@ class ModelBuffers:
             id(b): (module, name)
             for model in models
             for module in model.modules()
-            for name, b in module._buffers.items()
+            for name, b in own_buffers(module).items()
             if b is not None and (b.is_floating_point() or (counts and b.dtype == torch.int64 and not b.dim()))
         }
         self._places = [] if self._rule == "local" else list(places.values())
@@ -48,7 +49,7 @@ class ModelBuffers:
     @property
     def buffers(self) -> list[Tensor]:
         """The present tensors; a script may have assigned new ones."""
-        return [b for module, name in self._places if (b := module._buffers[name]) is not None]
+        return [b for module, name in self._places if (b := own_buffers(module)[name]) is not None]
 
     @property
     def numel(self) -> int:

@@ -24,11 +24,11 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 
 import torch
 from torch import Tensor, nn
-from torch._utils import _flatten_dense_tensors
 from torch.optim import Optimizer
 
 from stretto.core import ParameterInfo
 from stretto.core.logging import logger
+from stretto.core.torch_internals import flatten, uncoalesced_values
 from stretto.errors import Diverged, UsageError
 from stretto.training.buckets.bucket import Bucket
 
@@ -202,7 +202,7 @@ class NonFiniteCheck:
         if gradients and gradients[0].device.type != "cpu":
             return self._check_on_gpu(parameters, read, step)
         small = sum([x.numel() for x in read]) <= _ALWAYS_READ and len({(x.device, x.dtype) for x in read}) == 1
-        if small and is_finite(_flatten_dense_tensors(read)):
+        if small and is_finite(flatten(read)):
             return step, []
         pairs = zip(parameters, read, gradients, strict=True)
         return step, [id(p) for p, x, whole in pairs if not math.isfinite(total(x).item()) and not is_finite(whole)]
@@ -252,4 +252,4 @@ def _local_values(gradient: Tensor) -> Tensor:
     """Return the values that this process has: of a DTensor its shard, of a sparse gradient its rows."""
     local = getattr(gradient, "to_local", None)  # (of a DTensor)
     gradient = gradient if local is None else local()
-    return gradient._values() if gradient.is_sparse else gradient
+    return uncoalesced_values(gradient) if gradient.is_sparse else gradient

@@ -7,9 +7,10 @@ from collections.abc import Sequence
 from torch import nn
 
 from stretto.core import LayerRole, ParameterInfo, Strategy
+from stretto.core.torch_internals import NormBase
 from stretto.strategies.schedules import PerLayer
 
-_NORMS = (nn.modules.batchnorm._NormBase, nn.LayerNorm, nn.GroupNorm, nn.RMSNorm)
+_NORMS = (NormBase, nn.LayerNorm, nn.GroupNorm, nn.RMSNorm)
 
 
 def push_intervals(strategy: Strategy, models: Sequence[nn.Module]) -> dict[int, int]:

@@ -29,6 +29,7 @@ from torch import Tensor, nn
 
 from stretto.core.devices import on_device_of
 from stretto.core.round import RoundResult
+from stretto.core.torch_internals import last_gradient_hook
 from stretto.errors import UsageError
 from stretto.training.buckets.bucket import (
     NO_REQUESTS,
@@ -107,8 +108,7 @@ class GradientSynchronizer(Synchronizer):
                 )
             bucket.copy_gradient(index)
             # Hooks that the script has added later may still change this gradient: then the bucket is sent after them.
-            hooks = getattr(p, "_post_accumulate_grad_hooks", None) or {}
-            is_last = next(reversed(hooks.values()), on_gradient) is on_gradient
+            is_last = last_gradient_hook(p) in (None, on_gradient)
             if not bucket.missing and is_last and self._order[0] is self:
                 self._send_buckets(incomplete=False)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable
 
-import torch
+from stretto.core.torch_internals import call_after_backward
 
 
 class BackwardEnd:
@@ -23,7 +23,7 @@ class BackwardEnd:
             self._on_end()
 
         self._callback = weakref.ref(callback)
-        torch.autograd.Variable._execution_engine.queue_callback(callback)
+        call_after_backward(callback)
 
     @property
     def was_interrupted(self) -> bool:

@@ -11,8 +11,9 @@ import sys
 from collections.abc import Sequence
 from typing import TypeAlias
 
-import torch
 from torch import Tensor, nn
+
+from stretto.core.torch_internals import count_uses, has_storage, storage_id
 
 ParameterAndGradient: TypeAlias = tuple[nn.Parameter, Tensor]
 
@@ -32,8 +33,8 @@ class KeptGradients:
         self._given: list[ParameterAndGradient] = []
         (self._unshared_count,) = _reference_counts([(nn.Parameter(), Tensor())])
         self._means, self._copies = means, False
-        self._storages = list({x._cdata: x for x in (mean.untyped_storage() for mean in means)}.values())
-        self._own_uses = self._count_uses()
+        self._storages = list({storage_id(x): x for x in (mean.untyped_storage() for mean in means)}.values())
+        self._own_uses = count_uses(self._storages)
 
     def set_gradient(self, p: nn.Parameter, gradient: Tensor | None) -> None:
         """Set ``p.grad``. ``gradient`` is what :func:`~stretto.core.devices.on_device_of` returns for the mean."""
@@ -47,7 +48,7 @@ class KeptGradients:
 
     def free(self) -> None:
         """Copy the gradients that the script still holds. Call this before the buckets are written."""
-        shared = not self._copies and self._count_uses() > self._own_uses + len(self._given)
+        shared = not self._copies and count_uses(self._storages) > self._own_uses + len(self._given)
         given, self._given = self._given, []
         for (p, gradient), references in zip(given, _reference_counts(given), strict=True):
             if references > self._unshared_count and p.grad is not gradient:
@@ -56,17 +57,13 @@ class KeptGradients:
             self._copies = True
             self._move_other_tensors({id(x) for x in (*self._means, *(gradient for _, gradient in given))})
 
-    def _count_uses(self) -> int:
-        """Return the number of tensors that use these storages."""
-        return sum(torch._C._storage_Use_Count(storage._cdata) for storage in self._storages)
-
     def _move_other_tensors(self, known: set[int]) -> None:
         """Copy all tensors that use these storages to new memory, except those whose ``id`` is ``known``."""
-        storages = {storage._cdata for storage in self._storages}
+        storages = {storage_id(storage) for storage in self._storages}
         for x in gc.get_objects():
-            if type(x) is not Tensor or id(x) in known or not torch._C._has_storage(x):
+            if type(x) is not Tensor or id(x) in known or not has_storage(x):
                 continue
-            if x.untyped_storage()._cdata in storages:
+            if storage_id(x.untyped_storage()) in storages:
                 x.data = x.detach().clone()
 
 

@@ -12,6 +12,8 @@ from typing import Final
 
 from torch import Tensor, nn
 
+from stretto.core.torch_internals import count_writes
+
 CHECKED_STEPS: Final = 3
 """How many steps are checked."""
 
@@ -47,4 +49,4 @@ class GradientChanges:
 
 def _version(p: Tensor) -> tuple[int, int]:
     """Return the ``id`` of the gradient tensor, and how often it was written."""
-    return id(p.grad), p.grad._version if p.grad is not None else 0
+    return id(p.grad), count_writes(p.grad) if p.grad is not None else 0

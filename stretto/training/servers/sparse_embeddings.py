@@ -17,6 +17,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
+from stretto.core.torch_internals import uncoalesced_indices
 from stretto.errors import UsageError
 from stretto.parameter_server import Rows
 
@@ -173,7 +174,7 @@ class RowCache:
         for bucket, weight in self._embeddings.items() if self._all_pulled_at <= self._last_step else ():
             if weight.grad is None:
                 continue
-            if bool((self._pulled_at[bucket][weight.grad._indices()[0]] <= self._last_step).any()):
+            if bool((self._pulled_at[bucket][uncoalesced_indices(weight.grad)[0]] <= self._last_step).any()):
                 raise UsageError(
                     "an embedding has gradients for rows that it has not looked up since the last step, so these rows "
                     "were not pulled: call the embedding itself, and zero_grad() after each step; or use lazy=False"
