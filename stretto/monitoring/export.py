@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+import logging
+import os
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from logging.handlers import BufferingHandler
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from stretto.core import name_of
-from stretto.errors import UsageError
+from stretto.core.optional_packages import needs_packages
+from stretto.core.redaction import redact
+from stretto.errors import NetworkError, UsageError
 from stretto.monitoring.events import Pulse, Switch, parse_event
 from stretto.monitoring.snapshot import Snapshot
 
 _PARTS = ("computing", "data", "waiting")
+_DEFAULT_COLLECTOR = "http://localhost:4318"
 
 
 def chrome_trace(events: Sequence[dict[str, Any]]) -> bytes:
@@ -57,44 +64,61 @@ def write_tensorboard(snapshot: Snapshot, folder: Path) -> None:
     Raises:
         UsageError: TensorBoard is not installed.
     """
-    try:
+    with needs_packages("a report for TensorBoard", "tensorboard"):
         from torch.utils.tensorboard import SummaryWriter  # noqa: PLC0415
-    except ImportError as e:
-        raise UsageError("TensorBoard is not installed; run pip install tensorboard") from e
+    began = snapshot.began
     with SummaryWriter(str(folder)) as writer:
         for at, samples, loss in snapshot.loss:
-            writer.add_scalar("loss", loss, samples, walltime=at)
+            writer.add_scalar("loss", loss, samples, walltime=began + at)
         for at, steps, mean in snapshot.returns:
-            writer.add_scalar("return", mean, steps, walltime=at)
+            writer.add_scalar("return", mean, steps, walltime=began + at)
         for agent in snapshot.agents:
             for part, seconds in agent.parts.items():
-                writer.add_scalar(f"seconds/{part}", seconds, agent.label)
+                writer.add_scalar(f"seconds/{part}", seconds, agent.label, walltime=began + snapshot.seconds)
         for event in snapshot.happenings:
-            writer.add_text("happened", event.what, round(event.at))
+            writer.add_text("happened", event.what, round(event.at), walltime=began + event.at)
 
 
 def send_opentelemetry(snapshot: Snapshot) -> None:
     """Send a span for the run, and in it one for each strategy, to ``OTEL_EXPORTER_OTLP_ENDPOINT``.
 
     Raises:
-        UsageError: OpenTelemetry is not installed.
+        UsageError: OpenTelemetry is not installed, or its environment variables turn it off.
+        NetworkError: the collector has not accepted the spans.
     """
-    try:
+    with needs_packages("a report for OpenTelemetry", "opentelemetry-sdk", "opentelemetry-exporter-otlp-proto-http"):
         from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter  # noqa: PLC0415
-        from opentelemetry.sdk.resources import Resource  # noqa: PLC0415
-        from opentelemetry.sdk.trace import TracerProvider  # noqa: PLC0415
-        from opentelemetry.sdk.trace.export import BatchSpanProcessor  # noqa: PLC0415
-        from opentelemetry.trace import set_span_in_context  # noqa: PLC0415
-    except ImportError as e:
-        raise UsageError(
-            "OpenTelemetry is not installed; run pip install opentelemetry-sdk opentelemetry-exporter-otlp-proto-http"
-        ) from e
+        from opentelemetry.sdk.trace.export import SpanExportResult  # noqa: PLC0415
+    spans = _record_spans(snapshot)
+    if not spans:
+        raise UsageError("nothing was sent: OTEL_SDK_DISABLED or OTEL_TRACES_SAMPLER turns OpenTelemetry off")
+    variables = [os.environ.get(f"OTEL_EXPORTER_OTLP_{name}") for name in ("TRACES_ENDPOINT", "ENDPOINT")]
+    endpoint, exporter = next(filter(None, variables), _DEFAULT_COLLECTOR), OTLPSpanExporter()
+    with _captured_log("opentelemetry") as records:  # (the exporter gives its reasons only there)
+        result = exporter.export(spans)
+    exporter.shutdown()
+    if result is not SpanExportResult.SUCCESS:
+        reason = redact(endpoint, records[0].getMessage()) if records else "it gave no reason"
+        raise NetworkError(
+            f"nothing was sent: no collector at {redact(endpoint)} has accepted the report. Start one, or name it in "
+            f"OTEL_EXPORTER_OTLP_ENDPOINT ({reason})"
+        )
+
+
+def _record_spans(snapshot: Snapshot) -> Sequence[Any]:
+    """Return the finished spans. A span processor that sends them would not tell whether they have arrived."""
+    from opentelemetry.sdk.resources import Resource  # noqa: PLC0415
+    from opentelemetry.sdk.trace import SpanLimits, TracerProvider  # noqa: PLC0415
+    from opentelemetry.sdk.trace.export import SimpleSpanProcessor  # noqa: PLC0415
+    from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter  # noqa: PLC0415
+    from opentelemetry.trace import set_span_in_context  # noqa: PLC0415
 
     def at(seconds: float) -> int:
         return round((snapshot.began + seconds) * 1e9)
 
-    provider = TracerProvider(resource=Resource.create({"service.name": "stretto"}))
-    provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter()))
+    recorder, limits = InMemorySpanExporter(), SpanLimits(max_events=len(snapshot.happenings))
+    provider = TracerProvider(resource=Resource.create({"service.name": "stretto"}), span_limits=limits)
+    provider.add_span_processor(SimpleSpanProcessor(recorder))
     tracer = provider.get_tracer("stretto")
     attributes = {"steps": snapshot.step, "samples": snapshot.trained, "agents": len(snapshot.agents)}
     run_span = tracer.start_span(snapshot.name, start_time=at(0), attributes=attributes)
@@ -105,6 +129,18 @@ def send_opentelemetry(snapshot: Snapshot) -> None:
         strategy_span.end(at(span.end))
     run_span.end(at(snapshot.seconds))
     provider.shutdown()
+    return recorder.get_finished_spans()
+
+
+@contextmanager
+def _captured_log(name: str) -> Iterator[list[logging.LogRecord]]:
+    """Collect what a library logs. With a handler, Python does not print it."""
+    handler = BufferingHandler(capacity=1000)
+    logging.getLogger(name).addHandler(handler)
+    try:
+        yield handler.buffer
+    finally:
+        logging.getLogger(name).removeHandler(handler)
 
 
 def prometheus_text(snapshot: Snapshot) -> str:
