@@ -119,7 +119,7 @@ class LocalFolder:
         """Write the folders' entries to disk, up to that of the root. Some network file systems do not support it."""
         for at in (folder, *folder.parents):
             with suppress(OSError):
-                fd = os.open(at, os.O_RDONLY | os.O_DIRECTORY)
+                fd = os.open(at, os.O_RDONLY)
                 try:
                     os.fsync(fd)
                 finally:

@@ -11,17 +11,15 @@ import signal
 from types import FrameType
 from typing import Final
 
-SENT_TO_ALL: Final = (
-    signal.SIGHUP,
-    signal.SIGINT,
-    signal.SIGQUIT,
-    signal.SIGUSR1,
-    signal.SIGUSR2,
-    signal.SIGALRM,
-    signal.SIGTERM,
-)
 
-FOR_SCRIPTS: Final = (signal.SIGUSR1, signal.SIGUSR2)
+def _existing(*names: str) -> tuple[signal.Signals, ...]:
+    """Return those of the signals that this system has. Windows has few."""
+    return tuple(getattr(signal, name) for name in names if hasattr(signal, name))
+
+
+SENT_TO_ALL: Final = _existing("SIGHUP", "SIGINT", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGALRM", "SIGTERM")
+
+FOR_SCRIPTS: Final = _existing("SIGUSR1", "SIGUSR2")
 """Signals that only the training script handles; launchers and servers ignore them."""
 
 

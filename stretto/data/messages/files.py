@@ -157,7 +157,16 @@ class FileLines(BlockSource):
         length, checksum = self._last_line
         if os.fstat(file.fileno()).st_size < self._offset:
             return True
-        return crc32(os.pread(file.fileno(), length, self._offset - length)) != checksum
+        return crc32(_read_at(file, self._offset - length, length)) != checksum
+
+
+def _read_at(file: BufferedReader, offset: int, count: int) -> bytes:
+    """Returns what the file has there now, and not what its buffer has. (Windows has no ``pread``.)"""
+    before = file.raw.tell()
+    file.raw.seek(offset)
+    data = file.raw.read(count)
+    file.raw.seek(before)
+    return data or b""
 
 
 def _end_of_last_line(file: BufferedReader) -> int:
@@ -165,7 +174,7 @@ def _end_of_last_line(file: BufferedReader) -> int:
     start = file.seek(0, os.SEEK_END)
     while start:
         stop, start = start, max(0, start - _BLOCK)
-        found = os.pread(file.fileno(), stop - start, start).rfind(b"\n")
+        found = _read_at(file, start, stop - start).rfind(b"\n")
         if found >= 0:
             return start + found + 1
     return 0
