@@ -1,9 +1,10 @@
-"""Streams of messages from servers: Redis, Kafka and HTTP, each on a free port of this machine."""
+"""Streams of messages from servers: Redis and HTTP, each on a free port of this machine."""
 
 from __future__ import annotations
 
 import socket
 import time
+from base64 import b64encode
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -15,8 +16,8 @@ from support import stores
 from test_message_sources import shard
 
 from stretto.data.messages import MessageShard
-from stretto.data.messages.kafka_topic import KafkaTopic
-from stretto.errors import DataError
+from stretto.data.messages.redis_stream import RedisStream
+from stretto.errors import DataError, UsageError
 
 pytestmark = pytest.mark.network
 
@@ -67,48 +68,77 @@ def test_a_redis_stream_is_continued_after_a_restart_and_knows_what_is_trained(t
         server.kill()
 
 
-@pytest.mark.slow
-def test_a_kafka_topic_is_continued_and_knows_what_is_trained() -> None:
-    """The brokers are those that the client has for tests: they speak Kafka's protocol on sockets of this machine."""
-    kafka = pytest.importorskip("confluent_kafka", reason="the Kafka client is not installed")
-    producer = kafka.Producer({"test.mock.num.brokers": 1})
-    (broker,) = producer.list_topics(timeout=10).brokers.values()
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[Any]:
+    """A Redis server, with a ``client``."""
+    redis = pytest.importorskip("redis", reason="the Redis client is not installed")
+    started: Any = stores.redis(tmp_path).start()
+    with redis.Redis.from_url(started.address) as started.client:
+        yield started
+    started.kill()
 
-    def add(numbers: range) -> None:
+
+def produce(client: Any, numbers: range, **options: Any) -> list[bytes]:
+    with client.pipeline(transaction=False) as pipeline:
         for n in numbers:
-            producer.produce("clicks", str(n).encode(), partition=n % 2)
-        assert producer.flush(10) == 0
-
-    source = f"kafka://{broker.host}:{broker.port}/clicks?group=ads"
-    add(range(10))
-    patient = {"idle_timeout": 3.0, "parse": number}
-    first = shard(source, **patient)
-    assert sorted(trained(first)) == list(range(10))
-    producer.produce("clicks", None, key="7", partition=1)  # (deletes a key of a compacted topic)
-    add(range(10, 15))
-    assert sorted(trained(resumed(first, source, idle_timeout=3.0))) == list(range(10, 15))
-    assert trained(shard(source, start="committed", **patient)) == []
+            pipeline.xadd("clicks", {"n": n}, approximate=False, **options)
+        return pipeline.execute()
 
 
-def test_offsets_that_a_kafka_group_refuses_and_a_topic_that_was_created_anew_are_named(
-    capsys: pytest.CaptureFixture[str],
+def test_redis_entries_that_are_trimmed_before_they_are_read_are_counted(
+    server: Any, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    kafka = pytest.importorskip("confluent_kafka", reason="the Kafka client is not installed")
+    monkeypatch.setattr("stretto.data.messages.redis_stream._COUNT", 50)
+    produce(server.client, range(-100, 500), maxlen=500)  # (what was removed before the start is no loss)
+    first, seen = shard(f"{server.address}/clicks", parse=number), []
+    for batch in first:
+        if not seen:
+            produce(server.client, range(500, 2000), maxlen=500)
+        seen += batch.tolist()
+    assert first.counts.lost == 2000 - len(seen) > 1000 and seen == sorted(set(seen))
+    assert "messages were removed before they were read" in capsys.readouterr().err
 
-    class Consumer:
-        def commit(self, **_: Any) -> None:
-            raise kafka.KafkaException(kafka.KafkaError(kafka.KafkaError.UNKNOWN_MEMBER_ID))
+    ids = produce(server.client, range(2000, 2030), maxlen=10)  # (while nobody reads)
+    server.client.xdel("clicks", ids[-5])
+    second = resumed(first, f"{server.address}/clicks")
+    assert len(trained(second)) == 9 and second.counts.lost == first.counts.lost + 21
 
-    topic = KafkaTopic("kafka://127.0.0.1:1/clicks?group=ads", "earliest")
-    topic._consumer = Consumer()
-    for offset in (3, 4):
-        topic.commit({"0": offset, "topic": "a"})
-    assert capsys.readouterr().err.count("are not committed for the group ads") == 1
-    for former, kept in (("a", {"0": 3}), ("", {"0": 3}), ("b", {})):
-        topic._topic_id, offsets = "a", {"0": 3, "topic": former}
-        topic._check_same_topic(offsets)
-        assert offsets == kept
-    assert capsys.readouterr().err.count("was deleted and created anew") == 1
+
+def test_a_redis_stream_that_is_trimmed_up_to_the_position_has_lost_nothing(
+    server: Any, capsys: pytest.CaptureFixture[str]
+) -> None:
+    source = RedisStream(f"{server.address}/clicks", "earliest")
+    ids = produce(server.client, range(5))
+    source.seek(None)
+    blocks = source.blocks()
+    assert len(next(blocks)) == 5
+    produce(server.client, range(5, 8), maxlen=3)
+    assert len(next(blocks)) == 3 and source.take_lost() == 0 and not capsys.readouterr().err
+    source.seek(ids[1].decode())  # (a position of an older version has no count)
+    assert len(next(source.blocks())) == 3 and "may have been removed" in capsys.readouterr().err
+    source.close()
+
+
+@pytest.mark.parametrize("address", ["clicks?db=3&password=x%26y", "3/clicks?password=x%26y&protocol=3&group=ads"])
+def test_the_options_of_a_redis_address_reach_the_client(server: Any, address: str) -> None:
+    server.client.select(3)
+    produce(server.client, range(1))
+    server.client.config_set("requirepass", "x&y")
+    assert trained(shard(f"{server.address}/{address}", parse=number)) == [0]
+
+
+@pytest.mark.parametrize("address", ["clicks?colour=red", "clicks?db=x", "2/clicks?db=3", "clicks?decode_responses=1"])
+def test_options_that_redis_cannot_take_are_refused_at_once(address: str) -> None:
+    pytest.importorskip("redis", reason="the Redis client is not installed")
+    with pytest.raises(UsageError, match=r"redis://127.0.0.1:1/(2/)?clicks\?…"):
+        shard(f"redis://127.0.0.1:1/{address}")
+
+
+def test_a_redis_user_who_may_only_read_trains_everything(server: Any, capsys: pytest.CaptureFixture[str]) -> None:
+    produce(server.client, range(40))
+    server.client.execute_command("ACL", "SETUSER", "reader", "on", ">secret", "~*", "+@read", "+@connection")
+    assert trained(shard(f"{server.address.replace('//', '//reader:secret@')}/clicks", parse=number)) == [*range(40)]
+    assert capsys.readouterr().err.count("what is trained is not committed: NoPermissionError") == 1
 
 
 class _Lines(BaseHTTPRequestHandler):
@@ -119,6 +149,10 @@ class _Lines(BaseHTTPRequestHandler):
     """A file that is served at /log with ranges, and at /whole without."""
 
     def do_GET(self) -> None:
+        if self.path == "/private":
+            is_known = self.headers["Authorization"] == f"Basic {b64encode(b'me:x@y').decode()}"
+            self._send_log(0) if is_known else self.send_error(401)
+            return
         if self.path in ("/log", "/whole"):
             self._send_log(int(self.headers.get("Range", "bytes=0-")[6:-1]) if self.path == "/log" else 0)
             return
@@ -182,6 +216,12 @@ def test_a_line_that_a_server_is_still_writing_is_read_when_it_is_complete(
     monkeypatch.setattr(_Lines, "log", b"7\n")
     assert int(next(batches)) == 7  # (the file was replaced by a shorter one)
     batches.close()  # type: ignore[attr-defined]
+
+
+def test_a_user_and_a_password_in_an_http_address_are_sent(http: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("stretto.data.messages.http._INTERVAL", 0.05)
+    monkeypatch.setattr(_Lines, "log", b"1\n2\n")
+    assert trained(shard(f"{http.replace('//', '//me:x%40y@')}/private", parse=number, idle_timeout=2.0)) == [1, 2]
 
 
 def test_a_server_that_sends_the_whole_file_again_repeats_no_message(

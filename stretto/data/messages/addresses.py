@@ -6,6 +6,7 @@ import os
 from typing import Any
 from urllib.parse import urlsplit
 
+from stretto.core.redaction import redact
 from stretto.data.messages.files import FileLines
 from stretto.data.messages.http import HttpLines
 from stretto.data.messages.kafka_topic import KafkaTopic
@@ -25,8 +26,14 @@ def open_source(source: Any, start: Start = "earliest") -> MessageSource:
     if not isinstance(source, str | os.PathLike):
         return _check_own_source(source, start)
     address = os.fspath(source)
-    scheme = urlsplit(address).scheme if "://" in address else "file"
-    match scheme:
+    try:
+        return _open_address(address, start)
+    except ValueError as e:
+        raise UsageError(f"{redact(address)} is no valid address: {redact(address, str(e))}") from None
+
+
+def _open_address(address: str, start: Start) -> MessageSource:
+    match urlsplit(address).scheme if "://" in address else "file":
         case "file":
             return FileLines(address.removeprefix("file://"), start)
         case "http" | "https":
@@ -36,8 +43,8 @@ def open_source(source: Any, start: Start = "earliest") -> MessageSource:
         case "kafka":
             return KafkaTopic(address, start)
     raise UsageError(
-        f"{address} cannot be read as a stream: use the path of a file, or an address that begins with http://, "
-        "https://, redis://, rediss:// or kafka://"
+        f"{redact(address)} cannot be read as a stream: use the path of a file, or an address that begins with "
+        "http://, https://, redis://, rediss:// or kafka://"
     )
 
 

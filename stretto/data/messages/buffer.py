@@ -149,6 +149,7 @@ class MessageBuffer:
         """
         offered, self._offered = self._offered, None
         self._drop(trained)
+        self._screening.on_lost(window.lost)
         accepted = self._select(parts, findings, offered[1] if offered is not None else None)
         for number, index in enumerate(accepted, self.end):
             if index in samples:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import time
+from base64 import b64encode
 from collections.abc import Iterator
 from http.client import HTTPException, HTTPResponse
 from itertools import chain
 from typing import Any, Final
 from urllib.error import HTTPError
+from urllib.parse import unquote, urlsplit
 from urllib.request import Request, urlopen
 from zlib import crc32
 
@@ -28,13 +30,17 @@ class HttpLines:
     The position of an event is its id, that of a line is the number of bytes up to its end, with a checksum of the
     first line. To continue, the request has the header ``Last-Event-ID``, or ``Range``. Many servers ignore ``Range``
     and send the whole file again: what was read before is skipped. Others send what they have at that moment. If the
-    server supports neither header, the end of the response is the end of the stream.
+    server supports neither header, the end of the response is the end of the stream. A user and a password in the
+    address are sent by basic authentication.
     """
 
     def __init__(self, address: str, start: Start) -> None:
         if start != "earliest":
             raise UsageError(f"start={start!r}: an HTTP server decides itself with which message it starts")
-        self._address = address
+        self._name, parts = describe_source(address), urlsplit(address)
+        user, _, host = parts.netloc.rpartition("@")
+        self._url = parts._replace(netloc=host).geturl()
+        self._login = f"{unquote(parts.username or '')}:{unquote(parts.password or '')}" if user else ""
         self._position: dict[str, Any] = {}
 
     def seek(self, position: Any) -> None:
@@ -69,12 +75,15 @@ class HttpLines:
             headers["Last-Event-ID"] = self._position["event"]
         elif self._position.get("bytes"):
             headers["Range"] = f"bytes={self._position['bytes']}-"
-        return Request(self._address, headers=headers)
+        request = Request(self._url, headers=headers)
+        if self._login:  # (a redirection may lead to another server, which must not get the password)
+            request.add_unredirected_header("Authorization", f"Basic {b64encode(self._login.encode()).decode()}")
+        return request
 
     def _check_length(self, length: str) -> None:
         """Start again if the file has fewer bytes than were read."""
         if length.isdigit() and int(length) < self._position.get("bytes", 0):
-            logger.warning(f"{describe_source(self._address)} is shorter than before: it is read from its beginning")
+            logger.warning(f"{self._name} is shorter than before: it is read from its beginning")
             self._position = {}
 
     def _read_lines(self, response: HTTPResponse, *, grows: bool) -> Iterator[tuple[Any, Any] | None]:
@@ -103,7 +112,7 @@ class HttpLines:
                 left -= len(response.read(min(left, _BLOCK))) or left
             return offset, iter(response)
         logger.warning(
-            f"{describe_source(self._address)} cannot continue at a position: messages may be missing or repeated. "
+            f"{self._name} cannot continue at a position: messages may be missing or repeated. "
             "Serve events with ids, or answer requests with Range"
         )
         return 0, chain([first_line] if first_line else [], response)

@@ -42,6 +42,7 @@ class Window(msgspec.Struct, frozen=True, array_like=True):
         ended: Whether no more follow.
         quiet: Whether nothing has arrived for a while, so that a checkpoint can be written.
         error: Why the source cannot be read.
+        lost: How many messages before and between them the source has removed before they were read.
     """
 
     messages: list[bytes] = []
@@ -50,6 +51,7 @@ class Window(msgspec.Struct, frozen=True, array_like=True):
     ended: bool = False
     quiet: bool = False
     error: str = ""
+    lost: int = 0
 
 
 class Intake:
@@ -99,7 +101,8 @@ class Intake:
             taken += self._take_further_steps(step_size, sum(len(message.encoded) for message in taken))
         if taken:
             self._position, self._last_arrival, self._told = taken[-1].position, taken[-1].arrived, False
-        return Window([message.encoded for message in taken], self._position, is_due), taken
+        lost = sum([message.lost for message in taken])
+        return Window([message.encoded for message in taken], self._position, is_due, lost=lost), taken
 
     def _take_further_steps(self, step_size: int, nbytes: int) -> list[Message]:
         taken: list[Message] = []
@@ -143,6 +146,8 @@ class Intake:
             return False
         opened_at, reached_at, failure = self.reader.opened_at, self.reader.reached_at, self.reader.failure
         silent = now - max(self._last_arrival, opened_at or 0.0, reached_at or 0.0)  # (the first answer may be slow)
+        if failure is None and self.reader.quiet_at is not None:  # (a broker that does not answer may be gone)
+            return self.reader.quiet_at >= now - silent + idle_timeout
         if failure is None:
             return opened_at is not None and silent >= (
                 max(idle_timeout, _CONNECTING) if reached_at is None else idle_timeout

@@ -70,7 +70,7 @@ class MessageLoader(ShardedLoader):
 
     @property
     def counts(self) -> MessageCounts:
-        """How many messages were malformed, repeated or late so far, at all agents together."""
+        """How many messages were malformed, repeated, late or lost so far, at all agents together."""
         assert isinstance(self.shard, MessageShard)
         return self.shard.counts
 

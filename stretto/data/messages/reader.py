@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from stretto.core.logging import logger
-from stretto.data.messages.source import blocks_of
+from stretto.data.messages.source import BrokerSource, blocks_of
 from stretto.data.messages.stream import MessageStream
 from stretto.errors import DataError, StrettoError, UsageError
 
@@ -24,6 +24,8 @@ _LONG_PATIENCE: Final = 600.0
 """The same for a source that has answered before: it may be restarted or repaired."""
 _PAUSE: Final = 0.5
 """Seconds between two attempts."""
+_COMMIT_PAUSE: Final = 10.0
+"""Seconds without a commit after one has failed."""
 _MAX_BYTES: Final = 32 << 20
 """Bytes that are read ahead."""
 _NOBODY_WAITS: Final = 1 << 62
@@ -38,11 +40,13 @@ class Message(NamedTuple):
         position: The position after it.
         arrived: When it was read.
         encoded: The message as MessagePack.
+        lost: How many messages before it the source has removed before they were read.
     """
 
     position: Any
     arrived: float
     encoded: bytes
+    lost: int = 0
 
 
 class MessageReader:
@@ -58,6 +62,7 @@ class MessageReader:
     Attributes:
         opened_at: When the source was ready to be read; None before.
         reached_at: When it answered for the first time; None before.
+        quiet_at: When a broker last said that it has no message; None if the source is no broker.
         failure: Why the source cannot be reached at the moment.
     """
 
@@ -68,6 +73,7 @@ class MessageReader:
         self._previous = previous
         self.opened_at: float | None = None
         self.reached_at: float | None = None
+        self.quiet_at: float | None = None
         self.failure: OSError | None = None
         self._least = 1
         self._messages: deque[Message] = deque()
@@ -78,6 +84,7 @@ class MessageReader:
         self._ended = self._closed = False
         self._error: Exception | None = None
         self._trained: Any = None
+        self._commit_failed_at: float | None = None
         self._thread = Thread(target=self._run, name=f"reads {stream.name}", daemon=True)
         self._thread.start()
 
@@ -155,16 +162,15 @@ class MessageReader:
             self._changed.notify_all()
         with self._changed:  # (the last step may not be trained yet)
             self._changed.wait_for(lambda: self._closed)
-        try:
-            self._commit(source)
-        except OSError as e:
-            logger.warning(f"{self._stream.name}: the position was not committed: {e}")
+        self._commit(source)
         if hasattr(source, "close"):
             source.close()
 
     def _read_patiently(self, source: Any) -> None:
         """Read until the source ends. If it cannot be reached, try again for a while."""
         failing_since: float | None = None
+        is_broker = isinstance(source, BrokerSource)
+        self.quiet_at = 0.0 if is_broker else None
         while not self._closed:
             position = self._position
             try:
@@ -174,12 +180,14 @@ class MessageReader:
                     self.opened_at = self.opened_at or time.monotonic()
                 for block in blocks_of(source):
                     if block:
-                        self._add(block)
+                        self._add(block, source.take_lost() if is_broker else 0)
+                    elif is_broker:
+                        self.quiet_at = time.monotonic()
                     if failing_since is not None:
                         logger.info(f"{self._stream.name} can be read again")
                     failing_since = self.failure = None
                     self.reached_at = self.reached_at or time.monotonic()
-                    if self._trained is not None:
+                    if self._trained is not None and self._may_commit():
                         self._commit(source)
                     if self._must_stop():
                         break
@@ -187,7 +195,8 @@ class MessageReader:
             except OSError as e:
                 now, self.failure = time.monotonic(), e
                 if failing_since is None:
-                    logger.warning(f"{self._stream.name} cannot be read at the moment, and is tried again: {e}")
+                    reason = self._stream.describe_error(e)
+                    logger.warning(f"{self._stream.name} cannot be read at the moment, and is tried again: {reason}")
                     failing_since = now
                 if now - failing_since > (_PATIENCE if self.reached_at is None else _LONG_PATIENCE):
                     raise
@@ -197,7 +206,7 @@ class MessageReader:
     def _must_stop(self) -> bool:
         return self._closed
 
-    def _add(self, block: list[tuple[Any, Any]]) -> None:
+    def _add(self, block: list[tuple[Any, Any]], lost: int) -> None:
         arrived = time.monotonic()
         try:
             messages = [Message(position, arrived, _encode(message)) for position, message in block]
@@ -206,6 +215,8 @@ class MessageReader:
                 f"{self._stream.name} yielded a message that cannot be sent to other agents ({e}): yield texts, bytes, "
                 "numbers, or lists and dicts of these, and make tensors in parse"
             ) from e
+        if lost:
+            messages[0] = messages[0]._replace(lost=lost)
         self._position = block[-1][0]
         with self._changed:
             if not self._has_space(1):
@@ -220,16 +231,31 @@ class MessageReader:
         count = len(self._messages)
         return count < self._least or (count * parts < self._capacity and self._nbytes * parts < _MAX_BYTES)
 
+    def _may_commit(self) -> bool:
+        return self._commit_failed_at is None or time.monotonic() - self._commit_failed_at > _COMMIT_PAUSE
+
     def _commit(self, source: Any) -> None:
+        """Tell the source what is trained. If it refuses, training continues: checkpoints have the position."""
         position = self._trained
-        if position is not None and hasattr(source, "commit"):
+        if position is None or not hasattr(source, "commit"):
+            return
+        try:
             source.commit(position)
-            with self._changed:
-                self._trained = None if self._trained is position else self._trained
+        except Exception as e:  # (each client raises errors of its own)
+            if self._commit_failed_at is None:
+                logger.warning(
+                    f"{self._stream.name}: what is trained is not committed: {self._stream.describe_error(e)}. "
+                    'Training continues, and checkpoints have the position; start="committed" would repeat messages'
+                )
+            self._commit_failed_at = time.monotonic()
+            return
+        self._commit_failed_at = None
+        with self._changed:
+            self._trained = None if self._trained is position else self._trained
 
 
 def cannot_read(stream: MessageStream, cause: Exception) -> DataError:
     """Return the error for a source that cannot be read."""
-    error = DataError(f"{stream.name} cannot be read: {type(cause).__name__}: {cause}")
-    error.__cause__ = cause
+    error = DataError(f"{stream.name} cannot be read: {stream.describe_error(cause)}")
+    error.__cause__ = cause if stream.is_own_object else None  # (a client's error may quote a password)
     return error

@@ -28,14 +28,16 @@ class MessageCounts(msgspec.Struct, frozen=True, array_like=True):
         malformed: ``parse`` raised an exception, or the sample had another shape than the others. They are left out.
         repeated: One of the messages before had the same key. They are left out.
         late: They were older than an earlier message by more than ``late_after`` seconds. They are trained.
+        lost: Redis or Kafka removed them before they were read.
     """
 
     malformed: int = 0
     repeated: int = 0
     late: int = 0
+    lost: int = 0
 
     def __str__(self) -> str:
-        return f"{self.malformed:,} malformed, {self.repeated:,} repeated, {self.late:,} late"
+        return f"{self.malformed:,} malformed, {self.repeated:,} repeated, {self.late:,} late, {self.lost:,} lost"
 
 
 class ScreeningState(msgspec.Struct, frozen=True, array_like=True):
@@ -89,6 +91,10 @@ class Screening:
     def on_ordinary(self) -> None:
         """Messages were found in which there is nothing to decide about."""
         self._malformed_in_a_row = 0
+
+    def on_lost(self, count: int) -> None:
+        """The source has removed so many messages before they were read."""
+        self._counts["lost"] += count
 
     def select(self, findings: Sequence[Finding], positions: Sequence[Any] | None) -> list[int]:
         """Return the indices of the messages that are to be trained.

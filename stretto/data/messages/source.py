@@ -7,7 +7,9 @@ from abc import ABC, abstractmethod
 from codecs import BOM_UTF8
 from collections.abc import Iterator
 from typing import Any, Final, Literal, Protocol, TypeAlias
-from urllib.parse import urlsplit
+
+from stretto.core.logging import logger
+from stretto.core.redaction import redact
 
 Start: TypeAlias = Literal["earliest", "latest", "committed"]
 STARTS: Final = ("earliest", "latest", "committed")
@@ -49,6 +51,36 @@ class BlockSource(ABC):
             yield from block
 
 
+class BrokerSource(BlockSource):
+    """A server that keeps messages for a limited time, and can be asked whether it has new ones.
+
+    It yields an empty block only when the server has just answered that it has none. So a server that is gone is never
+    taken for a quiet one.
+
+    Args:
+        advice: What to do if messages are removed before they are read.
+    """
+
+    def __init__(self, address: str, advice: str) -> None:
+        self.name, self._advice = redact(address), advice
+        self._lost = self._gaps = self._lost_in_all = 0
+
+    def report_lost(self, count: int | None, where: str) -> None:
+        """Record that ``count`` messages were removed before they were read. None: nobody knows how many."""
+        self._lost += count or 0
+        self._lost_in_all += count or 0
+        self._gaps += 1
+        if self._gaps.bit_count() == 1:  # (a reader that cannot keep up finds a gap before each block)
+            what = "messages may have been" if count is None else f"{count:,} messages were"
+            so_far = f" ({self._lost_in_all:,} in {self._gaps:,} gaps so far)" if count and self._gaps > 1 else ""
+            logger.warning(f"{self.name}: {where}, {what} removed before they were read{so_far}: {self._advice}")
+
+    def take_lost(self) -> int:
+        """Return how many messages were reported as lost since the last call."""
+        lost, self._lost = self._lost, 0
+        return lost
+
+
 def blocks_of(source: MessageSource) -> Iterator[list[tuple[Any, Any]]]:
     """Returns the messages of any source as :class:`BlockSource` does."""
     if isinstance(source, BlockSource):
@@ -57,14 +89,8 @@ def blocks_of(source: MessageSource) -> Iterator[list[tuple[Any, Any]]]:
 
 
 def describe_source(source: Any) -> str:
-    """Returns the name of a source for messages to the user, without a password."""
-    if not isinstance(source, str | os.PathLike):
-        return type(source).__name__
-    address = os.fspath(source)
-    parts = urlsplit(address)
-    if "://" not in address or "@" not in parts.netloc:
-        return address
-    return parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl()
+    """Returns the name of a source for messages to the user, without its secrets."""
+    return redact(os.fspath(source)) if isinstance(source, str | os.PathLike) else type(source).__name__
 
 
 def decode_line(line: bytes, *, first: bool = False) -> str | bytes:

@@ -8,6 +8,7 @@ from typing import Any
 
 from torch.utils.data import IterableDataset
 
+from stretto.core.redaction import redact
 from stretto.data.messages.addresses import open_source
 from stretto.data.messages.source import MessageSource, Start, describe_source
 from stretto.errors import UsageError
@@ -54,6 +55,10 @@ class MessageStream(IterableDataset[Any]):
         self.parse, self.key, self.time = parse or _unchanged, key, time
         open_source(source, start)  # (so that all agents notice a wrong address before they train)
         self.open: Callable[[], MessageSource] = lambda: open_source(source, start)
+
+    def describe_error(self, error: Exception) -> str:
+        """Returns the type and the text of an error of the source, without the secrets of its address."""
+        return redact(str(self.address), f"{type(error).__name__}: {error}")
 
     def __iter__(self) -> Iterator[Any]:
         raise UsageError(
