@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import ctypes
 import multiprocessing
 import os
 import secrets
-import signal
 from collections.abc import Callable
 from functools import cache
 from typing import Any, Final
@@ -15,6 +13,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from stretto.core.linux import end_with_parent, require_linux
 from stretto.core.logging import logger
 from stretto.errors import PeerLost, ScriptFailed, UsageError
 from stretto.federated.wire import MessageSocket
@@ -23,7 +22,6 @@ from stretto.membership.dialer import connect
 from stretto.transport import tls
 from stretto.transport.handshake import ANYONE
 
-_DEATH_SIGNAL: Final = 1
 _MAX_DEATHS: Final = 3
 """How often each actor may die in a row before one has sent anything."""
 
@@ -55,6 +53,7 @@ class Actor:
     """
 
     def __init__(self, address: str, model: nn.Module, *, secret: str | None = None) -> None:
+        require_linux("stretto.rl.Actor")
         secret = secret or os.environ.get("STRETTO_SECRET")
         if not secret:
             raise UsageError("Actor(): give it the secret of the learner, or set STRETTO_SECRET")
@@ -97,12 +96,15 @@ class Actor:
 class ActorProcesses:
     """Actors on the machine of their learner, each in a process. Those that die are replaced.
 
+    They are forked, unless the script has called ``multiprocessing.set_start_method("spawn")``, as CUDA requires.
+
     Args:
         address: The address of the learner.
         secret: Its secret.
     """
 
     def __init__(self, address: str, secret: str) -> None:
+        require_linux("stretto.rl.Learner")
         self._address, self._secret = address, secret
         self._running: list[tuple[Any, Callable[[str, int], object]]] = []
         self._deaths = 0
@@ -145,14 +147,18 @@ class ActorProcesses:
 
     def _start(self, function: Callable[[str, int], object], number: int) -> Any:
         arguments = function, self._address, self._secret, number, os.getpid()
-        process = multiprocessing.Process(target=_run_actor, args=arguments, name=f"actor {number}", daemon=True)
+        # Never a fork server, the default since Python 3.14: only its own children end when the learner is killed.
+        context: Any = multiprocessing.get_context(
+            "spawn" if multiprocessing.get_start_method(allow_none=True) == "spawn" else "fork"
+        )
+        process = context.Process(target=_run_actor, args=arguments, name=f"actor {number}", daemon=True)
         process.start()
         return process
 
 
 def _run_actor(function: Callable[[str, int], object], address: str, secret: str, number: int, parent: int) -> None:
     """Run one actor in its process, which ends with the learner."""
-    ctypes.CDLL(None).prctl(_DEATH_SIGNAL, signal.SIGKILL, 0, 0, 0)
+    end_with_parent()
     if os.getppid() != parent:
         return
     torch.set_num_threads(1)  # (threads of the learner do not exist in a fork)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 import signal
 from typing import Any
@@ -54,6 +55,17 @@ def test_actors_use_the_published_policy_and_are_replaced_when_they_die() -> Non
 
 def act_once(address: str, number: int) -> None:
     Actor(address, constant_policy()).push(number=number, drawn=np.random.rand())
+
+
+@pytest.mark.network
+def test_actors_run_where_processes_start_by_a_fork_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    """That is the default since Python 3.14."""
+    monkeypatch.setattr(
+        multiprocessing.context._default_context, "_actual_context", multiprocessing.get_context("forkserver")
+    )
+    with Learner(constant_policy()) as learner:
+        learner.start_actors(1, lambda address, number: act_once(address, number))  # noqa: PLW0108  not picklable
+        assert learner.take(1)[0].data["number"] == 0
 
 
 @pytest.mark.network
