@@ -15,6 +15,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from stretto.core import Member
+from stretto.core.optional_packages import needs_packages
 from stretto.errors import UsageError
 from stretto.transport.tunnel import CHUNK_BYTES, ConnectionCallback, socket_pair
 
@@ -49,10 +50,8 @@ def load() -> Any:
         UsageError: it is not installed.
     """
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # (errors are reported by this module)
-    try:
+    with needs_packages("link grpc", "grpcio"):
         import grpc  # noqa: PLC0415
-    except ImportError:
-        raise UsageError("link grpc needs grpcio: pip install 'stretto[grpc]'") from None
     return grpc
 
 
@@ -84,7 +83,7 @@ class GrpcTunnel:
         service, method = _METHOD.lstrip("/").split("/")
         self._server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(service, {method: handler})])
         try:
-            self._server.add_insecure_port(f"[::]:{port}")
+            self._server.add_insecure_port(f"[::]:{port}")  # (gRPC takes 0.0.0.0 where there is no IPv6)
         except RuntimeError as e:
             raise UsageError(f"gRPC cannot listen on port {port}: {e}") from e
         self._server.start()

@@ -16,6 +16,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from stretto.core import Member
+from stretto.core.optional_packages import needs_packages
 from stretto.errors import UsageError
 from stretto.transport.tunnel import CHUNK_BYTES, ConnectionCallback, socket_pair
 
@@ -43,10 +44,8 @@ def load() -> Any:
         raise UsageError(
             "link mpi needs agents that are started by Open MPI: mpirun -n 4 python train.py; use link tcp"
         )
-    try:
-        from mpi4py import MPI  # noqa: PLC0415  (this initialises MPI)
-    except ImportError as e:
-        raise UsageError(f"link mpi needs mpi4py and an MPI: pip install 'stretto[mpi]' ({e})") from None
+    with needs_packages("link mpi", "mpi4py"):
+        from mpi4py import MPI  # noqa: PLC0415  (this initializes MPI)
     return MPI
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import queue
 import socket
 from concurrent.futures import ThreadPoolExecutor
@@ -63,3 +64,16 @@ def _write_and_close(size: int) -> int:
 
 def test_what_was_written_last_arrives_although_the_tunnel_is_closed() -> None:
     assert run_in_fork(lambda: _write_and_close(8 << 20)) == 8 << 20
+
+
+def test_a_connection_is_made_where_python_cannot_create_ipv6_sockets(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As with a kernel that was started with ``ipv6.disable=1``."""
+    create = socket.socket.__init__
+
+    def without_ipv6(self: socket.socket, family: int = -1, *args: int, **options: int) -> None:
+        if family == socket.AF_INET6:
+            raise OSError(errno.EAFNOSUPPORT, "Address family not supported by protocol")
+        create(self, family, *args, **options)
+
+    monkeypatch.setattr(socket.socket, "__init__", without_ipv6)
+    assert run_in_fork(lambda: _write_and_close(10)) == 10
