@@ -11,7 +11,15 @@ from rich.text import Text
 
 from stretto.cli import _options, _output
 from stretto.errors import StrettoError, UsageError
-from stretto.monitoring.doctor import PORT, Finding, NetworkCheck, inspect_machine, machine_findings, network_findings
+from stretto.monitoring.doctor import (
+    PORT,
+    Finding,
+    NetworkCheck,
+    inspect_machine,
+    machine_findings,
+    network_findings,
+    try_two_agents,
+)
 from stretto.transport import addresses
 
 _MARKS = {"ok": ("ok  ", "green"), "note": ("note", "yellow"), "bad": ("BAD ", "red")}
@@ -23,8 +31,9 @@ _MARKS = {"ok": ("ok  ", "green"), "note": ("note", "yellow"), "bad": ("BAD ", "
     "--port", default=PORT, show_default=True, help="Port for the network check; use the same on all machines."
 )
 @click.option("--wait", default=60.0, show_default=True, metavar="SECONDS", help="How long to wait for the others.")
+@click.option("--no-trial", is_flag=True, help="Do not start two small agents on this machine.")
 @_options.json
-def doctor(hosts: tuple[str, ...], port: int, wait: float, json: str | None) -> None:
+def doctor(hosts: tuple[str, ...], port: int, wait: float, no_trial: bool, json: str | None) -> None:
     """Check this machine; with HOSTS, the addresses of all machines of a run, also the connections between them.
 
     Run the same command on every machine. Each finding is one line that says what to do. While the check runs, anyone
@@ -46,6 +55,9 @@ def doctor(hosts: tuple[str, ...], port: int, wait: float, json: str | None) -> 
         network_results = list(network_findings(machine, own[0], answers, port))
         _print(console, network_results)
         results += network_results
+    if not no_trial:  # (last, so that it does not disturb the measurements)
+        results.append(try_two_agents("tcp" if others else "auto", os.environ))
+        _print(console, results[-1:])
     _output.write_json(json, {"facts": machine, "findings": results})
     bad = sum(finding.level == "bad" for finding in results)
     if bad:

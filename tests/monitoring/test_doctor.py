@@ -90,9 +90,25 @@ def test_problems_between_machines_are_reported(report: dict[str, Any], words: s
     assert len(found) == 1 and words in f"{found[0].what}: {found[0].todo}"
 
 
+@pytest.mark.proof
+def test_the_doctor_starts_two_agents_and_leaves_nothing_behind(tmp_path: Path) -> None:
+    environ = {"STRETTO_CHECKPOINT": str(tmp_path), "XDG_STATE_HOME": str(tmp_path), "TMPDIR": str(tmp_path)}
+    result = CliRunner().invoke(doctor, env=environ)
+    assert "ok   two agents have started on this machine and exchanged a tensor" in result.output
+    assert not [path for path in tmp_path.rglob("*") if path.is_file()]
+
+
+@pytest.mark.slow
+def test_the_doctor_fails_where_agents_cannot_start(tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text("import os; del os.pipe")
+    result = CliRunner().invoke(doctor, env={"PYTHONPATH": str(tmp_path)})
+    assert "BAD  two agents cannot exchange a tensor on this machine (AttributeError: " in result.output
+    assert "see the lines marked BAD" in str(result.exception)
+
+
 def test_a_machine_can_be_checked_alone(tmp_path: Path) -> None:
     out = tmp_path / "found.json"
-    CliRunner().invoke(doctor, ["--json", str(out)])
+    CliRunner().invoke(doctor, ["--no-trial", "--json", str(out)])
     assert json.loads(out.read_text())["facts"]["address"] == inspect_machine(None, {}).address
     with pytest.raises(UsageError, match="is an address of this machine"):
         CliRunner().invoke(doctor, ["192.0.2.1"], catch_exceptions=False)
@@ -103,7 +119,7 @@ OTHER_VERSION = (
     "from stretto.monitoring.doctor import machine; "
     "machine._versions = lambda: {'stretto': '0.0.1', 'torch': '1', 'python': '3'}\n"
 )
-MAIN = "from stretto.cli import main; import sys; main(['doctor', *sys.argv[1:]])"
+MAIN = "from stretto.cli import main; import sys; main(['doctor', '--no-trial', *sys.argv[1:]])"
 
 
 @pytest.mark.proof

@@ -3,6 +3,7 @@
 from stretto.monitoring.doctor.findings import LinkMeasurement, PeerReport, network_findings
 from stretto.monitoring.doctor.machine import Finding, MachineInfo, inspect_machine, machine_findings
 from stretto.monitoring.doctor.network import PORT, NetworkCheck
+from stretto.monitoring.doctor.trial_run import try_two_agents
 
 __all__ = [
     "PORT",
@@ -14,4 +15,5 @@ __all__ = [
     "inspect_machine",
     "machine_findings",
     "network_findings",
+    "try_two_agents",
 ]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import platform
 import resource
 import shutil
@@ -15,6 +14,7 @@ import psutil
 import torch
 from msgspec import Struct
 
+from stretto.core.linux import usable_cores
 from stretto.errors import StrettoError
 from stretto.transport import addresses
 from stretto.transport.secret import check_secret, read_secret
@@ -80,7 +80,7 @@ def inspect_machine(peer: str | None, environ: Mapping[str, str]) -> MachineInfo
             for name, ips in addresses.interfaces().items()
             if name in interfaces
         },
-        cores=len(os.sched_getaffinity(0)),
+        cores=usable_cores(),
         threads=torch.get_num_threads(),
         files=resource.getrlimit(resource.RLIMIT_NOFILE)[0],
         memory=psutil.virtual_memory().available,
