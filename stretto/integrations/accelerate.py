@@ -36,11 +36,24 @@ from torch.utils.data import DataLoader, IterableDataset
 from stretto.agent.agent import Agent
 from stretto.agent.join import join_once
 from stretto.core import Strategy
+from stretto.core.frameworks import check_framework
 from stretto.core.logging import logger
 from stretto.errors import UsageError
 from stretto.integrations.checks import check_strategy, prepare
 from stretto.integrations.evaluation import read_batches, read_order, share_weights
 from stretto.integrations.nested_tensors import combine, holds_samples, pad_equally
+
+check_framework(
+    "accelerate",
+    {
+        accelerate.Accelerator: """
+            backward free_memory gather gather_for_metrics local_main_process_first main_process_first no_sync
+            pad_across_processes prepare_data_loader reduce save_state skip_first_batches wait_for_everyone
+            _custom_objects _dataloaders _models _optimizers _schedulers""",
+        DataLoaderStateMixin: "begin end end_of_dataloader remainder",
+        PartialState: "local_process_index num_processes process_index",
+    },
+)
 
 
 class Accelerator(accelerate.Accelerator):  # type: ignore[misc]

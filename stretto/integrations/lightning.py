@@ -23,6 +23,7 @@ from torchmetrics import Metric
 from stretto.agent.agent import Agent
 from stretto.agent.join import join_once
 from stretto.core import Strategy
+from stretto.core.frameworks import check_framework
 from stretto.core.logging import logger
 from stretto.data import Shard, describe_loader
 from stretto.errors import UsageError
@@ -32,6 +33,25 @@ from stretto.integrations.lightning_progress import LoggerConnector, Progress
 
 _STATE = "stretto"
 """The key in Lightning's checkpoints that says which samples are trained."""
+
+check_framework(
+    "lightning",
+    {
+        ClusterEnvironment: """
+            creates_processes_externally detect global_rank local_rank main_address main_port node_rank set_global_rank
+            set_world_size world_size""",
+        ParallelStrategy: """
+            all_gather barrier block_backward_sync broadcast lightning_module_state_dict load_checkpoint
+            model_to_device on_predict_start on_test_start on_train_end on_validation_start optimizer_step
+            process_dataloader reduce reduce_boolean_decision root_device save_checkpoint setup _layer_sync""",
+        Callback: "on_train_batch_end on_train_epoch_end on_train_start on_validation_epoch_end",
+        Trainer: "_accelerator_connector _logger_connector",
+        "lightning.pytorch.trainer.connectors.accelerator_connector:_AcceleratorConnector": "use_distributed_sampler",
+        "lightning.pytorch.loops.fetchers:_DataFetcher": "done fetched length",
+        "lightning.pytorch.loops:_EvaluationLoop": "_combined_loader",
+        "lightning.pytorch.loops:_FitLoop": "_data_fetcher",
+    },
+)
 
 
 class StrettoEnvironment(ClusterEnvironment):  # type: ignore[misc]

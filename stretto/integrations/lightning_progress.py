@@ -13,8 +13,21 @@ from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 from lightning.pytorch.trainer.connectors.logger_connector.logger_connector import _LoggerConnector
 from torch import Tensor
 
+from stretto.core.frameworks import check_framework
+
 _NUMBERED: Final = CSVLogger, TensorBoardLogger
 """Loggers that look for the next free number of a folder."""
+
+check_framework(
+    "lightning",
+    {
+        _LoggerConnector: "epoch_end_reached",
+        "lightning.pytorch.trainer.connectors.logger_connector.result:_ResultMetric": "_computed",
+        Trainer: "_results",
+        CSVLogger: "_experiment _version",
+        TensorBoardLogger: "_version",
+    },
+)
 
 
 class LoggerConnector(_LoggerConnector):  # type: ignore[misc]

@@ -32,6 +32,7 @@ from transformers.trainer_utils import get_last_checkpoint
 from stretto.agent.agent import Agent
 from stretto.checkpoint import packing
 from stretto.core import Strategy
+from stretto.core.frameworks import check_framework
 from stretto.core.logging import logger
 from stretto.errors import UsageError
 from stretto.integrations.accelerate import Accelerator, AgentLost
@@ -39,6 +40,17 @@ from stretto.integrations.trainer_data import TrainingData
 
 _FILE: Final = "stretto.state"
 """The file in Trainer's checkpoints that says which samples are trained."""
+
+check_framework(
+    "transformers",
+    {
+        transformers.Trainer: """
+            create_accelerator_and_postprocess evaluation_loop get_batch_samples get_resumed_dataloader
+            get_train_dataloader log prediction_step save_model set_initial_training_values train training_step
+            _globalstep_last_logged _track_num_input_tokens""",
+        transformers.TrainerCallback: "on_epoch_end on_optimizer_step on_save on_step_end on_train_begin",
+    },
+)
 
 
 class Trainer(transformers.Trainer):  # type: ignore[misc]

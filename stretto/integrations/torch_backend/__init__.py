@@ -14,6 +14,7 @@ from typing import Any
 
 import torch.distributed as dist
 
+from stretto.core.linux import require_linux
 from stretto.integrations.torch_backend import monitored_barrier, rendezvous
 from stretto.integrations.torch_backend.ddp_hook import coded
 from stretto.integrations.torch_backend.process_group import StrettoProcessGroup
@@ -25,6 +26,7 @@ NAME = "stretto"
 
 def _create(store: Any, rank: int, size: int, timeout: timedelta) -> Any:
     """Create a process group."""
+    require_linux(f'the backend "{NAME}"')
     return StrettoProcessGroup(store, rank, size, timeout)
 
 

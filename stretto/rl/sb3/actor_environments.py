@@ -10,7 +10,17 @@ from pettingzoo import ParallelEnv
 from stable_baselines3.common.vec_env import VecEnv
 from stable_baselines3.common.vec_env.base_vec_env import VecEnvIndices
 
+from stretto.core.frameworks import check_framework
 from stretto.errors import UsageError
+
+check_framework(
+    "stable-baselines3",
+    {
+        VecEnv: """
+            close env_is_wrapped env_method get_attr get_images reset set_attr step_async step_wait
+            _get_indices _reset_options _reset_seeds _seeds"""
+    },
+)
 
 
 class ActorEnvironments(VecEnv):  # type: ignore[misc]
