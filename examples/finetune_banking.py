@@ -1,6 +1,6 @@
 """Fine-tunes a transformer on questions of bank customers, with Hugging Face's Trainer and several agents.
 
-    pip install 'stretto[transformers]'
+    pip install transformers accelerate
     stretto run --agents 2 examples/finetune_banking.py --data banking77 --model distilbert-base-uncased
     stretto run --agents 2 examples/finetune_banking.py --data banking77        a small model with random weights
     stretto run --agents 2 examples/finetune_banking.py --data banking77 --strategy "diloco(every=8, codec=int4)"

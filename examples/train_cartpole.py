@@ -1,6 +1,6 @@
 """Learns to balance a pole with PPO, in a plain loop that several agents run together.
 
-    pip install 'stretto[rl]'
+    pip install stable-baselines3
     python examples/train_cartpole.py                            one process
     stretto run --agents 4 examples/train_cartpole.py            four agents on this machine
 

@@ -1,6 +1,6 @@
 """Trains a classifier on images of clothes with Accelerate and several agents.
 
-    pip install 'stretto[accelerate]'
+    pip install accelerate
     stretto run --agents 2 examples/train_fashion_accelerate.py         accuracy 0.87; with one process 0.86
 
 Fashion-MNIST is downloaded, or read from ``--data``. The only line that Stretto needs is marked with (1).

@@ -1,6 +1,6 @@
 """Trains a CNN on images of clothes with Lightning and several agents.
 
-    pip install 'stretto[lightning]'
+    pip install lightning
     stretto run --agents 2 examples/train_fashion_lightning.py
     stretto run --agents 2 examples/train_fashion_lightning.py --strategy "diloco(every=16, codec=int8)"
 

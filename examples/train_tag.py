@@ -1,6 +1,6 @@
 """Three predators chase a prey, in one world (PettingZoo's simple_tag): each process holds some of the actors.
 
-    pip install 'stretto[rl]'
+    pip install pettingzoo mpe2
     stretto run --agents 2 examples/train_tag.py
 
 The predators share a policy, and the prey has its own. PPO is written out here; only ``main()`` knows of other

@@ -3,7 +3,7 @@
     python -m benchmarks.push_pull.compare          needs root
 
 It runs ``stretto bench server`` with gRPC, ZeroMQ, Ray, Arrow Flight and Gloo as further contenders. They are installed
-by ``pip install 'stretto[peers]'``.
+by ``pip install grpcio pyzmq pyarrow ray``.
 """
 
 from __future__ import annotations

@@ -36,7 +36,7 @@ def check_options(workload: str) -> None:
         if context.get_parameter_source(name) == ParameterSource.COMMANDLINE:
             raise UsageError(f"--{name.replace('_', '-')} is for workloads with training data, and {workload} has none")
     if find_spec("stable_baselines3") is None or find_spec("mpe2") is None:
-        raise UsageError(f"{workload} needs optional packages: run pip install 'stretto[rl]'")
+        raise UsageError(f"{workload} needs optional packages: pip install stable-baselines3 mpe2 pillow")
 
 
 def train_policy(

@@ -191,7 +191,7 @@ def _section(found: Sequence[Row], command: str, peers: Sequence[Peer]) -> Secti
     if versions := ", ".join(f"{peer.name} {peer.version}" for peer in peers if peer.version):
         about += f" Versions: {versions}."
     if missing:
-        about += " Not installed here: " + ", ".join(missing) + "; `pip install 'stretto[peers]'`."
+        about += " Not installed here: " + ", ".join(missing) + "; `pip install grpcio pyzmq pyarrow ray`."
     return Section(
         title="Push and pull",
         command=command,
