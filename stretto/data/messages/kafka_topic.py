@@ -27,6 +27,17 @@ _FIXED_SETTINGS: Final = {"enable.auto.commit": False, "auto.offset.reset": "err
 _ADVICE: Final = "keep messages longer (retention.ms, retention.bytes), or train with more agents"
 
 
+class _ClientLog:
+    """Takes the place of a logger, and keeps the last line. The client writes one for each failed connection."""
+
+    def __init__(self) -> None:
+        self.last_line = ""
+
+    def log(self, level: int, template: str, *values: object) -> None:
+        self.last_line = str(values[-1]).rpartition("]: ")[2]
+        logger.debug(template, *values)
+
+
 class KafkaTopic(BrokerSource):
     """Yields the values of the messages in all partitions of a topic, as bytes.
 
@@ -56,6 +67,7 @@ class KafkaTopic(BrokerSource):
         self._group = options.pop("group.id", options.pop("group", "stretto"))
         self._settings: dict[str, Any] = {"bootstrap.servers": parts.netloc, **options}
         self._consumer: Any = None
+        self._log = _ClientLog()
         self._start, self._offsets = start, dict[str, int]()
         self._topic_id = ""
         self._refresh_at = 0.0
@@ -108,7 +120,9 @@ class KafkaTopic(BrokerSource):
 
     def _create_consumer(self) -> Any:
         try:
-            return self._kafka.Consumer({**self._settings, "group.id": self._group, **_FIXED_SETTINGS}, logger=logger)
+            return self._kafka.Consumer(
+                {**self._settings, "group.id": self._group, **_FIXED_SETTINGS}, logger=self._log
+            )
         except self._kafka.KafkaException as e:
             reason = redact(self._address, e.args[0].str())
             raise UsageError(f"the Kafka client does not take the options of {self.name}: {reason}") from None
@@ -157,7 +171,7 @@ class KafkaTopic(BrokerSource):
         """Return the id of the topic; "" if the brokers have none, or do not allow us to ask."""
         from confluent_kafka.admin import AdminClient  # noqa: PLC0415
 
-        admin = AdminClient(self._settings, logger=logger)  # (a client that is not referenced drops its requests)
+        admin = AdminClient(self._settings, logger=self._log)  # (a client that is not referenced drops its requests)
         found = admin.describe_topics(self._kafka.TopicCollection([self._topic]), request_timeout=_TIMEOUT)
         try:
             topic_id = found[self._topic].result().topic_id
@@ -199,4 +213,6 @@ class KafkaTopic(BrokerSource):
         try:
             return call(*args, **options)
         except self._kafka.KafkaException as e:
-            raise ConnectionError(e.args[0].str()) from e
+            self._log.last_line = ""
+            self._consumer.poll(0)  # (delivers the log; a message that it takes is fetched again by the next blocks())
+            raise ConnectionError("; ".join(filter(None, [e.args[0].str(), self._log.last_line]))) from e
