@@ -3,95 +3,162 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+import time
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
 from stretto.checkpoint.manifest import Part
+from stretto.checkpoint.naming import CheckpointName
 from stretto.checkpoint.storage import CheckpointStorage
 from stretto.errors import DataError
 
-_REPORTED_SKIPS: Final = frozenset(10**n for n in range(10))
-"""After so many skipped checkpoints there is a message; one for each would hide all others."""
+_MISSED_INTERVALS: Final = 3
+"""A checkpoint that is not complete after so many intervals is worth a warning."""
+_LEAST_PATIENCE: Final = 10.0
+"""Seconds without a warning, however short the interval is."""
 
 
 class BackgroundWriter:
-    """Writes one part at a time in a thread. Failures are reported and counted, and training continues.
+    """Writes this agent's parts of one checkpoint at a time, in a thread. Training continues if that fails.
+
+    It never skips a checkpoint: without the part of one agent, those of all others would be useless. So the agents
+    begin one only when none of them is :attr:`busy`. Whoever writes part 0 also keeps the records of the run, removes
+    old checkpoints, and warns if none becomes complete.
 
     Args:
-        checkpoints: where to write. Its ``warn`` is called with what was skipped or could not be written.
-        on_written: called in the thread with the step and bytes of each part that was written.
+        storage: where to write. Its ``warn`` is called with what could not be written.
+        origin: the checkpoint that the run continues from.
+        interval: seconds between two checkpoints.
 
     Attributes:
-        written, skipped, failed: the number of parts so far.
+        failed: the number of checkpoints that could not be written.
     """
 
-    def __init__(
-        self,
-        checkpoints: CheckpointStorage,
-        *,
-        on_written: Callable[[int, int], None] = lambda step, nbytes: None,
-    ) -> None:
-        self.written = self.skipped = self.failed = 0
-        self._checkpoints, self._on_written = checkpoints, on_written
+    def __init__(self, storage: CheckpointStorage, origin: CheckpointName | None = None, interval: float = 0.0) -> None:
+        self.failed = 0
+        self._storage, self._origin = storage, origin
         self._thread: threading.Thread | None = None
-        self._step = -1
+        self._unwritten: Sequence[Part] = ()
+        """The parts of the newest checkpoint, until they are written."""
+        self._has_origin = False
+        self._unconfirmed: CheckpointName | None = None
+        """The checkpoint that was written last, if others had not finished it then."""
+        self._age = CheckpointAge(origin, max(_MISSED_INTERVALS * interval, _LEAST_PATIENCE))
+        self._prune_failure = ""
 
     @property
     def busy(self) -> bool:
         return self._thread is not None and self._thread.is_alive()
 
-    def submit(self, part: Part) -> bool:
-        """Copy the tensors of ``part`` and write them in the background.
-
-        Returns:
-            False if nothing is written: the previous part is still being written, or there is no memory for the copy.
-        """
-        if self.busy:
-            self.skipped += 1
-            if self.skipped in _REPORTED_SKIPS:
-                so_far = f" ({self.skipped:,} skipped so far)" if self.skipped > 1 else ""
-                self._checkpoints.warn(
-                    f"the checkpoint of step {part.step} is skipped: that of step {self._step} is still being written; "
-                    f"save less often, or use faster storage{so_far}"
-                )
-            return False
+    def submit(self, *parts: Part) -> None:
+        """Wait for the previous checkpoint, copy the tensors of these parts, and write them in the background."""
+        self.wait()
+        self._unwritten = ()
         try:
-            copied = part.copy()
+            self._unwritten = [part.copy() for part in parts]
         except (MemoryError, RuntimeError) as e:  # torch's allocator raises RuntimeError
-            self._report_failure(part, e)
-            return False
-        self._step = part.step
-        self._thread = threading.Thread(target=self._write, args=(copied,), name="stretto checkpoint", daemon=True)
+            self._report_failure(parts[0].step, e)
+            return
+        self._thread = threading.Thread(target=self._write_or_warn, name="stretto checkpoint", daemon=True)
         self._thread.start()
-        return True
 
-    def close(self) -> None:
-        """Wait until the submitted part is written or has failed."""
+    def wait(self) -> None:
+        """Wait until the submitted parts are written or have failed."""
         if self._thread is not None:
             self._thread.join()
             self._thread = None
 
-    def _write(self, part: Part) -> None:
+    def finish(self, *parts: Part) -> None:
+        """Write the last checkpoint of the run: these parts, or else the submitted ones if they have failed.
+
+        Raises:
+            DataError: it could not be written.
+        """
+        self.wait()
+        self._unwritten = parts or self._unwritten
+        if self._unwritten:
+            self._write()
+
+    def warn_if_old(self) -> None:
+        """Warn if checkpoints were begun long ago, and none of them has become complete."""
+        if warning := self._age.warning():
+            self._storage.warn(
+                f"{warning}: an agent writes to {self._storage.file_system} slowly, or cannot write there. If all "
+                "agents fail now, the steps since then are lost"
+            )
+
+    def _write_or_warn(self) -> None:
         try:
-            nbytes = self._checkpoints.write(part)
-        except Exception as e:  # whatever the file system raises, training must continue
-            self._report_failure(part, e)
-            return
-        self.written += 1
-        self._on_written(part.step, nbytes)
-        if part.part == 0:
+            self._write()
+        except Exception as e:  # whatever happens, training must continue
+            self._report_failure(self._unwritten[0].step, e)
+
+    def _write(self) -> None:
+        first = self._unwritten[0]
+        self._confirm()
+        if first.part == 0:
+            self.warn_if_old()
+        self._age.on_begun()
+        if first.part == 0 and not (self._has_origin or self._storage.has_origin()):
+            self._storage.record_origin(self._origin)
+        self._has_origin = first.part == 0
+        for part in self._unwritten:
+            self._storage.write(part)
+        self._unwritten, self._unconfirmed = (), CheckpointName(self._storage.run, first.step, first.parts)
+        self._confirm()
+        if first.part == 0:
             self._prune()
+
+    def _confirm(self) -> None:
+        with suppress(DataError):  # (then it counts as incomplete)
+            if self._unconfirmed is not None and self._storage.has_all_parts(self._unconfirmed):
+                self._age.on_complete(self._unconfirmed)
+                self._unconfirmed = None
 
     def _prune(self) -> None:
         try:
-            self._checkpoints.prune()
+            self._storage.prune()
         except DataError as e:
-            self._checkpoints.warn(f"old checkpoints were not removed: {e}")
+            if str(e) != self._prune_failure:
+                self._storage.warn(f"old checkpoints take more space than they need: {e}")
+            self._prune_failure = str(e)
 
-    def _report_failure(self, part: Part, error: Exception) -> None:
+    def _report_failure(self, step: int, error: Exception) -> None:
         self.failed += 1
-        self._checkpoints.warn(
-            f"part {part.part} of {part.parts} of the checkpoint of step {part.step} was not written, so there is no "
-            f"checkpoint of this step: {error}. Training continues and tries again at the next checkpoint "
-            f"({self.failed} failed so far)"
+        self._storage.warn(
+            f"the checkpoint of step {step} was not written: {error}. Training continues and tries again at the next "
+            f"checkpoint ({self.failed} failed so far)"
         )
+
+
+class CheckpointAge:
+    """Knows how old the newest complete checkpoint is, and when to say so.
+
+    Args:
+        newest: the checkpoint that the run continues from.
+        patience: seconds from the first checkpoint that is not complete to the warning. They double with each warning.
+    """
+
+    def __init__(self, newest: CheckpointName | None, patience: float) -> None:
+        self._newest, self._patience, self._warnings = newest, patience, 0
+        self._newest_at = self._begun_at = time.monotonic()
+        self._waiting_since: float | None = None
+
+    def on_begun(self) -> None:
+        self._begun_at = time.monotonic()
+        self._waiting_since = self._waiting_since or self._begun_at
+
+    def on_complete(self, name: CheckpointName) -> None:
+        self._newest, self._newest_at, self._waiting_since, self._warnings = name, self._begun_at, None, 0
+
+    def warning(self) -> str:
+        """Return what to tell the user; "" if there is nothing new."""
+        now, since = time.monotonic(), self._waiting_since
+        if since is None or now - since < self._patience * 2**self._warnings:
+            return ""
+        self._warnings += 1
+        age = f"{now - self._newest_at:,.0f} s"
+        if self._newest is None:
+            return f"there is no complete checkpoint after {age} of training"
+        return f"the newest complete checkpoint is of step {self._newest.step:,}, and misses {age} of training"

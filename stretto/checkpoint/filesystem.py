@@ -9,13 +9,16 @@ from __future__ import annotations
 
 import errno
 import os
-import re
+import secrets
 import shutil
-from collections.abc import Iterable, Iterator
+import time
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
-from typing import IO, Any, Protocol, TypeAlias
+from typing import IO, Any, Final, Protocol, TypeAlias
 
+from stretto.checkpoint.retries import StoreFailure
+from stretto.core.redaction import redact
 from stretto.errors import DataError, UsageError
 
 Chunks: TypeAlias = Iterable[bytes | memoryview]
@@ -24,7 +27,8 @@ Chunks: TypeAlias = Iterable[bytes | memoryview]
 class FileSystem(Protocol):
     """Reads and writes files by relative path, such as ``"run/step/part-0.json"``.
 
-    All methods raise :class:`DataError` with a message for the user.
+    All methods raise :class:`DataError` with a message for the user. It is a :class:`StoreFailure`, unless a file that
+    is read does not exist.
     """
 
     def list_folder(self, folder: str) -> dict[str, int]:
@@ -43,28 +47,25 @@ class FileSystem(Protocol):
         """Remove a file, or a folder with its content."""
         ...
 
+    def abort_uploads(self, is_abandoned: Callable[[str], bool]) -> None:
+        """Free what the store keeps of files that were never finished, and that no listing shows, by their paths."""
+        ...
+
 
 def open_file_system(location: str | os.PathLike[str]) -> FileSystem:
     """Return the file system of a folder's path or an fsspec URL. Nothing is created.
 
     Raises:
         UsageError: the protocol is unknown, or needs a package that is not installed.
-        DataError: the location cannot be reached.
+        StoreFailure: the location cannot be reached.
     """
     text = os.fspath(location)
     if "://" not in text and "::" not in text:
         return LocalFolder(Path(text))
-    import fsspec  # noqa: PLC0415  (it looks for file systems in all installed packages)
-    from fsspec.implementations.local import LocalFileSystem  # noqa: PLC0415
+    from fsspec.implementations.local import LocalFileSystem  # noqa: PLC0415  (fsspec takes time to import)
 
-    display_name = re.sub(r"//[^/@]*@", "//…@", text)  # without the password
-    try:
-        fs, root = fsspec.core.url_to_fs(text)
-    except (ImportError, ValueError) as e:
-        raise UsageError(f"cannot store checkpoints in {display_name}: {e}") from e
-    except Exception as e:  # some file systems connect at once, and raise errors of their own
-        raise DataError(f"cannot reach {display_name}: {e}") from e
-    return LocalFolder(Path(root)) if isinstance(fs, LocalFileSystem) else RemoteStore(fs, root, display_name)
+    store = RemoteStore(text)
+    return LocalFolder(Path(store.root)) if isinstance(store.fs, LocalFileSystem) else store
 
 
 class LocalFolder:
@@ -115,6 +116,29 @@ class LocalFolder:
             else:
                 target.unlink()
 
+    def abort_uploads(self, is_abandoned: Callable[[str], bool]) -> None:
+        """Unfinished files are in their folders, and are removed with these."""
+
+    def claim(self, path: str) -> tuple[str, bool]:
+        """Create a file with a random text, unless it exists. Return its text, and whether this call has created it.
+
+        Processes get the same text exactly if they share this folder. A listing would not tell: NFS may answer it from
+        a cache, but creates files exclusively at the server.
+        """
+        target, text = self.root / path, secrets.token_hex(8)
+        with _translate_errors("write", f"{target}"):
+            target.parent.mkdir(parents=True, exist_ok=True)
+            with suppress(FileExistsError):
+                with target.open("x", encoding="ascii") as file:
+                    file.write(text)
+                return text, True
+            for _ in range(100):
+                if found := target.read_text(encoding="ascii"):
+                    return found, False
+                time.sleep(0.02)  # (the other process has not written it yet)
+            target.write_text(text, encoding="ascii")  # (it has died before)
+            return text, True
+
     def _sync_folders(self, folder: Path) -> None:
         """Write the folders' entries to disk, up to that of the root. Some network file systems do not support it."""
         for at in (folder, *folder.parents):
@@ -129,16 +153,24 @@ class LocalFolder:
 
 
 class RemoteStore:
-    """Any other file system of fsspec. ``display_name`` is its URL in messages."""
+    """Any other file system of fsspec. Its messages do not show the secrets in its URL."""
 
-    def __init__(self, fs: Any, root: str, display_name: str) -> None:
-        self.fs, self.root, self.display_name = fs, root.rstrip("/"), display_name.rstrip("/")
+    def __init__(self, url: str) -> None:
+        self._url, self._name = url, redact(url).rstrip("/")
+        self._fs: Any = None
+        self.root = self._connect()
 
     def __str__(self) -> str:
-        return self.display_name
+        return self._name
+
+    @property
+    def fs(self) -> Any:
+        if self._fs is None:
+            self._connect()
+        return self._fs
 
     def list_folder(self, folder: str) -> dict[str, int]:
-        with _translate_errors("read", f"{self.display_name}/{folder}"):
+        with self._request("read", folder):
             self.fs.invalidate_cache()
             try:
                 entries = self.fs.ls(self._full_path(folder), detail=True)
@@ -149,18 +181,15 @@ class RemoteStore:
 
     @contextmanager
     def open(self, path: str) -> Iterator[IO[bytes]]:
-        with (
-            _translate_errors("read", f"{self.display_name}/{path}"),
-            self.fs.open(self._full_path(path), "rb") as file,
-        ):
+        with self._request("read", path), self.fs.open(self._full_path(path), "rb") as file:
             yield file
 
     def write(self, path: str, chunks: Chunks) -> int:
         at = self._full_path(path)
-        with _translate_errors("write", f"{self.display_name}/{path}"):
+        with self._request("write", path):
             # Asynchronous file systems are object stores. They have no folders, and this could create a bucket.
             if not self.fs.async_impl:
-                self.fs.makedirs(at.rpartition("/")[0], exist_ok=True)
+                self._make_folder(at.rpartition("/")[0])
             with self.fs.open(at, "wb") as file:  # also stored if writing fails; readers ignore incomplete files
                 size = 0
                 for chunk in chunks:
@@ -169,8 +198,51 @@ class RemoteStore:
             return size
 
     def remove(self, path: str) -> None:
-        with _translate_errors("remove", f"{self.display_name}/{path}"), suppress(FileNotFoundError):
-            self.fs.rm(self._full_path(path), recursive=True)
+        folder, _, name = path.rpartition("/")
+        size = self.list_folder(folder).get(name)
+        if size is not None:
+            with self._request("remove", path), suppress(FileNotFoundError):
+                self.fs.rm(self._full_path(path), recursive=size < 0)  # (FTP would take a file for a folder)
+
+    def abort_uploads(self, is_abandoned: Callable[[str], bool]) -> None:
+        """S3 keeps, and bills, the pieces of a multipart upload until somebody aborts it."""
+        if not hasattr(self.fs, "call_s3"):
+            return
+        bucket, _, prefix = f"{self.root}/".partition("/")
+        with self._request("abort the unfinished uploads in", ""):
+            for upload in self.fs.call_s3("list_multipart_uploads", Bucket=bucket, Prefix=prefix).get("Uploads", []):
+                key = upload["Key"]
+                if key.startswith(prefix) and is_abandoned(key.removeprefix(prefix)):
+                    with suppress(FileNotFoundError):
+                        self.fs.call_s3("abort_multipart_upload", Bucket=bucket, Key=key, UploadId=upload["UploadId"])
+
+    def _connect(self) -> str:
+        """Create a client, and return the root. It is not shared: that of FTP, for one, serves only one thread."""
+        import fsspec  # noqa: PLC0415  (it looks for file systems in all installed packages)
+
+        try:
+            self._fs, root = fsspec.core.url_to_fs(self._url, skip_instance_cache=True)
+        except (ImportError, ValueError) as e:
+            raise UsageError(f"cannot store checkpoints in {self}: {redact(self._url, str(e))}") from None
+        except Exception as e:  # some file systems connect at once, and raise errors of their own
+            raise _as_failure(f"cannot reach {self}", e, self._url) from None
+        return str(root).rstrip("/")
+
+    def _make_folder(self, folder: str) -> None:
+        try:
+            self.fs.makedirs(folder, exist_ok=True)
+        except Exception:  # FTP and SFTP look first and create then, and another agent may come in between
+            self.fs.invalidate_cache()
+            self.fs.makedirs(folder, exist_ok=True)
+
+    @contextmanager
+    def _request(self, action: str, path: str) -> Iterator[None]:
+        try:
+            with _translate_errors(action, f"{self}/{path}", self._url):
+                yield
+        except StoreFailure:
+            self._fs = None  # (its connection may be broken)
+            raise
 
     def _full_path(self, path: str) -> str:
         return f"{self.root}/{path}".rstrip("/")
@@ -181,18 +253,25 @@ def _entry_size(entry: dict[str, Any]) -> int:
 
 
 @contextmanager
-def _translate_errors(action: str, path: str) -> Iterator[None]:
+def _translate_errors(action: str, path: str, url: str = "") -> Iterator[None]:
     try:
         yield
     except DataError:
         raise
     except Exception as e:  # each file system of fsspec raises errors of its own
-        reason = e.strerror if isinstance(e, OSError) and e.strerror else str(e) or type(e).__name__
-        number = e.errno if isinstance(e, OSError) and e.errno else 0
-        raise DataError(f"cannot {action} {path.rstrip('/')}: {reason}{_ADVICE.get(number, '')}") from e
+        failure = _as_failure(f"cannot {action} {path.rstrip('/')}", e, url)
+        is_missing = action == "read" and isinstance(e, FileNotFoundError | IsADirectoryError)
+        raise (DataError(str(failure)) if is_missing else failure) from None
 
 
-_ADVICE = {
+def _as_failure(what: str, error: Exception, url: str) -> StoreFailure:
+    reason = error.strerror if isinstance(error, OSError) and error.strerror else str(error) or type(error).__name__
+    advice = _ADVICE.get(error.errno or 0, "") if isinstance(error, OSError) else ""
+    is_lasting = bool(advice) or isinstance(error, PermissionError)
+    return StoreFailure(f"{what}: {redact(url, reason)}{advice}", may_pass=not is_lasting)
+
+
+_ADVICE: Final = {
     errno.ENOSPC: "; free space there, keep fewer checkpoints, or choose another location",
     errno.EDQUOT: "; free space there, keep fewer checkpoints, or choose another location",
     errno.EROFS: "; choose a location that can be written to",
@@ -200,3 +279,4 @@ _ADVICE = {
     errno.EPERM: "; choose a location that can be written to, or change its owner",
     errno.ENOTDIR: "; choose a folder",
 }
+"""For errors that last until somebody acts."""

@@ -21,24 +21,36 @@ _TIME_FORMAT: Final = "%Y%m%dT%H%M%S"
 _STEP_PATTERN: Final = re.compile(r"step-(\d{1,18})-of-(\d{1,9})")
 
 
-def create_run_name(time_since_epoch: float, token: int, *, after: str = "") -> str:
+def create_run_name(time_since_epoch: float, token: int, *, after: str = "", continues: str = "") -> str:
     """Return a name for a run that starts now.
 
     Args:
         time_since_epoch: seconds since 1970.
         token: a random number, which distinguishes runs that start in the same second.
         after: the newest existing name. The new one sorts after it, even if clocks differ.
+        continues: the run from whose checkpoint this one resumes. The name then ends with :func:`training_of` that run.
 
     >>> create_run_name(1_800_000_000.0, 7)
     '20270115T080000-00000007'
     >>> create_run_name(1_800_000_000.0, 3, after="20270115T080000-00000007")
     '20270115T080001-00000003'
+    >>> create_run_name(1_800_000_002.0, 5, continues="20270115T080001-00000003")
+    '20270115T080002-00000005-00000003'
     """
     with suppress(ValueError):
         time_since_epoch = max(
             time_since_epoch, calendar.timegm(time.strptime(after.partition("-")[0], _TIME_FORMAT)) + 1
         )
-    return f"{time.strftime(_TIME_FORMAT, time.gmtime(time_since_epoch))}-{token:08x}"
+    name = f"{time.strftime(_TIME_FORMAT, time.gmtime(time_since_epoch))}-{token:08x}"
+    return f"{name}-{training_of(continues)}" if continues else name
+
+
+def training_of(run: str) -> str:
+    """Return what the names of all runs of one training end with: the token of its first run.
+
+    So runs are known to belong together also where their records were not written, or are on the disk of another host.
+    """
+    return run.rpartition("-")[2][-32:]
 
 
 def is_run_name(text: str) -> bool:

@@ -2,6 +2,7 @@
 
     LOCATION / RUN / run.json     what the run continues from; written when it begins
                      whole        written when one of its checkpoints was complete
+                     folder       identifies this folder; only if the hosts have no folder in common
 
 A location may contain checkpoints of several trainings. These records say which of them a run may delete. They also
 distinguish checkpoints that were never finished, since all agents failed while they wrote the first one, from those
@@ -15,12 +16,14 @@ from typing import Final
 import msgspec
 
 from stretto.checkpoint.filesystem import FileSystem
+from stretto.checkpoint.retries import StoreFailure
 from stretto.errors import DataError
 
 _ORIGIN_FILE: Final = "run.json"
 _COMPLETE_FILE: Final = "whole"
+FOLDER_FILE: Final = "folder"
 _MAX_BYTES: Final = 16 << 20
-RECORD_FILES: Final = frozenset({_ORIGIN_FILE, _COMPLETE_FILE})
+RECORD_FILES: Final = frozenset({_ORIGIN_FILE, _COMPLETE_FILE, FOLDER_FILE})
 
 
 class Origin(msgspec.Struct, frozen=True, rename={"skipped_runs": "passed"}):
@@ -44,13 +47,19 @@ def write_origin(file_system: FileSystem, run: str, origin: Origin) -> None:
     file_system.write(f"{run}/{_ORIGIN_FILE}", [msgspec.json.encode(origin)])
 
 
+def has_origin(file_system: FileSystem, run: str) -> bool:
+    return _ORIGIN_FILE in file_system.list_folder(run)
+
+
 def read_origin(file_system: FileSystem, run: str) -> Origin | None:
-    """Return the origin of a run; None if it has no record, or the record cannot be read."""
-    if _ORIGIN_FILE not in file_system.list_folder(run):
+    """Return the origin of a run; None if it has no record, or the record is damaged."""
+    if not has_origin(file_system, run):
         return None
     try:
         with file_system.open(f"{run}/{_ORIGIN_FILE}") as file:
             return msgspec.json.decode(file.read(_MAX_BYTES), type=Origin)
+    except StoreFailure:
+        raise
     except (DataError, msgspec.DecodeError, UnicodeDecodeError):
         return None
 

@@ -109,9 +109,10 @@ def read_tensors(
 
     Raises:
         DataError: a tensor is damaged; the message names it.
+        EOFError: the file ends early.
     """
     expected = encode_header(stored)
-    if _read_exactly(file, len(expected)) != expected:
+    if read_exactly(file, len(expected)) != expected:
         raise DataError("its header is damaged")
     offset = len(expected)
     for s in stored:
@@ -127,7 +128,7 @@ def _read_tensor(file: IO[bytes], s: StoredTensor) -> Tensor:
     while offset < len(data):
         piece = file.read(min(CHUNK_BYTES, len(data) - offset))
         if not piece:
-            raise DataError(f"tensor {s.state}.{s.name} is incomplete: the file has {offset} of its {len(data)} bytes")
+            raise EOFError(f"of tensor {s.state}.{s.name} only {offset} of {len(data)} bytes have arrived")
         data[offset : offset + len(piece)] = piece
         checksum.update(piece)
         offset += len(piece)
@@ -136,11 +137,14 @@ def _read_tensor(file: IO[bytes], s: StoredTensor) -> Tensor:
     return x
 
 
-def _read_exactly(file: IO[bytes], count: int) -> bytes:
+def read_exactly(file: IO[bytes], count: int) -> bytes:
+    """Read ``count`` bytes; raise ``EOFError`` if the file ends before."""
     pieces = []
     while count and (piece := file.read(count)):
         pieces.append(piece)
         count -= len(piece)
+    if count:
+        raise EOFError(f"{count} bytes have not arrived")
     return b"".join(pieces)
 
 

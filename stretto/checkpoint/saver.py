@@ -18,9 +18,11 @@ from stretto import checkpoint
 from stretto.checkpoint.background_writer import BackgroundWriter
 from stretto.checkpoint.manifest import create_part
 from stretto.checkpoint.naming import CheckpointName, Keep, is_run_name
+from stretto.checkpoint.retries import retried
 from stretto.checkpoint.state_tree import flatten
 from stretto.checkpoint.storage import CheckpointStorage
 from stretto.core import random_state
+from stretto.core.redaction import redact
 from stretto.errors import DataError
 
 DEFAULT_INTERVAL: Final = 30.0
@@ -57,6 +59,7 @@ class Saver:
         index, count = process
         locations = [f"{location}/{layout}/{i}" for i in range(count)] if layout else [location]
         self._location, self._other_locations = locations[index], [*locations[:index], *locations[index + 1 :]]
+        self._name = redact(self._location)
         self._writer: BackgroundWriter | None = None
         self._run = ""
         self._last_time = time.monotonic()
@@ -93,18 +96,19 @@ class Saver:
         else:
             self._check_other_trainings(storage, found.name)
         for name, reason in skipped.items():
-            self._warn(f"the checkpoint of step {name.step} ({self._location}/{name}) is skipped: {reason}")
+            self._warn(f"the checkpoint of step {name.step} ({self._name}/{name}) is skipped: {reason}")
         if found is None and skipped:
-            self._warn(f"no checkpoint at {self._location} was ever complete: training starts at step 0")
+            self._warn(f"no checkpoint at {self._name} was ever complete: training starts at step 0")
         others = sorted(_existing_layouts(self._root) - {self._layout}) if found is None else []
         if others:
             raise DataError(
-                f"{self._root} has checkpoints of agents with {_layout_name(others[0])}, and this one has "
+                f"{redact(self._root)} has checkpoints of agents with {_layout_name(others[0])}, and this one has "
                 f"{_layout_name(self._layout)}: choose another location, or convert the checkpoint with "
                 "stretto.parallel.save() and load()"
             )
         newest = max((name.run for name in (*skipped, *([found.name] if found is not None else []))), default="")
-        run = checkpoint.create_run_name(time.time(), secrets.randbits(32), after=newest)
+        continues = found.name.run if found is not None else ""
+        run = checkpoint.create_run_name(time.time(), secrets.randbits(32), after=newest, continues=continues)
         return f"{run} {found.name if found is not None else _NO_CHECKPOINT}"
 
     def _check_unreadable(self, storage: CheckpointStorage, skipped: Mapping[CheckpointName, str]) -> None:
@@ -117,7 +121,7 @@ class Saver:
             name, reason = next(iter(lost.items()))
             more = f" ({len(lost) - 1} more cannot be read either)" if len(lost) > 1 else ""
             raise DataError(
-                f"no checkpoint at {self._location} can be read, so this run cannot resume. The newest, {name}: "
+                f"no checkpoint at {self._name} can be read, so this run cannot resume. The newest, {name}: "
                 f"{reason}{more}. Nothing there was changed: restore the files, or choose another location to start "
                 "from the beginning"
             )
@@ -126,7 +130,7 @@ class Saver:
         others = storage.other_trainings(found.run)
         if others:
             raise DataError(
-                f"{self._location} has checkpoints of several trainings that ran at the same time: "
+                f"{self._name} has checkpoints of several trainings that ran at the same time: "
                 f"{', '.join(sorted([found.run, *others]))}. Move the folders of all but one elsewhere to resume from "
                 "that one, and use a location of its own for each training"
             )
@@ -145,23 +149,23 @@ class Saver:
             DataError: this agent cannot write at the location.
         """
         run, name = choice.split(" ", 1)
-        self.join_run(run)
+        origin = None if name == _NO_CHECKPOINT else CheckpointName.parse(*name.split("/", 1))
+        self.join_run(run, origin)
         CheckpointStorage(self._location, run=run).check_writable(part)
-        return None if name == _NO_CHECKPOINT else CheckpointName.parse(*name.split("/", 1))
+        return origin
 
     def record_origin(self, before: CheckpointName | None) -> None:
         """Record that this run continues from ``before``. Only the first agent calls it."""
-        # If this fails, for example since the disk is full, older checkpoints are not deleted, and training continues.
-        with suppress(DataError):
+        with suppress(DataError):  # (the writer tries again before the first checkpoint)
             CheckpointStorage(self._location, run=self._run).record_origin(before)
 
-    def join_run(self, run: str) -> None:
+    def join_run(self, run: str, origin: CheckpointName | None = None) -> None:
         """Save under the name that the other agents use."""
         self._run = run
         storage = CheckpointStorage(
             self._location, run=run, keep=self._keep, warn=self._warn, other_locations=self._other_locations
         )
-        self._writer = BackgroundWriter(storage)
+        self._writer = BackgroundWriter(storage, origin, self._interval)
 
     @property
     def failed(self) -> int:
@@ -191,7 +195,7 @@ class Saver:
         try:
             checkpoint.check_tensors_match(found.metadata, flatten(wanted).metadata, under="models")
         except DataError as e:
-            raise DataError(f"{self._location}/{name}: {e}") from None
+            raise DataError(f"{self._name}/{name}: {e}") from None
         shared = checkpoint.unflatten(*storage.shared(found))
         own_states = [checkpoint.unflatten(*storage.own(found, i)) for i in range(part, name.parts, parts)]
         self._last_step = name.step
@@ -207,18 +211,18 @@ class Saver:
         """Describe a loaded checkpoint in a message: when it was saved, and where it is."""
         saved = own_states[0].get("saved") if own_states else None
         if not isinstance(saved, float):  # written by an older version
-            return f"{self._location}/{name}"
+            return f"{self._name}/{name}"
         when, now = datetime.fromtimestamp(saved), datetime.now()
         day = "" if when.date() == now.date() else f"{when:%Y-%m-%d} "
-        return f"of {day}{when:%H:%M}, {self._location}/{name}"
+        return f"of {day}{when:%H:%M}, {self._name}/{name}"
 
     def save(self, step: int, part: int, parts: int, tree: Any, own: dict[str, Any]) -> None:
         """Copy this agent's part of ``tree`` and its ``own`` state, and write them in the background."""
         self.requested, self._last_time = False, time.monotonic()
         if self._writer is not None and step > self._last_step:
             own_state = flatten({"random": random_state.capture(), "saved": time.time(), **own})
-            if self._writer.submit(create_part(step, part, parts, shared=flatten(tree), own=own_state)):
-                self._last_step = step
+            self._writer.submit(create_part(step, part, parts, shared=flatten(tree), own=own_state))
+            self._last_step = step
 
     def skip(self, step: int, reason: str) -> None:
         """Save nothing at this step, and warn."""
@@ -234,15 +238,16 @@ class Saver:
         except DataError as e:
             return f"the existing checkpoints cannot be listed: {e}"
         if found is None:
-            return f"there is no checkpoint at {self._location}"
-        return f"the last good checkpoint is of step {found.step}: {self._location}/{found.name}"
+            return f"there is no checkpoint at {self._name}"
+        return f"the last good checkpoint is of step {found.step}: {self._name}/{found.name}"
 
     def close(self) -> None:
         """Wait until the current checkpoint is written."""
         if self._writer is not None:
-            self._writer.close()
+            self._writer.wait()
 
 
+@retried
 def _existing_layouts(location: str) -> set[str]:
     """Return the layouts of the agents that saved there; "" stands for agents of one process."""
     found = CheckpointStorage(location).file_system.list_folder("")

@@ -28,7 +28,8 @@ from torch import Tensor
 from stretto.checkpoint import run_records, safetensors_file
 from stretto.checkpoint.filesystem import open_file_system
 from stretto.checkpoint.manifest import MAX_MANIFEST_BYTES, Manifest, Part, encode_manifest, read_manifest
-from stretto.checkpoint.naming import DEFAULT_KEEP, CheckpointName, Keep, is_run_name
+from stretto.checkpoint.naming import DEFAULT_KEEP, CheckpointName, Keep, is_run_name, training_of
+from stretto.checkpoint.retries import StoreFailure, retried
 from stretto.checkpoint.state_tree import FlatState, tensor_entries
 from stretto.core.logging import logger
 from stretto.errors import DataError, UsageError
@@ -58,6 +59,9 @@ class Checkpoint:
 class CheckpointStorage:
     """The checkpoints of one training.
 
+    A request that fails is repeated a few times. Then methods raise :class:`~stretto.checkpoint.retries.StoreFailure`,
+    a :class:`DataError` that is never taken for a damaged checkpoint.
+
     Args:
         location: a folder, or a URL that fsspec supports (``"s3://bucket/training"``).
         run: the name of this run (see :func:`create_run_name`), the same on all agents; empty to read only.
@@ -82,34 +86,43 @@ class CheckpointStorage:
     ) -> None:
         if run and not is_run_name(run):
             raise UsageError(f"a run cannot be named {run!r}: use only letters, digits and . _ -, at most 80")
-        self.file_system = open_file_system(location)
+        self.file_system = retried(open_file_system)(location)
         self.run, self.keep, self.warn = run, keep, warn
         self._storages = [self, *(CheckpointStorage(other, warn=warn) for other in other_locations)]
         self._has_recorded = False
         self._has_warned = False
 
+    @retried
     def check_writable(self, part: int) -> None:
         """Raise :class:`DataError` now, and not at the first checkpoint, if agent ``part`` cannot write here."""
         path = f"{self._run_name()}/writable-{part}"
         self.file_system.write(path, [b"stretto\n"])
         self.file_system.remove(path)
 
+    @retried
     def record_origin(self, before: CheckpointName | None) -> None:
         """Record that this run continues from ``before``, so that it may delete that training's checkpoints.
 
         One agent calls it.
         """
-        origin = run_records.Origin()
+        run, names = self._run_name(), self.names()
+        last_run = before.run if before is not None else run
+        earlier = [name for name in names if name.run < last_run and training_of(name.run) == training_of(run)]
+        skipped = set[str]()
         if before is not None:
-            known = run_records.read_origin(self.file_system, before.run) or origin
-            names = self.names()
-            earlier = tuple(str(name) for name in names if name.run == before.run or str(name) in known.earlier)
-            skipped = {
-                name.run for name in names if name > before and run_records.was_complete(self.file_system, name.run)
-            }
-            origin = run_records.Origin(earlier, tuple(sorted(skipped - {before.run})))
-        run_records.write_origin(self.file_system, self._run_name(), origin)
+            known = run_records.read_origin(self.file_system, before.run) or run_records.Origin()
+            earlier += [name for name in names if name.run == before.run or str(name) in known.earlier]
+            newer = {name.run for name in names if before.run < name.run != run}
+            skipped = {other for other in newer if run_records.was_complete(self.file_system, other)}
+        origin = run_records.Origin(tuple(sorted(map(str, set(earlier)))), tuple(sorted(skipped)))
+        run_records.write_origin(self.file_system, run, origin)
 
+    @retried
+    def has_origin(self) -> bool:
+        """Whether :meth:`record_origin` was called for this run at this location."""
+        return run_records.has_origin(self.file_system, self._run_name())
+
+    @retried
     def write(self, part: Part) -> int:
         """Write one agent's part and return its bytes. The checkpoint is complete when the others have written theirs.
 
@@ -125,12 +138,14 @@ class CheckpointStorage:
         self._record_if_complete(name)
         return nbytes
 
+    @retried
     def names(self) -> list[CheckpointName]:
         """Return the names of all checkpoints, also of incomplete ones, newest first."""
         runs = [run for run, size in self.file_system.list_folder("").items() if size < 0 and is_run_name(run)]
         found = [CheckpointName.parse(run, folder) for run in runs for folder in self.file_system.list_folder(run)]
         return sorted((name for name in found if name is not None), reverse=True)
 
+    @retried
     def open(self, name: CheckpointName) -> Checkpoint:
         """Open a complete checkpoint. Its tensors are not read yet.
 
@@ -173,7 +188,7 @@ class CheckpointStorage:
         """Return the newest complete checkpoint, and why each newer one was skipped, without a warning.
 
         Raises:
-            DataError: the location cannot be read.
+            DataError: the location cannot be read. Then no older checkpoint is returned instead.
         """
         skipped: dict[CheckpointName, str] = {}
         for name in self.names():
@@ -182,16 +197,20 @@ class CheckpointStorage:
                 for storage, checkpoint in zip(self._storages, found, strict=True) if verify else ():
                     storage.verify(checkpoint)
                 return found[0], skipped
+            except StoreFailure:
+                raise
             except DataError as e:
                 skipped[name] = str(e)
         return None, skipped
 
+    @retried
     def was_complete(self, name: CheckpointName) -> bool:
         """Whether this unreadable checkpoint, or another of its run, was ever complete. True if unknown."""
         return not any(storage._is_incomplete(name) for storage in self._storages) or all(
             run_records.was_complete(storage.file_system, name.run) for storage in self._storages
         )
 
+    @retried
     def other_trainings(self, run: str) -> list[str]:
         """Return the runs with checkpoints here that belong to another training than ``run``, as far as is known.
 
@@ -227,18 +246,22 @@ class CheckpointStorage:
         for name in (n for n in names if n.step == step):
             try:
                 return self.open(name)
+            except StoreFailure:
+                raise
             except DataError as e:
                 reason = reason or f" that is complete: {e}"
         steps = sorted({n.step for n in names if n.step != step})
         others = f"others are of steps {_join_numbers(steps[-8:])}" if steps else "there is no other"
         raise DataError(f"{self.file_system} has no checkpoint of step {step}{reason}; {others}")
 
+    @retried
     def verify(self, checkpoint: Checkpoint) -> None:
         """Read every byte; raise :class:`DataError` if a tensor is damaged."""
         for part in range(checkpoint.name.parts):
             for _ in self._read_tensors(checkpoint, part):
                 pass
 
+    @retried
     def shared(self, checkpoint: Checkpoint) -> FlatState:
         """Read and verify the state that all agents shared; raise :class:`DataError` if it is damaged."""
         tensors: list[Tensor] = [torch.empty(0)] * len(tensor_entries(checkpoint.metadata))
@@ -247,6 +270,7 @@ class CheckpointStorage:
                 tensors[stored.number] = x
         return FlatState(checkpoint.metadata, tensors)
 
+    @retried
     def own(self, checkpoint: Checkpoint, part: int) -> FlatState:
         """Read and verify the own state of agent ``part``; raise :class:`DataError` if it is damaged."""
         if not 0 <= part < checkpoint.name.parts:
@@ -263,10 +287,12 @@ class CheckpointStorage:
             )
         return FlatState(metadata, [x for _, x in tensors])
 
+    @retried
     def prune(self) -> list[CheckpointName]:
         """Remove the checkpoints that ``keep`` does not keep, and return them. The last complete one always stays.
 
-        One agent calls it. Only checkpoints of this run and of those that it continues are removed.
+        One agent calls it. Only checkpoints of this run and of those that it continues are removed, with the uploads
+        that killed agents have left unfinished.
         """
         origin = run_records.read_origin(self.file_system, self._run_name()) or run_records.Origin()
         others = self.other_trainings(self.run)
@@ -290,7 +316,21 @@ class CheckpointStorage:
             self.file_system.remove(str(name))
             if name.run != self.run and self.file_system.list_folder(name.run).keys() <= run_records.RECORD_FILES:
                 self.file_system.remove(name.run)
+        self.file_system.abort_uploads(lambda path: self._is_abandoned(path, {self.run, *origin.runs}, names))
         return removed
+
+    @retried
+    def has_all_parts(self, name: CheckpointName) -> bool:
+        """Whether all agents have finished writing this checkpoint."""
+        return not self._is_incomplete(name)
+
+    def _is_abandoned(self, path: str, runs: Container[str], names: Sequence[CheckpointName]) -> bool:
+        """Whether a file belongs to a checkpoint of this training that is older than a finished one of ``names``."""
+        run, _, rest = path.partition("/")
+        name = CheckpointName.parse(run, rest.partition("/")[0])
+        if name is None or not (run in runs or training_of(run) == training_of(self.run)):
+            return False
+        return any(newer > name and not self._is_incomplete(newer) for newer in names)
 
     def _run_name(self) -> str:
         if not self.run:
@@ -311,13 +351,16 @@ class CheckpointStorage:
         try:
             for storage in self._storages:
                 storage.open(name)
+        except StoreFailure:
+            raise
         except DataError:
             return False
         return True
 
     def _read_manifest(self, name: CheckpointName, part: int, sizes: dict[str, int]) -> Manifest:
         with self.file_system.open(_manifest_path(name, part)) as file:
-            manifest = read_manifest(file.read(MAX_MANIFEST_BYTES + 1))
+            length = min(sizes[f"part-{part}.json"], MAX_MANIFEST_BYTES + 1)
+            manifest = read_manifest(safetensors_file.read_exactly(file, length))
         if (manifest.run, manifest.step, manifest.parts, manifest.part) != (name.run, name.step, name.parts, part):
             raise DataError(
                 f"the manifest of its part {part} is that of part {manifest.part} of {manifest.parts} of step "
@@ -338,6 +381,8 @@ class CheckpointStorage:
         try:
             with self.file_system.open(path) as file:
                 yield from safetensors_file.read_tensors(file, checkpoint.parts[part].tensors, state=state)
+        except StoreFailure:
+            raise
         except DataError as e:
             raise DataError(f"{path}: {e}") from e
 

@@ -11,7 +11,8 @@ from places import ObjectStore, Unreliable, counter
 
 
 @pytest.fixture(autouse=True)
-def _reliable() -> Iterator[None]:
+def _reliable(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setattr("stretto.checkpoint.retries.PAUSES", (0.0, 0.0, 0.0))
     Unreliable.gate.set()
     yield
     Unreliable.gate.set()

@@ -60,10 +60,10 @@ def test_a_disk_that_fills_up_loses_only_one_checkpoint(small_disk: Path) -> Non
     writer = BackgroundWriter(storage)
     for step, kib in ((1, 100), (2, 200), (3, 100)):
         writer.submit(sized(step, kib))
-        writer.close()
+        writer.wait()
         newest = storage.latest()
         assert newest is not None and newest.step == (1 if step == 2 else step)
-    assert (writer.written, writer.failed) == (2, 1)
+    assert writer.failed == 1
     assert "step 2 was not written" in messages[0] and "No space left on device; free space there" in messages[0]
     assert [n.step for n in storage.names()] == [3]
 
@@ -96,7 +96,7 @@ def test_an_unreadable_location_is_not_treated_as_empty(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("error", [OSError(errno.ENOSPC, "No space left on device"), RuntimeError("the store is odd")])
 def test_errors_of_file_systems_become_data_errors(error: Exception) -> None:
-    Unreliable.errors.append(error)
+    Unreliable.errors += [error] * 4
     with pytest.raises(
         DataError, match=r"cannot write unreliable://x/.*part-0.safetensors: (No space|the store is odd)"
     ):

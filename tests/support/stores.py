@@ -7,9 +7,11 @@ import shutil
 import signal
 import socket
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -96,6 +98,20 @@ def running_etcd(folder: Path, certificate: Path, key: Path) -> Iterator[str]:
     """Run etcd with TLS, and yield its address."""
     folder.mkdir(mode=0o700)
     server = etcd(folder, certificate, key).start()
+    try:
+        yield server.address
+    finally:
+        server.kill()
+
+
+@contextmanager
+def ftp_server(folder: Path, password: str) -> Iterator[str]:
+    """Serve a folder to the user ``me``, and yield host and port."""
+    if find_spec("pyftpdlib") is None:
+        pytest.skip("no FTP server is installed: pip install pyftpdlib")
+    port = free_port()
+    options = ["-i", "127.0.0.1", "-p", str(port), "-w", "-d", str(folder), "-u", "me", "-P", password]
+    server = Server([sys.executable, "-m", "pyftpdlib", *options], f"127.0.0.1:{port}", folder / "log").start()
     try:
         yield server.address
     finally:

@@ -1,0 +1,78 @@
+"""Checkpoints on servers of this machine: FTP, and an imitation of S3's unfinished uploads."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, ClassVar
+
+import fsspec
+import pytest
+import torch
+from places import LATER, RUN, ObjectStore, opened, part_of, write_all
+from support.stores import ftp_server
+
+from stretto.checkpoint import CheckpointName, Keep, checksum, create_part, flatten
+
+
+@pytest.fixture
+def ftp(tmp_path: Path) -> Iterator[str]:
+    with ftp_server(tmp_path, "secret") as host:
+        yield f"ftp://me:secret@{host}/deep/run"
+
+
+@pytest.mark.network
+def test_agents_write_prune_and_read_checkpoints_on_an_ftp_server(ftp: str) -> None:
+    storages = [opened(ftp, keep=Keep(last=1)) for _ in range(3)]
+    storages[0].check_writable(0)
+    large = flatten({"w": torch.arange(1_500_000.0), "b": torch.ones(3)})  # (more than one block of fsspec)
+    for step in (1, 2):
+        parts = [create_part(step, part, 3, shared=large, own=flatten({"x": torch.ones(2)})) for part in range(3)]
+        writers = [threading.Thread(target=s.write, args=(p,)) for s, p in zip(storages, parts, strict=True)]
+        for writer in writers:
+            writer.start()
+        for writer in writers:
+            writer.join()
+    assert storages[0].prune() == [CheckpointName(RUN, 1, 3)]
+    newest = storages[1].latest()
+    assert newest is not None and [newest.name] == storages[1].names()
+    assert checksum(*storages[1].shared(newest)) == checksum(*large)
+
+
+@pytest.mark.network
+def test_a_connection_that_the_server_has_closed_is_made_again(ftp: str) -> None:
+    storage = opened(ftp)
+    storage.file_system.fs.ftp.sock.shutdown(socket.SHUT_RDWR)  # type: ignore[attr-defined]
+    write_all(storage, 1, 1)
+    assert storage.at_step(1).step == 1
+
+
+class Bucket(ObjectStore):
+    """Answers the two calls about multipart uploads as s3fs does."""
+
+    protocol = "bucket"
+    root_marker = ""
+    uploads: ClassVar[list[str]] = []
+
+    @classmethod
+    def _strip_protocol(cls, path: str) -> str:
+        return path.removeprefix("bucket://").strip("/")
+
+    def call_s3(self, method: str, **arguments: str) -> Any:
+        assert arguments["Bucket"] == "b"
+        if method == "abort_multipart_upload":
+            return self.uploads.remove(arguments["Key"])
+        return {"Uploads": [{"Key": key, "UploadId": "1"} for key in self.uploads]}
+
+
+def test_uploads_of_killed_agents_are_aborted_once_a_newer_checkpoint_is_complete() -> None:
+    fsspec.register_implementation("bucket", Bucket, clobber=True)
+    storage, other_training = opened("bucket://b/run"), CheckpointName(f"1{LATER}", 1, 1)
+    write_all(storage, 2)
+    storage.write(part_of(3, 0, 3))
+    kept = [f"run/{CheckpointName(RUN, 3, 3)}/part-1.safetensors", f"run/{other_training}/x", "run/video", "run2/x"]
+    Bucket.uploads = [f"run/{CheckpointName(RUN, 1, 3)}/part-1.safetensors", *kept]
+    storage.prune()
+    assert Bucket.uploads == kept
