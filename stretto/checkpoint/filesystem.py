@@ -13,7 +13,9 @@ import secrets
 import shutil
 import time
 from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import cache
 from pathlib import Path
 from typing import IO, Any, Final, Protocol, TypeAlias
 
@@ -226,6 +228,8 @@ class RemoteStore:
             raise UsageError(f"cannot store checkpoints in {self}: {redact(self._url, str(e))}") from None
         except Exception as e:  # some file systems connect at once, and raise errors of their own
             raise _as_failure(f"cannot reach {self}", e, self._url) from None
+        if (loop := getattr(self._fs, "loop", None)) is not None:
+            _keep_working_at_exit(loop)
         return str(root).rstrip("/")
 
     def _make_folder(self, folder: str) -> None:
@@ -246,6 +250,23 @@ class RemoteStore:
 
     def _full_path(self, path: str) -> str:
         return f"{self.root}/{path}".rstrip("/")
+
+
+class _ExecutorAtExit(ThreadPoolExecutor):
+    """Runs a function in the calling thread once Python has stopped the threads of all executors."""
+
+    def submit(self, function: Callable[..., Any], /, *args: Any, **options: Any) -> Future[Any]:
+        with suppress(RuntimeError):
+            return super().submit(function, *args, **options)
+        future = Future[Any]()
+        future.set_result(function(*args, **options))
+        return future
+
+
+@cache
+def _keep_working_at_exit(loop: Any) -> None:
+    """Let fsspec's event loop look up host names while the process ends: then the last checkpoint is written."""
+    loop.set_default_executor(_ExecutorAtExit())
 
 
 def _entry_size(entry: dict[str, Any]) -> int:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import socket
+import subprocess
+import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -47,6 +49,27 @@ def test_a_connection_that_the_server_has_closed_is_made_again(ftp: str) -> None
     storage.file_system.fs.ftp.sock.shutdown(socket.SHUT_RDWR)  # type: ignore[attr-defined]
     write_all(storage, 1, 1)
     assert storage.at_step(1).step == 1
+
+
+AT_EXIT = """
+import atexit, fsspec.asyn
+from stretto.checkpoint import CheckpointStorage
+
+class Store(fsspec.asyn.AsyncFileSystem):
+    async def _ls(self, path, **options):
+        await self.loop.getaddrinfo("127.0.0.1", 0)  # (as aiohttp does for each new connection)
+        return []
+
+fsspec.register_implementation("store", Store)
+storage = CheckpointStorage("store://run")
+atexit.register(lambda: print(storage.names()))
+"""
+
+
+@pytest.mark.slow
+def test_an_object_store_can_be_reached_while_the_process_ends() -> None:
+    ended = subprocess.run([sys.executable, "-c", AT_EXIT], capture_output=True, text=True, check=True)
+    assert (ended.stdout, ended.stderr) == ("[]\n", "")
 
 
 class Bucket(ObjectStore):
