@@ -191,7 +191,8 @@ def test_different_views_of_one_memory_stay_separate() -> None:
 def optimizers(parameters: list[nn.Parameter]) -> list[torch.optim.Optimizer]:
     return [
         torch.optim.SGD(parameters, 0.1, momentum=0.9, nesterov=True),
-        torch.optim.AdamW(parameters, torch.tensor(0.01), amsgrad=True),
+        # (The schedulers of older versions alias a learning rate that is a tensor.)
+        torch.optim.AdamW(parameters, torch.tensor(0.01) if torch.__version__ >= "2.10" else 0.01, amsgrad=True),
         torch.optim.RMSprop(parameters, centered=True),
         torch.optim.Adagrad(parameters),
     ]

@@ -53,16 +53,16 @@ class KafkaTopic(BrokerSource):
     """
 
     def __init__(self, address: str, start: Start) -> None:
-        with needs_packages("reading from Kafka", "confluent-kafka"):
-            import confluent_kafka  # noqa: PLC0415
         super().__init__(address, _ADVICE)
-        self._kafka, self._address = confluent_kafka, address
         parts = urlsplit(address)
         self._topic = parts.path.strip("/")
         if not self._topic or "/" in self._topic or not parts.netloc:
             raise UsageError(f"{self.name} names no topic: write kafka://host:9092/topic")
         if "@" in parts.netloc + parts.path:
             raise UsageError(f"{self.name}: Kafka takes a user and a password as ?sasl.username=…&sasl.password=…")
+        with needs_packages("reading from Kafka", "confluent-kafka"):
+            import confluent_kafka  # noqa: PLC0415
+        self._kafka, self._address = confluent_kafka, address
         options = dict(parse_qsl(parts.query))
         self._group = options.pop("group.id", options.pop("group", "stretto"))
         self._settings: dict[str, Any] = {"bootstrap.servers": parts.netloc, **options}

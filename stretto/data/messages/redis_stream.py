@@ -39,10 +39,7 @@ class RedisStream(BrokerSource):
     """
 
     def __init__(self, address: str, start: Start) -> None:
-        with needs_packages("reading from Redis", "redis"):
-            import redis  # noqa: PLC0415
         super().__init__(address, _ADVICE)
-        self._redis = redis
         parts = urlsplit(address)
         database, _, self._stream = parts.path.strip("/").rpartition("/")
         if not self._stream or not (database or "0").isdigit():
@@ -53,6 +50,9 @@ class RedisStream(BrokerSource):
             raise UsageError(f"{self.name} names two databases, in its path and as ?db=: name one")
         if "decode_responses" in options:
             raise UsageError(f"{self.name}: leave out decode_responses, and decode the bytes of an entry in parse")
+        with needs_packages("reading from Redis", "redis"):
+            import redis  # noqa: PLC0415
+        self._redis = redis
         try:
             self._client = self._create_client(parts._replace(path="", query=urlencode(options)).geturl())
         except (TypeError, ValueError, redis.RedisError) as e:
