@@ -85,7 +85,7 @@ class Acceptor(MembershipState, ABC):
             self._send(uid, Nack(vote.number, vote.promised))
 
     def _on_decide(self, uid: int, view: View) -> None:
-        if view.number < self.view.number:
+        if view.number < self.view.number or _takes_precedence(self.view, view):
             self._send(uid, Decide(self.view))
         elif view.number > self.view.number or _takes_precedence(view, self.view):
             self._install(view)
@@ -206,7 +206,8 @@ class Acceptor(MembershipState, ABC):
 def _takes_precedence(view: View, other: View) -> bool:
     """Returns whether ``view`` replaces ``other``, which has the same number.
 
-    Two views can only have the same number if ``min_agents`` allows decisions without a majority. The one with more
-    members stays.
+    Two views can only have the same number if one was decided without a majority. The one with more members stays,
+    or else the one with the coordinator.
     """
-    return view.number == other.number and (len(view.members), -view.leader) > (len(other.members), -other.leader)
+    weights = [(len(one.members), one.coordinator is not None, -one.leader) for one in (view, other)]
+    return view.number == other.number and weights[0] > weights[1]

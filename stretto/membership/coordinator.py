@@ -6,6 +6,7 @@ import os
 import secrets
 import time
 from collections.abc import Callable
+from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
 
@@ -42,6 +43,7 @@ class Coordinator:
         log_event: ``log_event(name, **fields)`` writes to an event log.
         patience, resumes: How long to wait for further processes before the run begins, and what happens then; see
             :meth:`~stretto.membership.state_machine.MembershipStateMachine.for_coordinator`.
+        folder: Where the launcher says which agents it has given up (:mod:`~stretto.membership.standing`).
 
     Attributes:
         address: Where agents connect to.
@@ -66,6 +68,7 @@ class Coordinator:
         log_event: Callable[..., object] = lambda name, **fields: None,
         patience: float = 0.0,
         resumes: bool = False,
+        folder: Path | None = None,
     ) -> None:
         if num_agents < 1:
             raise UsageError(f"the number of agents must be at least 1; got {num_agents}")
@@ -94,7 +97,7 @@ class Coordinator:
         )
         self._service = MembershipService(
             machine,
-            ServiceOptions(secret, (listener,), store=store),
+            ServiceOptions(secret, (listener,), vote_folder=folder, store=store),
             Callbacks(
                 log=log,
                 log_event=log_event,

@@ -115,6 +115,7 @@ def _create_coordinator(options: CoordinatorOptions) -> Coordinator:
                     log_event=event_log.event,
                     patience=options.patience,
                     resumes=options.resumes,
+                    folder=Path(options.folder) if options.folder else None,
                 )
             except UsageError as e:
                 if getattr(e.__cause__, "errno", None) != errno.EADDRINUSE:

@@ -40,6 +40,10 @@ from stretto.membership.state import LEFT, NO_BALLOT, RUN_IS_OVER
 
 MODEL_LOST: Final = "training cannot continue: all agents that had the model have died and were started again"
 """A launcher ends the run when it reads this text in the output of its processes."""
+WAITS_FOR: Final = "training waits for"
+"""The beginning of messages about processes that are missing."""
+CONTINUES_WITH: Final = "training continues with"
+"""The beginning of the message that it waits for them no longer."""
 LEAVE_DELAY: Final = 1.0
 """Seconds that the leader waits after a member has left, since other agents may be about to leave too."""
 LABEL_DELAY: Final = 3.5
@@ -95,6 +99,8 @@ class Leader(Follower, ABC):
         if uid not in self._member_uids and hello.participant.label != COORDINATOR_LABEL:
             if self.view.leader != self.uid and hello.vote is None:
                 return
+            if hello.view_number == self.view.number and hello.participant.has_model:
+                self._send(uid, Decide(self.view))  # it may have continued apart; then one view takes precedence
             if self._all_agents_left():
                 self._reject(uid, RUN_IS_OVER)
                 return
@@ -429,29 +435,44 @@ class Leader(Follower, ABC):
     # Waiting for a majority
 
     def _on_stuck(self, proposal: Proposal) -> None:
-        """Tells the user who is missing, and dials them. Continues without them if ``min_agents`` permits it."""
-        if self._may_continue_without_majority(proposal):
-            view = proposal.view or required_view(proposal.votes.values()) or self._make_next_view(proposal)
-            if view is not None:
-                self._effects.append(
-                    Log(f"training continues with {len(view.agents)} agents without a majority, as --min-agents allows")
-                )
-                self._decide(view)
-                return
+        """Tells the user who is missing, and dials them. Continues without them if that is permitted."""
+        if self._continue_without_majority(proposal):
+            return
         self._effects.append(Log(self._blocked_message(proposal)))
         self._dial_missing()
         self._stuck_delay = min(2 * self._stuck_delay, MAX_RETRY_DELAY)
         self._start_timer(f"stuck {self._proposal_name}", self._stuck_delay)
 
-    def _may_continue_without_majority(self, proposal: Proposal) -> bool:
+    def _continue_without_majority(self, proposal: Proposal) -> bool:
+        """Decides on the next view with the votes that are present, if that is permitted. Returns whether it is."""
+        permission = self._permission_without_majority(proposal)
+        if permission is None:
+            return False
+        view = proposal.view or required_view(proposal.votes.values()) or self._make_next_view(proposal)
+        if view is None:
+            return False
+        agents = f"{len(view.agents)} agent{'s' * (len(view.agents) > 1)}"
+        self._effects.append(Log(f"{CONTINUES_WITH} {agents} without a majority, {permission}"))
+        self._decide(view)
+        return True
+
+    def _permission_without_majority(self, proposal: Proposal) -> str | None:
+        """Returns why no majority is needed; None if one is."""
+        if self._unanswered(proposal):
+            return None
         available = self._agent_uids & proposal.reports.keys() - self._suspected.keys()
-        return self._min_agents is not None and len(available) >= self._min_agents and not self._unanswered(proposal)
+        if self._min_agents is not None and len(available) >= self._min_agents:
+            return "as --min-agents allows"
+        needed = [uid for uid in self.view.voters if self._label(uid) not in self._given_up]
+        if len(needed) < len(self.view.voters) and len(proposal.supporters.intersection(needed)) >= majority(needed):
+            return "because the hosts of the others are lost"
+        return None
 
     def _blocked_message(self, proposal: Proposal) -> str:
         """Returns a message that says what the decision waits for, and what to do."""
         slow = self._unanswered(proposal) if proposal.view is None else set()
         if slow:
-            return f"training waits for {describe_members([self._label(uid) for uid in slow])} to report its progress"
+            return f"{WAITS_FOR} {describe_members([self._label(uid) for uid in slow])} to report its progress"
         votes, needed, voters = len(proposal.supporters), majority(self.view.voters), len(self.view.voters)
         if votes >= needed:
             holders = [agent for agent in self.view.agents if agent.uid not in proposal.reports and agent.has_model]
@@ -460,13 +481,13 @@ class Leader(Follower, ABC):
                 return f"{MODEL_LOST} ({describe_members(absent)}); start the whole run again"
             one_of = "one of " if len(absent) > 1 else ""
             return (
-                f"training waits for {one_of}{describe_members(absent)}: no other process has the model; start "
+                f"{WAITS_FOR} {one_of}{describe_members(absent)}: no other process has the model; start "
                 f"{'them' if one_of else 'it'} again"
             )
         absent = [self._label(uid) for uid in self.view.voters if uid not in proposal.supporters]
         agents = max(1, len(self._agent_uids & proposal.reports.keys()))
         return (
-            f"training waits for {describe_members(absent)}: {votes} of {voters} votes are present, {needed} are "
+            f"{WAITS_FOR} {describe_members(absent)}: {votes} of {voters} votes are present, {needed} are "
             f"needed; start them again, or use --min-agents {agents}"
         )
 

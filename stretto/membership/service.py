@@ -41,6 +41,7 @@ from stretto.membership.effects import (
 )
 from stretto.membership.listener import listen
 from stretto.membership.messages import STORE_UID, Hello, Prepare, Propose, View, encode
+from stretto.membership.standing import Standing, load_given_up, save_standing
 from stretto.membership.state_machine import MembershipStateMachine
 from stretto.membership.stores.base import Store
 from stretto.membership.stores.voter import Answer, StoreVoter, join_addresses
@@ -52,6 +53,7 @@ from stretto.transport.handshake import ANYONE
 from stretto.transport.tls import make_certificate
 
 _STRAGGLER_CHECK_INTERVAL: Final = 0.5
+_GIVEN_UP_CHECK_INTERVAL: Final = 0.5
 _LISTEN_RETRY_INTERVAL: Final = 2.0
 """Seconds between attempts to listen at the coordinator's address. The coordinator may only be stopped."""
 
@@ -101,7 +103,7 @@ class ServiceOptions:
         leader: An open control connection, as the uid of the process at the other end and the socket.
         join_addresses: Addresses where joining processes look for the run. If the coordinator is gone, the service
             listens at those that belong to this machine.
-        vote_folder: Where votes are saved.
+        vote_folder: Where votes are saved, and the files of :mod:`~stretto.membership.standing`.
         trainer_state: Returns the state of the training process, a letter as in ``/proc/PID/stat``.
         latest_round: Returns the latest exchange round that the training process has begun.
         store: Decides on views instead of the voters, and lists the members for joining processes. The service closes
@@ -141,6 +143,7 @@ class MembershipService:
         """Another member that listens there."""
         self._store_voter: StoreVoter | None = None
         self._last_warning = ""
+        self._standing: Standing | None = None
         self.num_present, self.missing_labels = machine.num_present(), machine.missing_labels()
         self.is_replaced = False
         self._thread = threading.Thread(target=self._run, name=thread_name, daemon=True)
@@ -201,6 +204,8 @@ class MembershipService:
             latest_round=options.latest_round,
         )
         self._loop.spawn(self._report_stragglers())
+        if options.vote_folder is not None:
+            self._loop.spawn(self._watch_given_up(options.vote_folder))
         if options.join_addresses:
             self._loop.spawn(self._watch_for_coordinators(options.join_addresses[0]))
         if options.store is not None:
@@ -249,6 +254,23 @@ class MembershipService:
         self.is_replaced = self._machine.is_replaced()
         for effect in effects:
             self._carry_out_one(effect)
+        self._report_standing()
+
+    def _report_standing(self) -> None:
+        folder, standing = self._options.vote_folder, self._machine.standing
+        if folder is not None and standing != self._standing:
+            self._standing = standing
+            save_standing(folder, self._machine.participant.label, standing)
+
+    async def _watch_given_up(self, folder: Path) -> None:
+        """Tells the state machine which processes the launcher has given up."""
+        known: frozenset[int] = frozenset()
+        while not self._closing:
+            labels = load_given_up(folder)
+            if labels != known:
+                known = labels
+                self._carry_out(self._machine.give_up(labels))
+            await self._loop.sleep(_GIVEN_UP_CHECK_INTERVAL)
 
     def _carry_out_one(self, effect: Effect) -> None:
         match effect:

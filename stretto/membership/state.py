@@ -24,6 +24,7 @@ from stretto.membership.messages import (
 from stretto.membership.next_view import process_name
 from stretto.membership.paxos import Proposal, empty_vote
 from stretto.membership.rendezvous import Rendezvous
+from stretto.membership.standing import Standing
 
 NO_BALLOT: Final = Ballot(0, 1)
 MIN_RETRY_DELAY: Final = 0.25
@@ -58,6 +59,8 @@ class MembershipState:
         self.view = view
         self._num_agents = num_agents
         self._min_agents = min_agents
+        # Labels of processes whose votes are not needed, because the launcher has given them up.
+        self._given_up: frozenset[int] = frozenset()
         # Only in a coordinator, before the first view.
         self._rendezvous: Rendezvous | None = None
         self._effects: list[Effect] = []
@@ -140,6 +143,18 @@ class MembershipState:
     def is_member(self) -> bool:
         """Whether this process is a member of the view."""
         return self.uid in self._member_uids
+
+    @property
+    def standing(self) -> Standing:
+        """What the launcher knows about this process."""
+        if self._leaving or not self.is_member:
+            return Standing("left" if self._leaving else "outside", self.view.number)
+        return Standing("blocked" if self._is_stuck else "member", self.view.number)
+
+    @property
+    def _is_stuck(self) -> bool:
+        """Whether the proposal of this process has been undecided for a while."""
+        return self._proposal is not None and self._stuck_delay > STUCK_DELAY
 
     @property
     def _member_uids(self) -> set[int]:

@@ -198,6 +198,13 @@ class MembershipStateMachine(Leader):
             self._rendezvous.absent.add(label)
         return self._act_and_take_effects()
 
+    def give_up(self, labels: frozenset[int]) -> list[Effect]:
+        """From now on the training may continue without the votes of these processes, and of no others."""
+        self._given_up = labels
+        if self._proposal is not None and self._is_stuck:
+            self._continue_without_majority(self._proposal)
+        return self._act_and_take_effects()
+
     def on_message(self, uid: int, message: Message) -> list[Effect]:
         """Process ``uid`` has sent a message."""
         match message:

@@ -116,6 +116,8 @@ class ScriptPlayer:
                 self._send_event(name, "request_to_join", " ".join(setup_checksum) or "m")
             case ["at_barrier", round]:
                 self._send_event(name, "waiting_at_barrier", int(round))
+            case ["gives_up", *others]:
+                self._send_event(name, "give_up", frozenset(self._participant(other).label for other in others))
             case ["leaves"]:
                 self._send_event(name, "leave")
             case _:

@@ -13,6 +13,8 @@ from typing import Final, Protocol, TypeVar
 
 import msgspec
 
+from stretto.core.optional_packages import needs_packages
+from stretto.core.redaction import redact
 from stretto.errors import ProtocolError, Refused, UnknownName, UsageError
 from stretto.membership.messages import MAX_MESSAGE_BYTES, Participant, View
 from stretto.transport.addresses import split
@@ -87,7 +89,9 @@ def parse_store_url(url: str) -> StoreUrl:
     servers, _, path = rest.partition("/")
     names = [name for name in path.split("/") if name]
     if not servers or not names:
-        raise UsageError(f"{url!r} is incomplete; write {scheme}://host:port/path, with another path for each run")
+        raise UsageError(
+            f"{redact(url)!r} is incomplete; write {scheme}://host:port/path, with another path for each run"
+        )
     return StoreUrl(scheme, tuple(split(server) for server in servers.split(",")), "/" + "/".join(names))
 
 
@@ -100,12 +104,8 @@ def open_store(url: str, secret: str) -> Store:
     """
     parsed = parse_store_url(url)
     module_name = SCHEMES[parsed.scheme]
-    try:
+    with needs_packages(f"{parsed.scheme}://", "kazoo"):  # (etcd needs no package)
         module = importlib.import_module(f"stretto.membership.stores.{module_name}")
-    except ImportError as e:
-        raise UsageError(
-            f"{parsed.scheme}:// needs {e.name}; install it with: pip install 'stretto[{module_name}]'"
-        ) from e
     store: Store = module.connect(parsed, Signer(secret, parsed))
     return store
 
