@@ -37,6 +37,19 @@ class Event(Struct, frozen=True, kw_only=True):
     wall: _Wall
 
 
+class LauncherEvent(Event, frozen=True, kw_only=True):
+    """An event that a launcher has written."""
+
+    agent: int
+
+
+class Host(LauncherEvent, frozen=True, kw_only=True):
+    """A host has begun with the agents ``labels``, or it is lost, or back."""
+
+    host: _Text
+    labels: list[_Label] = []
+
+
 class Join(Event, frozen=True, kw_only=True):
     hosts: list[_Label]
 
@@ -123,6 +136,10 @@ class Pulse(Event, frozen=True, kw_only=True):
 
 
 _KINDS: Final[Mapping[str, type[Event]]] = {
+    "host": Host,
+    "host lost": Host,
+    "host back": Host,
+    "end": LauncherEvent,
     "join": Join,
     "leave": Leave,
     "prepare": Prepare,

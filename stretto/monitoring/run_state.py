@@ -15,7 +15,9 @@ from typing import Any, Final
 
 from stretto.monitoring.events import (
     Decide,
+    Host,
     Join,
+    LauncherEvent,
     Leave,
     Loss,
     Prepare,
@@ -82,6 +84,8 @@ RECENT_UPDATES: Final = 300.0
 """The same for steps in environments. None are made while the policy is updated, which may take a minute."""
 SILENT_FACTOR: Final = 5.0
 """An agent may be stuck if it writes nothing for so many times its usual interval."""
+_MAX_CLOCK_DIFFERENCE: Final = 10.0
+"""A view that is so many seconds older than the current one is from before a restart, whatever its number."""
 _MAX_EVENTS: Final = 400
 """How many events are shown: the latest ones."""
 
@@ -93,6 +97,7 @@ class _Agent:
         self.label = label
         self.host = 0
         self.state: State = "trains"
+        self.joins_late = False
         self.step = 0
         self.last_pulse = 0.0
         self.memory = 0.0
@@ -138,10 +143,19 @@ class Run:
         self._events: deque[Event] = deque(maxlen=_MAX_EVENTS)
         self._reported: set[tuple[str, Any]] = set()
         self._view: tuple[int, frozenset[int]] = (0, frozenset())
+        self._view_time = 0.0
+        self._host_names: dict[int, str] = {}
+        self._started_hosts: set[str] = set()
+        self._lost_hosts: set[str] = set()
+        self._has_end = False
         self._step = self._trained = 0
         self._speeds: deque[tuple[float, int]] = deque()
         self._staleness: dict[int, int] = {}
         self._handlers: Mapping[str, Callable[[Any, float], None]] = {
+            "host": self._on_host,
+            "host lost": self._on_host_lost,
+            "host back": self._on_host_back,
+            "end": self._on_end,
             "join": self._on_join,
             "leave": self._on_leave,
             "prepare": self._on_prepare,
@@ -213,7 +227,8 @@ class Run:
 
     @property
     def _ended(self) -> bool:
-        return self.has_agents and all(agent.state in ("left", "failed", "gone") for agent in self._agents.values())
+        states = {agent.state for agent in self._agents.values()}
+        return self._has_end or (self.has_agents and states <= {"left", "failed", "gone"})
 
     def _speed(self) -> float:
         (first, previous), (last, after) = (self._speeds[0], self._speeds[-1]) if self._speeds else ((0.0, 0), (0.0, 0))
@@ -236,6 +251,7 @@ class Run:
             lately=agent.recent_parts,
             sent=recent_sums["sent"] / during,
             memory=agent.memory,
+            host_name=self._host_names.get(agent.label, ""),
         )
 
     def _spans(self, seconds: float) -> list[Span]:
@@ -262,11 +278,33 @@ class Run:
             self._reported.add((kind, key))
             self._events.append(Event(time, kind, what))
 
+    def _name(self, label: int) -> str:
+        return f"agent {label} on {self._host_names[label]}" if label in self._host_names else f"agent {label}"
+
+    def _on_host(self, event: Host, time: float) -> None:
+        self._host_names |= dict.fromkeys(event.labels, event.host)
+        if event.host in self._started_hosts:
+            self._add_happening(time, "came", f"host {event.host} was started again", (event.host, time))
+        self._started_hosts.add(event.host)
+
+    def _on_host_lost(self, event: Host, time: float) -> None:
+        if event.host not in self._lost_hosts:
+            self._lost_hosts.add(event.host)
+            self._add_happening(time, "went", f"host {event.host} is lost", (event.host, time))
+
+    def _on_host_back(self, event: Host, time: float) -> None:
+        if event.host in self._lost_hosts:
+            self._lost_hosts.remove(event.host)
+            self._add_happening(time, "came", f"host {event.host} is back", (event.host, time))
+
+    def _on_end(self, event: LauncherEvent, time: float) -> None:
+        self._has_end = True
+
     def _on_join(self, event: Join, time: float) -> None:
         label = event.agent
         previous = self._agents.get(label)
         self._agents[label] = agent = _Agent(label)
-        agent.last_pulse = time
+        agent.last_pulse, agent.joins_late = time, self._step > 0
         if previous is not None:  # it was restarted: its times go on
             agent.parts, agent.host = previous.parts, previous.host
         elif label < len(event.hosts):
@@ -276,7 +314,7 @@ class Run:
         agent = self._agents[event.agent]
         agent.state = "failed" if event.failed else "left"
         if event.failed:
-            self._add_happening(time, "went", f"agent {agent.label} failed", (agent.label, time))
+            self._add_happening(time, "went", f"{self._name(agent.label)} failed", (agent.label, time))
 
     def _on_prepare(self, event: Prepare, time: float) -> None:
         self._strategies.setdefault(0, (time, event.strategy))
@@ -294,20 +332,21 @@ class Run:
     def _on_view(self, event: View, time: float) -> None:
         number, labels = event.number, frozenset(event.labels)
         last, previous = self._view
-        if number <= last:
+        is_restart = number == 1 < last and time > self._view_time  # all agents have begun anew, from a checkpoint
+        if not is_restart and (number <= last or time < self._view_time - _MAX_CLOCK_DIFFERENCE):
             return
-        self._view = number, labels
+        self._view, self._view_time = (number, labels), time
         for label in sorted(previous - labels):
             agent = self._agents.get(label)
             if agent is not None and agent.state == "trains":
                 agent.state = "gone"
                 self._add_happening(
-                    time, "went", f"the others continue without agent {label}: {event.why}", (number, label)
+                    time, "went", f"the others continue without {self._name(label)}: {event.why}", (label, time)
                 )
         for label in sorted(labels - previous) if previous else ():
             if label in self._agents:
                 self._agents[label].state = "trains"
-            self._add_happening(time, "came", f"agent {label} joined", (number, label))
+            self._add_happening(time, "came", f"{self._name(label)} joined", (label, time))
 
     def _on_checkpoint(self, event: Step, time: float) -> None:
         self._add_happening(time, "saved", f"saved a checkpoint of step {event.step:,}", event.step)
@@ -327,10 +366,11 @@ class Run:
         agent.last_pulse, agent.step, agent.memory = time, event.step, event.memory
         agent.ways = {label: LinkMetrics(*way) for label, way in event.ways.items()}
         sums: dict[str, float] = {name: getattr(event, name) for name in SUMS}
+        is_untrained = agent.joins_late and not agent.pulses  # its first loss is from before it received the model
         agent.add_pulse(time, sums | {"own": sums["computing"] + sums["data"]}, self._split_time(agent, sums))
         self._step = max(self._step, event.step)
         self._add_trained(event.trained, time)
-        if event.loss is not None:
+        if event.loss is not None and not is_untrained:
             self._loss.add(time, event.trained, event.loss)
         self._staleness = event.staleness or self._staleness
 

@@ -22,6 +22,7 @@ class AgentSnapshot(Struct, frozen=True, kw_only=True):
         lately: the same for the last seconds.
         sent: recent bytes per second.
         memory: bytes that its process uses.
+        host_name: the name of its machine in ``--hosts`` or in the cluster file; empty in other runs.
     """
 
     label: int
@@ -33,6 +34,7 @@ class AgentSnapshot(Struct, frozen=True, kw_only=True):
     lately: dict[str, float]
     sent: float
     memory: float
+    host_name: str = ""
 
 
 class Span(Struct, frozen=True):

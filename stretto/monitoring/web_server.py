@@ -71,10 +71,11 @@ class RunServer:
     Args:
         tail: reads the event log of this machine.
         live: agents may still write to it.
+        keeps_in: the file that ``tail`` reads. Events of other machines are appended to it, so a report has them too.
     """
 
-    def __init__(self, run: Run, tail: Tail | None, *, live: bool = True) -> None:
-        self._run, self._tail, self._live = run, tail, live
+    def __init__(self, run: Run, tail: Tail | None, *, live: bool = True, keeps_in: Path | None = None) -> None:
+        self._run, self._tail, self._live, self._keeps_in = run, tail, live, keeps_in
         self._lock = threading.Lock()
         self._damaged = 0
 
@@ -88,6 +89,10 @@ class RunServer:
 
     def add_lines(self, lines: bytes) -> None:
         """Add lines of another machine's event log."""
+        if self._keeps_in is not None and lines.endswith(b"\n"):
+            with suppress(OSError), self._keeps_in.open("ab", buffering=0) as file:
+                file.write(lines)
+                return
         with self._lock:
             for line in lines.splitlines():
                 event = read_event(line)

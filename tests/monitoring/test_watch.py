@@ -375,7 +375,7 @@ def test_other_machines_send_events_to_the_page(tmp_path: Path) -> None:
 
 
 def test_a_run_of_many_agents_and_steps_is_drawn_quickly() -> None:
-    """What a page is given stays small, however long a run was; its time is measured by ``make watching``."""
+    """What a page is given stays small; ``python -m benchmarks monitoring.costs`` measures its time."""
     told = Run("large")
     for agent in range(64):
         told.add_event(event("join", agent, 0.0, hosts=list(range(64))))
