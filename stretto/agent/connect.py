@@ -6,7 +6,9 @@ A server starts here too: it needs neither a model nor an optimizer, so it does 
 from __future__ import annotations
 
 import os
+import socket
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 
 import torch
 
@@ -14,6 +16,7 @@ from stretto import communicator
 from stretto.communicator import CommunicatorOptions
 from stretto.communicator.session import world_of
 from stretto.core import FIRST_SERVER, World
+from stretto.core.linux import usable_cores
 from stretto.core.logging import logger
 from stretto.errors import UsageError
 from stretto.launch.environment import LINKS_WITH_SERVERS, ProcessIdentity, read_server_identity
@@ -54,8 +57,12 @@ def connect(
         UsageError: the link cannot be used here.
         NetworkError: the coordinator or the other processes cannot be reached.
     """
-    tcp_socket = reserve_tcp(identity.port) if link == "grpc" else listen_tcp(port=identity.port)
-    control_socket = listen_tcp()
+    tcp_socket = listen_tcp(port=identity.port) if identity.port else _listen(identity, address)
+    if link == "grpc":
+        with tcp_socket:
+            port = tcp_socket.getsockname()[1]
+        tcp_socket = reserve_tcp(port if identity.port or identity.ports else 0)
+    control_socket = _listen(identity, address)
     unix_socket, unix_address = listen_unix()
     store = address if "://" in address else ""
     target = network_addresses.join(*parse_store_url(store).servers[0]) if store else address.split(",", maxsplit=1)[0]
@@ -99,6 +106,26 @@ def connect(
     )
 
 
+def _listen(identity: ProcessIdentity, coordinators: str) -> socket.socket:
+    """Listen at a free port of those that the process may use. The ports of coordinators stay free.
+
+    Raises:
+        UsageError: there is none.
+    """
+    if identity.ports is None:
+        return listen_tcp()
+    reserved = {address.rpartition(":")[2] for address in coordinators.split(",")}
+    ports = [port for port in identity.ports if str(port) not in reserved]
+    first = 2 * identity.local_rank  # so that the agents of a machine do not compete for the same ports
+    for port in ports[first:] + ports[:first]:
+        with suppress(UsageError):
+            return listen_tcp(port=port)
+    raise UsageError(
+        f"all ports from {identity.ports[0]} to {identity.ports[-1]} are in use, and each agent needs two; give a "
+        "larger range with --ports or STRETTO_PORTS"
+    )
+
+
 def choose_transport(link: str, world: World) -> str:
     """Return the link to use, where ``"auto"`` means shared memory on one machine and TCP otherwise.
 
@@ -138,7 +165,7 @@ def _share_cores(result: JoinResult, world: World) -> None:
     """
     participant = result.participant
     others_here = [m.uid for m in world.members if m.host == participant.host and m.uid != participant.uid]
-    threads = max(1, len(os.sched_getaffinity(0)) // (len(others_here) + 1))
+    threads = max(1, usable_cores() // (len(others_here) + 1))
     if others_here and torch.get_num_threads() > threads:
         if not any(m.host == participant.host and m.label < participant.label for m in world.members):
             logger.info(

@@ -15,6 +15,7 @@ from stretto.agent.agent import Agent
 from stretto.agent.connect import connect
 from stretto.checkpoint import Keep
 from stretto.checkpoint.saver import DEFAULT_INTERVAL, Saver
+from stretto.core.linux import require_linux
 from stretto.core.logging import logger
 from stretto.errors import TurnedAway, UnknownName, UsageError
 from stretto.launch.environment import LINKS, ProcessIdentity, read_identity
@@ -68,6 +69,7 @@ def join(
                 "replica='tensor=2'"
             )
         return _join_as_agent(read_identity(environ), link)
+    require_linux("stretto.join(replica=...)")
     from stretto.agent.replica_processes import (  # noqa: PLC0415  takes seconds, and few agents need it
         group_processes,
         join_replica,
@@ -118,6 +120,7 @@ def _join_as_agent(identity: ProcessIdentity, link: str | None, *, only_at_start
     is_alone = identity.size == 1 and not identity.servers
     if is_alone or identity.coordinator is None or identity.secret is None:
         return Agent(saver=saver)
+    require_linux("training with several agents")
     key = os.getpid(), identity.coordinator, identity.rank
     if key in _joined:
         raise UsageError(

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 
 import click
 
+from stretto.core.linux import require_linux
 from stretto.errors import StrettoError, UnknownName
 
 INTERRUPTED = 130
@@ -22,6 +23,11 @@ COMMANDS = {
     "train": "Train an example workload with several agents on this machine.",
     "predict": "Write the predictions of a trained model for a file.",
     "run": "Run your own training script in several agents.",
+    "status": "Show the state of a run on several hosts.",
+    "logs": "Print the output of a run on several hosts.",
+    "attach": "Follow a run on several hosts again.",
+    "add": "Add machines to a run on several hosts.",
+    "stop": "Stop a run on several hosts.",
     "server": "Run a parameter server.",
     "federate": "Run the server of a federated training.",
     "compare": "Train with several strategies and compare the results.",
@@ -35,6 +41,8 @@ COMMANDS = {
     "simulate": "Test strategies in simulated runs with random faults.",
     "lab": "Emulate a network of hosts on this machine.",
 }
+PORTABLE_COMMANDS = ("codecs", "predict", "strategies")
+"""The commands that also work on macOS and Windows."""
 
 
 class _Commands(click.Group):
@@ -44,6 +52,8 @@ class _Commands(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command:
         if cmd_name not in COMMANDS:
             raise UnknownName("command", cmd_name, COMMANDS)
+        if cmd_name not in PORTABLE_COMMANDS:
+            require_linux(f"stretto {cmd_name}")
         command: click.Command = getattr(importlib.import_module(f"stretto.cli.{cmd_name}"), cmd_name)
         return command
 

@@ -17,7 +17,9 @@ from typing import Final
 
 import click
 
+from stretto.core.event_log import EventLog
 from stretto.errors import DataError
+from stretto.launch.state_folder import state_folder
 
 KEPT: Final = 20
 """Number of event logs to keep; older ones are deleted."""
@@ -27,7 +29,7 @@ KEPT_MODELS: Final = 5
 
 def folder() -> Path:
     """Returns the folder of the event logs."""
-    return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state", "stretto", "runs")
+    return state_folder() / "runs"
 
 
 def begin(name: str) -> dict[str, str]:
@@ -51,6 +53,13 @@ def begin(name: str) -> dict[str, str]:
         )
         return {}
     return {"STRETTO_TRACE": str(path)}
+
+
+def name_host(environ: Mapping[str, str], name: str, labels: range) -> None:
+    """Writes to the event log of a run which agents this machine has."""
+    if path := environ.get("STRETTO_TRACE") or os.environ.get("STRETTO_TRACE"):
+        with EventLog(Path(path), -1) as log:
+            log.event("host", host=name, labels=list(labels))
 
 
 def model_path(log: Path) -> Path:

@@ -14,7 +14,7 @@ from click.core import ParameterSource
 
 import stretto
 from stretto.errors import UnknownName, UsageError
-from stretto.launch.environment import LINKS, LINKS_WITH_SERVERS
+from stretto.launch.environment import LINKS, LINKS_WITH_SERVERS, parse_ports
 from stretto.launch.local import LaunchOptions
 
 if TYPE_CHECKING:
@@ -92,6 +92,17 @@ def launch_options(command: Callable[..., Any]) -> Callable[..., Any]:
     return command
 
 
+def host_setup(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Adds the options that say where a project is on the hosts."""
+    same = "for all hosts, or with HOST= for one. [default: as here, or as in the run]"
+    python = click.option("--python", multiple=True, metavar="[HOST=]PATH", help=f"The Python with Stretto, {same}")
+    folder = click.option("--folder", multiple=True, metavar="[HOST=]PATH", help=f"The working folder, {same}")
+    copy = click.option(
+        "--copy", is_flag=True, help="Copy the current folder to the hosts first, without what .gitignore names."
+    )
+    return python(folder(copy(command)))
+
+
 def to_launch_options(
     agents: int,
     *,
@@ -99,6 +110,7 @@ def to_launch_options(
     min_agents: int | None,
     checkpoint: str | None,
     checkpoint_every: float | None,
+    ports: str | None = None,
 ) -> LaunchOptions:
     """Checks the values of :func:`launch_options` for a run with ``agents`` agents.
 
@@ -113,8 +125,10 @@ def to_launch_options(
         raise UsageError(f"--checkpoint-every {checkpoint_every:g}: give more than 0 seconds")
     if checkpoint_every is not None and checkpoint is None:
         raise UsageError("--checkpoint-every says how often to save; give --checkpoint PATH too, to say where")
+    if ports is not None:
+        parse_ports(ports)
     return LaunchOptions(
-        restarts=restarts, min_agents=min_agents, checkpoint=checkpoint, checkpoint_every=checkpoint_every
+        restarts=restarts, min_agents=min_agents, checkpoint=checkpoint, checkpoint_every=checkpoint_every, ports=ports
     )
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from stretto.cli import _event_logs, _output
+from stretto.cli import _output, _runs_on_hosts
 from stretto.errors import DataError
 from stretto.monitoring import Run, Tail, page
 from stretto.monitoring.export import chrome_trace, send_opentelemetry, write_tensorboard
@@ -29,22 +29,23 @@ FORMATS = {"html": ".html", "chrome": ".json", "tensorboard": "", "opentelemetry
     show_default=True,
     help="chrome writes a trace for ui.perfetto.dev; opentelemetry sends to $OTEL_EXPORTER_OTLP_ENDPOINT.",
 )
-def report(run: str | None, out: Path | None, kind: str) -> None:
+@_runs_on_hosts.finding_options
+def report(run: str | None, out: Path | None, kind: str, hosts: str | None, ssh: str | None) -> None:
     """Write a report of RUN: loss, strategy changes, time spent, network traffic, agents that joined or left.
 
-    RUN is an event log, or part of the name of a run on this machine. The default is the newest run. If the agents ran
-    on several machines, concatenate their event logs first.
+    RUN is an event log, or part of the name of a run. The default is the newest run. Of a run with --hosts, the events
+    are fetched from all hosts. For other runs on several machines, concatenate their event logs first.
     """
-    path = _event_logs.find(run)
-    tail, state = Tail(path), Run(path.stem)
-    events = [event for event in tail.read_new() if state.add_event(event)]
-    tail.close()
+    with _runs_on_hosts.event_log(run, hosts, ssh) as (name, path):
+        tail, state = Tail(path), Run(name)
+        events = [event for event in sorted(tail.read_new(), key=lambda event: event["wall"]) if state.add_event(event)]
+        tail.close()
     if not state.has_agents:
         raise DataError(
-            f"{path} has no events of any agent; start the run with stretto run, or with STRETTO_TRACE=run.jsonl"
+            f"{name} has no events of any agent; start the run with stretto run, or with STRETTO_TRACE=run.jsonl"
         )
     snapshot = state.snapshot(damaged=tail.damaged)
-    target = out or Path(path.stem + FORMATS[kind])
+    target = out or Path(name + FORMATS[kind])
     try:
         if kind == "html":
             target.write_text(page(snapshot), encoding="utf-8")

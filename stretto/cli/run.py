@@ -1,7 +1,8 @@
 """``stretto run SCRIPT``: runs a training script in several agents.
 
 The agents run on this machine, on the machines of a cluster file, on hosts reached over ssh, or on a Ray cluster. With
-``--web`` the first machine serves a live page of the run, and the other machines send their events to it.
+``--web`` this command serves a live page of the run; in a cluster the first machine does, and the others send it their
+events.
 """
 
 from __future__ import annotations
@@ -11,16 +12,21 @@ import os
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
 import click
 
-from stretto.cli import _event_logs, _options, _output
+from stretto import monitoring
+from stretto.cli import _event_logs, _options, _output, _runs_on_hosts
+from stretto.cli._runs_on_hosts import say
 from stretto.errors import UsageError
 from stretto.launch.cluster_file import Cluster, Machine, read_cluster
-from stretto.launch.local import run_agents, run_host
+from stretto.launch.hosts import launcher
+from stretto.launch.hosts.run import Job, Run
+from stretto.launch.local import line_handler, run_agents, run_host
+from stretto.launch.process_poller import LineHandler
 
 DEFAULT_AGENTS = 4
 
@@ -46,31 +52,27 @@ def serve_page(
     if port is None:
         yield
         return
-    from stretto.monitoring import Run, RunServer, Tail, forward_events, serve  # noqa: PLC0415
-
     trace = environ.get("STRETTO_TRACE") or os.environ.get("STRETTO_TRACE")
     if not trace:
         raise UsageError("--web shows the event log of the run, which is off; set STRETTO_TRACE to a file")
     path = Path(trace)
     path.touch(0o600)
+    own_log = path if "STRETTO_TRACE" in environ else None  # a file of the user may be shared by all machines
+    source = monitoring.RunServer(monitoring.Run(path.stem), monitoring.Tail(path), keeps_in=own_log)
     if cluster is None:
-        with serve(RunServer(Run(path.stem), Tail(path)), port=port) as address:
-            _print_message(f"watch this run at {address}")
+        with monitoring.serve(source, port=port) as address:
+            say(f"watch this run at {address}")
             yield
         return
     token = hashlib.blake2b(cluster.read_secret().encode(), digest_size=12, person=b"stretto page").hexdigest()
     first = cluster.hosts[0]
     if machine is not None and machine.host == first:
-        with serve(RunServer(Run(path.stem), Tail(path)), "", port, token) as address:
-            _print_message(f"watch this run at {address.replace('127.0.0.1', first.address, 1)}")
+        with monitoring.serve(source, "", port, token) as address:
+            say(f"watch this run at {address.replace('127.0.0.1', first.address, 1)}")
             yield
         return
-    with forward_events(path, f"http://{first.address}:{port}/", token, _print_message):
+    with monitoring.forward_events(path, f"http://{first.address}:{port}/", token, say):
         yield
-
-
-def _print_message(line: str) -> None:
-    click.echo(f"stretto: {line}", err=True)
 
 
 @click.command(context_settings={"allow_interspersed_args": False})
@@ -93,10 +95,15 @@ def _print_message(line: str) -> None:
 )
 @click.option("--hosts", metavar="A:2,B:2", help="Start agents on these hosts over ssh; here two on each.")
 @click.option("--ssh", default="ssh", show_default=True, help="The ssh command for --hosts, with its options.")
+@_options.host_setup
+@click.option("--detach", is_flag=True, help="Return when the hosts have started; see stretto status, logs and stop.")
+@click.option("--ports", metavar="FIRST-LAST", help="Listen only at these TCP ports, for a firewall. [default: any]")
 @click.option(
     "--on", metavar="ray[://HOST:PORT]", help="Start agents on a Ray cluster; --agents 4:16 means from 4 to 16 agents."
 )
-@click.option("--web", type=int, metavar="PORT", help="Serve a live page of the run on this port of the first machine.")
+@click.option(
+    "--web", type=int, metavar="PORT", help="Serve a live page on this port; of the first machine with --cluster."
+)
 @click.option("--module", "-m", is_flag=True, help="SCRIPT is the name of a module, as for python -m.")
 @_options.launch_options
 @_options.json
@@ -111,6 +118,10 @@ def run(
     coordinator: str | None,
     hosts: str | None,
     ssh: str,
+    python: tuple[str, ...],
+    folder: tuple[str, ...],
+    copy: bool,
+    detach: bool,
     on: str | None,
     web: int | None,
     module: bool,
@@ -128,11 +139,15 @@ def run(
     stretto run --agents 4 -m project.train           the same for a module
     stretto run --hosts a:2,b:2 train.py              two agents on each of two hosts
     stretto run --cluster cluster.toml train.py       on every machine of the file
+
+    A run with --hosts goes on without this command; see stretto status, logs, attach, add and stop.
     """
     _output.check_json(json)
     _options.check_link(link)
     _options.check_servers(servers, link)
-    if not module and not Path(script).is_file():
+    if hosts is None:
+        _refuse_options({"--python": python, "--folder": folder, "--copy": copy, "--detach": detach}, "needs --hosts")
+    if not module and not folder and not Path(script).is_file():
         raise UsageError(f"there is no script {script}; options of stretto go before the script, its own after it")
     on_line = _output.printer(_output.console(json)) if json == "-" else None
     command = [sys.executable, *["-m"] * module, script, *arguments]
@@ -141,13 +156,20 @@ def run(
     if sum(value is not None for value in places.values()) > 1:
         raise UsageError(f"{', '.join(places)}: each says where the agents run; give only one of them")
     least, most = _options.parse_agent_range(agents or str(DEFAULT_AGENTS), allow_range=on is not None)
-    if hosts is not None or on is not None:
-        if servers or coordinator is not None or web is not None:
-            raise UsageError("--servers, --coordinator and --web do not work with --hosts or --on; leave them out")
-        if hosts is not None:
-            size, code = _run_over_ssh(command, hosts, ssh, agents, link, launch_options)
-        else:
-            size, code = most, _run_on_ray(command, on or "", least, most, link, launch_options)
+    if hosts is not None:
+        _refuse_options({"--servers": servers, "--coordinator": coordinator}, "does not work with --hosts")
+        _refuse_options({"--web": detach and web is not None}, "ends with this command, unlike stretto watch --web")
+        _refuse_options({"--agents": agents}, "does not work with --hosts, which says how many agents each host has")
+        found = launcher.parse_hosts(hosts, python, folder)
+        size = sum(one.agents for one in found)
+        options = _options.to_launch_options(size, **launch_options)
+        job = Job(script=script, arguments=arguments, is_module=module, link=link, options=options)
+        planned = launcher.plan_run(job, found, ssh, copies=copy, say=say)
+        code = _run_on_hosts(planned, line_handler(on_line), web, detaches=detach)
+    elif on is not None:
+        others = {"--servers": servers, "--coordinator": coordinator, "--web": web is not None}
+        _refuse_options(others | {"--ports": launch_options["ports"]}, "does not work with --on")
+        size, code = most, _run_on_ray(command, on, least, most, link, launch_options)
     elif cluster is None:
         if host is not None:
             raise UsageError("--host names a machine of a cluster file; give --cluster FILE too")
@@ -166,17 +188,13 @@ def run(
             )
         _check_joined(script, size, code, environ)
     else:
-        if coordinator is not None:
-            raise UsageError(f"{cluster} already names the coordinator; leave --coordinator out")
-        if agents is not None:
-            raise UsageError(f"{cluster} says how many agents each machine has; leave --agents out")
-        if servers:
-            raise UsageError(f"{cluster} lists the servers in its [server] table; leave --servers out")
-        machines = read_cluster(Path(cluster))
+        machines = _read_cluster(cluster, agents, servers, coordinator)
         size, servers = machines.size, len(machines.servers)
         _options.check_servers(servers, link)
         machine = machines.machine(host) if host else machines.this_machine()
         environ = _event_logs.begin(name) | {"STRETTO_SUMMARY": "1"}
+        if machine.host is not None:
+            _event_logs.name_host(environ, machine.host.name, machines.ranks_of(machine.host.name))
         with serve_page(web, environ, machines, machine):
             code = run_host(
                 command,
@@ -194,28 +212,48 @@ def run(
     sys.exit(code)
 
 
+def _read_cluster(path: str, agents: str | None, servers: int, coordinator: str | None) -> Cluster:
+    """Reads a cluster file, and refuses the options that it replaces."""
+    if coordinator is not None:
+        raise UsageError(f"{path} already names the coordinator; leave --coordinator out")
+    if agents is not None:
+        raise UsageError(f"{path} says how many agents each machine has; leave --agents out")
+    if servers:
+        raise UsageError(f"{path} lists the servers in its [server] table; leave --servers out")
+    return read_cluster(Path(path))
+
+
 def _check_joined(script: str, size: int, code: int, environ: Mapping[str, str]) -> None:
     """Warns if the processes have trained without each other."""
     if code == 0 and size > 1 and _event_logs.has_no_agent(environ):
-        _print_message(
+        say(
             f"{script} has not called stretto.join(), so each of {size} processes ran all of it by itself; to train "
             "one model together, call it, or use a class of stretto.integrations"
         )
 
 
-def _run_over_ssh(
-    command: Sequence[str], hosts: str, shell: str, agents: str | None, link: str, launch_options: dict[str, Any]
-) -> tuple[int, int]:
-    """Runs the agents over ssh; returns their number and the exit code."""
-    from stretto.launch import remote  # noqa: PLC0415
+def _run_on_hosts(planned: Run, show: LineHandler, web: int | None, *, detaches: bool) -> int:
+    """Starts a run on its hosts, and follows it unless it ``detaches``; returns the exit code."""
+    if (tie := launcher.describe_tie(planned, is_attached=not detaches)) is not None:
+        say(tie)
+    if detaches:
+        launcher.start_detached(planned)
+        say(f"{planned.name} is running; see stretto status, logs, attach and stop")
+        return 0
+    with ExitStack() as stack:
+        if web is not None:
+            events = stack.enter_context(_runs_on_hosts.gathered_events(planned, None, is_new=True))
+            source = monitoring.RunServer(monitoring.Run(planned.name), monitoring.Tail(events))
+            say(f"watch this run at {stack.enter_context(monitoring.serve(source, port=web))}")
+        say(f"{planned.name} starts; Ctrl-C stops it, and it goes on if you close this terminal")
+        return launcher.attach(planned, show, is_new=True)
 
-    if agents is not None:
-        raise UsageError("--hosts says how many agents each host has; leave --agents out")
-    found = remote.parse_hosts(hosts)
-    size = sum(host.agents for host in found)
-    return size, remote.run_on_hosts(
-        command, found, shell=shell, link=link, options=_options.to_launch_options(size, **launch_options)
-    )
+
+def _refuse_options(options: Mapping[str, object], problem: str) -> None:
+    """Raises UsageError if one of these options is given."""
+    for name, value in options.items():
+        if value:
+            raise UsageError(f"{name} {problem}; leave it out")
 
 
 def _run_on_ray(

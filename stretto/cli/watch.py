@@ -15,7 +15,8 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from stretto.cli import _event_logs, _output
+from stretto.cli import _output, _runs_on_hosts
+from stretto.core.redaction import redact
 from stretto.errors import DataError, NetworkError
 from stretto.monitoring import AgentSnapshot, Run, RunServer, Snapshot, Tail, serve
 
@@ -33,25 +34,26 @@ _NARROW: Final = 72
 @click.option("--web", is_flag=True, help="Serve a web page and print its address.")
 @click.option("--host", default="127.0.0.1", show_default=True, help="Address to serve on; 0.0.0.0 means all.")
 @click.option("--port", default=0, help="Port to serve on. [default: any free port]")
-def watch(run: str | None, web: bool, host: str, port: int) -> None:
+@_runs_on_hosts.finding_options
+def watch(run: str | None, web: bool, host: str, port: int, hosts: str | None, ssh: str | None) -> None:
     """Show the live state of RUN: loss, strategy changes, each agent's speed and what it waits for.
 
-    RUN is an event log, part of the name of a run on this machine, or the address of a page that `stretto watch --web`
+    RUN is an event log, part of the name of a run, or the address of a page that `stretto watch --web`
     or `stretto run --web` serves. The default is the newest run. Ctrl-C stops watching; the run continues.
     """
     console = _output.console(None)
     if run is not None and run.startswith(("http://", "https://")):
         _show(console, lambda: _fetch(run))
         return
-    path = _event_logs.find(run)
-    source = RunServer(Run(path.stem), Tail(path))
-    if not web:
-        _show(console, source.snapshot)
-        return
-    with serve(source, host, port) as address:
-        console.print(f"watch {path.stem} at {address}; Ctrl-C stops the server")
-        while True:
-            time.sleep(_UPDATE_INTERVAL)
+    with _runs_on_hosts.event_log(run, hosts, ssh) as (name, path):
+        source = RunServer(Run(name), Tail(path))
+        if not web:
+            _show(console, source.snapshot)
+            return
+        with serve(source, host, port) as address:
+            console.print(f"watch {name} at {address}; Ctrl-C stops the server")
+            while True:
+                time.sleep(_UPDATE_INTERVAL)
 
 
 def _fetch(address: str) -> Snapshot:
@@ -62,9 +64,9 @@ def _fetch(address: str) -> Snapshot:
         with urlopen(Request(url), timeout=10) as answer:
             return msgspec.json.decode(answer.read(), type=Snapshot)
     except (URLError, OSError) as e:
-        raise NetworkError(f"cannot read {address} ({getattr(e, 'reason', e)}); the run may have ended") from e
+        raise NetworkError(f"cannot read {redact(address)} ({getattr(e, 'reason', e)}); the run may have ended") from e
     except msgspec.DecodeError as e:
-        raise DataError(f"{address} is not a page of stretto; give the address that stretto printed") from e
+        raise DataError(f"{redact(address)} is not a page of stretto; give the address that stretto printed") from e
 
 
 def _show(console: Console, read: Callable[[], Snapshot]) -> None:
@@ -135,16 +137,19 @@ def _table(agents: list[AgentSnapshot], width: int) -> Table:
     narrow = width < _NARROW
     table = Table(box=None, pad_edge=False)
     table.add_column("agent", justify="right", style="cyan")
+    host_width = max((len(agent.host_name) for agent in agents), default=0)
+    if host_width:
+        table.add_column("host")
     for name in ("step", "steps/s") if narrow else ("step", "steps/s", "sent/s", "memory"):
         table.add_column(name, justify="right")
     table.add_column("time spent")
-    columns = max(10, width - (26 if narrow else 48))
+    columns = max(10, width - (26 if narrow else 48) - (max(4, host_width) + 2 if host_width else 0))
     for agent in agents:
         numbers = [f"{agent.step:,}", f"{agent.speed:.3g}"]
         if not narrow:
             numbers += [_output.megabytes(agent.sent), _output.megabytes(agent.memory)]
         bar = _bar(agent, columns) if agent.state in ("trains", "left") else Text(agent.state, style="red")
-        table.add_row(str(agent.label), *numbers, bar)
+        table.add_row(str(agent.label), *([Text(agent.host_name)] if host_width else []), *numbers, bar)
     return table
 
 

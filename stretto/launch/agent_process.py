@@ -10,12 +10,14 @@ import signal
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
+from pathlib import Path
 from typing import Final
 
 from stretto.core import FIRST_SERVER, name_of
 from stretto.errors import ActingFailed, NetworkError
 from stretto.launch.output import HeldTraceback, Pipe
 from stretto.launch.process_groups import ProcessGroup
+from stretto.membership.standing import Standing, load_standing
 
 QUICK_DEATH_SECONDS: Final = 10.0
 """An agent that dies sooner after its start may do so after every start."""
@@ -133,6 +135,8 @@ class ProcessRun:
         self.description = f"ended with exit code {code}"
         if code < 0:
             self.outcome, self.description = Outcome.KILLED, f"was killed by {signal.Signals(-code).name}"
+        elif code - 128 in (signal.SIGINT, signal.SIGTERM):  # it has saved a checkpoint first
+            self.outcome, self.description = Outcome.KILLED, f"was stopped by {signal.Signals(code - 128).name}"
         elif code > 0:
             error = self.held_traceback.first_error() or ""
             self.outcome = Outcome.DISCONNECTED if _NETWORK_ERROR_LINE.match(error) else Outcome.FAILED
@@ -148,6 +152,7 @@ class AgentProcess:
         run: its current, or latest, process.
         restarts: its restart policy.
         restart_at: when it is to be restarted, if it is.
+        joins_late: whether the others were training already when it was first started.
     """
 
     label: int
@@ -156,6 +161,23 @@ class AgentProcess:
     run: ProcessRun
     restarts: RestartPolicy
     restart_at: float | None = None
+    joins_late: bool = False
+
+    @property
+    def is_latecomer(self) -> bool:
+        """Whether its current process has to receive the model from the others."""
+        return self.joins_late or self.restarts.deaths > 0
+
+    @property
+    def standing(self) -> Standing | None:
+        """What the membership of its current process has reported last."""
+        return load_standing(Path(self.environ["STRETTO_STATE"]), self.label)
+
+    @property
+    def has_left(self) -> bool:
+        """Whether its current process has left the training in good order."""
+        standing = self.standing
+        return standing is not None and standing.state == "left"
 
     @property
     def name(self) -> str:

@@ -44,6 +44,7 @@ class ProcessIdentity:
         servers: number of parameter servers.
         is_server: whether this process is a parameter server.
         port: where a server is reached; 0 for any port.
+        ports: the ports from which the process chooses its others; None for any.
         coordinator: one address, or several separated by commas. Those of one host are where it may be.
         hosts_coordinator: whether this process starts the coordinator if there is none.
         trace: file for the event log.
@@ -59,6 +60,7 @@ class ProcessIdentity:
     servers: int = 0
     is_server: bool = False
     port: int = 0
+    ports: range | None = None
     local_rank: int = 0
     coordinator: str | None = None
     hosts_coordinator: bool = False
@@ -129,11 +131,27 @@ def parse_coordinators(text: str) -> list[str]:
     return coordinators
 
 
+def parse_ports(text: str, source: str = "--ports ") -> range:
+    """Return the ports of a range, with both ends.
+
+    >>> parse_ports("29400-29419")
+    range(29400, 29420)
+
+    Raises:
+        UsageError: the text is no range of ports.
+    """
+    found = re.fullmatch(r"([0-9]{1,5})-([0-9]{1,5})", text)
+    if found is None or not 0 < int(found[1]) < int(found[2]) < 1 << 16:
+        raise UsageError(f"{source}{text} is no range of ports; write the first and the last, such as 29400-29419")
+    return range(int(found[1]), int(found[2]) + 1)
+
+
 def _read_common(env: Mapping[str, str]) -> dict[str, Any]:
     """Return the settings that have the same variables under every launcher."""
     return {
         "link": env.get("STRETTO_LINK"),
         "interface": env.get("STRETTO_INTERFACE"),
+        "ports": parse_ports(env["STRETTO_PORTS"], "STRETTO_PORTS=") if env.get("STRETTO_PORTS") else None,
         "trace": _path(env, "STRETTO_TRACE"),
         "trace_rounds": env.get("STRETTO_TRACE_ROUNDS") == "1",
         "state": _path(env, "STRETTO_STATE"),

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from stretto.core import FIRST_SERVER
+from stretto.core.redaction import redact
 from stretto.errors import UsageError
 from stretto.launch.agent_process import RestartPolicy
 from stretto.launch.cluster_file import Cluster, Machine
@@ -35,12 +36,21 @@ class LaunchOptions:
         min_agents: so many agents may continue without a majority.
         checkpoint, checkpoint_every: where the run is saved, and after how many seconds each time. If no agent is left,
             all are restarted from there.
+        ports: the ports at which agents listen, such as ``29400-29419``; None for any.
     """
 
     restarts: int | None = None
     min_agents: int | None = None
     checkpoint: str | None = None
     checkpoint_every: float | None = None
+    ports: str | None = None
+
+    @property
+    def stop_notice(self) -> str:
+        """What the user is told when the run is stopped."""
+        if self.checkpoint is None:
+            return "stopping; the run has no --checkpoint, so only what the script saves itself is kept"
+        return "stopping; the agents save a checkpoint first (a second Ctrl-C ends them at once)"
 
     def environment(self) -> dict[str, str]:
         """Return the variables by which agents read these options."""
@@ -48,6 +58,7 @@ class LaunchOptions:
             "STRETTO_MIN_AGENTS": self.min_agents,
             "STRETTO_CHECKPOINT": self.checkpoint,
             "STRETTO_CHECKPOINT_EVERY": self.checkpoint_every,
+            "STRETTO_PORTS": self.ports,
         }
         return {name: str(value) for name, value in values.items() if value is not None}
 
@@ -105,7 +116,7 @@ def run_agents(
     if coordinator is not None and secret is None:
         raise UsageError(f"the agents need the secret of the coordinator at {coordinator}; pass it as secret")
     secret = secret or new_secret()
-    show_line = _line_handler(on_line)
+    show_line = line_handler(on_line)
     piped, agents_elsewhere = size + servers > 1 or on_line is not None, size > agents
     servers_elsewhere = servers > len(server_ports)
 
@@ -116,6 +127,7 @@ def run_agents(
             agents_elsewhere=agents_elsewhere,
             servers_elsewhere=servers_elsewhere,
             restarts=options.restarts,
+            stop_notice=options.stop_notice,
         ) as run:
             address = store or coordinator or ""
             if coordinator is None or hosts_coordinator:
@@ -123,7 +135,7 @@ def run_agents(
                     _coordinator_request(coordinator, size, servers, secret, options, store or "")
                 )
                 address = address or started
-            common = _environment(environ, address, size, servers, secret, link, interface, run.folder, options)
+            common = agent_environment(environ, address, size, servers, secret, link, interface, run.folder, options)
             for number, port in server_ports.items():
                 own = {"STRETTO_SERVER": str(number), "STRETTO_SERVER_PORT": str(port)}
                 run.start(FIRST_SERVER + number, _SERVER_COMMAND, with_import_path(common | own))
@@ -148,9 +160,8 @@ def _restart_from_checkpoint(attempt: Callable[[], int], options: LaunchOptions,
             restarts = restarts.after_death(time.monotonic() - started_at)
             if restarts.refusal is not None:
                 raise
-            show_line(
-                f"stretto: {e.what}; all are {restarts}, to continue from the checkpoint {options.checkpoint}", True
-            )
+            place = redact(options.checkpoint or "")
+            show_line(f"stretto: {e.what}; all are {restarts}, to continue from the checkpoint {place}", True)
         time.sleep(restarts.delay)
 
 
@@ -199,7 +210,7 @@ def _coordinator_request(
     )
 
 
-def _environment(
+def agent_environment(
     extra: Mapping[str, str] | None,
     coordinator: str,
     size: int,
@@ -210,6 +221,7 @@ def _environment(
     state: Path,
     options: LaunchOptions,
 ) -> dict[str, str]:
+    """Return the variables that all agents of this machine get; see :func:`run_agents`."""
     defaults = {"OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"}
     own = {
         "STRETTO_COORDINATOR": coordinator,
@@ -226,7 +238,8 @@ def _environment(
     return defaults | dict(os.environ) | dict(extra or {}) | own
 
 
-def _line_handler(on_line: Callable[[str], None] | None) -> LineHandler:
+def line_handler(on_line: Callable[[str], None] | None) -> LineHandler:
+    """Return what shows a line: ``on_line``, or else standard output and error."""
     if on_line is None:
         return print_line
     return lambda line, is_error: on_line(line)

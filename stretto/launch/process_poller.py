@@ -43,6 +43,8 @@ class ProcessPoller:
         self.show = show
         self.hide_errors = False
         """Whether standard error is read but not shown, because all processes are being ended."""
+        self.extra_hold_seconds = 0.0
+        """How much longer than usual the traceback of a running process is held back."""
         self._on_signal = on_signal
         self._runs: list[ProcessRun] = []
         self._shown_tracebacks: dict[str, ProcessRun] = {}
@@ -51,7 +53,7 @@ class ProcessPoller:
     def __enter__(self) -> Self:
         self._cleanup = self._stack.enter_context(CleanupProcess())
         self._selector = self._stack.enter_context(selectors.DefaultSelector())
-        self._selector.register(self._stack.enter_context(_signal_socket(self._on_signal)), selectors.EVENT_READ)
+        self._selector.register(self._stack.enter_context(_signal_socket()), selectors.EVENT_READ)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -86,7 +88,9 @@ class ProcessPoller:
         """Wait briefly for events, and return the processes that have exited."""
         for key, _ in self._selector.select(_POLL_SECONDS):
             if key.data is None:
-                os.read(key.fd, 64)
+                for number in os.read(key.fd, 64):
+                    if number != signal.SIGCHLD:
+                        self._on_signal(number)
             else:
                 self._read_pipe(*key.data)
         ended = [run for run in self._runs if run.is_running and run.group.has_exited()]
@@ -99,7 +103,7 @@ class ProcessPoller:
         for run in list(self._runs):
             if run.is_running:
                 since = run.held_traceback.held_since
-                if not self.hide_errors and since is not None and now - since > _HOLD_SECONDS:
+                if not self.hide_errors and since is not None and now - since > _HOLD_SECONDS + self.extra_hold_seconds:
                     self.show_traceback(run)
             elif run.group.is_gone() or now - run.ended_at > _LINGER_SECONDS:
                 self._read_remaining(run)
@@ -160,18 +164,16 @@ class ProcessPoller:
 
 
 @contextlib.contextmanager
-def _signal_socket(on_signal: Callable[[int], None]) -> Iterator[socket.socket]:
-    """Handle SIGINT and SIGTERM, and yield a socket that becomes readable then, and when a child exits. Python allows
-    this only in the main thread.
+def _signal_socket() -> Iterator[socket.socket]:
+    """Handle SIGINT, SIGTERM and SIGCHLD, and yield a socket from which their numbers can be read. Python allows this
+    only in the main thread.
     """
     read, write = socket.socketpair()
     write.setblocking(False)
 
     def handle(number: int, frame: FrameType | None) -> None:
-        if number != signal.SIGCHLD:
-            on_signal(number)
         with contextlib.suppress(BlockingIOError):
-            write.send(b"\0")
+            write.send(bytes([number]))
 
     with read, write:
         if threading.current_thread() is not threading.main_thread():

@@ -13,6 +13,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
+from stretto.core.optional_packages import needs_packages
 from stretto.errors import ScriptFailed, TurnedAway, UsageError
 from stretto.launch.agent_process import Outcome, RestartPolicy
 from stretto.launch.output import print_line
@@ -157,8 +158,6 @@ class Agent:
 
 def _load() -> Any:
     os.environ.setdefault("RAY_DEDUP_LOGS", "0")  # (show equal lines of several agents)
-    try:
+    with needs_packages("--on ray", "ray"):
         import ray  # noqa: PLC0415
-    except ImportError:
-        raise UsageError("--on ray needs Ray: pip install 'stretto[ray]'") from None
     return ray

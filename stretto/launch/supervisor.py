@@ -11,6 +11,8 @@
 * In a restarted agent such a failure may be due to the restart alone (for example because a file exists already): the
   traceback is shown, and it counts as one more death.
 * When an agent ends, its communicator has a moment to say goodbye to the others.
+* SIGINT or SIGTERM stops the run. Each training process gets SIGTERM, and time to save a checkpoint, for which it needs
+  its communicator, its data loaders and the servers. A second signal kills all at once.
 
 Servers are supervised like agents. They end by themselves when all agents have left; if no agent was left to tell them,
 they are terminated here.
@@ -20,6 +22,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import math
 import os
 import signal
 import time
@@ -28,12 +31,13 @@ from pathlib import Path
 from typing import Final, Self
 
 from stretto.core import name_of
-from stretto.errors import NetworkError, ScriptFailed, TurnedAway
+from stretto.errors import DataError, NetworkError, ScriptFailed, TurnedAway
 from stretto.launch.agent_process import AgentProcess, Outcome, ProcessRun, RestartPolicy
 from stretto.launch.process_poller import LineHandler, ProcessPoller
 from stretto.membership.coordinator_process import CoordinatorHandle, CoordinatorOptions, with_import_path
-from stretto.membership.leader import MODEL_LOST
+from stretto.membership.leader import CONTINUES_WITH, MODEL_LOST, WAITS_FOR
 from stretto.membership.next_view import describe_members
+from stretto.membership.standing import save_standing
 
 _CAUSE_SECONDS: Final = 1.0
 """How long to wait for the cause when the first agent to fail only lost another one."""
@@ -41,6 +45,14 @@ _SAME_FAULT_SECONDS: Final = 3.0
 """Delay of a restart after an environment has failed. If all agents fail within it, the run ends instead."""
 _TERMINATE_SECONDS: Final = 1.2
 """Time between SIGTERM and SIGKILL; everything ends within 2 s."""
+_SAVE_SECONDS: Final = 300.0
+"""How long agents may take to save a checkpoint when the run is stopped."""
+SAME_SIGNAL_SECONDS: Final = 1.0
+"""Schedulers and ``timeout`` may send SIGTERM twice within this time, to the process and to its group."""
+_WAITING_NOTICE_SECONDS: Final = 3.0
+"""Delay of a line that says for whom the training waits. It is dropped if an error turns out to be the cause."""
+_HOLD_ELSEWHERE_SECONDS: Final = 8.0
+"""Further time for an agent with a traceback to exit, if agents elsewhere may fail with the same one."""
 _IDLE_SERVER_SECONDS: Final = 15.0
 """How long servers may run after all agents have ended."""
 _LATE_RESTART_SECONDS: Final = 60.0
@@ -65,6 +77,12 @@ class Supervisor:
         agents_elsewhere: whether other launchers run agents of the same run.
         servers_elsewhere: whether other launchers run servers of it.
         restarts: how often an agent may be restarted; None for no limit.
+        stop_notice: what to tell the user when a signal stops the run.
+
+    Attributes:
+        signal: the signal that has stopped the run, if one has.
+        is_model_lost: whether the leader has reported that all agents with the model have died.
+        unsaved: an agent that has finished its training, and could not write its last checkpoint.
     """
 
     def __init__(
@@ -75,9 +93,16 @@ class Supervisor:
         agents_elsewhere: bool = False,
         servers_elsewhere: bool = False,
         restarts: int | None = None,
+        stop_notice: str = "",
     ) -> None:
         self._show, self._poller = show, ProcessPoller(self._on_line, self._on_signal)
-        self._is_model_lost = False
+        self._poller.extra_hold_seconds = _HOLD_ELSEWHERE_SECONDS * agents_elsewhere
+        self.is_model_lost = False
+        self.signal: int | None = None
+        self._signaled_at = 0.0
+        self._stop_notice = stop_notice
+        self._waiting_notices: list[tuple[float, str]] = []
+        self.unsaved: AgentProcess | None = None
         self._last_death: AgentProcess | None = None
         self._piped = piped
         self._agents_elsewhere = agents_elsewhere
@@ -89,9 +114,8 @@ class Supervisor:
         self._ended_with_it: list[AgentProcess] = []
         self._coordinator: ProcessRun | None = None
         self._coordinator_handle = CoordinatorHandle()
-        self._signal: int | None = None
-        self._ending_since: float | None = None
-        self._kill_after = _TERMINATE_SECONDS
+        self._is_ending = self._is_saving = False
+        self._kill_at = math.inf
         self._servers_terminated = False
         self._stack = contextlib.ExitStack()
 
@@ -108,9 +132,29 @@ class Supervisor:
         """A folder that is private to this launch, and removed with it."""
         return self._poller.folder
 
-    def start_coordinator(self, request: CoordinatorOptions) -> str:
+    @property
+    def agents(self) -> Sequence[AgentProcess]:
+        """The agents and servers."""
+        return self._agents
+
+    @property
+    def has_coordinator(self) -> bool:
+        """Whether the coordinator was started here, and is still running."""
+        return self._coordinator is not None and self._coordinator.is_running
+
+    @property
+    def error(self) -> ScriptFailed | None:
+        """The failure for which all agents are ended, if there is one."""
+        return None if self._failed_agent is None else self._failure_error(self._failed_agent)
+
+    @property
+    def saving_error(self) -> DataError | None:
+        """The error for :attr:`unsaved`."""
+        return None if self.unsaved is None else DataError(f"{self.unsaved.name} could not save its last checkpoint")
+
+    def start_coordinator(self, request: CoordinatorOptions, *, guarded: bool = False) -> str:
         """Start a coordinator and return its address. If agents elsewhere need it, it runs on even if this launcher is
-        killed.
+        killed, unless it is ``guarded``.
 
         Raises:
             UsageError: its port is in use, or its address is not this machine's.
@@ -119,42 +163,81 @@ class Supervisor:
         self._coordinator = self._poller.start(
             handle.command(),
             with_import_path(os.environ),
-            guarded=not self._run_is_shared,
+            guarded=guarded or not self._run_is_shared,
             descriptors=[handle.child_descriptor],
         )
         return handle.configure(request)
 
-    def start(self, label: int, command: Sequence[str], environ: Mapping[str, str]) -> None:
-        """Start an agent, or a server (:data:`stretto.core.FIRST_SERVER`)."""
+    def start(
+        self, label: int, command: Sequence[str], environ: Mapping[str, str], *, joins_late: bool = False
+    ) -> None:
+        """Start an agent, or a server (:data:`stretto.core.FIRST_SERVER`).
+
+        An agent that ``joins_late`` is treated like one that was restarted.
+        """
         run = self._start_process(label, command, environ)
-        self._agents.append(AgentProcess(label, command, environ, run, self._restarts))
+        self._agents.append(AgentProcess(label, command, environ, run, self._restarts, joins_late=joins_late))
+
+    def begin_without(self, label: int) -> None:
+        """Tell the coordinator not to wait for an agent that will not come."""
+        self._coordinator_handle.begin_without(label)
+
+    def has_given_up(self, agent: AgentProcess) -> bool:
+        """Return whether an agent has ended, and is not restarted."""
+        return not agent.is_running and agent.restart_at is None and agent not in self._disconnected
+
+    def poll(self) -> None:
+        """Wait briefly for output and for exits, and do what is due."""
+        for run in self._poller.poll():
+            if self._is_saving:
+                self._on_exit_while_saving(run)
+            elif not self._is_ending:
+                self._on_exit(run)
+        now = time.monotonic()
+        self._poller.check_timeouts(now)
+        self._check_timeouts(now)
+
+    def stop(self) -> None:
+        """Let the agents save a checkpoint and exit."""
+        if self._is_ending:
+            return
+        self._begin_to_end(_SAVE_SECONDS)
+        self._is_saving = True
+        for agent in self._training_agents:
+            if agent.is_running:
+                os.kill(agent.run.group.pgid, signal.SIGTERM)
+
+    def terminate(self) -> None:
+        """End all processes within a moment, without showing their errors."""
+        if self._is_saving or not self._is_ending:
+            self._begin_to_end(_TERMINATE_SECONDS)
+            self._is_saving, self._poller.hide_errors = False, True
+            self._signal_all(signal.SIGTERM)
 
     def wait(self) -> int:
         """Wait until all agents, and those elsewhere that need our coordinator, have ended; return the exit code."""
         while not self._is_over():
-            for run in self._poller.poll():
-                if self._ending_since is None:
-                    self._on_exit(run)
-            now = time.monotonic()
-            self._poller.check_timeouts(now)
-            self._check_timeouts(now)
+            self.poll()
         self._report_ended_agents()
-        if self._signal is not None:
-            return 128 + self._signal
-        if self._failed_agent is not None:
-            raise self._failure_error(self._failed_agent)
+        if self.saving_error is not None and self.error is None:
+            raise self.saving_error
+        if self.signal is not None:
+            return 128 + self.signal
+        if self.error is not None:
+            raise self.error
         return 0
 
     def _is_over(self) -> bool:
         if not all(agent.is_over for agent in self._agents):
             return False
-        if self._ending_since is not None or not self._run_is_shared or self._coordinator is None:
+        if self._is_ending or not self._run_is_shared or self._coordinator is None:
             return True
         self._coordinator_handle.release()
         return self._coordinator.is_gone
 
     def _start_process(self, label: int, command: Sequence[str], environ: Mapping[str, str]) -> ProcessRun:
         prefix = f"{name_of(label).removeprefix('agent ')}| " if self._piped else ""
+        save_standing(Path(environ["STRETTO_STATE"]), label, None)
         return self._poller.start(command, environ, prefix=prefix, piped=self._piped)
 
     @property
@@ -165,10 +248,28 @@ class Supervisor:
         self._poller.show(f"stretto: {line}", True)
 
     def _on_line(self, line: str, is_error: bool) -> None:
-        if is_error and MODEL_LOST in line and not self._agents_elsewhere and self._last_death is not None:
-            self._is_model_lost = True
+        if is_error and MODEL_LOST in line and (self._agents_elsewhere or self._last_death is not None):
+            self.is_model_lost = True
+            if self._agents_elsewhere:
+                self._waiting_notices.append((time.monotonic(), line))
+        elif is_error and f"stretto: {WAITS_FOR} " in line:
+            self._waiting_notices.append((time.monotonic(), line))
         else:
+            if f"stretto: {CONTINUES_WITH} " in line:
+                self._waiting_notices.clear()
             self._show(line, is_error)
+
+    def _show_waiting_notices(self, now: float) -> None:
+        if any(agent.is_running and agent.run.held_traceback.held_since is not None for agent in self._agents):
+            return
+        while self._waiting_notices and now - self._waiting_notices[0][0] > _WAITING_NOTICE_SECONDS:
+            self._show(self._waiting_notices.pop(0)[1], True)
+
+    def _on_exit_while_saving(self, run: ProcessRun) -> None:
+        if run.outcome is Outcome.FAILED:
+            self._poller.show_traceback(run)
+        if run.exit_code == DataError.exit_code:
+            self.unsaved = next((agent for agent in self._training_agents if agent.run is run), self.unsaved)
 
     def _on_exit(self, run: ProcessRun) -> None:
         if run is self._coordinator:
@@ -183,9 +284,11 @@ class Supervisor:
                 self._disconnected.append(agent)
             case Outcome.FAILED if agent.is_server and run.exit_code == NetworkError.exit_code:
                 self._disconnected.append(agent)
-            case Outcome.FAILED if agent.restarts.deaths and run.exit_code == TurnedAway.exit_code:
+            case Outcome.FAILED if run.exit_code == DataError.exit_code and agent.has_left:
+                self.unsaved = agent  # the others may still save the model
+            case Outcome.FAILED if agent.is_latecomer and run.exit_code == TurnedAway.exit_code:
                 self._poller.show_traceback(run)
-            case Outcome.FAILED if agent.restarts.deaths or run.has_failed_to_act:
+            case Outcome.FAILED if agent.is_latecomer or run.has_failed_to_act:
                 self._poller.show_traceback(run)
                 self._handle_death(agent)
             case Outcome.FAILED:
@@ -209,7 +312,7 @@ class Supervisor:
         elif (refusal := agent.restarts.refusal) is not None:
             self._print(f"{event}; {refusal}, and the others go on without it")
             if not agent.is_server:
-                self._coordinator_handle.begin_without(agent.label)
+                self.begin_without(agent.label)
         else:
             self._print(f"{event}; {agent.restarts}")
             agent.restart_at = run.ended_at + max(agent.restarts.delay, _SAME_FAULT_SECONDS * run.has_failed_to_act)
@@ -224,17 +327,20 @@ class Supervisor:
 
     def _check_timeouts(self, now: float) -> None:
         """Do what is due by now."""
-        if self._ending_since is None:
+        if not self._is_ending:
             self._handle_disconnected(now)
-        if self._ending_since is None and self._is_model_lost and self._last_death is not None:
+        if not self._is_ending and self.is_model_lost and not self._agents_elsewhere and self._last_death is not None:
             self._end_with_failure(self._last_death)
             self._ended_with_it = []  # (they had no model, and only waited)
-        if self._ending_since is None:
+        if not self._is_ending:
+            self._show_waiting_notices(now)
             self._restart_agents(now)
             self._kill_late_agents(now)
             self._end_idle_servers(now)
-        elif now - self._ending_since > self._kill_after:
+        elif now >= self._kill_at:
             self._signal_all(signal.SIGKILL)
+        elif self._is_saving and all(agent.is_over for agent in self._training_agents):
+            self.terminate()
 
     def _handle_disconnected(self, now: float) -> None:
         """Treat an agent that lost the others as dead after a moment, unless the failure of another agent ended the run
@@ -244,7 +350,7 @@ class Supervisor:
             self._no_agent_runs() or now - self._disconnected[0].run.ended_at > _CAUSE_SECONDS
         ):
             self._handle_death(self._disconnected[0])
-            if self._ending_since is not None:
+            if self._is_ending:
                 return
             del self._disconnected[0]
 
@@ -295,7 +401,7 @@ class Supervisor:
         if failed_agent.run.outcome is Outcome.FAILED and (error := failed_agent.run.held_traceback.last_error()):
             self._print(f"{failed_agent.name} failed: {error.removeprefix('stretto.errors.')}")
         self._poller.show_traceback(failed_agent.run)
-        self._end_all(time.monotonic())
+        self.terminate()
 
     def _report_ended_agents(self) -> None:
         """Print which agents were ended. Known only at the end, because an agent may have finished just when the signal
@@ -306,19 +412,21 @@ class Supervisor:
             self._print(f"{describe_members(labels)} ended because {self._failed_agent.name} failed")
 
     def _on_signal(self, number: int) -> None:
-        if self._signal is not None:
-            self._kill_after = 0.0
-        self._signal = number
-        self._end_all(time.monotonic())
+        now = time.monotonic()
+        if self.signal is None:
+            self.signal, self._signaled_at = number, now
+            if self._stop_notice and not self._is_ending:
+                self._print(self._stop_notice)
+            self.stop()
+        elif number == signal.SIGINT or now - self._signaled_at > SAME_SIGNAL_SECONDS:
+            self._kill_at = now
 
-    def _end_all(self, now: float) -> None:
-        if self._ending_since is not None:
-            return
-        self._ending_since = now
-        self._poller.hide_errors = True
+    def _begin_to_end(self, seconds: float) -> None:
+        """Restart nobody from now on, and kill what is left after ``seconds``."""
+        self._is_ending = True
+        self._kill_at = min(self._kill_at, time.monotonic() + seconds)
         for agent in self._agents:
             agent.restart_at = None
-        self._signal_all(signal.SIGTERM)
 
     def _signal_all(self, number: signal.Signals) -> None:
         for agent in self._agents:

@@ -22,7 +22,7 @@ from support.launched_scripts import (
     wait_until,
 )
 
-from stretto.errors import ScriptFailed, UsageError
+from stretto.errors import DataError, ScriptFailed, UsageError
 from stretto.launch.local import LaunchOptions, run_agents
 
 pytestmark = pytest.mark.slow
@@ -268,3 +268,64 @@ def test_invalid_launches_raise_usage_errors() -> None:
         run_agents(script("pass"), 0)
     with pytest.raises(UsageError, match=r"secret of the coordinator at 10\.0\.0\.1:29400"):
         run_agents(script("pass"), 2, coordinator="10.0.0.1:29400")
+
+
+SAVES_SLOWLY = """
+import signal, time
+def save(*_):
+    open(f"{folder}/saving-{rank}", "w").close()
+    while not os.path.exists(f"{folder}/saved"): time.sleep(0.01)
+    print("saved with", "its child" if communicator.poll() is None else "no child", file=sys.stderr)
+    sys.exit(143)
+signal.signal(signal.SIGTERM, save)
+"""
+
+
+@pytest.mark.parametrize("is_impatient", [False, True])
+def test_a_signal_gives_agents_time_to_save_and_a_second_one_ends_them(
+    tmp_path: Path, is_impatient: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("stretto.launch.supervisor._TERMINATE_SECONDS", 0.0)
+    monkeypatch.setattr("stretto.launch.process_poller._LINGER_SECONDS", 0.0)
+    command = script(RANK, COMMUNICATOR, SAVES_SLOWLY, pid_writer(tmp_path), "time.sleep(600)")
+
+    def interrupt() -> None:
+        wait_until(lambda: len(list(tmp_path.glob("[0-9]*"))) == 2)
+        os.kill(os.getpid(), signal.SIGINT)
+        wait_until(lambda: len(list(tmp_path.glob("saving-*"))) == 2)
+        os.kill(os.getpid(), signal.SIGINT) if is_impatient else (tmp_path / "saved").touch()
+
+    lines: list[str] = []
+    other = threading.Thread(target=interrupt)
+    other.start()
+    assert run_agents(command, 2, options=LaunchOptions(checkpoint="runs/1"), on_line=lines.append) == 130
+    other.join()
+    assert lines[0].startswith("stretto: stopping; the agents save a checkpoint first")
+    assert sorted(lines[1:]) == ([] if is_impatient else ["0| saved with its child", "1| saved with its child"])
+
+
+def test_that_the_training_waits_is_not_said_if_an_error_is_the_cause(tmp_path: Path) -> None:
+    act = (
+        f"import sys, time\ngate = {str(tmp_path / 'gate')!r}\n"
+        "if rank == 0: print('stretto: training waits for agent 1', file=sys.stderr); open(gate, 'w')\n"
+        "if rank == 0: time.sleep(600)\n"
+        "while not os.path.exists(gate): time.sleep(0.01)\nraise ValueError('the cause')\n"
+    )
+    lines: list[str] = []
+    with pytest.raises(ScriptFailed):
+        run_agents(script(RANK, act), 2, on_line=lines.append)
+    assert lines[0] == "stretto: agent 1 failed: ValueError: the cause" and "waits" not in "".join(lines)
+
+
+def test_an_agent_that_cannot_save_its_last_checkpoint_ends_no_other_one(tmp_path: Path) -> None:
+    act = (
+        f"import sys, time\ngate = {str(tmp_path / 'gate')!r}\n"
+        "if rank == 1:\n"
+        """    open(os.environ['STRETTO_STATE'] + '/standing-1', 'w').write('{"state": "left", "view": 1}')\n"""
+        "    open(gate, 'w'); sys.exit(5)\n"
+        "while not os.path.exists(gate): time.sleep(0.01)\ntime.sleep(0.3); print('model saved')\n"
+    )
+    lines: list[str] = []
+    with pytest.raises(DataError, match="agent 1 could not save its last checkpoint"):
+        run_agents(script(RANK, act), 2, on_line=lines.append)
+    assert lines == ["0| model saved"]

@@ -1,0 +1,55 @@
+"""A tiny training whose final weights show how often each sample has entered them: ``python tally.py EPOCHS``.
+
+``tally`` is a parameter with a few cells for each epoch and sample. Training a sample moves one of its cells, chosen at
+random. So the check does not depend on Stretto's own account of the samples.
+
+In its working folder, each agent writes its step to ``step``, and at the end its result to ``result.json``. It raises
+an error if there is a file ``bad``, and hurries through the remaining epochs if there is a file ``hurry``.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import random
+import sys
+import time
+from pathlib import Path
+from typing import Final
+
+import torch
+
+import stretto
+
+SAMPLES: Final = 600
+BATCH_SIZE: Final = 4
+STEP_SECONDS: Final = 0.2
+_CELLS: Final = 4
+
+
+def main(epochs: int) -> None:
+    model = torch.nn.ParameterDict({"tally": torch.zeros(epochs, SAMPLES, _CELLS)})
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    dice = random.SystemRandom()
+    agent = stretto.join()
+    agent.prepare(model, optimizer)
+    loader = agent.shard((torch.arange(SAMPLES),), batch_size=BATCH_SIZE)
+    for epoch in range(epochs):
+        for (samples,) in loader:
+            time.sleep(0 if Path("hurry").exists() else STEP_SECONDS)
+            if Path("bad").exists():
+                raise ValueError("a bad sample")
+            cells = torch.tensor([dice.randrange(_CELLS) for _ in samples], dtype=torch.long)
+            model["tally"][epoch, samples, cells].mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            Path("step.new").write_text(f"{agent.steps} {agent.size}")
+            Path("step.new").replace("step")
+    tally = model["tally"].detach()
+    wrong = int(((tally != 0).sum(2) != 1).sum())
+    digest = hashlib.sha256(tally.numpy().tobytes()).hexdigest()[:12]
+    Path("result.json").write_text(json.dumps({"wrong": wrong, "digest": digest}))
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]))

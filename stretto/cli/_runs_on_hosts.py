@@ -1,0 +1,82 @@
+"""Options of the commands for a run on several hosts, and the event logs of all its hosts as one."""
+
+from __future__ import annotations
+
+import contextlib
+import tempfile
+import threading
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import IO, Any
+
+import click
+
+from stretto.cli import _event_logs
+from stretto.errors import DataError
+from stretto.launch.hosts.client import RunClient
+from stretto.launch.hosts.launcher import find_run
+from stretto.launch.hosts.run import Run
+from stretto.launch.hosts.run_folder import known_runs
+from stretto.monitoring.follow import read_event
+
+_Command = Callable[..., Any]
+
+
+def say(line: str) -> None:
+    click.echo(f"stretto: {line}", err=True)
+
+
+def finding_options(command: _Command) -> _Command:
+    """Adds the options that find a run which this machine does not know."""
+    hosts = click.option("--hosts", metavar="HOST", help="Ask this host for the run, if it was started elsewhere.")
+    ssh = click.option("--ssh", help="The ssh command, with its options. [default: that of the run]")
+    return hosts(ssh(command))
+
+
+@contextlib.contextmanager
+def event_log(name: str | None, hosts: str | None, ssh: str | None) -> Iterator[tuple[str, Path]]:
+    """Yields the name and the event log of a run, here or on hosts; see :func:`stretto.cli._event_logs.find`."""
+    run = find_run(name, hosts, ssh) if hosts is not None else _run_on_hosts(name)
+    if run is None:
+        path = _event_logs.find(name)
+        yield path.stem, path
+    else:
+        with gathered_events(run, ssh) as path:
+            yield run.name, path
+
+
+def _run_on_hosts(name: str | None) -> Run | None:
+    """Returns the newest run with this name, if that is a run on hosts. Names begin with the time of the start."""
+    run = next((run for run in known_runs() if (name or "") in run.name), None)
+    if run is None or (name is not None and Path(name).is_file()):
+        return None
+    with contextlib.suppress(DataError):
+        return run if run.name > _event_logs.find(name).name else None
+    return run
+
+
+@contextlib.contextmanager
+def gathered_events(run: Run, ssh: str | None, *, is_new: bool = False) -> Iterator[Path]:
+    """Yields a temporary file with the events of all hosts. It grows as long as the context is open."""
+    stop = threading.Event()
+    with contextlib.ExitStack() as stack:
+        file = stack.enter_context(tempfile.TemporaryFile(buffering=0))  # without a name, so that no signal leaves it
+        client = stack.enter_context(RunClient(run, ssh, stream="events.jsonl"))
+        if not is_new:
+            _write(file, sorted(client.catch_up(), key=lambda one: (read_event(one[1].encode()) or {}).get("wall", 0)))
+            for error in client.errors.values():
+                say(f"some events are missing. {error}")
+
+        def gather() -> None:
+            while not stop.is_set():
+                _write(file, client.receive())
+
+        thread = threading.Thread(target=gather, name="stretto-events", daemon=True)
+        thread.start()
+        stack.callback(thread.join)
+        stack.callback(stop.set)
+        yield Path(f"/proc/self/fd/{file.fileno()}")
+
+
+def _write(file: IO[bytes], lines: list[tuple[int, str]]) -> None:
+    file.write("".join(f"{line}\n" for _, line in lines).encode())

@@ -1,0 +1,33 @@
+"""``stretto add``: adds machines to a run on several hosts."""
+
+from __future__ import annotations
+
+import click
+
+from stretto.cli import _options, _runs_on_hosts
+from stretto.launch.hosts import launcher
+
+
+@click.command()
+@click.argument("new", metavar="HOST[:AGENTS],...")
+@click.argument("run", required=False)
+@_options.host_setup
+@_runs_on_hosts.finding_options
+def add(
+    new: str,
+    run: str | None,
+    python: tuple[str, ...],
+    folder: tuple[str, ...],
+    copy: bool,
+    hosts: str | None,
+    ssh: str | None,
+) -> None:
+    """Add machines to RUN while it trains. Their agents receive the model from the others.
+
+    RUN is part of the name of a run that `stretto run --hosts` has started. It is needed if several may be running.
+    Python and the folder are by default those of the run's first host.
+    """
+    found = launcher.find_run(run, hosts, ssh, is_only=True)
+    added = launcher.parse_hosts(new, (found.hosts[0].python, *python), (found.hosts[0].folder, *folder))
+    found = launcher.add_hosts(found, added, ssh, copies=copy, say=_runs_on_hosts.say)
+    _runs_on_hosts.say(f"{found.name} has {found.size} agents now; stretto status shows when the new ones train")

@@ -1,0 +1,23 @@
+"""``stretto attach``: follows a run on several hosts again, as the command that started it did."""
+
+from __future__ import annotations
+
+import sys
+
+import click
+
+from stretto.cli import _runs_on_hosts
+from stretto.launch.hosts import launcher
+from stretto.launch.output import print_line
+
+
+@click.command()
+@click.argument("run", required=False)
+@_runs_on_hosts.finding_options
+def attach(run: str | None, hosts: str | None, ssh: str | None) -> None:
+    """Show the output of RUN until it ends, and start the hosts that have rebooted.
+
+    RUN is part of the name of a run that `stretto run --hosts` has started; the default is the newest one. Ctrl-C stops
+    the run. Ctrl-\\ and closing the terminal do not. The command exits with the exit code of the run.
+    """
+    sys.exit(launcher.attach(launcher.find_run(run, hosts, ssh), print_line, ssh))

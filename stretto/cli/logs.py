@@ -1,0 +1,48 @@
+"""``stretto logs``: prints the output of a run on several hosts."""
+
+from __future__ import annotations
+
+from datetime import datetime
+
+import click
+
+from stretto.cli import _runs_on_hosts
+from stretto.errors import NetworkError
+from stretto.launch.hosts import launcher
+from stretto.launch.hosts.client import RunClient
+from stretto.launch.hosts.run import Run
+from stretto.launch.hosts.run_folder import Line
+from stretto.launch.output import print_line
+
+
+@click.command()
+@click.argument("run", required=False)
+@click.option("--follow", "-f", is_flag=True, help="Go on until the run ends. Ctrl-C does not stop the run.")
+@_runs_on_hosts.finding_options
+def logs(run: str | None, follow: bool, hosts: str | None, ssh: str | None) -> None:
+    """Print what RUN has printed on all its hosts, in the order of time.
+
+    RUN is part of the name of a run that `stretto run --hosts` has started; the default is the newest one.
+    """
+    with RunClient(launcher.find_run(run, hosts, ssh), ssh, stream="output.log") as client:
+        lines = sorted(client.catch_up(), key=lambda one: Line.parse(one[1]).time or "never")
+        _print(client.run, lines)
+        if len(client.errors) == len(client.contacts):
+            raise NetworkError(". ".join(map(str, client.errors.values())))
+        for error in client.errors.values():
+            _runs_on_hosts.say(f"some lines are missing. {error}")
+        while follow and not client.is_over:
+            lines = client.receive()
+            _print(client.run, lines)
+    if client.run.outcome is not None:
+        for text in (*client.run.outcome.cause, f"stretto: {client.run.name} {launcher.describe_outcome(client.run)}"):
+            print_line(text, False)
+
+
+def _print(run: Run, lines: list[tuple[int, str]]) -> None:
+    width = max(len(host.name) for host in run.hosts)
+    for index, text in lines:
+        line = Line.parse(text)
+        if line.kind != "cause":
+            time = datetime.fromisoformat(line.time).astimezone().strftime("%H:%M:%S") if line.time else ""
+            print_line(f"{time:8} {run.hosts[index].name:{width}} {line.text}", False)

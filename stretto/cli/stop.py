@@ -1,0 +1,21 @@
+"""``stretto stop``: stops a run on several hosts."""
+
+from __future__ import annotations
+
+import click
+
+from stretto.cli import _runs_on_hosts
+from stretto.launch.hosts import launcher
+from stretto.launch.output import print_line
+
+
+@click.command()
+@click.argument("run", required=False)
+@click.option("--now", is_flag=True, help="Do not wait for a last checkpoint.")
+@_runs_on_hosts.finding_options
+def stop(run: str | None, now: bool, hosts: str | None, ssh: str | None) -> None:
+    """Stop RUN on all its hosts. Agents that write checkpoints save one first.
+
+    RUN is part of the name of a run that `stretto run --hosts` has started. It is needed if several may be running.
+    """
+    launcher.stop(launcher.find_run(run, hosts, ssh, is_only=True), print_line, ssh, at_once=now)

@@ -1,0 +1,164 @@
+"""The connections of a launcher to all hosts of a run. They are made again whenever they break."""
+
+from __future__ import annotations
+
+import contextlib
+import queue
+import socket
+import threading
+from dataclasses import dataclass
+from typing import Final, Self
+
+from stretto.launch.hosts.requests import Follow, Update
+from stretto.launch.hosts.run import HostStatus, Message, Run
+from stretto.launch.hosts.run_folder import RunFolder, Stream
+from stretto.launch.hosts.ssh import HostError, Session
+
+_POLL_SECONDS: Final = 0.25
+_RETRY_SECONDS: Final = 3.0
+_RETRY_REFUSED_SECONDS: Final = 300.0
+"""Frequent logins that fail could get this machine banned."""
+
+
+@dataclass(frozen=True, slots=True)
+class Contact:
+    """The latest news of a host.
+
+    Attributes:
+        error: why it cannot be reached, if it cannot.
+        is_running: whether it has a supervisor.
+        status: what the supervisor has said.
+        is_current: whether all its lines so far were received.
+        knows_outcome: whether it knows that the run has ended.
+    """
+
+    error: HostError | None = None
+    is_running: bool = False
+    status: HostStatus | None = None
+    is_current: bool = False
+    knows_outcome: bool = False
+
+
+class RunClient:
+    """Follows a run. A context manager, for one thread.
+
+    Args:
+        ssh: the ssh command; by default that of the run.
+        stream, offset: which lines to receive; see :meth:`~stretto.launch.hosts.run_folder.RunFolder.read`.
+        supervises: whether to start supervisors that are not running, and to tell them which hosts cannot be reached.
+        is_new: whether the hosts do not know the run yet.
+
+    Attributes:
+        run: what is known about the run.
+        contacts: by the index of the host.
+    """
+
+    def __init__(
+        self,
+        run: Run,
+        ssh: str | None = None,
+        *,
+        stream: Stream | None = None,
+        offset: int = 0,
+        supervises: bool = False,
+        is_new: bool = False,
+    ) -> None:
+        self.run = run
+        self.contacts: dict[int, Contact] = {}
+        self._ssh, self._stream, self._offset = ssh, stream, offset
+        self._supervises, self._creates = supervises, is_new
+        self._unreachable: frozenset[int] | None = None
+        self._news: queue.Queue[tuple[int, Update | HostError]] = queue.Queue(64)
+        self._closed = threading.Event()
+        self._sessions: dict[int, Session] = {}
+        self._threads: list[threading.Thread] = []
+
+    def __enter__(self) -> Self:
+        self._save()
+        self.update(self.run)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._closed.set()
+        while any(thread.is_alive() for thread in self._threads):
+            for session in list(self._sessions.values()):
+                session.interrupt()
+            with contextlib.suppress(queue.Empty):
+                self._news.get(timeout=0.02)
+
+    @property
+    def is_current(self) -> bool:
+        """Whether every host has sent all its lines so far, or cannot be reached."""
+        return all(contact.is_current or contact.error for contact in self.contacts.values())
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the run has ended on every host that can be reached."""
+        return self.run.outcome is not None and all(
+            contact.error or (contact.knows_outcome and contact.is_current and not contact.is_running)
+            for contact in self.contacts.values()
+        )
+
+    @property
+    def errors(self) -> dict[int, HostError]:
+        return {index: contact.error for index, contact in self.contacts.items() if contact.error is not None}
+
+    def update(self, run: Run) -> None:
+        """Merge another copy of the run into this one. The hosts learn of a change with the next request."""
+        before, self.run = self.run, self.run.merge(run)
+        if self.run != before:
+            self._save()
+        for index in range(len(self.contacts), len(self.run.hosts)):
+            self.contacts[index] = Contact()
+            self._threads.append(threading.Thread(target=self._follow, args=(index,), name="stretto-ssh", daemon=True))
+            self._threads[-1].start()
+
+    def receive(self) -> list[tuple[int, str]]:
+        """Wait briefly for news of a host. Return its new lines, each with the index of the host."""
+        try:
+            index, news = self._news.get(timeout=_POLL_SECONDS)
+        except queue.Empty:
+            return []
+        if isinstance(news, HostError):
+            self.contacts[index] = Contact(error=news)
+        else:
+            run, status = news.message.run, news.message.statuses.get(index)
+            self.contacts[index] = Contact(None, news.is_running, status, news.is_last, run.outcome is not None)
+            self._creates |= self._supervises and status is not None
+            self.update(run)
+        if self._supervises and is_further_machine(self.run):
+            self._unreachable = frozenset(self.errors)
+        return [] if isinstance(news, HostError) else [(index, line) for line in news.lines]
+
+    def catch_up(self) -> list[tuple[int, str]]:
+        """Return all lines that the hosts have so far."""
+        lines = []
+        while not self.is_current:
+            lines += self.receive()
+        return lines
+
+    def _save(self) -> None:
+        with contextlib.suppress(OSError):  # the hosts have their copies, which --hosts finds
+            RunFolder(self.run.name, None).save(self.run)
+
+    def _follow(self, index: int) -> None:
+        offset = self._offset
+        while not self._closed.is_set():
+            try:
+                with Session.of_run(self.run, index, self._ssh) as session:
+                    self._sessions[index] = session
+                    while not self._closed.is_set():
+                        message = Message(self.run, unreachable=self._unreachable)
+                        request = Follow(message, index, self._supervises, self._creates, self._stream, offset)
+                        update = session.ask(request, Update)
+                        offset = update.offset
+                        self._news.put((index, update))
+                        self._closed.wait(_POLL_SECONDS * update.is_last)
+            except HostError as e:
+                self._news.put((index, e))
+                self._closed.wait(_RETRY_REFUSED_SECONDS if e.is_refusal else _RETRY_SECONDS)
+
+
+def is_further_machine(run: Run) -> bool:
+    """Return whether this machine is none of the hosts. Only then it can tell a lost host from a broken connection."""
+    return all(host.machine != socket.gethostname() for host in run.hosts)

@@ -1,0 +1,147 @@
+"""The processes of one attempt on one host."""
+
+from __future__ import annotations
+
+import sys
+import time
+from typing import Final, Self
+
+from stretto.core.redaction import redact
+from stretto.launch.agent_process import AgentProcess
+from stretto.launch.hosts.run import AgentState, AgentStatus, HostStatus, Outcome
+from stretto.launch.hosts.run_folder import RunFolder
+from stretto.launch.hosts.situation import Situation
+from stretto.launch.local import agent_environment
+from stretto.launch.supervisor import NobodyLeft, Supervisor
+from stretto.membership.coordinator_process import PORT_TIMEOUT, CoordinatorOptions
+from stretto.membership.standing import save_given_up
+
+_MAX_CAUSE_LINES: Final = 200
+_STATES: Final[dict[str, AgentState]] = {
+    "member": "training",
+    "blocked": "blocked",
+    "outside": "joining",
+    "left": "leaving",
+}
+
+
+class HostAgents:
+    """The agents of host ``index`` in the current attempt, and its coordinator. A context manager.
+
+    Attributes:
+        key: identifies the attempt.
+        supervisor: starts and restarts the processes.
+    """
+
+    def __init__(self, situation: Situation, index: int, folder: RunFolder) -> None:
+        run = situation.run
+        self._index, self._folder, self.key = index, folder, run.attempt.key
+        self._votes, is_new = folder.begin_attempt(self.key)
+        self._is_founder = is_new and index in run.attempt.founders
+        self._is_started = False
+        self._cause: list[str] = []
+        self._given_up: frozenset[int] | None = None
+        self._absent: set[int] = set()
+        self.supervisor = Supervisor(
+            self._write_line, piped=True, agents_elsewhere=run.size > 1, restarts=run.job.options.restarts
+        )
+
+    def __enter__(self) -> Self:
+        self.supervisor.__enter__()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.supervisor.__exit__()
+
+    def follow(self, situation: Situation) -> None:
+        """Start the agents when there are others to train with, and tell them which votes they need not wait for."""
+        if not self._is_started:
+            self._start_if_possible(situation)
+        if situation.given_up != self._given_up:
+            self._given_up = situation.given_up
+            save_given_up(self._votes, self._given_up)
+
+    def begin_without(self, labels: range) -> None:
+        """Tell the coordinator, if it is here, not to wait for these agents."""
+        if self.supervisor.has_coordinator:
+            for label in set(labels) - self._absent:
+                self._absent.add(label)
+                self.supervisor.begin_without(label)
+
+    def status(self) -> HostStatus:
+        return HostStatus(
+            attempt=self.key,
+            agents=tuple(self._agent_status(agent) for agent in self.supervisor.agents),
+            coordinates=self.supervisor.has_coordinator,
+            is_model_lost=self.supervisor.is_model_lost,
+        )
+
+    def failure(self, host: str) -> Outcome | None:
+        """Return the end of the run if a script has failed here."""
+        error = self.supervisor.error
+        if error is None or isinstance(error, NobodyLeft):
+            return None
+        cause = self._cause[:1] + self._cause[1:][-_MAX_CAUSE_LINES:]
+        return Outcome(
+            kind="failed", exit_code=error.exit_code, wall=time.time(), reason=f"on {host}, {error}", cause=tuple(cause)
+        )
+
+    def _write_line(self, line: str, is_error: bool) -> None:
+        is_cause = is_error and self.supervisor.error is not None and not isinstance(self.supervisor.error, NobodyLeft)
+        if is_cause:
+            self._cause.append(line[:1000])
+        self._folder.write_line("cause" if is_cause else "err" if is_error else "out", line)
+
+    def _start_if_possible(self, situation: Situation) -> None:
+        run = situation.run
+        if situation.is_training:
+            self._start(situation, joins_late=True)
+        elif self._is_founder and run.attempt.first == self._index:
+            self._start_coordinator(situation)
+            self._start(situation, joins_late=False)
+        elif self._is_founder and situation.has_coordinator:
+            self._start(situation, joins_late=False)
+
+    def _start_coordinator(self, situation: Situation) -> None:
+        run = situation.run
+        if run.attempt.restarts.deaths:
+            place = redact(run.job.options.checkpoint or "")
+            self._write_line(
+                f"stretto: no agent is left that has the model; all are {run.attempt.restarts}, to continue from the "
+                f"checkpoint {place}",
+                True,
+            )
+        request = CoordinatorOptions(
+            num_agents=run.attempt.size,
+            secret=run.agent_secret,
+            host="",
+            port=run.hosts[self._index].join_port,
+            port_timeout=PORT_TIMEOUT,
+            min_agents=run.job.options.min_agents,
+            folder=str(self._votes),
+        )
+        self.supervisor.start_coordinator(request, guarded=True)
+
+    def _start(self, situation: Situation, *, joins_late: bool) -> None:
+        run, self._is_started = situation.run, True
+        job, labels = run.job, run.labels(self._index)
+        command = [sys.executable, *["-m"] * job.is_module, job.script, *job.arguments]
+        size = max(run.attempt.size, labels.stop)
+        extra = {"STRETTO_SUMMARY": "1"}
+        common = agent_environment(
+            extra, run.join_addresses, size, 0, run.agent_secret, job.link, None, self._votes, job.options
+        )
+        for local_rank, label in enumerate(labels):
+            own = {"STRETTO_RANK": str(label), "STRETTO_LOCAL_RANK": str(local_rank)}
+            self.supervisor.start(label, command, common | own, joins_late=joins_late)
+
+    def _agent_status(self, agent: AgentProcess) -> AgentStatus:
+        standing = agent.standing
+        view = standing.view if standing is not None else 0
+        if agent.has_succeeded or agent is self.supervisor.unsaved:
+            return AgentStatus(agent.label, "finished", view)
+        if not agent.is_running:
+            return AgentStatus(agent.label, "dead" if self.supervisor.has_given_up(agent) else "joining")
+        if standing is None:
+            return AgentStatus(agent.label, "joining" if agent.is_latecomer else "starting")
+        return AgentStatus(agent.label, _STATES[standing.state], view)

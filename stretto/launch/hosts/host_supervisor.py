@@ -1,0 +1,245 @@
+"""The supervisor of one host: a process of its own, without a terminal, that lasts as long as the run.
+
+* It starts the agents of its host, and restarts them (:mod:`stretto.launch.supervisor`).
+* If a script fails, it tells the other hosts, and all end.
+* If no agent of any host has the model, the first host in contact begins a new attempt from the checkpoint.
+* It says when a host is lost and when it is back, and starts the supervisor there again if ssh lets it.
+* SIGTERM means that its machine shuts down. Its agents save a checkpoint and exit, and the other hosts go on.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import sys
+import threading
+import time
+from time import monotonic
+from typing import Final
+
+from msgspec.structs import replace
+
+from stretto.core.event_log import EventLog
+from stretto.errors import NetworkError, ScriptFailed, StrettoError
+from stretto.launch.hosts.host_agents import HostAgents
+from stretto.launch.hosts.peers import LOST_SECONDS, Peers
+from stretto.launch.hosts.requests import Follow, Update
+from stretto.launch.hosts.run import Message, Outcome, Run, plan_attempt
+from stretto.launch.hosts.run_folder import RunFolder
+from stretto.launch.hosts.situation import Situation
+from stretto.launch.hosts.ssh import HostError, Session
+from stretto.membership.messages import COORDINATOR_LABEL
+
+_STEP_SECONDS: Final = 0.2
+_SETTLE_SECONDS: Final = 3.0
+"""How long the model must seem lost. By then the statuses of all hosts are newer than the last death."""
+_ABSENT_SECONDS: Final = 30.0
+"""How long the hosts wait for a missing one before they begin without it."""
+_LAST_HOPE_SECONDS: Final = 300.0
+"""The same before a run without checkpoints fails. The missing host may still have the model."""
+_FINISH_ALONE_SECONDS: Final = 60.0
+"""How long hosts that have finished wait if they are a minority. The others may still be training."""
+_ALONE_SECONDS: Final = 24 * 3600.0
+"""How long a minority that cannot train waits for the other hosts."""
+_REVIVE_INTERVAL: Final = 10.0
+
+
+class HostSupervisor:
+    """Supervises host ``index`` of a run."""
+
+    def __init__(self, folder: RunFolder, index: int, peers: Peers, events: EventLog) -> None:
+        self._folder, self._index, self._peers, self._events = folder, index, peers, events
+        self._saved: Run | None = None
+        self._since: dict[str, float] = {}
+        self._attempt_began = 0.0
+        self._lost: frozenset[int] = frozenset()
+        self._had_quorum = True
+        self._revivers: dict[int, threading.Thread] = {}
+        self._refusing: set[int] = set()
+        """Hosts that do not let this one log in."""
+
+    def run(self) -> None:
+        """Return when the run has ended, or when this process has got a signal."""
+        situation = self._peers.situation()
+        labels = list(situation.run.labels(self._index))
+        self._events.event("host", host=situation.run.hosts[self._index].name, labels=labels)
+        while self._run_attempt():
+            pass
+        if (outcome := self._save().outcome) is not None:
+            self._events.event("end", outcome=outcome.kind)
+
+    def _run_attempt(self) -> bool:
+        """Run the agents of the current attempt. Return whether another one follows."""
+        self._since.clear()
+        self._attempt_began = monotonic()
+        with HostAgents(self._peers.situation(), self._index, self._folder) as agents:
+            while True:
+                self._poll(agents)
+                run, situation = self._save(), self._peers.situation()
+                if agents.supervisor.signal is not None:
+                    if all(agent.is_over for agent in agents.supervisor.agents):
+                        return False
+                elif situation.run is not run:
+                    continue
+                elif run.outcome is not None:
+                    if self._end(agents, situation):
+                        return False
+                elif run.attempt.key != agents.key:
+                    return True
+                else:
+                    self._act(agents, situation)
+
+    def _poll(self, agents: HostAgents) -> None:
+        """Attend to the processes for a moment, and publish what has become of them."""
+        until = monotonic() + _STEP_SECONDS
+        while monotonic() < until:
+            agents.supervisor.poll()
+        run = self._peers.situation().run
+        name = run.hosts[self._index].name
+        if run.outcome is None and (failure := agents.failure(name)) is not None:
+            self._peers.update(replace(run, outcome=failure))
+        if (error := agents.supervisor.saving_error) is not None and agents.supervisor.signal is None:
+            self._peers.update(replace(run, saving_error=f"on {name}, {error}"))
+        if agents.supervisor.signal is None:  # a script that exits on the signal has not finished the training
+            self._peers.status = agents.status()
+        self._peers.dial_new_hosts()
+
+    def _save(self) -> Run:
+        run = self._peers.situation().run
+        if run != self._saved:
+            with contextlib.suppress(OSError):  # a full disk; the other hosts have their copies
+                self._folder.save(run)
+                self._saved = run
+        return run
+
+    def _end(self, agents: HostAgents, situation: Situation) -> bool:
+        """End the agents as the outcome requires. Return whether no host needs this one any more."""
+        run, supervisor = situation.run, agents.supervisor
+        assert run.outcome is not None
+        is_saving = run.outcome.kind == "stopped" and not run.ends_at_once
+        if is_saving:
+            supervisor.stop()
+        elif run.outcome.kind != "finished" or not any(one.is_running and one.has_left for one in supervisor.agents):
+            supervisor.terminate()
+        others = {agent.state for status in situation.statuses.values() for agent in status.agents}
+        is_needed = is_saving and supervisor.has_coordinator and others & {"training", "leaving"}
+        return all(agent.is_over for agent in supervisor.agents) and not is_needed
+
+    def _act(self, agents: HostAgents, situation: Situation) -> None:
+        run = situation.run
+        try:
+            agents.follow(situation)
+        except StrettoError as e:
+            self._fail(run, f"on {run.hosts[self._index].name}, {e}", e.exit_code)
+        for index in range(len(run.hosts)):
+            status = situation.statuses.get(index)
+            is_absent = self._has_lasted(f"absent {index}", status is None or not status.agents)
+            if situation.has_quorum and (is_absent or index not in run.attempt.founders):
+                agents.begin_without(run.labels(index))
+        self._report_hosts(situation)
+        self._revive_hosts(situation)
+        self._decide(situation)
+
+    def _has_lasted(self, name: str, holds: bool, seconds: float = _ABSENT_SECONDS) -> bool:
+        """Return whether a condition has held at every call for so many seconds."""
+        if not holds:
+            self._since.pop(name, None)
+        return holds and monotonic() - self._since.setdefault(name, monotonic()) >= seconds
+
+    def _decide(self, situation: Situation) -> None:
+        """End the run, or begin the next attempt, if it is time."""
+        run, has_quorum = situation.run, situation.has_quorum
+        patience = _ABSENT_SECONDS if run.job.options.checkpoint else _LAST_HOPE_SECONDS
+        is_first = self._index == min(situation.statuses)
+        states = {agent.state for status in situation.statuses.values() for agent in status.agents}
+        is_waiting = not has_quorum and ("blocked" in states or "training" not in states)
+        is_finished = self._has_lasted("finished", situation.is_finished, 0 if has_quorum else _FINISH_ALONE_SECONDS)
+        is_lost = self._has_lasted("lost", has_quorum and situation.is_model_lost, _SETTLE_SECONDS)
+        is_tired = self._has_lasted("patience", is_lost, 0 if situation.is_complete else patience)
+        if is_finished:
+            self._peers.update(replace(run, outcome=Outcome(kind="finished", exit_code=0, wall=time.time())))
+        elif is_tired and is_first:
+            self._restart(situation)
+        elif self._has_lasted("alone", is_waiting, _ALONE_SECONDS):
+            reason = f"{run.names(situation.lost)} did not come back within a day; start the run again"
+            self._fail(run, reason, NetworkError.exit_code)
+
+    def _restart(self, situation: Situation) -> None:
+        run = situation.run
+        restarts = run.attempt.restarts.after_death(monotonic() - self._attempt_began - _SETTLE_SECONDS)
+        lost = "no agent is left that has the model"
+        if run.job.options.checkpoint is None:
+            self._fail(run, f"{lost}; start the run again, with --checkpoint so that it can resume by itself")
+        elif restarts.refusal is not None:
+            self._fail(run, f"{lost}, and {restarts.refusal}; see stretto logs, and start the run again")
+        else:
+            self._peers.update(replace(run, attempt=plan_attempt(run.hosts, situation.statuses, restarts)))
+
+    def _fail(self, run: Run, reason: str, exit_code: int = ScriptFailed.exit_code) -> None:
+        outcome = Outcome(kind="failed", exit_code=exit_code, wall=time.time(), reason=reason)
+        self._peers.update(replace(run, outcome=outcome))
+
+    def _print(self, text: str) -> None:
+        self._folder.write_line("err", f"stretto: {text}")
+
+    def _report_hosts(self, situation: Situation) -> None:
+        """Say which hosts are lost or back. The first host in contact speaks for all."""
+        run, lost, own = situation.run, situation.lost, situation.run.hosts[self._index].name
+        back = self._lost - lost
+        is_speaker = self._index == min(situation.statuses.keys() - back)
+        if is_speaker and 2 * len(situation.statuses) >= len(run.hosts):
+            for index in sorted(lost - self._lost):
+                self._print(f"{run.hosts[index].name} is lost: {own} has not heard from it for {LOST_SECONDS:g} s")
+                self._events.event("host lost", host=run.hosts[index].name, by=own)
+        if is_speaker and 2 * (len(situation.statuses) - len(back)) >= len(run.hosts):
+            for index in sorted(back):
+                self._print(f"{run.hosts[index].name} is back")
+                self._events.event("host back", host=run.hosts[index].name, by=own)
+        is_cut_off = self._has_lasted("cut off", bool(lost) and not situation.has_quorum, LOST_SECONDS)
+        if is_speaker and is_cut_off and self._had_quorum:
+            self._print(f"{own} waits for {run.names(lost)}, since the training may go on there")
+        self._lost, self._had_quorum = lost, not is_cut_off
+
+    def _revive_hosts(self, situation: Situation) -> None:
+        for index in situation.lost - self._refusing:
+            if index not in self._revivers or not self._revivers[index].is_alive():
+                self._revivers[index] = threading.Thread(target=self._revive, args=(situation, index), daemon=True)
+                self._revivers[index].start()
+
+    def _revive(self, situation: Situation, index: int) -> None:
+        """Start the supervisor of a lost host, or learn from its files that the run has ended."""
+        run = situation.run
+        try:
+            with Session.of_run(run, index) as session:
+                request = Follow(Message(run), index, starts=True, creates=situation.is_training)
+                self._peers.update(session.ask(request, Update).message.run)
+        except HostError as e:
+            if e.is_refusal:  # more attempts could get this machine banned
+                self._refusing.add(index)
+                self._print(
+                    f"{run.hosts[self._index].name} cannot log in to {run.hosts[index].name} ({e.reason}); if that has "
+                    "rebooted, stretto attach starts its agents again"
+                )
+        time.sleep(_REVIVE_INTERVAL)
+
+
+def main(name: str, index: int) -> None:
+    """Supervise a host. The parent has saved the run, and has passed the lock on to this process."""
+    signal.signal(signal.SIGHUP, lambda *_: None)
+    folder = RunFolder(name, index)
+    run = folder.load()
+    assert run is not None
+    os.environ["STRETTO_TRACE"] = str(folder.path / "events.jsonl")
+    try:
+        with (
+            Peers(run, index, folder.count_starts()) as peers,
+            EventLog(folder.path / "events.jsonl", COORDINATOR_LABEL) as events,
+        ):
+            HostSupervisor(folder, index, peers, events).run()
+    except StrettoError as e:
+        folder.write_line("err", f"stretto: the supervisor of {run.hosts[index].name} has ended: {e}")
+
+
+if __name__ == "__main__":
+    main(sys.argv[1], int(sys.argv[2]))

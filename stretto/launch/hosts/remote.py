@@ -1,0 +1,195 @@
+"""The program that ssh runs on a host. It answers requests from standard input, so no secret is on a command line.
+
+It ends with its connection. The supervisor that it may have started does not.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.metadata
+import os
+import random
+import select
+import socket
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from typing import IO, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from stretto.errors import StrettoError, UsageError
+from stretto.launch.environment import parse_ports
+from stretto.launch.hosts import peers, script_files
+from stretto.launch.hosts.requests import Answer, Check, Facts, Follow, Probe, Problem, Reached, Request, Target, Update
+from stretto.launch.hosts.run import Job, Message, Outcome, Run
+from stretto.launch.hosts.run_folder import RunFolder, known_runs, remove_old_runs
+from stretto.transport import addresses
+from stretto.transport.sockets import listen_tcp
+
+_PORTS: Final = range(15000, 29000)
+"""Below the ports of torchrun, and those that Linux uses for outgoing connections."""
+_PROBE_SECONDS: Final = 2.5
+_IDLE_SECONDS: Final = 120.0
+"""After so long without a request, the machine of the launcher is gone."""
+_START_INTERVAL: Final = 10.0
+"""Seconds between two starts of a supervisor that ends at once."""
+
+
+def main() -> None:
+    follower = _Follower()
+    while select.select([sys.stdin], [], [], _IDLE_SECONDS)[0] and (line := sys.stdin.buffer.readline()):
+        answer: Answer
+        try:
+            request: Request = msgspec.json.decode(line, type=Request)
+            if isinstance(request, Follow):
+                answer = follower.follow(request)
+            else:
+                answer = _check(request) if isinstance(request, Check) else _probe(request)
+        except msgspec.MsgspecError:
+            answer = Problem("it has another version of Stretto; install the same one on all machines")
+        except (StrettoError, OSError) as e:
+            answer = Problem(str(e))
+        sys.stdout.buffer.write(b"\n" + msgspec.json.encode(answer) + b"\n")  # (after whatever the shell has printed)
+        sys.stdout.buffer.flush()
+
+
+def version(package: str) -> str:
+    """Return the version of a package without importing it; empty if it is not installed."""
+    with contextlib.suppress(importlib.metadata.PackageNotFoundError):
+        return importlib.metadata.version(package)
+    return ""
+
+
+def _check(request: Check) -> Facts:
+    own, for_agents = _take_ports(request)
+    threading.Thread(target=_send_token, args=(own, request.token, for_agents), daemon=True).start()
+    reached_at = os.environ.get("SSH_CONNECTION", "").split()[2:3]
+    return Facts(
+        stretto=version("stretto"),
+        torch=version("torch"),
+        machine=socket.gethostname(),
+        files=script_files.checksums(request.job),
+        addresses=(*reached_at, *addresses.reachable_addresses()),
+        ports=(own.getsockname()[1], for_agents.getsockname()[1]),
+        running=next((run.name for run, folder in _unfinished_runs(request.job) if _is_running(folder)), ""),
+    )
+
+
+def _take_ports(request: Check) -> list[socket.socket]:
+    """Listen at two ports. A range of the user must also have two for each agent."""
+    given = request.job.options.ports
+    needed = 2 + 2 * request.agents if given else 2
+    found: list[socket.socket] = []
+    for port in parse_ports(given) if given else random.sample(_PORTS, 100):
+        with contextlib.suppress(UsageError):
+            found.append(listen_tcp(port=port))
+        if len(found) == needed:
+            for spare in found[2:]:
+                spare.close()
+            return found[:2]
+    raise UsageError(f"it needs {needed} free ports, and has {len(found)}; give a larger range with --ports")
+
+
+def _send_token(listener: socket.socket, token: str, *kept_open: socket.socket) -> None:
+    while True:
+        with contextlib.suppress(OSError), listener.accept()[0] as sock:
+            sock.sendall(token.encode())
+
+
+def _probe(request: Probe) -> Reached:
+    with ThreadPoolExecutor(64) as pool:
+        results = zip(request.targets, pool.map(_reaches, request.targets), strict=True)
+    return Reached(frozenset(target for target, is_reached in results if is_reached))
+
+
+def _reaches(target: Target) -> bool:
+    with contextlib.suppress(OSError), socket.create_connection((target.address, target.port), _PROBE_SECONDS) as sock:
+        return not target.token or sock.recv(len(target.token)) == target.token.encode()
+    return False
+
+
+def _unfinished_runs(job: Job) -> list[tuple[Run, RunFolder]]:
+    """Return the runs of this host and working folder that write the same checkpoints as ``job``."""
+    place = job.options.checkpoint
+    return [
+        (run, folder)
+        for run in known_runs()
+        if place is not None and run.job.options.checkpoint == place and run.outcome is None
+        for index, host in enumerate(run.hosts)
+        if host.machine == socket.gethostname() and os.path.realpath(os.path.expanduser(host.folder)) == os.getcwd()
+        if (folder := RunFolder(run.name, index)).load() is not None
+    ]
+
+
+def _is_running(folder: RunFolder) -> bool:
+    with folder.lock() as lock:
+        return lock is None
+
+
+class _Follower:
+    """Stands between a launcher and the supervisor of this host, or its files if none is running."""
+
+    def __init__(self) -> None:
+        self._supervisor: subprocess.Popen[bytes] | None = None
+        self._start_at = 0.0
+
+    def follow(self, request: Follow) -> Update:
+        run = request.message.run
+        folder = RunFolder(run.name, request.index)
+        if folder.load() is None:
+            if not request.creates:
+                raise UsageError(f"it has no files of the run {run.name}")
+            _make_room(run)
+            folder.save(run)
+        if self._supervisor is not None:
+            self._supervisor.poll()
+        message, is_running = self._pass_on(request, folder)
+        lines, offset, is_last = folder.read(request.stream, request.offset) if request.stream else ([], 0, True)
+        return Update(message, is_running, lines, offset, is_last)
+
+    def _pass_on(self, request: Follow, folder: RunFolder) -> tuple[Message, bool]:
+        run = request.message.run
+        with folder.lock() as lock:
+            if lock is not None:
+                saved = folder.load() or run
+                if (run := saved.merge(run)) != saved:
+                    folder.save(run)
+                starts = request.starts and run.outcome is None and time.monotonic() >= self._start_at
+                if starts:
+                    self._start(run, request.index, folder, lock)
+                return Message(run), starts
+        return peers.exchange("127.0.0.1", run.hosts[request.index].port, request.message) or Message(run), True
+
+    def _start(self, run: Run, index: int, folder: RunFolder, lock: IO[bytes]) -> None:
+        self._start_at = time.monotonic() + _START_INTERVAL
+        if folder.count_starts():
+            folder.write_line("err", f"stretto: the supervisor of {run.hosts[index].name} is started again")
+        lock.write(f"{time.time():.0f}\n".encode())
+        os.fsync(lock.fileno())
+        with (folder.path / "output.log").open("ab") as log:
+            self._supervisor = subprocess.Popen(
+                [sys.executable, "-P", "-m", "stretto.launch.hosts.host_supervisor", run.name, str(index)],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                pass_fds=[lock.fileno()],
+                start_new_session=True,
+            )
+
+
+def _make_room(new: Run) -> None:
+    """End the runs that a power cut has interrupted and ``new`` continues, so that nobody starts them again."""
+    outcome = Outcome(kind="stopped", exit_code=143, wall=time.time(), reason=f"{new.name} continues it")
+    for run, folder in _unfinished_runs(new.job):
+        with folder.lock() as lock:
+            if lock is not None and run.name != new.name:
+                folder.save(replace(run, outcome=outcome))
+    remove_old_runs()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,152 @@
+"""The files of a run on one host, in ``~/.local/state/stretto/hosts/RUN/NUMBER``.
+
+    run.json        its copy of the run, with the secret
+    output.log      what the agents and the supervisor have printed
+    events.jsonl    the event log
+    lock            held by the supervisor; has a line for each of its starts
+    attempt-N-M/    the votes of the agents, which survive a power cut here
+
+Hosts may share a home folder, so each has its own number. A launcher keeps ``run.json`` in ``RUN/launcher``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import re
+import shutil
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from functools import reduce
+from pathlib import Path
+from typing import IO, Final, Literal, NamedTuple, TypeAlias
+
+import msgspec
+
+from stretto.launch.hosts.run import Run
+from stretto.launch.state_folder import state_folder
+
+KEPT: Final = 20
+"""Number of runs that are kept after they have ended."""
+FIND_RUNS: Final = 'cat "${XDG_STATE_HOME:-$HOME/.local/state}"/stretto/hosts/*/*/run.json 2>/dev/null; true'
+"""A shell command that prints all copies of runs on a machine, one a line."""
+_BLOCK_BYTES: Final = 1 << 20
+_LINE: Final = re.compile(r"([0-9-]{10}T[0-9:.]{12}\+00:00) (out|err|cause) (.*)", re.DOTALL)
+
+Stream: TypeAlias = Literal["output.log", "events.jsonl"]
+
+
+class Line(NamedTuple):
+    """A line of ``output.log``. ``kind`` is ``out``, ``err``, or ``cause`` for the error that has ended the run."""
+
+    time: str
+    kind: str
+    text: str
+
+    @classmethod
+    def parse(cls, line: str) -> Line:
+        """Read a line. One without time and kind is from a supervisor that has crashed."""
+        found = _LINE.fullmatch(line)
+        return cls(*found.groups()) if found else cls("", "err", line)
+
+
+class RunFolder:
+    """The folder of the host with this ``index``; of the launcher if that is None."""
+
+    def __init__(self, name: str, index: int | None) -> None:
+        self.path = state_folder() / "hosts" / name / ("launcher" if index is None else str(index))
+
+    def load(self) -> Run | None:
+        return _load(self.path / "run.json")
+
+    def save(self, run: Run) -> None:
+        """Replace the copy of the run, so that a power cut leaves the old or the new one."""
+        self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self.path.mkdir(mode=0o700, exist_ok=True)
+        temporary = self.path / f"run.{os.getpid()}"
+        with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+            file.write(msgspec.json.encode(run) + b"\n")
+            file.flush()
+            os.fsync(file.fileno())
+        temporary.replace(self.path / "run.json")
+
+    @contextlib.contextmanager
+    def lock(self) -> Iterator[IO[bytes] | None]:
+        """Yield the locked file, which a child may inherit with the lock; None if a supervisor is running."""
+        with (self.path / "lock").open("ab", buffering=0) as file:
+            try:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                yield None
+            else:
+                yield file
+
+    def count_starts(self) -> int:
+        """Return how often a supervisor was started."""
+        return (self.path / "lock").read_bytes().count(b"\n")
+
+    def begin_attempt(self, key: tuple[int, int]) -> tuple[Path, bool]:
+        """Return the folder of an attempt, and whether it is new. Those of other attempts are removed."""
+        folder = self.path / f"attempt-{key[0]}-{key[1]}"
+        for other in set(self.path.glob("attempt-*")) - {folder}:
+            shutil.rmtree(other, ignore_errors=True)
+        is_new = not folder.exists()
+        folder.mkdir(exist_ok=True)
+        return folder, is_new
+
+    def write_line(self, kind: str, text: str) -> None:
+        time = datetime.now(UTC).isoformat(timespec="milliseconds")
+        # A full disk ends the output, not the training.
+        with contextlib.suppress(OSError), (self.path / "output.log").open("ab") as file:
+            file.write(f"{time} {kind} {text}\n".encode(errors="replace"))
+
+    def read(self, stream: Stream, offset: int) -> tuple[list[str], int, bool]:
+        """Return some complete lines from ``offset`` on, the offset after them, and whether they are the last ones.
+
+        A negative offset counts from the end.
+        """
+        try:
+            with (self.path / stream).open("rb") as file:
+                size = file.seek(0, os.SEEK_END)
+                file.seek(min(offset, size) if offset >= 0 else max(0, size + offset))
+                if offset < 0 and file.tell():
+                    file.readline()
+                start, block = file.tell(), file.read(_BLOCK_BYTES)
+        except FileNotFoundError:
+            return [], 0, True
+        is_last = len(block) < _BLOCK_BYTES
+        end = block.rfind(b"\n") + 1 or (0 if is_last else len(block))
+        text = block[:end].replace(b"\0", b"").decode(errors="replace")  # a power cut may leave zeros
+        return text.split("\n")[:-1], start + end, is_last
+
+
+def known_runs() -> list[Run]:
+    """Return the runs of which this machine has a copy, the newest first."""
+    return merge_copies([_load(path) for path in (state_folder() / "hosts").glob("*/*/run.json")])
+
+
+def merge_copies(copies: list[Run | None]) -> list[Run]:
+    """Return one run for each name, the newest first."""
+    by_name: dict[str, list[Run]] = {}
+    for run in filter(None, copies):
+        by_name.setdefault(run.name, []).append(run)
+    return [reduce(Run.merge, by_name[name]) for name in sorted(by_name, reverse=True)]
+
+
+def parse_run(text: bytes) -> Run | None:
+    """Return the run in a ``run.json``; None if that is damaged, or from another version."""
+    with contextlib.suppress(msgspec.MsgspecError):
+        return msgspec.json.decode(text, type=Run)
+    return None
+
+
+def remove_old_runs() -> None:
+    for run in [run for run in known_runs() if run.outcome is not None][KEPT:]:
+        shutil.rmtree(state_folder() / "hosts" / run.name, ignore_errors=True)
+
+
+def _load(path: Path) -> Run | None:
+    with contextlib.suppress(OSError):
+        return parse_run(path.read_bytes())
+    return None

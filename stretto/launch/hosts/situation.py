@@ -1,0 +1,90 @@
+"""What follows from the statuses of the hosts. Pure logic without clock or I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from stretto.launch.hosts.run import AgentState, AgentStatus, HostStatus, Run
+from stretto.membership.messages import COORDINATOR_LABEL
+
+
+@dataclass(frozen=True, slots=True)
+class Situation:
+    """A run as one supervisor sees it.
+
+    Attributes:
+        statuses: of its own host, and of those that it has heard from lately.
+        lost: the hosts that have been silent for long. Just after the start, a host may be in neither group.
+        unreachable: the hosts that a launcher on a further machine cannot reach.
+    """
+
+    run: Run
+    statuses: Mapping[int, HostStatus]
+    lost: frozenset[int] = frozenset()
+    unreachable: frozenset[int] = frozenset()
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all hosts are in contact."""
+        return len(self.statuses) == len(self.run.hosts)
+
+    @property
+    def has_quorum(self) -> bool:
+        """Whether the hosts that are in contact may go on without the others.
+
+        More than half of the hosts may. Exactly half may if they have the coordinator, or if the launcher cannot reach
+        the other half either.
+        """
+        run, min_agents = self.run, self.run.job.options.min_agents
+        if min_agents is not None and sum(run.hosts[index].agents for index in self.statuses) >= min_agents:
+            return True
+        if 2 * len(self.statuses) != len(run.hosts):
+            return 2 * len(self.statuses) > len(run.hosts)
+        return run.attempt.first in self.statuses or set(range(len(run.hosts))) - set(self.statuses) <= self.unreachable
+
+    @property
+    def given_up(self) -> frozenset[int]:
+        """The labels of the processes whose votes the training need not wait for."""
+        if not self.has_quorum:
+            return frozenset()
+        labels = {label for index in self.lost for label in self.run.labels(index)}
+        labels |= {agent.label for agent in self._agents("dead")}
+        return frozenset(labels | ({COORDINATOR_LABEL} if self.run.attempt.first in self.lost else set()))
+
+    @property
+    def is_training(self) -> bool:
+        """Whether there is a training that agents can join."""
+        return bool(self._agents("training", "blocked"))
+
+    @property
+    def has_coordinator(self) -> bool:
+        first = self._current().get(self.run.attempt.first)
+        return first is not None and first.coordinates
+
+    @property
+    def is_model_lost(self) -> bool:
+        """Whether no agent of these hosts has the model, or is about to build it."""
+        current = self._current()
+        if len(current) < len(self.statuses) or self._agents("leaving", "finished"):
+            return False
+        if any(status.is_model_lost for status in current.values()):
+            return True
+        return not self.is_training and not (self.has_coordinator and self._agents("starting"))
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the script has ended on these hosts.
+
+        An agent in an earlier view does not count. It was cut off, and the others have finished without it.
+        """
+        views = [agent.view for agent in self._agents("finished")]
+        if not views or self._agents("leaving"):
+            return False
+        return all(agent.view < max(views) for agent in self._agents("starting", "training", "blocked"))
+
+    def _current(self) -> dict[int, HostStatus]:
+        return {index: status for index, status in self.statuses.items() if status.attempt == self.run.attempt.key}
+
+    def _agents(self, *states: AgentState) -> list[AgentStatus]:
+        return [agent for status in self._current().values() for agent in status.agents if agent.state in states]

@@ -1,0 +1,247 @@
+"""Runs programs on a host with OpenSSH, copies files there with rsync, and explains why that fails."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import select
+import shlex
+import shutil
+import socket
+import subprocess
+import tempfile
+from pathlib import Path
+from typing import Final, Self, TypeVar
+
+import msgspec
+
+from stretto.errors import NetworkError, UsageError
+from stretto.launch.hosts.requests import Answer, Problem, Request
+from stretto.launch.hosts.run import Host, Run
+from stretto.launch.hosts.run_folder import RunFolder
+
+_OPTIONS: Final = ("-T", "-o", "BatchMode=yes", "-o", "ConnectTimeout=8")
+"""Nobody is there to type a password when a host returns at night. Options of the user come first, so they count."""
+_FIRST_ANSWER_SECONDS: Final = 60.0
+_ANSWER_SECONDS: Final = 10.0
+_NO_FOLDER: Final = 91
+_NO_PYTHON: Final = 92
+_SSH_FAILED: Final = 255
+_REFUSAL: Final = re.compile("Permission denied|Host key verification failed|Too many authentication failures")
+
+_Expected = TypeVar("_Expected", bound=Answer)
+
+
+class HostError(NetworkError):
+    """A host cannot be used. ``is_refusal`` means that it does not let this user log in."""
+
+    def __init__(self, host: str, reason: str, remedy: str = "", *, is_refusal: bool = False) -> None:
+        super().__init__(f"{host}: {reason}{'; ' if remedy else ''}{remedy}")
+        self.reason, self.is_refusal = reason, is_refusal
+
+
+class Session:
+    """A connection to :mod:`stretto.launch.hosts.remote` on a host. A context manager.
+
+    Args:
+        ssh: the ssh command; None if the host is this machine.
+
+    Raises:
+        HostError: there is no ssh command.
+    """
+
+    def __init__(self, ssh: str | None, host: Host) -> None:
+        self._host, self._timeout = host, _FIRST_ANSWER_SECONDS
+        python = _quote(host.python)
+        script = (
+            f"cd {_quote(host.folder)} || exit {_NO_FOLDER}; command -v {python} >/dev/null || exit {_NO_PYTHON}; "
+            f"exec {python} -P -m stretto.launch.hosts.remote"
+        )
+        command = ["sh", "-c", f"cd; {script}"] if ssh is None else _command(ssh, host.name, script)
+        self._errors = tempfile.TemporaryFile()  # noqa: SIM115  closed with the session
+        try:
+            # In a session of its own, Ctrl-C does not reach ssh, which is needed to stop the run.
+            self._process = subprocess.Popen(
+                command,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=self._errors,
+                bufsize=0,
+                start_new_session=True,
+            )
+        except OSError as e:
+            self._errors.close()
+            raise HostError(host.name, f"cannot run {command[0]}: {e.strerror}", "install it", is_refusal=True) from e
+
+    @classmethod
+    def of_run(cls, run: Run, index: int, ssh: str | None = None) -> Self:
+        """Connect to a host of a run. That needs no ssh if the host is this machine."""
+        host = run.hosts[index]
+        is_here = host.machine == socket.gethostname() and RunFolder(run.name, index).path.exists()
+        return cls(None if is_here else ssh or run.ssh, host)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        assert self._process.stdin is not None and self._process.stdout is not None
+        with self._errors, self._process.stdout:
+            self._process.stdin.close()
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self._process.wait(2)  # so the host has given up the ports that it held for a check
+            self.interrupt()
+            self._process.wait()
+
+    def interrupt(self) -> None:
+        """End the connection, from any thread."""
+        self._process.kill()
+
+    def ask(self, request: Request, expected: type[_Expected]) -> _Expected:
+        """Send a request and return the answer.
+
+        Raises:
+            HostError: there is none, or the host cannot do what is asked.
+        """
+        try:
+            answer: Answer = msgspec.json.decode(self._transfer(msgspec.json.encode(request) + b"\n"), type=Answer)
+        except msgspec.MsgspecError:
+            answer = Problem("it has another version of Stretto; install the same one on all machines")
+        if isinstance(answer, Problem):
+            raise HostError(self._host.name, answer.reason)
+        assert isinstance(answer, expected)
+        self._timeout = _ANSWER_SECONDS
+        return answer
+
+    def _transfer(self, unsent: bytes) -> bytes:
+        """Write a line, and return the line that answers it. Whatever the login shell prints is skipped."""
+        assert self._process.stdin is not None and self._process.stdout is not None
+        write, read, received = self._process.stdin.fileno(), self._process.stdout.fileno(), b""
+        while True:
+            readable, writable, _ = select.select([read], [write] if unsent else [], [], self._timeout)
+            if not readable and not writable:
+                self.interrupt()
+                raise HostError(self._host.name, f"no answer for {self._timeout:g} s")
+            if writable:
+                try:
+                    unsent = unsent[os.write(write, unsent[: select.PIPE_BUF]) :]
+                except BrokenPipeError:
+                    unsent = b""
+            if readable:
+                if not (data := os.read(read, 1 << 20)):
+                    raise self._explain_end()
+                *lines, received = (received + data).split(b"\n")
+                for line in lines:
+                    if line.startswith(b'{"type":'):
+                        return line
+
+    def _explain_end(self) -> HostError:
+        code, host = self._process.wait(), self._host
+        self._errors.seek(0)
+        errors = self._errors.read().decode(errors="replace")
+        other_python = f"name another Python with --python {host.name}=PATH"
+        if code == _NO_FOLDER:
+            remedy = f"create it with --copy, or name another one with --folder {host.name}=PATH"
+            return HostError(host.name, f"there is no folder {host.folder}", remedy)
+        if code == _NO_PYTHON:
+            return HostError(host.name, f"there is no {host.python}", other_python)
+        if "No module named 'stretto'" in errors or "Unknown option: -P" in errors:
+            return HostError(host.name, f"{host.python} has no Stretto", f"install it there, or {other_python}")
+        if re.search("No module named '?stretto", errors):
+            return HostError(host.name, f"{host.python} has an older Stretto", "install the same one on all machines")
+        return _explain(host.name, code, errors)
+
+
+def run_script(ssh: str, name: str, script: str) -> bytes:
+    """Run a shell script on a host, and return what it prints.
+
+    Raises:
+        HostError: it fails.
+    """
+    try:
+        ended = subprocess.run(
+            _command(ssh, name, script),
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            timeout=_FIRST_ANSWER_SECONDS,
+            check=False,
+        )
+    except (OSError, subprocess.TimeoutExpired) as e:
+        raise HostError(name, f"ssh failed ({getattr(e, 'strerror', 'no answer')})") from e
+    if ended.returncode:
+        raise _explain(name, ended.returncode, ended.stderr.decode(errors="replace"))
+    return ended.stdout
+
+
+def resolve_alias(ssh: str, name: str) -> str:
+    """Return the name or IP that ssh connects to for a host."""
+    if _is_openssh(ssh):
+        told = subprocess.run([*shlex.split(ssh), "-G", name], capture_output=True, text=True, check=False)
+        if found := re.search(r"^hostname (\S+)$", told.stdout, re.MULTILINE):
+            return found[1]
+    return name.rpartition("@")[2]
+
+
+def copy_folder(ssh: str, host: Host, excluded: str | None) -> None:
+    """Copy the working folder to a host, without what ``.gitignore`` names. Nothing is deleted there.
+
+    Args:
+        excluded: a further folder that is not copied.
+
+    Raises:
+        UsageError: this machine has no rsync.
+        HostError: the copy fails.
+    """
+    if shutil.which("rsync") is None:
+        raise UsageError("--copy needs rsync on this machine and on the hosts; install it")
+    script = f"mkdir -p {_quote(host.folder)} && cd {_quote(host.folder)} && echo && pwd"
+    folder = os.fsdecode(run_script(ssh, host.name, script).splitlines()[-1])
+    files, skipped = _files_known_to_git(), f"{os.path.relpath(excluded)}/" if excluded else ".git/"
+    selection = ["--filter=:- .gitignore"]
+    if files:
+        files = [name for name in files if os.path.lexists(name) and not name.startswith(os.fsencode(skipped))]
+        selection = ["--files-from=-", "--from0"]
+    options = ["-rlpt", "--protect-args", "--exclude=.git", f"--exclude=/{skipped}", "-e", shlex.join(_ssh(ssh))]
+    ended = subprocess.run(
+        ["rsync", *options, *selection, "./", f"{host.name}:{folder}/"],
+        input=b"\0".join(files),
+        capture_output=True,
+        check=False,
+    )
+    if ended.returncode:
+        reason = next(iter(ended.stderr.decode(errors="replace").splitlines()), f"exit code {ended.returncode}")
+        raise HostError(host.name, f"rsync failed ({reason})", "it must be installed there, and may write the folder")
+
+
+def _files_known_to_git() -> list[bytes]:
+    """Return the files that Git does not ignore; none outside of a repository. rsync knows only its simple patterns."""
+    if shutil.which("git") is None:
+        return []
+    command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
+    return subprocess.run(command, capture_output=True, check=False).stdout.split(b"\0")[:-1]
+
+
+def _explain(name: str, code: int, errors: str) -> HostError:
+    last = next((line.strip() for line in reversed(errors.splitlines()) if line.strip()), f"exit code {code}")
+    if code != _SSH_FAILED:
+        return HostError(name, last)
+    is_refusal = _REFUSAL.search(errors) is not None
+    remedy = f"ssh {name} must work without a question{'; see ssh-copy-id' if is_refusal else ''}"
+    return HostError(name, last.removesuffix("."), remedy, is_refusal=is_refusal)
+
+
+def _is_openssh(ssh: str) -> bool:
+    return Path(shlex.split(ssh)[0]).name == "ssh"
+
+
+def _ssh(ssh: str) -> list[str]:
+    return [*shlex.split(ssh), *(_OPTIONS if _is_openssh(ssh) else ())]
+
+
+def _command(ssh: str, name: str, script: str) -> list[str]:
+    return [*_ssh(ssh), name, f"exec sh -c {shlex.quote(script)}"]  # the login shell may have another syntax
+
+
+def _quote(path: str) -> str:
+    """Quote a path for the shell. ``~`` at its beginning is the home folder on the host."""
+    return '"$HOME"' + shlex.quote(path[1:]) if path == "~" or path.startswith("~/") else shlex.quote(path)

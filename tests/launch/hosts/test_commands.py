@@ -1,0 +1,136 @@
+"""Runs with real supervisors. The hosts are folders of this machine, and a shell script takes the place of ssh."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+import pytest
+from support.launched_scripts import wait_until
+
+from stretto.cli import main
+
+pytestmark = [pytest.mark.slow, pytest.mark.network]
+
+SHELL = 'export XDG_STATE_HOME="$(dirname "$0")/state-$1"; shift; echo Welcome; exec sh -c "$*"\n'
+SCRIPT = """
+import os, signal, sys, time
+rank = os.environ["STRETTO_RANK"]
+def save(*_):
+    time.sleep(0.2)
+    print("saved", file=sys.stderr)
+    sys.exit(143)
+signal.signal(signal.SIGTERM, save)
+print("begins")
+open(f"began-{rank}", "a").write(f"{os.getpid()} ")
+while not os.path.exists("end"):
+    time.sleep(0.02)
+if open("end").read():
+    raise ValueError("the cause")
+print("ends")
+"""
+
+
+class Project:
+    def __init__(self, folder: Path, capfd: pytest.CaptureFixture[str]) -> None:
+        self.folder, self._capfd = folder, capfd
+        self.run = ("run", "--hosts", "127.0.0.1,localhost", "--ssh", f"sh {folder}/shell")
+        (folder / "shell").write_text(SHELL)
+        (folder / "train.py").write_text(SCRIPT)
+
+    def stretto(self, *arguments: str) -> tuple[int, str]:
+        """Return the exit code of a command, and what it prints."""
+        with pytest.raises(SystemExit) as ended:
+            main(arguments)
+        return ended.value.code, "".join(self._capfd.readouterr())
+
+    def wait_for_agents(self, starts: int = 1) -> list[int]:
+        """Return the process ids of the agents when each was started so often."""
+        paths = [self.folder / f"began-{rank}" for rank in range(2)]
+        wait_until(lambda: all(path.exists() and len(path.read_text().split()) >= starts for path in paths))
+        return [int(path.read_text().split()[-1]) for path in paths]
+
+    def processes(self) -> list[psutil.Process]:
+        """Return what runs on the hosts."""
+        found = []
+        for process in psutil.process_iter():
+            with suppress(psutil.Error):
+                if process.environ().get("XDG_STATE_HOME", "").startswith(f"{self.folder}/state-"):
+                    found.append(process)
+        return found
+
+
+@pytest.fixture
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Iterator[Project]:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "launcher"))
+    monkeypatch.chdir(tmp_path)
+    project = Project(tmp_path, capfd)
+    try:
+        yield project
+        wait_until(lambda: not project.processes())
+    finally:
+        for process in project.processes():
+            with suppress(psutil.Error):
+                process.kill()
+
+
+def test_a_detached_run_is_stopped_with_time_to_save_and_keeps_its_output(project: Project) -> None:
+    assert project.stretto(*project.run, "--detach", "--checkpoint", "runs/1", "train.py")[0] == 0
+    project.wait_for_agents()
+    code, output = project.stretto("stop")
+    assert code == 0 and "0| saved" in output and "1| saved" in output and " was stopped at " in output
+    lines = [line[9:] for line in project.stretto("logs")[1].splitlines()]
+    assert sorted(lines[:2]) == ["127.0.0.1 0| begins", "localhost 1| begins"]
+
+
+def test_an_error_on_all_hosts_is_shown_first_and_once(project: Project) -> None:
+    (project.folder / "end").write_text("badly")
+    code, output = project.stretto(*project.run, "train.py")
+    assert code == 6 and output.count("Traceback") == 1
+    assert output.index("failed: ValueError: the cause") < output.index("Traceback")
+    assert output.endswith("ended with exit code 1\n") and "stretto: on " in output.splitlines()[-1]
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGKILL])
+def test_a_run_outlives_its_launcher_and_another_one_attaches(project: Project, number: int) -> None:
+    arguments = (*project.run, "--checkpoint", "runs/1", "train.py")
+    with subprocess.Popen([sys.executable, "-m", "stretto", *arguments]) as launcher:
+        project.wait_for_agents()
+        launcher.send_signal(number)
+    code, output = project.stretto(*arguments)
+    assert code == 2 and "is running there, and saves to runs/1 too; see stretto attach" in output
+    assert project.stretto("status", "--json", "status.json")[0] == 0
+    assert json.loads((project.folder / "status.json").read_text())["state"] == "running"
+    (project.folder / "end").touch()
+    code, output = project.stretto("attach")
+    assert code == 0 and "0| ends" in output and "1| ends" in output
+
+
+@pytest.mark.proof
+def test_ctrl_c_stops_all_hosts(project: Project) -> None:
+    command = [sys.executable, "-m", "stretto", *project.run, "train.py"]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as launcher:
+        project.wait_for_agents()
+        launcher.send_signal(signal.SIGINT)
+        errors = launcher.communicate()[1]
+    assert launcher.returncode == 130 and "has no --checkpoint" in errors and errors.count("| saved") == 2
+
+
+@pytest.mark.proof
+def test_a_new_run_replaces_an_interrupted_one_with_the_same_checkpoints(project: Project) -> None:
+    arguments = (*project.run, "--checkpoint", "runs/1")
+    name = project.stretto(*arguments, "--detach", "train.py")[1].splitlines()[-1].split()[1]
+    project.wait_for_agents()
+    for process in project.processes():
+        process.kill()
+    assert "was interrupted on all hosts" in project.stretto("status")[1]
+    (project.folder / "end").touch()
+    assert project.stretto(*arguments, "train.py")[0] == 0
+    assert "continues it" in project.stretto("status", name)[1]

@@ -1,0 +1,194 @@
+"""Supervisors come to know the same about a run, and draw the right conclusions from it."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import reduce
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+from planned_runs import planned
+
+from stretto.core.event_log import EventLog
+from stretto.launch.hosts import host_supervisor
+from stretto.launch.hosts.host_supervisor import HostSupervisor
+from stretto.launch.hosts.peers import LOST_SECONDS, Peers
+from stretto.launch.hosts.run import AgentStatus, HostStatus, Message, Outcome, Run, plan_attempt
+from stretto.launch.hosts.run_folder import RunFolder
+from stretto.launch.hosts.situation import Situation
+
+
+def status(run: Run, index: int, description: str) -> HostStatus:
+    """``description`` is the state of the agents, perhaps with their view: ``training@2``."""
+    state, _, view = description.partition("@")
+    agents = tuple(AgentStatus(label, state, int(view or 0)) for label in run.labels(index) if state)
+    return HostStatus(attempt=run.attempt.key, agents=agents, coordinates=index == run.attempt.first)
+
+
+def situation(run: Run, *hosts: str | None, unreachable: tuple[int, ...] = ()) -> Situation:
+    """A host that is None is lost."""
+    statuses = {index: status(run, index, one) for index, one in enumerate(hosts) if one is not None}
+    return Situation(run, statuses, frozenset(range(len(hosts))) - set(statuses), frozenset(unreachable))
+
+
+def restarted(run: Run, *founders: int) -> Run:
+    return replace(run, attempt=plan_attempt(run.hosts, founders, run.attempt.restarts.after_death(60)))
+
+
+def test_copies_of_a_run_become_equal_in_any_order() -> None:
+    run = planned(1, 1, 1)
+    copies = [
+        restarted(run, 0, 1),
+        restarted(run, 1, 2),
+        replace(run, hosts=planned(1, 1, 1, 2).hosts),
+        replace(run, outcome=Outcome(kind="failed", exit_code=6, wall=2.0, reason="later")),
+        replace(run, outcome=Outcome(kind="failed", exit_code=6, wall=1.0, reason="first"), ends_at_once=True),
+    ]
+    merged = [reduce(Run.merge, order) for order in itertools.permutations(copies)]
+    assert all(one == merged[0] for one in merged)
+    assert (merged[0].outcome.reason, merged[0].labels(3), merged[0].ends_at_once) == ("first", range(3, 5), True)
+
+
+def test_a_host_that_gave_up_alone_does_not_spoil_a_finished_run() -> None:
+    failed = replace(planned(1, 1), outcome=Outcome(kind="failed", exit_code=3, wall=1.0))
+    finished = replace(failed, outcome=Outcome(kind="finished", exit_code=0, wall=2.0))
+    assert failed.merge(finished) == finished
+
+
+def test_each_attempt_has_its_own_secret() -> None:
+    run = planned(1, 1)
+    assert len({run.secret, *(one.agent_secret for one in (run, restarted(run, 0), restarted(run, 1)))}) == 4
+
+
+@pytest.mark.parametrize("agents", [(1, 1), (1, 1, 1), (2, 1, 0), (1, 1, 1, 1), (1, 4, 1, 1, 1)])
+def test_exactly_one_side_of_a_partition_has_a_quorum(agents: tuple[int, ...]) -> None:
+    run = planned(*agents)
+    for sides in itertools.product((False, True), repeat=len(agents)):
+        parts = [situation(run, *("training" if one is side else None for one in sides)) for side in (False, True)]
+        assert sum(part.has_quorum for part in parts) == 1
+
+
+def test_the_second_of_two_hosts_goes_on_only_if_the_launcher_misses_the_first_too() -> None:
+    run = planned(2, 1)
+    assert situation(run, None, "blocked").given_up == set()
+    assert situation(run, None, "blocked", unreachable=(0,)).given_up == {0, 1, -1}
+
+
+def test_a_host_without_agents_has_the_coordinator() -> None:
+    run = planned(1, 1, 0)
+    assert run.attempt.first == 2 and situation(run, None, "blocked", "").given_up == {0}
+
+
+@pytest.mark.parametrize(
+    ("hosts", "is_lost"),
+    [
+        (("starting", "starting", ""), False),
+        ((None, "starting", "starting"), True),  # they wait for a coordinator that is gone
+        (("joining", "blocked", "joining"), False),
+        (("joining", "joining", "dead"), True),
+        (("", "", ""), True),  # all were rebooted
+        (("dead", "leaving", "joining"), False),
+    ],
+)
+def test_the_model_is_lost_when_no_agent_has_it(hosts: tuple[str | None, ...], is_lost: bool) -> None:
+    assert situation(planned(1, 1, 1), *hosts).is_model_lost == is_lost
+
+
+def test_hosts_that_have_not_begun_the_new_attempt_do_not_cause_another_one() -> None:
+    before = situation(planned(1, 1), "joining", "joining")
+    assert before.is_model_lost and not Situation(restarted(before.run, 0, 1), before.statuses).is_model_lost
+
+
+@pytest.mark.parametrize(
+    ("hosts", "is_finished"),
+    [
+        (("finished@3", "joining", None), True),
+        (("finished@3", "leaving@2", "dead"), False),  # it may be saving the model
+        (("finished@1", "training@2", "training@2"), False),  # one script has ended early
+        (("finished@3", "finished@3", "blocked@2"), True),  # it was cut off
+        (("finished", "starting", "finished"), False),  # the script does not join
+        (("dead", "dead", "dead"), False),
+    ],
+)
+def test_a_run_is_finished_when_no_script_has_anything_left_to_do(hosts: tuple[str, ...], is_finished: bool) -> None:
+    assert situation(planned(1, 1, 1), *hosts).is_finished == is_finished
+
+
+@dataclass
+class Clock:
+    now: float = 0.0
+
+    def __call__(self) -> float:
+        return self.now
+
+
+def test_a_host_is_heard_through_another_one_and_repeated_news_is_no_sign_of_life() -> None:
+    run, clock = planned(1, 1, 1), Clock()
+    a, b, c = (Peers(run, index, 1, clock) for index in range(3))
+    b.hear(c.message())
+    relayed = b.message()
+    a.hear(relayed)
+    assert a.situation().is_complete
+    clock.now += LOST_SECONDS + 1
+    a.hear(relayed)
+    a.hear(b.message())
+    assert a.situation().lost == {2}
+    a.hear(Peers(run, 2, 2, clock).message())  # its supervisor was started again, and counts from the beginning
+    assert a.situation().is_complete
+
+
+def test_the_word_of_a_launcher_expires() -> None:
+    clock = Clock()
+    peers = Peers(planned(1, 1), 1, 1, clock)
+    peers.hear(Message(planned(1, 1), unreachable=frozenset({0})))
+    assert peers.situation().has_quorum
+    clock.now += LOST_SECONDS + 1
+    assert not peers.situation().has_quorum
+
+
+@pytest.fixture
+def clock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Clock]:
+    clock = Clock()
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    with monkeypatch.context() as patch:
+        patch.setattr(host_supervisor, "monotonic", clock)
+        yield clock
+
+
+def decide(seen: Situation, clock: Clock) -> tuple[float, Run]:
+    """Return after how many seconds of this situation its first host changes the run, and to what."""
+    index = min(seen.statuses)
+    peers = Peers(seen.run, index, 1)
+    supervisor = HostSupervisor(RunFolder("run", index), index, peers, EventLog(None, -1))
+    for clock.now in (*range(400), 25 * 3600):
+        supervisor._decide(seen)
+        if peers.situation().run != seen.run:
+            break
+    return clock.now, peers.situation().run
+
+
+def test_the_hosts_resume_at_once_if_all_are_there_and_else_after_a_while(clock: Clock) -> None:
+    run = planned(1, 1, 1, checkpoint="runs/1")
+    seconds, after = decide(situation(run, "joining", "joining", "joining"), clock)
+    assert (seconds, after.attempt.key) == (3, (1, 0))
+    seconds, after = decide(situation(run, None, "", ""), clock)
+    assert (seconds, after.attempt.key, after.attempt.founders) == (33, (1, 1), (1, 2))
+
+
+@pytest.mark.parametrize(
+    ("options", "words"), [({}, "with --checkpoint"), ({"checkpoint": "runs/1", "restarts": 0}, "no agent is started")]
+)
+def test_a_run_that_cannot_resume_fails(options: dict[str, object], words: str, clock: Clock) -> None:
+    run = planned(1, 1, **options)
+
+    assert words in decide(situation(run, "dead", "joining"), clock)[1].outcome.reason
+
+
+def test_a_minority_never_resumes_and_gives_up_after_a_day_unless_it_trains(clock: Clock) -> None:
+    run = planned(1, 1, 1, checkpoint="runs/1")
+    seconds, after = decide(situation(run, "joining", None, None), clock)
+    assert seconds > 24 * 3600 and after.attempt == run.attempt and "b, c did not come back" in after.outcome.reason
+    assert decide(situation(run, "training", None, None), clock)[1] == run

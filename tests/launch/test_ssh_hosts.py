@@ -1,0 +1,173 @@
+"""Runs on hosts with real sshd survive what happens overnight. The hosts are network namespaces."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from support.launched_scripts import wait_until
+
+from benchmarks.launch import tally
+from benchmarks.launch.ssh_hosts import SshHosts, why_unavailable
+
+pytestmark = [pytest.mark.proof, pytest.mark.network]
+
+PATIENCE = 240
+EPOCHS = "30"
+PORTS = "29400-29409"
+
+
+class Lab:
+    """Three hosts, and a laptop with the script."""
+
+    def __init__(self, hosts: SshHosts) -> None:
+        self.hosts = hosts
+        self._output = hosts.folder / "output"
+        shutil.copy(tally.__file__, hosts.work("laptop"))
+
+    @property
+    def output(self) -> str:
+        """What all commands have printed."""
+        return self._output.read_text()
+
+    def start(self, *arguments: str, on: str = "laptop") -> subprocess.Popen[bytes]:
+        return self.hosts.stretto(on, *arguments, output=self._output)
+
+    def run(self, names: str, *options: str) -> subprocess.Popen[bytes]:
+        return self.start("run", "--hosts", names, "--folder", "~/work", "--copy", *options, "tally.py", EPOCHS)
+
+    def ask(self, *arguments: str, on: str = "laptop") -> str:
+        """Return what a command prints. It must succeed."""
+        before = len(self.output)
+        assert self.start(*arguments, on=on).wait(PATIENCE) == 0, self.output
+        return self.output[before:]
+
+    def wait_for_steps(self, names: str, size: int | None = None) -> int:
+        """Wait until these hosts make a step in a training of ``size`` agents, by default theirs. Return the step."""
+        for name in names:
+            path = self.hosts.work(name) / "step"
+            path.unlink(missing_ok=True)
+            wait_until(lambda: path.exists() and path.read_text().endswith(f" {size or len(names)}"), PATIENCE)  # noqa: B023
+        return int(path.read_text().split()[0])
+
+    def finish(self, launcher: subprocess.Popen[bytes], names: str) -> None:
+        """Let the training end, and check the weights of these hosts."""
+        for name in names:
+            (self.hosts.work(name) / "hurry").touch()
+        assert launcher.wait(PATIENCE) == 0, self.output
+        results = [json.loads((self.hosts.work(name) / "result.json").read_text()) for name in names]
+        assert all(result == {"wrong": 0, "digest": results[0]["digest"]} for result in results)
+        self.check_nothing_runs(names)
+
+    def check_nothing_runs(self, names: str) -> None:
+        wait_until(lambda: not any(self.hosts.processes(name) for name in names))
+
+
+@pytest.fixture
+def lab(tmp_path: Path) -> Iterator[Lab]:
+    if (reason := why_unavailable()) is not None:
+        pytest.skip(reason)
+    with SshHosts(tmp_path, ("a", "b", "c", "laptop")) as hosts:
+        lab = Lab(hosts)
+        yield lab
+        print(lab.output)
+
+
+def test_without_its_launcher_a_run_gets_a_rebooted_host_back_and_is_found_from_elsewhere(lab: Lab) -> None:
+    lab.run("a,b,c")
+    lab.wait_for_steps("abc")
+    lab.hosts.power_off("laptop")
+    lab.hosts.power_off("a")
+    lab.wait_for_steps("bc")
+    wait_until(lambda: "a is lost" in lab.ask("logs", on="b"), PATIENCE)
+    lab.hosts.boot("a")
+    lab.wait_for_steps("abc")
+    shutil.rmtree(lab.hosts.folder / "laptop" / ".local")
+    lab.hosts.boot("laptop")
+    status = lab.ask("status", "--hosts", "c")
+    assert "is running" in status and all(f"agent {label} training" in status for label in range(3))
+    lab.finish(lab.start("attach"), "abc")
+    logs = lab.ask("logs")
+    assert logs.count("a is lost") == logs.count("a is back") == 1 and " finished at " in logs
+    lab.ask("report", "--out", "report.html")
+    report = (lab.hosts.work("laptop") / "report.html").read_text()
+    assert all(
+        words in report for words in ("host a is lost", "host a is back", "without agent 0 on a", "0 on a joined")
+    )
+
+
+def test_a_machine_is_added_behind_firewalls_and_a_lost_host_does_not_spoil_the_exit_code(lab: Lab) -> None:
+    for name in "abc":
+        lab.hosts.close_ports(name, but=PORTS)
+    assert lab.run("a,b").wait(PATIENCE) == 2
+    assert "b cannot connect to a (10.77.0.1, port " in lab.output and "name it with --ports" in lab.output
+    launcher = lab.run("a,b", "--ports", PORTS)
+    lab.wait_for_steps("ab")
+    lab.ask("add", "--copy", "c")
+    lab.wait_for_steps("abc")
+    lab.hosts.power_off("b")
+    lab.finish(launcher, "ac")
+
+
+def test_all_agents_resume_after_they_were_killed_and_after_a_power_cut(lab: Lab) -> None:
+    lab.run("a,b,c", "--checkpoint", str(lab.hosts.folder / "shared"), "--checkpoint-every", "1")
+    wait_until(lambda: lab.wait_for_steps("abc") > 30, PATIENCE)
+    for pid in [pid for name in "abc" for pid, line in lab.hosts.processes(name).items() if "tally.py" in line]:
+        os.kill(pid, signal.SIGKILL)
+    wait_until(lambda: "all are started again (1st time)" in lab.output, PATIENCE)
+    assert lab.wait_for_steps("abc") > 10
+    for name in lab.hosts.names:
+        lab.hosts.power_off(name)
+    for name in ("b", "c", "laptop"):
+        lab.hosts.boot(name)
+    assert "has no supervisor" in lab.ask("status")
+    launcher = lab.start("attach")
+    assert lab.wait_for_steps("bc") > 10
+    lab.finish(launcher, "bc")
+
+
+def test_an_error_on_one_host_ends_all_and_is_shown_first_and_once(lab: Lab) -> None:
+    launcher = lab.run("a,b,c")
+    lab.wait_for_steps("abc")
+    before = len(lab.output)
+    for name in "bc":
+        (lab.hosts.work(name) / "bad").touch()
+    assert launcher.wait(PATIENCE) == 6
+    output = lab.output[before:]
+    assert output.splitlines()[0].endswith("failed: ValueError: a bad sample")
+    assert output.count("Traceback") == 1 and "waits" not in output
+    lab.check_nothing_runs("abc")
+
+
+def test_the_launcher_breaks_the_tie_when_the_first_of_two_hosts_is_lost(lab: Lab) -> None:
+    launcher = lab.run("a,b")
+    lab.wait_for_steps("ab")
+    assert "if a is lost, b waits for it unless this command is attached" in lab.output
+    lab.hosts.power_off("a")
+    lab.wait_for_steps("b")
+    lab.finish(launcher, "b")
+
+
+def test_a_host_without_agents_breaks_the_tie_of_a_detached_run(lab: Lab) -> None:
+    assert lab.run("a,b,c:0", "--detach").wait(PATIENCE) == 0
+    lab.wait_for_steps("ab")
+    lab.hosts.power_off("a")
+    lab.wait_for_steps("b")
+    lab.finish(lab.start("attach"), "b")
+    lab.check_nothing_runs("c")
+
+
+def test_two_hosts_that_have_trained_apart_merge_when_they_meet(lab: Lab) -> None:
+    launcher = lab.run("a,b", "--min-agents", "1")
+    lab.wait_for_steps("ab")
+    lab.hosts.set_separated("ab", are_separated=True)
+    lab.wait_for_steps("ab", size=1)
+    lab.hosts.set_separated("ab", are_separated=False)
+    lab.wait_for_steps("ab")
+    lab.finish(launcher, "ab")
