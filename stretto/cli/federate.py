@@ -28,7 +28,15 @@ from stretto.errors import UsageError
 @click.option("--min-available", default=1, show_default=True, help="Begin a round when this many clients are there.")
 @click.option("--checkpoint", metavar="PATH", help="Save each round to this folder or URL, and continue from there.")
 @click.option("--out", metavar="FILE", help="Write the final weights there, for torch.load() and load_state_dict().")
-@_options.seed
+@click.option(
+    "--init", metavar="FILE", help="Initial weights: a saved state_dict() or a safetensors file. [default: a client's]"
+)
+@click.option("--final-evaluation", is_flag=True, help="Let the clients evaluate the final weights on their own data.")
+@click.option("--audit", metavar="FILE", help="Append there who took part in which round, and who was refused and why.")
+@click.option("--keys", metavar="FOLDER", help="Accept only clients with a key in this folder, and no shared secret.")
+@click.option("--issue", metavar="NAME", multiple=True, help="Create a key for this client in --keys, and exit.")
+@click.option("--revoke", metavar="NAME", multiple=True, help="Revoke this client's key in --keys, and exit.")
+@click.option("--seed", default=0, show_default=True, help="Random seed of the choice of clients; not of private_mean.")
 @_options.json
 def federate(
     rounds: int,
@@ -39,31 +47,48 @@ def federate(
     min_available: int,
     checkpoint: str | None,
     out: str | None,
+    init: str | None,
+    final_evaluation: bool,
+    audit: str | None,
+    keys: str | None,
+    issue: tuple[str, ...],
+    revoke: tuple[str, ...],
     seed: int,
     json: str | None,
 ) -> None:
     """Run the server of a federated training until all rounds are over.
 
     The server needs no script: it gets the model from the first client. Clients are scripts that call
-    stretto.federated.join(). They need the secret in STRETTO_SECRET; if it is not set here, a new one is printed.
-    `stretto watch` shows the rounds.
+    stretto.federated.join(). With --keys each needs its own key in STRETTO_KEY. Otherwise all need the secret in
+    STRETTO_SECRET; if it is not set here, a new one is printed. `stretto watch` shows the rounds.
     """
-    import torch  # noqa: PLC0415  most commands do not need it
-
-    from stretto.federated import serve  # noqa: PLC0415
+    from stretto.federated import KeyFolder, serve, weight_files  # noqa: PLC0415  most commands do not need PyTorch
     from stretto.transport.secret import check_secret, new_secret  # noqa: PLC0415
 
-    _output.check_json(json)
-    if out is not None and not Path(out).absolute().parent.is_dir():
-        raise UsageError(f"--out {out}: {Path(out).parent} does not exist")
     console = _output.console(json)
-    given = os.environ.get("STRETTO_SECRET")
-    secret = check_secret(given, "STRETTO_SECRET") if given else new_secret()
+    if issue or revoke:
+        if keys is None:
+            raise UsageError("--issue and --revoke need --keys FOLDER, the folder with the server's keys")
+        for name in revoke:
+            KeyFolder(keys).revoke(name)
+            console.print(f"revoked: the key of {name}")
+        for name in issue:
+            console.print(f"issued: {KeyFolder(keys).issue(name)}; give a copy to {name} alone, for STRETTO_KEY")
+        return
+    _output.check_json(json)
+    if out is not None:
+        weight_files.check_writable(out)
+    secret: str | KeyFolder
+    if keys is not None:
+        secret, proof = KeyFolder(keys), " STRETTO_KEY=FILE"
+    elif given := os.environ.get("STRETTO_SECRET"):
+        secret, proof = check_secret(given, "STRETTO_SECRET"), ""
+    else:
+        secret = new_secret()
+        proof = f" STRETTO_SECRET={secret}"
 
     def show_address(address: str) -> None:
-        console.print(
-            f"clients join with: STRETTO_FEDERATION={address}" + ("" if given else f" STRETTO_SECRET={secret}")
-        )
+        console.print(f"clients join with: STRETTO_FEDERATION={address}{proof}")
 
     event_log = (_event_logs.begin("federate") | os.environ).get("STRETTO_TRACE")
     weights, history = serve(
@@ -78,8 +103,11 @@ def federate(
         seed=seed,
         on_start=show_address,
         event_log=Path(event_log) if event_log else None,
+        init=init,
+        audit=audit,
+        final_evaluation=final_evaluation,
     )
     if out is not None:
-        torch.save(weights, out)
+        weight_files.write_weights(weights, out)
         console.print(f"written: {out}")
     _output.write_json(json, {"strategy": strategy, "rounds": history})

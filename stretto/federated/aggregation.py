@@ -45,7 +45,7 @@ class Mean:
 @register("median", kind="aggregation")
 @dataclass(frozen=True)
 class Median:
-    """The median of each element. It tolerates just under half of the clients.
+    """The median of each element. It tolerates just under half of the clients, and needs 3 or more.
 
     Yin et al.: Byzantine-robust distributed learning: towards optimal statistical rates, ICML 2018 (arXiv 1803.01498).
     """
@@ -53,6 +53,7 @@ class Median:
     kind: ClassVar[str] = "aggregation"
 
     def combine(self, updates: Tensor, weights: Tensor) -> Tensor:
+        _check_enough(self, updates)
         middle = updates.sort(0).values[(len(updates) - 1) // 2 : len(updates) // 2 + 1]
         return middle.mean(0)
 
@@ -65,7 +66,7 @@ class TrimmedMean:
     Yin et al., 2018, as for :class:`Median`.
 
     Args:
-        fraction: the part of the clients that is left out at each end.
+        fraction: the part of the clients that is left out at each end. It is rounded down, but not to no client.
     """
 
     fraction: float = 0.2
@@ -76,21 +77,22 @@ class TrimmedMean:
             raise UsageError(f"{self}: leave out from 0 to less than 0.5 of the clients at each end")
 
     def combine(self, updates: Tensor, weights: Tensor) -> Tensor:
-        left_out = int(self.fraction * len(updates) + 1e-9)
+        _check_enough(self, updates)
+        left_out = max(int(self.fraction * len(updates) + 1e-9), int(self.fraction > 0))
         return updates.sort(0).values[left_out : len(updates) - left_out].mean(0)
 
 
 @register("krum", kind="aggregation")
 @dataclass(frozen=True)
 class Krum:
-    """The mean of the updates that are closest to their neighbours.
+    """The mean of the updates that are closest to their neighbors.
 
     Blanchard et al.: Machine learning with adversaries: Byzantine tolerant gradient descent, NeurIPS 2017 (arXiv
     1703.02757): Krum with ``keep=1``, multi-Krum with more.
 
     Args:
         bad: how many clients of a round may lie. The round needs at least ``2 * bad + 3``.
-        keep: how many updates are averaged.
+        keep: how many updates are averaged. The round needs at least ``keep + bad``.
     """
 
     bad: int = 1
@@ -102,13 +104,9 @@ class Krum:
             raise UsageError(f"{self}: bad must be 0 or more, and keep 1 or more")
 
     def combine(self, updates: Tensor, weights: Tensor) -> Tensor:
-        neighbours = len(updates) - self.bad - 2
-        if len(updates) < 2 * self.bad + 3:
-            raise UsageError(
-                f"{self} needs the updates of {2 * self.bad + 3} clients, and this round has {len(updates)}: ask for "
-                "more clients, or set bad lower"
-            )
-        distances = torch.cdist(updates, updates).square().sort(1).values[:, 1 : 1 + neighbours].sum(1)
+        _check_enough(self, updates)
+        neighbors = len(updates) - self.bad - 2
+        distances = torch.cdist(updates, updates).square().sort(1).values[:, 1 : 1 + neighbors].sum(1)
         return updates[distances.argsort(stable=True)[: self.keep]].mean(0)
 
 
@@ -137,14 +135,23 @@ class Clipped:
 
 
 def least_updates(rule: Aggregation) -> int:
-    """Return how many updates a rule needs."""
+    """Return how many updates a rule needs to keep its bound on bad ones."""
     if isinstance(rule, Clipped):
         return least_updates(rule.aggregation)
-    return 2 * rule.bad + 3 if isinstance(rule, Krum) else 1
+    if isinstance(rule, Krum):
+        return max(2 * rule.bad + 3, rule.keep + rule.bad)
+    return 3 if isinstance(rule, Median) or (isinstance(rule, TrimmedMean) and rule.fraction > 0) else 1
+
+
+def _check_enough(rule: Aggregation, updates: Tensor) -> None:
+    if len(updates) < least_updates(rule):
+        raise UsageError(
+            f"{rule} needs the updates of {least_updates(rule)} clients, and this round has {len(updates)}: ask for "
+            "more clients"
+        )
 
 
 def clip_rows(updates: Tensor, norm: float) -> Tensor:
-    """Return the rows, each scaled so that its L2 norm is at most ``norm``."""
+    """Return the rows, each scaled so that its L2 norm is at most ``norm``. A row without a finite norm becomes 0."""
     norms = torch.linalg.vector_norm(updates, dim=1, keepdim=True)
-    clipped: Tensor = updates * (norm / norms.clamp(min=norm))
-    return clipped
+    return torch.where(norms.isfinite(), updates * (norm / norms.clamp(min=norm)), 0.0)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sized
+from functools import cached_property
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from stretto.data.column_dataset import ColumnDataset, as_column_dataset
 from stretto.errors import UsageError
@@ -21,9 +22,6 @@ class LocalData:
         shuffle: whether each pass has another order.
         options: further arguments of ``DataLoader``.
 
-    Attributes:
-        samples: how many there are; None if the dataset does not know it.
-
     Raises:
         UsageError: there are no samples, or the arguments do not go together.
     """
@@ -32,6 +30,7 @@ class LocalData:
         if batch_size < 1:
             raise UsageError(f"batch_size={batch_size}: give 1 or more")
         self._batch_size, self._shuffle = batch_size, shuffle
+        self._has_own_loader = not isinstance(dataset, DataLoader)
         self._loader: DataLoader[Any] | None = None
         self._columns: ColumnDataset | None = None
         if isinstance(dataset, DataLoader):
@@ -45,11 +44,15 @@ class LocalData:
                 self._loader = DataLoader(data, batch_size, shuffle=shuffle, generator=torch.Generator(), **options)
         else:
             self._columns = columns
-        self.samples = _length(self._columns or () if self._loader is None else _sampler(self._loader))
-        if self.samples == 0:
-            raise UsageError("this client has no samples: its dataset is empty")
-        if self.num_batches == 0:
+        if self.num_batches == 0 and self.samples:
             raise UsageError(f"drop_last leaves no batch of this client's {self.samples} samples: take smaller batches")
+        if self.num_batches == 0:
+            raise UsageError("this client has no samples: its dataset is empty")
+
+    @cached_property
+    def samples(self) -> int | None:
+        """How many samples a pass chooses from; None if that cannot be known."""
+        return len(self._columns or ()) if self._loader is None else _count_samples(self._loader)
 
     @property
     def num_batches(self) -> int | None:
@@ -58,13 +61,18 @@ class LocalData:
             return _length(self._loader)
         return -(-len(self._columns or ()) // self._batch_size)
 
-    def batches(self, seed: int, epochs: int) -> Iterator[Any]:
-        """Yield the batches of ``epochs`` passes."""
+    def batches(self, seed: int, epochs: int, *, seed_any_loader: bool = False) -> Iterator[Any]:
+        """Yield the batches of ``epochs`` passes.
+
+        Args:
+            seed_any_loader: also seed the generator of the script's own ``DataLoader``. Only simulations do that: the
+                script's privacy may rest on that generator.
+        """
         generator = torch.Generator().manual_seed(seed)
         for _ in range(epochs):
             if self._columns is None:
                 assert self._loader is not None
-                if self._loader.generator is not None:
+                if self._loader.generator is not None and (self._has_own_loader or seed_any_loader):
                     self._loader.generator.manual_seed(int(torch.randint(2**62, (), generator=generator)))
                 yield from self._loader
                 continue
@@ -73,10 +81,19 @@ class LocalData:
             yield from (self._columns.batch(indices) for indices in order.split(self._batch_size))
 
 
-def _sampler(loader: DataLoader[Any]) -> Any:
-    """Return what chooses the samples of a loader, which may be a part of its dataset."""
-    sampler = getattr(loader.batch_sampler, "sampler", loader.sampler)
-    return sampler if hasattr(sampler, "__len__") else loader.dataset
+def _count_samples(loader: DataLoader[Any]) -> int | None:
+    """Return how many samples a loader chooses, which may be a part of its dataset."""
+    sampler: Any = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
+    if isinstance(loader.dataset, IterableDataset) or hasattr(sampler, "sample_rate"):  # (Opacus' Poisson sampling)
+        return _length(loader.dataset)
+    if type(sampler) is BatchSampler:
+        if isinstance(sampler.sampler, Sized):
+            return len(sampler.sampler)
+        sampler = sampler.sampler
+    if isinstance(sampler, Iterator):  # (counting would use it up)
+        return None
+    with torch.random.fork_rng(devices=[]):
+        return sum(1 if isinstance(indices, str) or (size := _length(indices)) is None else size for indices in sampler)
 
 
 def _length(data: Any) -> int | None:

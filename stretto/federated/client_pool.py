@@ -14,7 +14,7 @@ _PATIENCE: Final = 3.0
 """A client is late after so many times the usual time."""
 _MIN_DEADLINE: Final = 5.0
 _FIRST_DEADLINE: Final = 3600.0
-"""How long clients may take before any has finished."""
+"""How long clients may take before any has finished, and with ``private_mean``."""
 _REMEMBERED: Final = 200
 """The usual time is the median of so many updates."""
 
@@ -33,6 +33,8 @@ class ClientRecord:
         since: when it began.
         seconds: how long it took last time.
         turns: how many updates it has sent.
+        has_lasting_name: whether it has the same name when it is started again.
+        is_spent: whether it has left since its privacy budget is spent.
     """
 
     present: bool = False
@@ -40,6 +42,8 @@ class ClientRecord:
     since: float = 0.0
     seconds: float | None = None
     turns: int = 0
+    has_lasting_name: bool = True
+    is_spent: bool = False
 
 
 class ClientPool:
@@ -47,10 +51,11 @@ class ClientPool:
 
     Attributes:
         num_present: how many are connected.
+        num_spent: how many have left since their privacy budget is spent.
     """
 
     def __init__(self) -> None:
-        self.num_present = 0
+        self.num_present = self.num_spent = 0
         self._records: dict[str, ClientRecord] = {}
         self._durations: list[float] = []
 
@@ -65,17 +70,31 @@ class ClientPool:
         if name in self._records and self._records[name].present:
             raise NameInUse(f"another client is here under the name {name!r}: give each client a name of its own")
 
-    def enter(self, name: str) -> None:
+    def enter(self, name: str, *, has_lasting_name: bool = True) -> None:
         """A client has connected."""
-        self._records.setdefault(name, ClientRecord()).present = True
+        client = self._records.setdefault(name, ClientRecord())
+        self.num_spent -= client.is_spent
+        client.present, client.has_lasting_name, client.is_spent = True, has_lasting_name, False
         self.num_present += 1
 
-    def leave(self, name: str) -> None:
+    def leave(self, name: str, *, is_spent: bool = False) -> None:
         """A client has gone."""
+        self._records[name].is_spent = is_spent
+        self.num_spent += is_spent
         self._records[name].present, self._records[name].task = False, None
         self.num_present -= 1
 
-    def free(self, excluded: Collection[str]) -> list[str]:
+    @property
+    def present(self) -> list[str]:
+        """The names of all that are connected, sorted."""
+        return sorted(name for name, client in self._records.items() if client.present)
+
+    @property
+    def gone_for_good(self) -> list[str]:
+        """Those that are not connected, and would get another name if they were started again."""
+        return [name for name, client in self._records.items() if not client.present and not client.has_lasting_name]
+
+    def free(self, excluded: Collection[str] = ()) -> list[str]:
         """Return the names of all that can train now, sorted."""
         return sorted(
             name
@@ -104,10 +123,14 @@ class ClientPool:
         self._records[name].seconds = seconds
         self._durations = [*self._durations[1 - _REMEMBERED :], seconds]
 
-    def late(self, names: Iterable[str], now: float) -> set[str]:
-        """Return which of these clients take much longer than usual."""
+    def late(self, names: Iterable[str], now: float, *, by_others: bool = True) -> set[str]:
+        """Return which of these clients take too long.
+
+        Args:
+            by_others: compare them with the usual time. Otherwise each has a fixed time, whatever the others do.
+        """
         deadline = _FIRST_DEADLINE
-        if self._durations:
+        if self._durations and by_others:
             deadline = max(_PATIENCE * median_low(self._durations), _MIN_DEADLINE)
         return {name for name in names if now - self._records[name].since > deadline}
 
@@ -115,11 +138,6 @@ class ClientPool:
     def tasks(self) -> set[int | None]:
         """The rounds that clients train for."""
         return {client.task for client in self._records.values()}
-
-    @property
-    def most_turns(self) -> int:
-        """How many updates the most active client has sent."""
-        return max(client.turns for client in self._records.values())
 
     def state(self) -> dict[str, object]:
         """Return what a new server needs to know, as plain values."""

@@ -9,6 +9,7 @@ import traceback
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from multiprocessing import connection
 from pathlib import Path
 from typing import Any, Final, Protocol
@@ -18,11 +19,17 @@ import torch
 from torch import Tensor
 
 from stretto.checkpoint import packing
+from stretto.codecs.identity import Identity
+from stretto.core import Codec
 from stretto.errors import PeerLost, ScriptFailed, UsageError
+from stretto.federated.accounts import ClientAccount
 from stretto.federated.client import Client
+from stretto.federated.evaluation import Evaluation
 from stretto.federated.layout import Layout
-from stretto.federated.local_training import set_seed
-from stretto.federated.messages import decode_task, decode_weights, encode_update
+from stretto.federated.ledger import Ledger
+from stretto.federated.messages import decode_task, decode_weights
+from stretto.federated.outbox import Outbox
+from stretto.federated.randomness import Randomness
 from stretto.federated.strategies.base import FederatedStrategy
 from stretto.federated.updates import Task, Update, is_finite
 from stretto.federated.wire import UNLIMITED, MessageSocket
@@ -34,33 +41,43 @@ _SHARED: Final = ("weights", "correction")
 
 
 class TurnChannel:
-    """The channel of a client that trains for one round, or only tells its model.
+    """The channel of a client that trains for one round, evaluates the final weights, or only tells its model.
 
     Attributes:
         layout, weights: the client's model, once it has called ``prepare()``.
         update, state: what it has trained, and what it keeps for itself.
+        evaluation: its results for ``final_weights``.
     """
 
     def __init__(self, strategy: FederatedStrategy, task: Task | None = None, state: Any = None) -> None:
-        self.strategy, self._task, self.state, self.final_weights = strategy, task, state, None
+        self.strategy, self._task, self.state = strategy, task, state
+        self.account, self.is_spent, self.is_simulated = ClientAccount(Ledger()), False, True
+        self.final_weights: Tensor | None = None
+        self.evaluation = Evaluation()
         self.layout: Layout | None = None
         self.weights: Tensor | None = None
         self.update: Update | None = None
 
-    def register(self, layout: Layout, read_weights: Callable[[], Tensor], state: Any) -> Any:
+    def register(self, layout: Layout, read_weights: Callable[[], Tensor | None], state: Any) -> Any:
         self.layout, self.weights = layout, read_weights() if self._task is None else None
         return self.state
 
     def next_task(self) -> Task | None:
         task, self._task = self._task, None
+        if task is not None:
+            _set_seed(task.seed)
         return task
 
     def submit(self, update: Update, state: Any) -> str:
         self.update = update
-        return "" if is_finite(update.change) else "it contains NaN or infinity"
+        return "" if is_finite(update.change) or self.strategy.noise is not None else "it contains NaN or infinity"
 
     def keep(self, state: Any) -> None:
         self.state = state
+
+    def finish(self, evaluate: Callable[[], Evaluation]) -> None:
+        if self.final_weights is not None:
+            self.evaluation = evaluate()
 
     def leave(self) -> None:
         pass
@@ -71,7 +88,7 @@ class ClientRunner:
 
     Args:
         train: the function of the user.
-        strategy: the strategy.
+        strategy: the strategy, as the clients see it.
         layout: the model that all clients have.
         folder: where clients keep their own state.
     """
@@ -103,31 +120,47 @@ class ClientRunner:
 
         Args:
             name: the number of the client.
-            message: the task.
+            message: the task, with its seed. If its kind is ``evaluate``, the client only evaluates the weights.
             kept: what the client has kept after its last task.
         """
-        saved, seed = kept or {}, message["seed"]
-        channel = TurnChannel(self._strategy, decode_task(message, self._decode_weights(message)), saved.get("client"))
-        set_seed(seed)
+        saved, seed, trains = kept or {}, message["seed"], message["kind"] == "task"
+        weights = self._decode_weights(message, self._strategy.download if trains else Identity())
+        channel = TurnChannel(
+            self._strategy, decode_task(message, weights, seed) if trains else None, saved.get("client")
+        )
+        channel.final_weights = None if trains else weights
+        self._run_script(name, channel, seed)
+        plain = replace(self._strategy, secure=False)  # (the server adds the updates itself)
+        outbox = Outbox(name, plain, self._layout, channel.account, randomness=Randomness.seeded(seed))
+        if not trains:
+            return outbox.final_evaluation(channel.evaluation), None
+        if channel.update is None:
+            raise UsageError("train() has not trained to the end of its loop over client.local()")
+        reply, codec_state = outbox.update(channel.update, seed, saved.get("codec"))
+        keeps = codec_state is not None or any(channel.state[part] for part in ("own", "strategy", "turn"))
+        return reply, {"client": channel.state, "codec": codec_state} if keeps else None
+
+    def _run_script(self, name: str, channel: TurnChannel, seed: int) -> None:
+        _set_seed(seed)
         random.seed(seed)  # (data may be augmented with these)
         np.random.seed(seed % 2**32)
         self._train(Client(name, channel), int(name))
         if channel.layout is not None:
             self._layout.check_equal(channel.layout)
-        if channel.update is None:
-            raise UsageError("train() has not trained to the end of its loop over client.local()")
-        reply, codec_state = encode_update(channel.update, self._strategy.codec, self._layout, seed, saved.get("codec"))
-        keeps = codec_state is not None or channel.state["own"] or channel.state["strategy"]
-        return reply, {"client": channel.state, "codec": codec_state} if keeps else None
 
-    def _decode_weights(self, message: dict[str, Any]) -> Tensor:
+    def _decode_weights(self, message: dict[str, Any], codec: Codec) -> Tensor:
         """Return the weights of a task, which are decoded once for all clients of a round."""
         if message["round"] != self._round:
-            self._round, self._weights = (
-                message["round"],
-                decode_weights(message, self._strategy.download, self._layout),
-            )
+            self._round, self._weights = message["round"], decode_weights(message, codec, self._layout)
         return self._weights
+
+
+def _set_seed(seed: int) -> None:
+    """Set the seed of PyTorch's random numbers. Only simulated clients are ever seeded."""
+    if torch.accelerator.is_available():
+        torch.manual_seed(seed)
+    else:  # (manual_seed() would keep a stack trace for each kind of accelerator, in case that it is used later)
+        torch.default_generator.manual_seed(seed)
 
 
 class Pool(Protocol):

@@ -7,35 +7,34 @@ import secrets
 import socket
 import time
 from collections.abc import Callable, Mapping
-from functools import cache
+from contextlib import suppress
 from math import inf
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-import msgspec
-import torch
 from torch import Tensor
 
-from stretto.checkpoint import packing
+from stretto.checkpoint.filesystem import open_file_system
 from stretto.core.allocator import keep_freed_memory
+from stretto.core.linux import require_linux
 from stretto.core.logging import logger
 from stretto.core.registry import parse
-from stretto.errors import DataError, Disagreement, PeerLost, ProtocolError, UsageError
-from stretto.federated.batch_norm import BatchNormStatistics
+from stretto.errors import Disagreement, PeerLost, ProtocolError, Refused, UsageError
+from stretto.federated.accounts import ClientAccount
+from stretto.federated.authentication import connect_to_server
 from stretto.federated.client import Client
+from stretto.federated.client_folder import ClientFolder
 from stretto.federated.client_pool import NameInUse
+from stretto.federated.evaluation import Evaluation
+from stretto.federated.keys import ClientKey
 from stretto.federated.layout import Layout
-from stretto.federated.messages import decode_task, decode_weights, encode_update, hide_change
+from stretto.federated.ledger import Ledger
+from stretto.federated.messages import VERSION, decode_task, decode_weights
+from stretto.federated.outbox import Outbox, Outgoing, hello
+from stretto.federated.privacy import DELTA
 from stretto.federated.strategies.base import FederatedStrategy
-from stretto.federated.updates import Task, Update
+from stretto.federated.updates import Task, Update, task_seed
 from stretto.federated.wire import UNLIMITED, MessageSocket
-from stretto.membership.connection import Credentials
-from stretto.membership.dialer import connect
-from stretto.transport import tls
-from stretto.transport.handshake import ANYONE
-
-if TYPE_CHECKING:
-    from stretto.federated.secure_sum import Summand
 
 PATIENCE: Final = 3600.0
 """For how many seconds a client tries to reach a server that has gone."""
@@ -51,6 +50,9 @@ def join(
     *,
     name: str | None = None,
     state: str | os.PathLike[str] | None = None,
+    key: str | os.PathLike[str] | None = None,
+    budget: float | None = None,
+    delta: float = DELTA,
     patience: float = PATIENCE,
     environ: Mapping[str, str] = os.environ,
 ) -> Client:
@@ -60,112 +62,104 @@ def join(
 
     Args:
         address: ``host:port`` of the server; by default ``$STRETTO_FEDERATION``.
-        name: the name of this client, which no other one has. By default a new one, or the one in ``state``.
-        state: a folder for what this client keeps for itself: its name, its own layers, and what the strategy
-            remembers. With it a client that is started again continues as the same one.
+        name: the name of this client, which no other one has. By default that of ``key`` or ``state``, or a new one.
+        state: a folder for what this client keeps for itself: its name, its own layers, what the strategy remembers,
+            and what it has spent of its privacy. With it a client that is started again continues as the same one.
+        key: the file with this client's key; by default ``$STRETTO_KEY``. Without one the shared secret is used.
+        budget: the largest epsilon that this client spends by its own count. It needs ``state``.
+        delta: the delta of ``budget`` and of ``client.epsilon``.
         patience: for how many seconds to try again if the server cannot be reached.
-        environ: environment variables; ``STRETTO_SECRET`` is the secret of the server.
+        environ: environment variables; ``STRETTO_SECRET`` is the shared secret of the server.
 
     Raises:
-        UsageError: there is no address or no secret.
+        UsageError: there is no address, or neither a key nor a secret.
         PeerLost: the server cannot be reached.
-        Refused: it has another secret.
+        Refused: it has another secret or key, or has revoked the key.
     """
-    address, secret = address or environ.get("STRETTO_FEDERATION"), environ.get("STRETTO_SECRET")
+    require_linux("federated training")
+    address = address or environ.get("STRETTO_FEDERATION")
     if not address:
         raise UsageError(
             "which server? Give its address, as in join('server.example:29600'), or set STRETTO_FEDERATION"
         )
-    if not secret:
-        raise UsageError("set STRETTO_SECRET to the secret of the server, which it prints when it starts")
+    if budget is not None and state is None:
+        raise UsageError(
+            "budget= needs state=, a folder: otherwise a client that is started again forgets what it spent"
+        )
+    proof = _find_proof(key, environ)
+    if isinstance(proof, ClientKey):
+        if name and name != proof.name:
+            raise UsageError(f"this is the key of {proof.name!r}, not of {name!r}: leave name= out")
+        name = proof.name
     keep_freed_memory()
     folder = ClientFolder(Path(state)) if state is not None else None
+    account = ClientAccount(Ledger(None if state is None else open_file_system(Path(state))), budget, delta)
+    has_lasting_name = bool(name) or folder is not None
     name = name or (folder.name if folder is not None else "") or f"{socket.gethostname()}-{secrets.token_hex(4)}"
     if folder is not None and folder.name != name:
         folder.save(name, folder.state, folder.codec_state)
-    return Client(name, ServerChannel(address, secret, name, folder, patience))
+    channel = ServerChannel(address, proof, name, folder, account, patience, has_lasting_name=has_lasting_name)
+    return Client(name, channel)
 
 
-def _summand(name: str, vector: Tensor) -> Summand:
-    try:
-        from stretto.federated.secure_sum import Summand  # noqa: PLC0415  needs an optional package
-    except ImportError:
-        raise UsageError("secure=true needs PyCryptodome; run: pip install 'stretto[privacy]'") from None
-    return Summand(name, vector)
-
-
-class ClientFolder:
-    """Where a client keeps what is its own.
-
-    Attributes:
-        name, state, codec_state: what was saved last.
-        unconfirmed: the ``id`` of an update whose receipt has not arrived, and the ``state`` and the state of the
-            ``codec`` that are right if the server uses it.
-
-    Raises:
-        DataError: the folder cannot be written, or its file is damaged.
-    """
-
-    def __init__(self, path: Path) -> None:
-        self._path = path / "client.state"
-        self.name, self.state, self.codec_state = "", None, None
-        self.unconfirmed: dict[str, Any] = {}
-        try:
-            path.mkdir(parents=True, exist_ok=True)
-            raw = bytearray(self._path.read_bytes()) if self._path.exists() else None
-        except OSError as e:
-            raise DataError(f"the folder {path} for the client's state cannot be used: {e.strerror}") from e
-        if raw is not None:
-            try:
-                saved = packing.unpack(torch.frombuffer(raw, dtype=torch.uint8))
-                self.name, self.state, self.codec_state = saved["name"], saved["state"], saved["codec"]
-                self.unconfirmed = saved.get("unconfirmed", {})
-            except (DataError, LookupError, ValueError, TypeError) as e:
-                raise DataError(f"{self._path} is damaged ({e}): remove it, and the client begins anew") from e
-
-    def save(self, name: str, state: Any, codec_state: Any, unconfirmed: dict[str, Any] | None = None) -> None:
-        """Write everything at once; a message says if it fails."""
-        self.name, self.state, self.codec_state, self.unconfirmed = name, state, codec_state, unconfirmed or {}
-        tree = {"name": name, "state": state, "codec": codec_state, "unconfirmed": self.unconfirmed}
-        draft = self._path.with_suffix(".new")
-        try:
-            draft.write_bytes(packing.pack_new(tree).numpy().data)
-            draft.replace(self._path)
-        except OSError as e:
-            logger.warning("the client's own state is not saved (%s): if it is started again, it has the former one", e)
+def _find_proof(key: str | os.PathLike[str] | None, environ: Mapping[str, str]) -> str | ClientKey:
+    if key := key or environ.get("STRETTO_KEY"):
+        return ClientKey.read(Path(key))
+    if secret := environ.get("STRETTO_SECRET"):
+        return secret
+    raise UsageError(
+        "set STRETTO_SECRET to the secret of the server, which it prints when it starts, or STRETTO_KEY to the file "
+        "with this client's key"
+    )
 
 
 class ServerChannel:
-    """A connection to the server, which is made again when it breaks.
+    """A connection to the server, which is made again when it breaks. It sends only what the outbox has made.
 
     Args:
         address: of the server.
-        secret: its secret.
+        proof: the shared secret, or the client's key.
         name: the client's name.
         folder: where the client keeps its own state; None to keep it in memory.
+        account: what the client has spent of its privacy.
         patience: for how many seconds to try to reach the server.
+        has_lasting_name: whether the client has the same name when it is started again.
     """
 
-    def __init__(self, address: str, secret: str, name: str, folder: ClientFolder | None, patience: float) -> None:
-        self._address, self._name, self._folder, self._patience = address, name, folder, patience
-        self._credentials = Credentials(secret, secrets.randbelow(2**31 - 2) + 1, cache(tls.make_certificate))
-        self._layout: Layout | None = None
-        self._read_weights: Callable[[], Tensor] = lambda: torch.empty(0)
+    def __init__(
+        self,
+        address: str,
+        proof: str | ClientKey,
+        name: str,
+        folder: ClientFolder | None,
+        account: ClientAccount,
+        patience: float,
+        *,
+        has_lasting_name: bool,
+    ) -> None:
+        self._address, self._proof, self._name, self._has_lasting_name = address, proof, name, has_lasting_name
+        self._folder, self.account, self._patience = folder, account, patience
+        self._outbox: Outbox | None = None
         self._task: Task | None = None
-        self._summand: Summand | None = None
         self._unconfirmed = str(folder.unconfirmed.get("id", "")) if folder is not None else ""
         """The last update. The server may have got it although its receipt was lost."""
         self._codec_state: Any = None
         self._training = ""
         """The training that the codec's state belongs to."""
-        self._is_ready = self._is_over = False
+        self._is_ready = self._is_over = self._wants_evaluation = self.is_spent = self.is_simulated = False
         self._expected_end = inf
         """When the last round should be over, in ``time.monotonic()``."""
         self.final_weights: Tensor | None = None
-        self._connection, self.strategy = self._connect()
+        self._connection: MessageSocket
+        self.strategy = self._connect()
 
-    def register(self, layout: Layout, read_weights: Callable[[], Tensor], state: Any) -> Any:
-        self._layout, self._read_weights = layout, read_weights
+    def _send(self, message: Outgoing) -> None:
+        """Every message to the server passes here."""
+        self._connection.send(message)
+
+    def register(self, layout: Layout, read_weights: Callable[[], Tensor | None], state: Any) -> Any:
+        if self._outbox is None or self._outbox.layout != layout:
+            self._outbox = Outbox(self._name, self.strategy, layout, self.account, read_weights())
         try:
             receipt = self._introduce_model()
         except PeerLost:
@@ -185,42 +179,52 @@ class ServerChannel:
         return folder.state
 
     def next_task(self) -> Task | None:
-        assert self._layout is not None
+        assert self._outbox is not None
         while not self._is_over:
             try:
-                self._tell_ready()
+                self._tell_ready(self._outbox)
                 message = self._receive()
+                if message["kind"] == "sum":
+                    self._send(self._outbox.sum_answer(message))
             except PeerLost:
                 self._reconnect()
                 continue
-            if message["kind"] == "sum":
-                self._answer(message)
             if message["kind"] == "task":
-                self._expected_end = time.monotonic() + float(message.get("seconds_left", inf))
-                self._task = decode_task(message, decode_weights(message, self.strategy.download, self._layout))
-                return self._task
-        self._connection.close()
+                return self._accept(message, self._outbox)
         return None
 
-    def _tell_ready(self) -> None:
+    def _accept(self, message: dict[str, Any], outbox: Outbox) -> Task | None:
+        """Return the task in a message, or leave the training if the budget does not allow it."""
+        weights = decode_weights(message, self.strategy.download, outbox.layout)
+        if not self.account.can_afford(self.strategy):
+            logger.warning("%s: it leaves before round %d", self.account.why_spent(self.strategy), message["round"])
+            self._is_over, self.is_spent, self.final_weights = True, True, weights
+            with suppress(PeerLost):
+                self._send(outbox.budget_spent())
+            return None
+        self._expected_end = time.monotonic() + float(message.get("seconds_left", inf))
+        self._task = decode_task(message, weights, task_seed(0, message["round"], self._name))
+        return self._task
+
+    def _tell_ready(self, outbox: Outbox) -> None:
         """Tell the server once that this client waits for tasks."""
         if not self._is_ready and not self._connection.has_data():  # (else the training has ended meanwhile)
-            self._connection.send({"kind": "ready"})
+            self._send(outbox.ready())
         self._is_ready = True
 
     def submit(self, update: Update, state: Any) -> str:
-        assert self._layout is not None and self._task is not None
+        assert self._outbox is not None and self._task is not None
         if self._task.training != self._training:
             self._training, self._codec_state = self._task.training, None
-        message, codec_state = encode_update(
-            update, self.strategy.codec, self._layout, self._task.seed, self._codec_state
-        )
-        self._unconfirmed = secrets.token_hex(8)
+        message, codec_state = self._outbox.update(update, self._task.seed, self._codec_state)
+        self._unconfirmed = message["id"]
         folder = self._folder
-        if folder is not None and (codec_state is not None or state["own"] or state["strategy"]):
+        if folder is not None and (
+            codec_state is not None or state["own"] or update.correction is not None or state["strategy"]
+        ):
             after = {"id": self._unconfirmed, "state": state, "codec": codec_state}
             folder.save(self._name, folder.state, folder.codec_state, after)
-        refusal = self._send_update(update, message | {"id": self._unconfirmed})
+        refusal = self._send_update(message)
         if not refusal:
             self._codec_state = codec_state
         return refusal
@@ -229,66 +233,54 @@ class ServerChannel:
         if self._folder is not None:
             self._folder.save(self._name, state, self._codec_state)
 
+    def finish(self, evaluate: Callable[[], Evaluation]) -> None:
+        assert self._outbox is not None
+        if self._wants_evaluation:
+            self._wants_evaluation, message = False, self._outbox.final_evaluation(evaluate())
+            try:
+                self._send(message)
+            except PeerLost as e:
+                logger.warning("the server does not get this client's evaluation of the final weights: %s", e)
+        self._connection.close()
+
     def leave(self) -> None:
         self._connection.close()
 
-    def _send_update(self, update: Update, message: dict[str, Any]) -> str:
-        assert self._layout is not None
-        if self.strategy.secure:
-            if update.samples < 1:
-                raise UsageError(f"with secure=true weights must be 1 or more, and this is {update.samples:g}")
-            change = BatchNormStatistics(self._layout).add_distances(update.change.double())
-            self._summand = _summand(self._name, change * update.samples)
-            message = hide_change(message)
+    def _send_update(self, message: Outgoing) -> str:
         try:
             if self._connection.has_data():  # (the training has ended meanwhile, or the connection)
                 self._receive()
                 return ""
-            self._connection.send(message)
+            self._send(message)
             return str(self._receive().get("refusal", ""))
         except PeerLost:
             receipt = self._reconnect()
             return "the connection broke before it arrived" if receipt is None else receipt
-
-    def _answer(self, message: dict[str, Any]) -> None:
-        """Take part in one step of a secure sum. An answer without content says that this client does not."""
-        answer: dict[str, Any] = {}
-        try:
-            if self._summand is not None:  # (else the client was started again after its update)
-                answer = self._summand.answer(message["step"], message)
-        except ProtocolError as e:
-            logger.warning("this client leaves the secure sum: %s", e)
-        try:
-            self._connection.send({"kind": "sum", **answer})
-        except PeerLost:
-            self._reconnect()
 
     def _receive(self) -> dict[str, Any]:
         """Return the next message.
 
         Raises:
             Disagreement: the server refuses this client.
+            Refused: it has revoked the client's key.
         """
         message = self._connection.receive()
         if message["kind"] == "refused":
-            kind = NameInUse if message.get("name_in_use") else Disagreement
+            kind = Refused if message.get("revoked") else NameInUse if message.get("name_in_use") else Disagreement
             raise kind(f"the server at {self._address} refuses this client: {message['reason']}")
         if message["kind"] == "over":
             self._is_over, self.final_weights = True, message["weights"]
+            self._wants_evaluation = self.final_weights is not None and bool(message.get("evaluate"))
             if self.final_weights is None:
                 logger.warning("the training ended without this client, which does not have the final weights")
         return message
 
-    def _connect(self) -> tuple[MessageSocket, FederatedStrategy]:
-        """Connect, and try again for a while if the server cannot be reached."""
+    def _connect(self) -> FederatedStrategy:
+        """Connect, and try again for a while if the server cannot be reached. Return the server's strategy."""
         began, delay, reported = time.monotonic(), 0.5, False
         while True:
             try:
-                sock, _ = connect(self._address, self._credentials, ANYONE, f"the server at {self._address}")
-                connection = MessageSocket(sock, f"the server at {self._address}")
-                connection.limit = UNLIMITED  # (it knows the secret)
-                connection.send({"kind": "hello", "name": self._name})
-                return connection, parse(str(connection.receive().get("strategy")), "federated")
+                return self._greet()
             except (OSError, PeerLost) as e:
                 now = time.monotonic()
                 last_patience = _LAST_PATIENCE if self._patience == PATIENCE else self._patience
@@ -305,13 +297,27 @@ class ServerChannel:
                 time.sleep(delay)
                 delay = min(2 * delay, _MAX_DELAY)
 
+    def _greet(self) -> FederatedStrategy:
+        self._connection = connect_to_server(self._address, self._proof)
+        self._connection.limit = UNLIMITED  # (it has proven who it is)
+        try:
+            self._send(hello(self._name))
+            welcome = self._receive()
+            if welcome.get("version") != VERSION:
+                raise Disagreement(f"the server at {self._address} has another version of Stretto: install the same")
+            strategy: FederatedStrategy = parse(str(welcome.get("strategy")), "federated")
+        except BaseException:
+            self._connection.close()
+            raise
+        return strategy
+
     def _reconnect(self) -> str | None:
         """Return the server's answer to the update for the last task; None if it has not arrived."""
         self._connection.close()
         self._is_ready = False
         deadline = inf
         while True:
-            self._connection, strategy = self._connect()
+            strategy = self._connect()
             if strategy != self.strategy:
                 raise Disagreement(
                     f"the server now has the strategy {strategy}, and had {self.strategy}: start this client again"
@@ -329,13 +335,13 @@ class ServerChannel:
 
     def _introduce_model(self) -> str | None:
         """Return what the server says of this client's last update; None if it knows none."""
-        layout = msgspec.json.encode(self._layout).decode()
-        self._connection.send({"kind": "model", "layout": layout, "unconfirmed": self._unconfirmed})
+        assert self._outbox is not None
+        self._send(self._outbox.model(self._unconfirmed, has_lasting_name=self._has_lasting_name))
         while (message := self._receive())["kind"] != "registered":
             if message["kind"] != "send weights":
                 raise ProtocolError(
                     f"the server at {self._address} answers with {message['kind']!r}; is it a federated one?"
                 )
-            self._connection.send({"kind": "weights", "weights": self._read_weights()})
+            self._send(self._outbox.initial_weights())
         receipt: str | None = message.get("receipt")
         return receipt

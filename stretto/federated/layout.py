@@ -6,11 +6,10 @@ parameters that are not trained, are not part of it.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from fnmatch import fnmatchcase
+from collections.abc import Iterator
 from itertools import accumulate, pairwise
 from math import prod
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 import torch
@@ -19,10 +18,8 @@ from torch import Tensor, nn
 from stretto.checkpoint.state_dict import unsaved_buffers
 from stretto.checkpoint.state_tree import checksum, dtype_named, flatten
 from stretto.errors import Disagreement, UsageError
-from stretto.federated.hints import warn_once
-
-_SHOWN: Final = 3
-"""How many differing tensors an error names."""
+from stretto.federated.hints import some, warn_once
+from stretto.federated.local_layers import local_names
 
 
 class Entry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -86,6 +83,10 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defau
         ends = accumulate((entry.numel for entry in entries), initial=0)
         return {entry.names[0]: slice(*ends_of) for entry, ends_of in zip(entries, pairwise(ends), strict=True)}
 
+    def is_like(self, other: Layout) -> bool:
+        """Return whether clients with these two models can train together."""
+        return self == msgspec.structs.replace(other, constants=self.constants)
+
     def check_equal(self, other: Layout) -> None:
         """Check that another client has the same model.
 
@@ -98,13 +99,12 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defau
                 "or booleans, and with persistent=False. If these are random, such as permutations, create them from "
                 "the same seed on all clients"
             )
-        if self == msgspec.structs.replace(other, constants=self.constants):
+        if self.is_like(other):
             return
         ours, theirs = ({str(e) for e in (*x.parameters, *x.buffers)} for x in (self, other))
         if missing := sorted(ours - theirs) + sorted(theirs - ours):
-            more = f" and {len(missing) - _SHOWN} more" if len(missing) > _SHOWN else ""
             raise Disagreement(
-                f"this client's model differs from the others' in {', '.join(missing[:_SHOWN])}{more}: use the same "
+                f"this client's model differs from the others' in {some(missing)}: use the same "
                 "model, dtype and layers to train on all clients"
             )
         if self.frozen != other.frozen:
@@ -119,7 +119,7 @@ class FlatModel:
     """Reads and writes the exchanged tensors of a model as one vector.
 
     Args:
-        local: names of tensors that the client keeps for itself, as patterns separated by commas: ``"*.bn*, head.*"``.
+        local: the tensors that the client keeps for itself: see :func:`stretto.federated.local_layers.local_names`.
 
     Attributes:
         layout: describes the vector.
@@ -129,15 +129,8 @@ class FlatModel:
     """
 
     def __init__(self, model: nn.Module, local: str = "") -> None:
-        patterns = [pattern.strip() for pattern in local.split(",") if pattern.strip()]
         named = _tensors_by_name(model)
-        for pattern in patterns:
-            if not any(fnmatchcase(name, pattern) for name in named):
-                raise UsageError(
-                    f"local={pattern!r} matches no tensor of the model; its names are such as {_some(named)}"
-                )
-        self._model = model
-        self._own = [name for name in named if any(fnmatchcase(name, p) for p in patterns)]
+        self._model, self._own = model, local_names(model, named, local)
         exchanged = {name: x for name, x in named.items() if name not in self._own}
         parameters = {name: x for name, x in exchanged.items() if isinstance(x, nn.Parameter) and x.requires_grad}
         others = {name: x for name, x in exchanged.items() if not isinstance(x, nn.Parameter)}
@@ -189,7 +182,7 @@ class FlatModel:
         named = _tensors_by_name(self._model) if self._frozen else {}
         if trained := [name for name in self._frozen if name in named and named[name].requires_grad]:
             raise UsageError(
-                f"{_some(trained)} had requires_grad=False when client.prepare() was called, and so the clients do not "
+                f"{some(trained)} had requires_grad=False when client.prepare() was called, and so the clients do not "
                 "exchange it: to train it later, freeze it after client.prepare()"
             )
 
@@ -217,7 +210,3 @@ def _entries(named: dict[str, Any]) -> Iterator[Entry]:
 
 def _checksum(tensors: list[Tensor]) -> str:
     return checksum(*flatten(tensors)) if tensors else ""
-
-
-def _some(names: Sequence[str] | dict[str, Tensor]) -> str:
-    return ", ".join(list(names)[:_SHOWN])

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from stretto.federated.evaluation import Evaluation
 from stretto.federated.hints import warn_once
 from stretto.federated.layout import FlatModel
 from stretto.federated.optimizers import LocalOptimizers
@@ -35,6 +36,8 @@ class LocalTraining:
         self._state: dict[str, Any] = {}
         self._training = ""
         """The training that this state belongs to."""
+        self._turn = 0
+        """How many corrections of this client the server has used in that training."""
         self._before: dict[str, Any] = self.state()
         self._task: Task | None = None
         self._start = torch.empty(0)
@@ -45,7 +48,7 @@ class LocalTraining:
         """Load the weights of a task."""
         self._task = task
         if task.training != self._training:
-            self._state, self._training = {}, task.training
+            self._state, self._training, self._turn = {}, task.training, 0
         self._before = self.state()
         parameters = self.flat.write(task.weights)
         self._start = task.weights if self.flat.is_exact else self.flat.read()
@@ -57,14 +60,13 @@ class LocalTraining:
             parts = self.flat.layout.split(torch.cat([correction, self._start[len(correction) :]]))
             self._corrections = {p: x.to(p) for p, x in zip(parameters, parts, strict=False)}
         self.optimizers.begin()
-        set_seed(task.seed)
 
-    def finish(self, samples: float, metrics: Mapping[str, float]) -> Update:
-        """Return the update.
+    def finish(self, samples: float, evaluation: Evaluation) -> Update:
+        """Return the update as it was trained. :mod:`stretto.federated.outbox` decides what is sent of it.
 
         Args:
             samples: the weight of this client in the mean.
-            metrics: results of the client's own evaluation.
+            evaluation: results of the client's own evaluation.
 
         Raises:
             UsageError: layers were trained that the server does not know.
@@ -76,13 +78,17 @@ class LocalTraining:
         own = change[: self.flat.layout.num_parameters]
         optimizers, steps = self.optimizers.all, self.optimizers.steps
         training = Finished(own, steps, self.optimizers.lr_sum / max(1, steps), optimizers[0], optimizers[1:])
+        correction = self._strategy.finish(training, self._state, self._task.correction)
+        turn = None if correction is None else self._turn
+        self._turn += correction is not None
         return Update(
             round=self._task.round,
-            change=change if self._strategy.noise is None else self._strategy.noise.apply(change),
+            change=change,
             samples=samples,
             steps=training.plain_steps,
-            correction=self._strategy.finish(training, self._state, self._task.correction),
-            metrics=dict(metrics),
+            correction=correction,
+            turn=turn,
+            evaluation=evaluation,
         )
 
     def _warn_of_losses(self, change: Tensor) -> None:
@@ -120,12 +126,13 @@ class LocalTraining:
     def state(self) -> dict[str, Any]:
         """Return what this client keeps for itself between rounds: its own layers, and what the strategy remembers."""
         own = {name: x.detach().clone() for name, x in self.flat.own.items()}
-        return {"own": own, "strategy": dict(self._state), "training": self._training}
+        return {"own": own, "strategy": dict(self._state), "training": self._training, "turn": self._turn}
 
     @torch.no_grad()
     def load_state(self, state: Mapping[str, Any]) -> None:
         """Continue with what :meth:`state` returned."""
         self._state, self._training = dict(state["strategy"]), state.get("training", "")
+        self._turn = state.get("turn", 0)
         for name, x in self.flat.own.items():
             if name in state["own"]:
                 x.copy_(state["own"][name])
@@ -150,11 +157,3 @@ class LocalTraining:
                     scale,
                 )
             )
-
-
-def set_seed(seed: int) -> None:
-    """Set the seed of PyTorch's random numbers."""
-    if torch.accelerator.is_available():
-        torch.manual_seed(seed)
-    else:  # (manual_seed() would keep a stack trace for each kind of accelerator, in case that it is used later)
-        torch.default_generator.manual_seed(seed)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import Tensor
@@ -15,8 +15,14 @@ from torch import Tensor
 from stretto.core import Codec
 from stretto.core.tensor_info import ParameterInfo, TensorInfo
 from stretto.errors import ProtocolError
+from stretto.federated.evaluation import Evaluation
 from stretto.federated.layout import Layout
 from stretto.federated.updates import Task, Update, is_finite
+
+VERSION: Final = 2
+"""Of these messages. Clients and the server must have the same one."""
+_LARGEST_METRIC: Final = 1e100
+"""Larger results count as infinite: their sum could overflow."""
 
 
 def encode_weights(weights: Tensor, codec: Codec, layout: Layout, round_number: int) -> list[Tensor]:
@@ -31,7 +37,6 @@ def encode_task(task: Task, weights: list[Tensor]) -> dict[str, Any]:
         "round": task.round,
         "weights": weights,
         "correction": task.correction,
-        "seed": task.seed,
         "training": task.training,
     }
 
@@ -41,13 +46,13 @@ def decode_weights(message: Mapping[str, Any], codec: Codec, layout: Layout) -> 
     return _decode(message["weights"], codec, layout, message["round"])
 
 
-def decode_task(message: Mapping[str, Any], weights: Tensor) -> Task:
+def decode_task(message: Mapping[str, Any], weights: Tensor, seed: int) -> Task:
     """Return the task that :func:`encode_task` wrote. ``weights``: from :func:`decode_weights`."""
     return Task(
         round=message["round"],
         weights=weights,
         correction=message["correction"],
-        seed=message["seed"],
+        seed=seed,
         training=message["training"],
     )
 
@@ -72,8 +77,9 @@ def encode_update(
         "samples": update.samples,
         "steps": update.steps,
         "correction": update.correction,
-        "metrics": update.metrics,
+        "turn": update.turn,
         "seed": seed,
+        **encode_evaluation(update.evaluation),
     }
     return message, codec_state
 
@@ -111,10 +117,31 @@ def decode_update(message: Mapping[str, Any], codec: Codec, layout: Layout, *, h
             samples=float(message["samples"]),
             steps=float(message["steps"]),
             correction=correction,
-            metrics={str(k): float(x) for k, x in message["metrics"].items() if math.isfinite(x)},
+            turn=None if message["turn"] is None else int(message["turn"]),
+            evaluation=decode_evaluation(message),
         )
     except (LookupError, TypeError, ValueError, AttributeError, RuntimeError) as e:
         raise ProtocolError(f"it is not an update of this version ({type(e).__name__}: {e})") from e
+
+
+def encode_evaluation(evaluation: Evaluation) -> dict[str, Any]:
+    """Return the results of an evaluation as a part of a message."""
+    return {"metrics": evaluation.metrics, "higher_is_better": evaluation.higher_is_better}
+
+
+def decode_evaluation(message: Mapping[str, Any]) -> Evaluation:
+    """Return the finite results of those that :func:`encode_evaluation` wrote.
+
+    Raises:
+        ProtocolError: the message holds something else.
+    """
+    try:
+        return Evaluation(
+            {str(name): float(x) for name, x in message["metrics"].items() if abs(x) < _LARGEST_METRIC},
+            {str(name): bool(x) for name, x in message["higher_is_better"].items()},
+        )
+    except (LookupError, TypeError, ValueError, AttributeError, RuntimeError) as e:
+        raise ProtocolError(f"its results are not numbers by name ({type(e).__name__}: {e})") from e
 
 
 def _encode(vector: Tensor, codec: Codec, layout: Layout, seed: int, state: Any) -> tuple[list[Tensor], Any]:

@@ -9,7 +9,6 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from stretto.core.torch_internals import has_step_hooks
 from stretto.errors import UsageError
 
 Correct = Callable[[list[nn.Parameter], float], None]
@@ -22,11 +21,11 @@ class LocalOptimizers:
     """Watches the steps of optimizers.
 
     Args:
-        optimizers: the optimizers of a model. Those of Hugging Face Accelerate are wrappers, and also possible.
+        optimizers: the optimizers of a model. They may be the wrappers of Hugging Face Accelerate or Opacus.
         correct: called before each step, when the gradients are complete.
 
     Attributes:
-        all: the optimizers.
+        all: the optimizers, without wrappers.
         steps, lr_sum: the steps of the first one since :meth:`begin`, and the sum of their learning rates.
         unused_batches: the batches since the last step of any optimizer; count them with :meth:`add_batch`.
     """
@@ -34,7 +33,7 @@ class LocalOptimizers:
     def __init__(self, optimizers: Sequence[Optimizer], correct: Correct) -> None:
         if not optimizers:
             raise UsageError("prepare() got no optimizer: pass the model and its optimizer")
-        self.all: list[Optimizer] = [x if has_step_hooks(x) else getattr(x, "optimizer", x) for x in optimizers]
+        self._given, self.all = list(optimizers), [_unwrap(optimizer) for optimizer in optimizers]
         self._correct = correct
         self.steps, self.lr_sum, self.unused_batches = 0, 0.0, 0
         self._is_training = self._has_ended = False
@@ -47,6 +46,7 @@ class LocalOptimizers:
         self._is_training = True
         for optimizer in self.all:
             _reset(optimizer)
+        for optimizer in {*self.all, *self._given}:  # (Opacus' wrapper also has gradients for each sample)
             optimizer.zero_grad()  # (a script that accumulates gradients may have some of other weights left)
 
     def end(self) -> None:
@@ -95,6 +95,14 @@ class LocalOptimizers:
         scale = getattr(optimizer, "grad_scale", None)  # (set by a GradScaler if the optimizer unscales by itself)
         parameters = [p for group in optimizer.param_groups for p in group["params"]]
         self._correct(parameters, 1.0 if scale is None else float(scale))
+
+
+def _unwrap(optimizer: Optimizer) -> Optimizer:
+    """Return the optimizer that makes the steps. Under Opacus its gradients are already clipped and noisy."""
+    for name in ("original_optimizer", "optimizer"):
+        if isinstance(inner := getattr(optimizer, name, None), Optimizer):
+            return _unwrap(inner)
+    return optimizer
 
 
 def _reset(optimizer: Optimizer) -> None:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import html
+import math
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from stretto.federated.history import Round
+from stretto.federated.history import Round, Spread
 from stretto.monitoring.comparison_page import COLOURS
 
 _WIDTH: Final = 640
@@ -21,7 +22,7 @@ Line = Sequence[tuple[int, float]]
 def picture(history: Sequence[Round]) -> str:
     """Return an SVG with a chart for each result: of the server's tests, and of the clients' own evaluations.
 
-    A dashed line shows the worst tenth of the clients.
+    A dashed line shows the worst tenth of the clients, or two show both ends if it is not known which is worse.
     """
     charts = [(name, [line]) for name, line in _tests(history).items()]
     charts += [(f"{name} of the clients", lines) for name, lines in _metrics(history).items()]
@@ -44,17 +45,18 @@ def _tests(history: Sequence[Round]) -> dict[str, Line]:
 
 def _metrics(history: Sequence[Round]) -> dict[str, list[Line]]:
     names = dict.fromkeys(name for result in history for name in result.metrics)
-    return {
-        name: [
-            [(r.number, getattr(r.metrics[name], part)) for r in history if name in r.metrics]
-            for part in ("mean", "worst_tenth")
-        ]
-        for name in names
-    }
+    return {name: _spread_lines({r.number: r.metrics[name] for r in history if name in r.metrics}) for name in names}
+
+
+def _spread_lines(spreads: dict[int, Spread]) -> list[Line]:
+    is_known = not any(math.isnan(spread.worst_tenth) for spread in spreads.values())
+    parts = ("mean", "worst_tenth") if is_known else ("mean", "lowest_tenth", "highest_tenth")
+    lines = ([(number, getattr(spread, part)) for number, spread in spreads.items()] for part in parts)
+    return [[point for point in line if not math.isnan(point[1])] for line in lines]
 
 
 def _chart(name: str, lines: Sequence[Line]) -> Iterator[str]:
-    """Yield one chart; the second line is dashed."""
+    """Yield one chart; all lines but the first are dashed."""
     rounds, values = ([point[axis] for line in lines for point in line] for axis in (0, 1))
     first, last, low, high = min(rounds), max(rounds), min(values), max(values)
     across = (_WIDTH - _LEFT - 16) / max(last - first, 1)
@@ -67,7 +69,8 @@ def _chart(name: str, lines: Sequence[Line]) -> Iterator[str]:
     for number, anchor in ((first, "start"), (last, "end")):
         x = _LEFT + across * (number - first)
         yield f'<text x="{x:.1f}" y="{_HEIGHT + 8}" text-anchor="{anchor}">{number}</text>'
-    for line, style in zip(lines, ("", ' stroke-dasharray="5 4"'), strict=False):
+    for index, line in enumerate(lines):
+        style = ' stroke-dasharray="5 4"' if index else ""
         points = " ".join(
             f"{_LEFT + across * (number - first):.1f},{_HEIGHT - 8 - up * (value - low):.1f}" for number, value in line
         )

@@ -1,22 +1,18 @@
-"""Differential privacy: random noise hides whether the data of one client were used.
+"""Differential privacy: random noise hides what the data of one client have contributed.
 
-* ``aggregation=private_mean(noise, clip)``: the server adds the noise to the mean. This protects clients from everybody
-  who sees the model. They have to trust the server, which sees their updates.
-* ``noise=gaussian(noise, clip)``: each client adds the noise to its own update. This protects clients from the server,
+* ``aggregation=private_mean(noise, clip)``: the server adds the noise to the sum. This protects a client from everybody
+  who sees the model. The client has to trust the server, which sees its updates.
+* ``noise=gaussian(noise, clip)``: each client adds the noise to its own update. This protects a client from the server,
   too, and costs far more accuracy.
 
-Each round says what was spent so far: epsilon, for a delta of one in ten times the number of clients. It comes from the
-accountant of Opacus, for clients that are chosen at random. What is sent beside the updates is not protected: the
-numbers of samples, and the results of evaluations.
+:mod:`stretto.federated.accounts` counts what these mechanisms spend. docs/federated.md states the guarantees.
 """
 
 from __future__ import annotations
 
 import math
-import secrets
-from collections import Counter
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable, Sequence
+from dataclasses import KW_ONLY, dataclass
 from typing import ClassVar, Final
 
 import torch
@@ -25,9 +21,9 @@ from torch import Tensor
 from stretto.core.registry import register
 from stretto.errors import UsageError
 from stretto.federated.aggregation import clip_rows
+from stretto.federated.randomness import SECURE, Randomness
 
-_DELTA: Final = 0.1
-"""The accepted delta, times the number of clients."""
+DELTA: Final = 1e-6
 
 
 @register("private_mean", kind="aggregation")
@@ -35,32 +31,40 @@ _DELTA: Final = 0.1
 class PrivateMean:
     """The mean of the updates, each scaled down to a largest norm, with Gaussian noise. All clients count the same.
 
+    Each client is asked independently of the others (Poisson sampling), and the noisy sum is divided by the expected
+    number of clients. So the result shows neither who was asked nor how many.
+
     McMahan et al.: Learning differentially private recurrent language models, ICLR 2018 (arXiv 1710.06963).
 
     Args:
         noise: the standard deviation of the noise in the sum of the updates, as a multiple of ``clip``.
         clip: the largest L2 norm of an update.
+        delta: the delta for which the server reports epsilon.
     """
 
     noise: float = 1.0
     clip: float = 1.0
+    _: KW_ONLY
+    delta: float = DELTA
     kind: ClassVar[str] = "aggregation"
 
     def __post_init__(self) -> None:
-        _check(self.noise, self.clip, self)
+        _check(self)
+
+    def sample(self, names: Sequence[str], rate: float, randomness: Randomness) -> list[str]:
+        """Return the clients of a round: each one with the probability ``rate``."""
+        return [name for name, x in zip(names, randomness.uniform(len(names)).tolist(), strict=True) if x < rate]
+
+    def noisy_sum(self, changes: Iterable[Tensor], numel: int, randomness: Randomness = SECURE) -> Tensor:
+        """Return the sum of the clipped changes plus the noise, in float64. There may be no change at all."""
+        total = torch.zeros(numel, dtype=torch.float64)
+        for change in changes:
+            total += _clip(change, self.clip)
+        return randomness.add_gaussian(total, self.noise * self.clip)
 
     def combine(self, updates: Tensor, weights: Tensor) -> Tensor:
-        total = clip_rows(updates, self.clip).sum(0)
-        return (total + _gaussian(total, self.noise * self.clip)) / len(updates)
-
-    def epsilon(self, rates: Iterable[float], population: int) -> float:
-        """Return what a client has spent.
-
-        Args:
-            rates: the probability with which it was asked in each round.
-            population: how many clients there are.
-        """
-        return spent([(self.noise, rate, times) for rate, times in Counter(rates).items()], population)
+        """Return the noisy mean of a round in which every client takes part."""
+        return (self.noisy_sum(updates, updates.shape[1]) / len(updates)).to(updates.dtype)
 
 
 @register("gaussian", kind="noise")
@@ -71,54 +75,34 @@ class GaussianNoise:
     Args:
         noise: the standard deviation, as a multiple of ``clip``.
         clip: the largest L2 norm of an update.
+        delta: the delta for which the server reports epsilon.
     """
 
     noise: float = 1.0
     clip: float = 1.0
+    _: KW_ONLY
+    delta: float = DELTA
     kind: ClassVar[str] = "noise"
 
     def __post_init__(self) -> None:
-        _check(self.noise, self.clip, self)
+        _check(self)
 
-    def apply(self, change: Tensor) -> Tensor:
-        """Return the update as it is sent."""
-        clipped = clip_rows(change[None], self.clip)[0]
-        return clipped + _gaussian(clipped, self.noise * self.clip)
-
-    def epsilon(self, turns: int, population: int) -> float:
-        """Return what a client has spent that took part in so many rounds.
-
-        Two updates that the server cannot tell apart may lie twice ``clip`` from each other.
-        """
-        return spent([(self.noise / 2, 1.0, turns)], population)
+    def apply(self, change: Tensor, randomness: Randomness = SECURE) -> Tensor:
+        """Return the update as it is sent. A change that is not finite counts as zero, since a refusal would show."""
+        return randomness.add_gaussian(_clip(change, self.clip), self.noise * self.clip).to(change.dtype)
 
 
-def spent(uses: list[tuple[float, float, int]], population: int) -> float:
-    """Return epsilon after some uses of Gaussian noise.
-
-    Args:
-        uses: for each kind of use the standard deviation of the noise, divided by the largest influence of a client;
-            the probability that a client takes part; and how often.
-        population: how many clients there are.
-
-    Raises:
-        UsageError: Opacus is not installed.
-    """
-    try:
-        from opacus.accountants import RDPAccountant  # noqa: PLC0415  (takes seconds, and only this needs it)
-    except ImportError:
-        raise UsageError("differential privacy needs Opacus; run: pip install 'stretto[privacy]'") from None
-    accountant = RDPAccountant()
-    accountant.history = uses
-    return float(accountant.get_epsilon(_DELTA / population))
+def check_delta(delta: float) -> None:
+    """Raise UsageError if ``delta`` is no probability."""
+    if not 0 < delta < 1:
+        raise UsageError(f"delta={delta:g}: give a number above 0 and far below 1 / clients, such as {DELTA:g}")
 
 
-def _check(noise: float, clip: float, part: object) -> None:
-    if not 0 < noise < math.inf or not 0 < clip < math.inf:
-        raise UsageError(f"{part}: noise and clip must be above 0")
+def _check(mechanism: PrivateMean | GaussianNoise) -> None:
+    if not 0 < mechanism.noise < math.inf or not 0 < mechanism.clip < math.inf:
+        raise UsageError(f"{mechanism}: noise and clip must be above 0")
+    check_delta(mechanism.delta)
 
 
-def _gaussian(like: Tensor, deviation: float) -> Tensor:
-    """Return noise that nobody can repeat: its seed comes from the operating system."""
-    generator = torch.Generator().manual_seed(secrets.randbits(63))
-    return torch.randn(like.shape, dtype=like.dtype, generator=generator) * deviation
+def _clip(change: Tensor, norm: float) -> Tensor:
+    return clip_rows(change.double()[None], norm)[0]

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 
 from stretto.core.allocator import keep_freed_memory
+from stretto.core.optional_packages import needs_packages
 from stretto.errors import ScriptFailed, UsageError
 from stretto.federated.client_processes import ClientRunner
 
@@ -78,10 +79,8 @@ class RemoteRunner:
 
 
 def _connect(address: str) -> Any:
-    try:
+    with needs_packages("on='ray'", "ray"):
         import ray  # noqa: PLC0415  (an optional package)
-    except ImportError:
-        raise UsageError("on='ray' needs Ray: pip install 'stretto[ray]'") from None
     if not ray.is_initialized():
         try:
             ray.init(address=address or "auto", logging_level="ERROR")

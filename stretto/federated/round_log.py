@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import resource
 from pathlib import Path
 
 from stretto.core.event_log import EventLog
+from stretto.core.linux import peak_memory
 from stretto.federated.history import Round
 
 
@@ -25,14 +25,13 @@ class RoundLog:
     def add(self, result: Round) -> None:
         """A round has ended."""
         self._trained += result.samples
-        memory = 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
         self._log.event("round", step=result.number, what=str(result))
         self._log.event(
             "pulse",
             step=result.number,
             trained=self._trained,
             loss=_loss(result),
-            memory=memory,
+            memory=peak_memory(),
             staleness={},
             ways={},
             steps=1,

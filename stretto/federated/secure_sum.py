@@ -11,6 +11,8 @@ server that follows the protocol but is curious. After the training of a round i
 4. ``unmask``: for clients whose update is there, the others send their shares of the own mask. For those that left
    after step 2 they send their shares of the private key, so that the common masks can be removed. Nobody sends both.
 
+The server asks for the last step only if enough masked updates have arrived, so it never learns a smaller sum.
+
 A client takes each step once: the difference between two masked vectors of one client would show its masks.
 
 Numbers are sent as 64-bit integers, with a step of 2⁻²⁴, and are added modulo 2⁶⁴.
@@ -36,6 +38,8 @@ from torch import Tensor
 from stretto.errors import ProtocolError
 
 _STEPS: Final = ("keys", "shares", "masked", "unmask")
+_LEAST: Final = 3
+"""Clients never help to unmask a sum of fewer: one of two clients could subtract its own update."""
 _SCALE: Final = 2.0**24
 _HALF: Final = 16
 """Shamir's scheme of PyCryptodome shares 16 bytes at a time."""
@@ -89,7 +93,7 @@ class Summand:
     def _make_shares(self, public: dict[str, list[str]]) -> dict[str, str]:
         """Return for each client its shares of this one's secrets, encrypted for it."""
         if (
-            len(public) < 3
+            len(public) < _LEAST
             or self._name not in public
             or len({key for keys in public.values() for key in keys}) < len(public) * 2
         ):
@@ -129,7 +133,7 @@ class Summand:
 
     def _reveal(self, present: list[str], left: list[str]) -> dict[str, str]:
         """Return the shares of the own masks of clients that are present, and of the keys of those that have left."""
-        if set(present) & set(left) or len(set(present)) < threshold(len(self._public)):
+        if set(present) & set(left) or len(set(present)) < max(_LEAST, threshold(len(self._public))):
             raise ProtocolError("the server asks for shares that would show it a single update")
         middle = len(next(iter(self._shares.values()))) // 2
         return {name: self._shares[name][:middle].hex() for name in present} | {
@@ -138,7 +142,9 @@ class Summand:
 
 
 def add_securely(
-    names: Sequence[str], ask: Callable[[str, Mapping[str, dict[str, Any]]], dict[str, dict[str, Any]]]
+    names: Sequence[str],
+    ask: Callable[[str, Mapping[str, dict[str, Any]]], dict[str, dict[str, Any]]],
+    min_clients: int = _LEAST,
 ) -> tuple[Tensor, Sequence[str]]:
     """Return the sum of the clients' vectors, and whose vectors are in it; the server's part.
 
@@ -146,6 +152,7 @@ def add_securely(
         names: the clients.
         ask: ``ask(step, requests)`` sends each client its request, and returns the answers of those that are still
             there.
+        min_clients: the least number of vectors in the sum.
 
     Raises:
         ProtocolError: too many clients have left.
@@ -154,6 +161,8 @@ def add_securely(
     shares = {name: reply["shares"] for name, reply in ask("shares", {name: {"keys": keys} for name in keys}).items()}
     to_each = {name: {"shares": {sender: own[name] for sender, own in shares.items()}} for name in shares}
     masked = {name: reply["masked"] for name, reply in ask("masked", to_each).items()}
+    if len(masked) < min_clients:
+        raise ProtocolError(f"{len(masked)} clients have sent their masked update, and {min_clients} are needed")
     request = {"present": list(masked), "left": [name for name in shares if name not in masked]}
     revealed = {name: reply["revealed"] for name, reply in ask("unmask", {name: request for name in masked}).items()}
     return unmask(masked, keys, list(shares), revealed), list(masked)

@@ -4,32 +4,30 @@ from __future__ import annotations
 
 import queue
 import socket
-import ssl
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
-from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 from torch import Tensor
 
 from stretto.core.logging import logger
-from stretto.core.registry import parse_or_check
 from stretto.errors import Disagreement, NetworkError, PeerLost, ProtocolError, StrettoError
+from stretto.federated.audit import AuditLog
+from stretto.federated.authentication import Caller, Revoked
 from stretto.federated.client_pool import NameInUse
-from stretto.federated.history import Round
+from stretto.federated.evaluation import Evaluation
+from stretto.federated.keys import KeyFolder
 from stretto.federated.layout import Layout
-from stretto.federated.messages import decode_update, encode_task, encode_weights
-from stretto.federated.round_log import RoundLog
-from stretto.federated.rounds import Federation, Test
+from stretto.federated.messages import VERSION, decode_evaluation, decode_update, encode_task, encode_weights
+from stretto.federated.rounds import Federation
 from stretto.federated.storage import FederationStorage
-from stretto.federated.strategies.base import FederatedStrategy
 from stretto.federated.updates import Task, Update
-from stretto.federated.wire import SMALL, MessageSocket, accept_client, accept_connections
+from stretto.federated.wire import SMALL, MessageSocket, accept_connections
 from stretto.transport import addresses, tls
 from stretto.transport.sockets import listen_tcp
 
@@ -39,6 +37,10 @@ _TICK_SECONDS: Final = 0.5
 _REPORT_SECONDS: Final = 10.0
 _SUM_SECONDS: Final = 30.0
 """How long clients have for each step of a secure sum."""
+_EVALUATION_SECONDS: Final = 600.0
+"""How long clients have to evaluate the final weights."""
+_MAX_NAME: Final = 256
+_SPENT: Final = "its privacy budget is spent"
 _GOODBYE_SECONDS: Final = 10.0
 """How long the server waits at its end for clients that still train, or whose connection broke so shortly before."""
 
@@ -61,13 +63,16 @@ class FederatedServer:
 
     Args:
         federation: the state of the training. The server passes it ``time.monotonic()``.
-        secret: what clients must know.
+        secret: the secret that all clients share, or their keys.
         host: the address to listen at; empty for all.
         port: 0 for any free one.
         storage: saves each round.
+        audit: gets who joins, leaves, and is refused.
+        final_evaluation: whether to ask the clients to evaluate the final weights.
 
     Attributes:
         address: where clients connect to.
+        evaluations: the clients' evaluations of the final weights, by name.
 
     Raises:
         UsageError: the port is in use.
@@ -76,18 +81,25 @@ class FederatedServer:
     def __init__(
         self,
         federation: Federation,
-        secret: str,
+        secret: str | KeyFolder,
         host: str = "",
         port: int = 0,
         storage: FederationStorage | None = None,
+        audit: AuditLog | None = None,
+        *,
+        final_evaluation: bool = False,
     ) -> None:
         self._federation, self._secret, self._storage = federation, secret, storage
+        self._audit, self._wants_evaluation = audit or AuditLog(), final_evaluation
+        self.evaluations: dict[str, Evaluation] = {}
         self._listener = listen_tcp(host, port)
         found = addresses.reachable_addresses() if not host else (host,)
         self.address = addresses.join(next(iter(found), "127.0.0.1"), self._listener.getsockname()[1])
         self._certificate = cache(tls.make_certificate)
         self._lock = threading.Lock()
         self._tasks: dict[str, queue.SimpleQueue[Task | SumRequest]] = {}
+        self._registered: set[threading.Thread] = set()
+        """The threads of clients whose model was accepted."""
         self._receipts: dict[str, dict[str, str]] = {}
         """The answer to the last update of each client."""
         self._broken: dict[str, float] = {}
@@ -98,7 +110,8 @@ class FederatedServer:
         """The threads that send the final weights."""
         self._error: Exception | None = None
         self._threads: set[threading.Thread] = set()
-        self._encoded: tuple[int, list[Tensor]] = (0, [])
+        self._encoded: tuple[Tensor | None, list[Tensor]] = (None, [])
+        """Weights of a round, and how they are sent."""
         self._saved_rounds = len(federation.history)
 
     def run(self) -> None:
@@ -111,11 +124,12 @@ class FederatedServer:
         try:
             while not self._federation.is_over:
                 self._stopped.wait(_TICK_SECONDS)
+                with suppress(PeerLost):  # (its cause is raised below)
+                    self._update(lambda: self._federation.advance(time.monotonic()))
+                    if self._federation.to_sum:
+                        self._add_securely(self._federation.to_sum)
                 if self._error is not None:
                     raise self._error
-                self._update(lambda: self._federation.advance(time.monotonic()))
-                if self._federation.to_sum:
-                    self._add_securely(self._federation.to_sum)
                 waits_for = self._federation.waits_for()
                 if not waits_for:
                     waiting_since, reported = time.monotonic(), ""
@@ -126,6 +140,8 @@ class FederatedServer:
             self._stopped_at = time.monotonic()
             self._stopped.set()
             self._take_leave()
+        if self._error is not None:
+            raise self._error
 
     def _take_leave(self) -> None:
         """End all connections. If the training is over, clients whose connection has just broken can return before."""
@@ -150,6 +166,8 @@ class FederatedServer:
     def _update(self, change: Callable[[], Any]) -> Any:
         """Change the state of the training, hand out the tasks that result, and save the round if one has ended."""
         with self._lock:
+            if self._error is not None:  # (the state may be that of half a round)
+                raise PeerLost("the server has ended") from self._error
             result = self._attempt(change)
             if len(self._federation.history) > self._saved_rounds:
                 self._saved_rounds = len(self._federation.history)
@@ -171,12 +189,17 @@ class FederatedServer:
             self._stopped.set()
             raise PeerLost("the server has ended") from e
 
+    def _record(self, event: str, **fields: object) -> None:
+        """Write to the audit log. The server ends if that fails."""
+        with self._lock, suppress(PeerLost):
+            self._attempt(lambda: self._audit.write(event, **fields))
+
+    # One client
+
     def _accept(self) -> None:
         for sock, address in accept_connections(self._listener):
             if len(self._threads) >= MAX_CLIENTS:
-                logger.warning(
-                    "a client at %s is turned away: %d are connected, which is the limit", address, MAX_CLIENTS
-                )
+                self._report_refusal(Caller(sock, address, ""), f"{MAX_CLIENTS} are connected, which is the limit")
                 sock.close()
                 continue
             thread = threading.Thread(target=self._serve, args=(sock, address), name="client", daemon=True)
@@ -185,101 +208,146 @@ class FederatedServer:
 
     def _serve(self, sock: socket.socket, address: str) -> None:
         """Talk with one client until it has gone."""
+        caller = Caller(sock, address, self._secret)
         try:
-            connection = MessageSocket(
-                accept_client(sock, self._secret, self._certificate, f"the client at {address}"),
-                f"a client at {address}",
-            )
-            self._talk(connection)
+            self._talk(caller, caller.authenticate(self._certificate))
         except PeerLost:
             pass  # (clients come and go)
-        except (StrettoError, OSError, ssl.SSLError) as e:
-            logger.warning("a client at %s is refused: %s", address, e)
+        except (StrettoError, OSError, msgspec.DecodeError) as e:
+            self._report_refusal(caller, str(e))
         finally:
-            sock.close()
+            self._registered.discard(threading.current_thread())
+            caller.sock.close()
             self._threads.discard(threading.current_thread())
 
-    def _talk(self, connection: MessageSocket) -> None:
-        name = str(connection.receive().get("name", ""))
-        strategy = self._federation.strategy
-        connection.send({"kind": "welcome", "strategy": str(strategy)})
+    def _report_refusal(self, caller: Caller, reason: str) -> None:
+        who = f"client {caller.name!r}" if caller.name else "a client"
+        logger.warning("%s at %s is refused: %s", who, caller.address, reason)
+        self._record("refused", client=caller.name, address=caller.address, reason=reason)
+
+    def _talk(self, caller: Caller, connection: MessageSocket) -> None:
         try:
+            self._greet(caller, connection)
             introduction = connection.receive()
-            layout = self._register(name, introduction, connection)
-            receipt = self._receipts.get(name, {}).get(str(introduction.get("unconfirmed")))
+            layout = self._register(caller.name, introduction, connection)
+            receipt = self._receipts.get(caller.name, {}).get(str(introduction.get("unconfirmed")))
             connection.send({"kind": "registered", "receipt": receipt})
-            if not self._wait_until_ready(connection, name):
-                return
-            self._update(lambda: self._enter(name, layout))
+            if self._wait_until_ready(caller, connection):
+                self._update(lambda: self._enter(caller, layout, bool(introduction.get("lasting"))))
+                self._take_part(caller, connection, layout)
         except (StrettoError, msgspec.DecodeError) as e:
             _refuse(connection, e)
             raise
-        try:
-            while (task := self._next_task(name, connection)) is not None:
-                if isinstance(task, SumRequest):
-                    self._pass_on(task, name, connection)
-                    continue
-                weights = self._encode_weights(task, layout)
-                connection.send(encode_task(task, weights) | {"seconds_left": self._federation.seconds_left})
-                if not self._wait_for_message(connection):
-                    if self._federation.is_over:  # (what is larger than the buffers of a busy client does not reach it)
-                        connection.send({"kind": "over", "weights": None})
-                    connection.finish()
-                    return
-                message = connection.receive()
-                update = decode_update(message, strategy.codec, layout, hidden=strategy.secure)
-                refusal = self._receive(name, update, connection)
-                self._receipts[name] = {str(message.get("id")): refusal}
-                connection.send({"kind": "receipt", "refusal": refusal})
-            if self._federation.is_over:
-                self._parting.add(threading.current_thread())
-                connection.send({"kind": "over", "weights": self._federation.weights})
-            connection.finish()
-        except PeerLost as e:
-            if isinstance(e.__cause__, OSError):  # (else the client has ended the connection itself)
-                self._broken[name] = time.monotonic()
-            raise
-        except ProtocolError as e:
-            _refuse(connection, e)
-            raise
-        finally:
-            del self._tasks[name]
-            self._update(lambda: self._federation.remove(name, time.monotonic()))
+
+    def _greet(self, caller: Caller, connection: MessageSocket) -> None:
+        """Learn the client's name, and tell it the strategy. The name of a client with a key is that of the key."""
+        hello = connection.receive()
+        name = str(hello.get("name", ""))
+        caller.name = caller.name or name[:_MAX_NAME]
+        caller.check_key()
+        if name != caller.name:
+            raise Disagreement(f"its name is not that of its key, or is longer than {_MAX_NAME} characters")
+        connection.send({"kind": "welcome", "strategy": str(self._federation.strategy), "version": VERSION})
+        if hello.get("version") != VERSION:
+            connection.receive()  # (former versions understand a refusal only after they have sent their model)
+            raise Disagreement("it has another version of Stretto than the server: install the same")
 
     def _register(self, name: str, introduction: dict[str, Any], connection: MessageSocket) -> Layout:
         """Check the model of a client, and return what it is."""
         layout = msgspec.json.decode(str(introduction.get("layout")), type=Layout)
-        weights = None
-        if self._federation.layout is None:
-            connection.limit = SMALL + 2 * layout.numel * layout.dtype.itemsize
-            connection.send({"kind": "send weights"})
-            weights = connection.receive()["weights"]
-            if not isinstance(weights, Tensor) or weights.shape != (layout.numel,) or not weights.isfinite().all():
-                raise ProtocolError("its weights do not fit its model, or are not finite")
-        self._update(lambda: self._federation.check(name, layout, weights))
+
+        def check(weights: Tensor | None) -> bool:
+            is_alone = not self._registered
+            if is_accepted := self._federation.check(name, layout, weights, is_alone=is_alone):
+                self._registered.add(threading.current_thread())
+            return is_accepted
+
         connection.limit = SMALL + 4 * layout.numel * layout.dtype.itemsize
+        if not self._update(lambda: check(None)):
+            weights = _ask_for_weights(connection, layout)
+            self._update(lambda: check(weights))
         return layout
 
-    def _enter(self, name: str, layout: Layout) -> None:
-        self._federation.add(name, layout, time.monotonic())
-        self._tasks[name] = queue.SimpleQueue()
-        self._broken.pop(name, None)
+    def _enter(self, caller: Caller, layout: Layout, has_lasting_name: bool) -> None:
+        self._federation.check(caller.name, layout)
+        self._audit.write("joined", client=caller.name, address=caller.address)
+        self._federation.add(caller.name, layout, time.monotonic(), has_lasting_name=has_lasting_name)
+        self._tasks[caller.name] = queue.SimpleQueue()
+        self._broken.pop(caller.name, None)
 
-    def _wait_until_ready(self, connection: MessageSocket, name: str) -> bool:
-        """Wait until a client has begun its loop; until then it gets no tasks. Return False if the server ends."""
-        while not connection.has_data(_TICK_SECONDS):
-            if self._leaves_now if name in self._broken else self._stopped.is_set():
-                if self._federation.is_over:
+    def _take_part(self, caller: Caller, connection: MessageSocket, layout: Layout) -> None:
+        """Let a client train until it leaves, or the server ends."""
+        name, reason = caller.name, "it was refused"
+        try:
+            reason = self._train(caller, connection, layout)
+            connection.finish()
+        except PeerLost as e:
+            reason = "the connection has ended"
+            if isinstance(e.__cause__, OSError):  # (else the client has ended the connection itself)
+                self._broken[name] = time.monotonic()
+            raise
+        finally:
+            del self._tasks[name]
+            self._record("left", client=name, reason=reason)
+            self._update(lambda: self._federation.remove(name, time.monotonic(), is_spent=reason == _SPENT))
+
+    def _train(self, caller: Caller, connection: MessageSocket, layout: Layout) -> str:
+        """Send tasks and receive updates. Return why that has ended."""
+        strategy = self._federation.strategy
+        while (task := self._next_task(caller, connection)) is not None:
+            caller.check_key()
+            if isinstance(task, SumRequest):
+                self._pass_on(task, caller.name, connection)
+                continue
+            weights = self._encode_weights(task, layout)
+            connection.send(encode_task(task, weights) | {"seconds_left": self._federation.seconds_left})
+            if not self._wait_for_message(caller, connection, lambda: self._leaves_now):
+                if self._federation.is_over:  # (what is larger than the buffers of a busy client does not reach it)
                     connection.send({"kind": "over", "weights": None})
-                connection.finish()
-                return False
-        connection.receive()
-        return True
+                return "the server has ended"
+            message = connection.receive()
+            caller.check_key()
+            if message["kind"] == "spent":
+                logger.info("client %r leaves: %s", caller.name, _SPENT)
+                return _SPENT
+            update = decode_update(message, strategy.codec, layout, hidden=strategy.secure)
+            refusal = self._receive(caller.name, update, connection)
+            self._receipts[caller.name] = {str(message.get("id")): refusal}
+            connection.send({"kind": "receipt", "refusal": refusal})
+        if not self._federation.is_over:
+            return "the server has ended"
+        self._part(caller, connection)
+        return "the training is over"
 
-    def _wait_for_message(self, connection: MessageSocket) -> bool:
-        """Return whether a client has sent something before the server has to end."""
+    def _part(self, caller: Caller, connection: MessageSocket) -> None:
+        """Send the final weights, and receive the client's evaluation of them."""
+        caller.check_key()
+        self._parting.add(threading.current_thread())
+        connection.send({"kind": "over", "weights": self._federation.weights, "evaluate": self._wants_evaluation})
+        deadline = time.monotonic() + _EVALUATION_SECONDS
+        if self._wants_evaluation and self._wait_for_message(caller, connection, lambda: time.monotonic() > deadline):
+            self.evaluations[caller.name] = decode_evaluation(connection.receive())
+            self._record("evaluated", client=caller.name)
+
+    def _wait_until_ready(self, caller: Caller, connection: MessageSocket) -> bool:
+        """Wait until a client has begun its loop; until then it gets no tasks. Return False if the server ends."""
+
+        def gives_up() -> bool:
+            return self._leaves_now if caller.name in self._broken else self._stopped.is_set()
+
+        if self._wait_for_message(caller, connection, gives_up):
+            connection.receive()
+            return True
+        if self._federation.is_over:
+            connection.send({"kind": "over", "weights": None})
+        connection.finish()
+        return False
+
+    def _wait_for_message(self, caller: Caller, connection: MessageSocket, gives_up: Callable[[], bool]) -> bool:
+        """Return whether a client has sent something before the server gives up."""
         while not connection.has_data(_TICK_SECONDS):
-            if self._leaves_now:
+            caller.check_key()
+            if gives_up():
                 return False
         return True
 
@@ -316,16 +384,18 @@ class FederatedServer:
         """Add the updates of these clients without seeing them, and end the round."""
         from stretto.federated.secure_sum import add_securely  # noqa: PLC0415  needs an optional package
 
+        total: Tensor | None
         try:
-            total, counted = add_securely(names, self._ask)
+            total, counted = add_securely(names, self._ask, self._federation.min_clients)
+            if len(total) != self._federation.model.layout.numel + 1 or total[-1] < len(counted):
+                raise ProtocolError("a client has added something that is no update")
         except (ProtocolError, LookupError, ValueError, TypeError, AttributeError) as e:
-            logger.warning(
-                "the secure sum of round %d has failed, and the round begins again: %s", self._federation.round, e
-            )
-            total, counted = None, ()
+            number, total, counted = self._federation.round, None, ()
+            logger.warning("the secure sum of round %d has failed, and the round begins again: %s", number, e)
+            self._record("sum failed", round=number, reason=str(e))
         self._update(lambda: self._federation.finish_sum(counted, total, time.monotonic()))
 
-    def _next_task(self, name: str, connection: MessageSocket) -> Task | SumRequest | None:
+    def _next_task(self, caller: Caller, connection: MessageSocket) -> Task | SumRequest | None:
         """Wait for a task. Returns None when the server ends.
 
         Raises:
@@ -333,7 +403,8 @@ class FederatedServer:
         """
         while not self._stopped.is_set():
             with suppress(queue.Empty):
-                return self._tasks[name].get(timeout=_TICK_SECONDS)
+                return self._tasks[caller.name].get(timeout=_TICK_SECONDS)
+            caller.check_key()
             if connection.has_data():
                 connection.receive()  # (raises PeerLost if the connection has ended)
                 raise ProtocolError(f"{connection.peer} sends something without a task")
@@ -342,9 +413,9 @@ class FederatedServer:
     def _encode_weights(self, task: Task, layout: Layout) -> list[Tensor]:
         """Return the weights of a round as all its clients get them."""
         with self._lock:
-            if self._encoded[0] != task.round:
+            if self._encoded[0] is not task.weights:
                 codec = self._federation.strategy.download
-                self._encoded = task.round, encode_weights(task.weights, codec, layout, task.round)
+                self._encoded = task.weights, encode_weights(task.weights, codec, layout, task.round)
             return self._encoded[1]
 
     def _receive(self, name: str, update: Update, connection: MessageSocket) -> str:
@@ -357,79 +428,25 @@ class FederatedServer:
         return refusal
 
 
+def _ask_for_weights(connection: MessageSocket, layout: Layout) -> Tensor:
+    """Return a client's initial weights."""
+    connection.send({"kind": "send weights"})
+    weights = connection.receive().get("weights")
+    if weights is None:
+        raise Disagreement(
+            "the server has no initial weights, and this client keeps its own to itself, since it has a privacy budget "
+            "or has trained them: start the server with --init FILE"
+        )
+    if not isinstance(weights, Tensor) or weights.shape != (layout.numel,) or not weights.isfinite().all():
+        raise ProtocolError("its weights do not fit its model, or are not finite")
+    return weights
+
+
 def _refuse(connection: MessageSocket, error: Exception) -> None:
     """Tell a client why it cannot take part, unless one side has just ended: then the client waits for a server."""
     if isinstance(error, PeerLost):
         return
     with suppress(PeerLost):
-        connection.send({"kind": "refused", "reason": str(error), "name_in_use": isinstance(error, NameInUse)})
+        causes = {"name_in_use": isinstance(error, NameInUse), "revoked": isinstance(error, Revoked)}
+        connection.send({"kind": "refused", "reason": str(error), **causes})
     connection.finish()
-
-
-def serve(
-    strategy: FederatedStrategy | str = "fedavg",
-    rounds: int = 100,
-    *,
-    secret: str,
-    host: str = "",
-    port: int = 0,
-    min_clients: int | None = None,
-    min_available: int = 1,
-    gather_seconds: float = 10.0,
-    checkpoint: str | None = None,
-    test: Test | None = None,
-    seed: int = 0,
-    on_start: Callable[[str], object] = lambda address: None,
-    event_log: Path | None = None,
-) -> tuple[dict[str, Tensor], list[Round]]:
-    """Run the server of a federated training until all rounds are over.
-
-    Args:
-        strategy: the strategy, as a value or as text.
-        rounds: how many rounds.
-        secret: what clients must know; a long random text.
-        host: the address to listen at; empty for all.
-        port: 0 for any free one.
-        min_clients: the least number of updates that end a round. By default half of the strategy's ``clients``.
-        min_available: a round begins when so many clients are there.
-        gather_seconds: how long to wait for the strategy's number of clients. After that, rounds begin with fewer.
-        checkpoint: a folder or URL. Each round is saved there, and a new server continues with the next one.
-        test: evaluates the weights after each round; it gets a ``state_dict()`` and returns results by name.
-        seed: for the choice of clients.
-        on_start: called with the address where clients connect to.
-        event_log: a file for ``stretto watch``.
-
-    Returns:
-        The final weights, for ``model.load_state_dict()``, and the results of all rounds.
-    """
-    chosen: FederatedStrategy = parse_or_check(strategy, "federated")
-    storage = FederationStorage(checkpoint) if checkpoint is not None else None
-
-    def on_round(result: Round) -> None:
-        logger.info("%s", result)
-        log.add(result)
-
-    federation = Federation(
-        chosen,
-        rounds,
-        min_clients=min_clients,
-        min_available=min_available,
-        gather_seconds=gather_seconds,
-        seed=seed,
-        test=test,
-        now=time.monotonic(),
-        on_round=on_round,
-    )
-    if storage is not None and storage.load(federation, time.monotonic()):
-        logger.info("continues after round %d of %d (checkpoint in %s)", len(federation.history), rounds, checkpoint)
-    server = FederatedServer(federation, secret, host, port, storage)
-    log = RoundLog(event_log, str(chosen), sum(result.samples for result in federation.history))
-    failed = True
-    try:
-        on_start(server.address)
-        server.run()
-        failed = False
-    finally:
-        log.close(failed=failed)
-    assert federation.layout is not None
-    return federation.layout.to_state_dict(federation.weights), federation.history

@@ -2,6 +2,8 @@
 
 Clients take turns in a few processes. A client exists only while it trains; what it keeps for itself is on the disk. So
 the memory does not depend on how many there are.
+
+The seed determines everything, also the noise of differential privacy. So a simulation is not private.
 """
 
 from __future__ import annotations
@@ -20,20 +22,27 @@ import msgspec
 import torch
 from torch import Tensor
 
+from stretto.codecs.identity import Identity
 from stretto.core.allocator import keep_freed_memory
+from stretto.core.linux import require_linux, usable_cores
 from stretto.core.registry import parse_or_check
 from stretto.errors import Diverged, UsageError
+from stretto.federated.aggregation import Mean
 from stretto.federated.client import Client
 from stretto.federated.client_processes import ClientProcesses, ClientRunner, Pool, Train, TurnChannel
-from stretto.federated.history import Round
+from stretto.federated.hints import inform_once
+from stretto.federated.history import Round, with_final_evaluation
 from stretto.federated.layout import Layout
-from stretto.federated.messages import decode_update, encode_task, encode_weights
+from stretto.federated.messages import decode_evaluation, decode_update, encode_task, encode_weights
 from stretto.federated.picture import picture
 from stretto.federated.progress_bar import ProgressBar
+from stretto.federated.randomness import Randomness
 from stretto.federated.ray_processes import RayProcesses
 from stretto.federated.rounds import Federation, Test
+from stretto.federated.serving import check_final_evaluation
 from stretto.federated.strategies.base import FederatedStrategy
-from stretto.federated.updates import Update
+from stretto.federated.updates import Task, Update, task_seed
+from stretto.federated.weight_files import Weights, read_weights
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +80,8 @@ def simulate(
     seed: int = 0,
     progress: bool = True,
     on_round: Callable[[Round], object] = lambda result: None,
+    init: Weights | None = None,
+    final_evaluation: bool = False,
 ) -> Simulation:
     """Train with ``clients`` clients on this machine.
 
@@ -84,18 +95,21 @@ def simulate(
         strategy: the strategy, as a value or as text.
         rounds: how many rounds.
         test: evaluates the common weights after each round; it gets a ``state_dict()`` and returns results by name.
+            If it returns a :class:`Stop`, the training ends.
         processes: how many processes train; by default one for each core, and 1 if clients use a GPU.
         on: ``ray`` or ``ray://HOST:PORT`` lets clients train on the machines of a Ray cluster.
-        seed: for the choice of clients, the order of their data, and PyTorch's random numbers in each client.
+        seed: for the choice of clients, the order of their data, the noise, and the random numbers in each client.
         progress: show a progress bar on a terminal.
         on_round: called with the result of each round.
+        init: the initial weights, as a ``state_dict()`` or its file; by default those of client 0.
+        final_evaluation: let all clients evaluate the final weights; the results are in ``history[-1].final``.
 
     Raises:
         ScriptFailed: ``train`` has failed; the cause is attached.
     """
+    require_linux("federated training")
     chosen: FederatedStrategy = parse_or_check(strategy, "federated")
-    if clients < chosen.clients:
-        raise UsageError(f"{chosen} trains {chosen.clients} clients in each round, and there are {clients}")
+    _check(chosen, clients, final_evaluation=final_evaluation)
     if on and on.partition("://")[0] != "ray":
         raise UsageError(f"on={on!r}: give 'ray' or 'ray://HOST:PORT', or leave it out to train on this machine")
     keep_freed_memory()
@@ -110,8 +124,17 @@ def simulate(
         bar.show(timed)
         on_round(timed)
 
-    plain = replace(chosen, secure=False)  # (the same sum: here the server and the clients are one program)
-    federation = Federation(plain, rounds, min_available=clients, seed=seed, test=test, on_round=report)
+    federation = Federation(
+        replace(chosen, secure=False),  # (the same sum: here the server and the clients are one program)
+        rounds,
+        min_clients=max(3, chosen.clients // 2) if chosen.secure else None,
+        min_available=clients,
+        seed=seed,
+        test=test,
+        on_round=report,
+        init=None if init is None else read_weights(init),
+        randomness=Randomness.seeded(seed),
+    )
     torch.manual_seed(seed)
     channel = TurnChannel(chosen)
     train(Client("0", channel), 0)
@@ -122,19 +145,32 @@ def simulate(
         runner = ClientRunner(train, chosen, layout, Path(folder))
         pool = _start_processes(runner, processes, on)
         try:
-            for number in range(clients):
-                federation.add(str(number), layout, 0.0, channel.weights)
             with bar:
+                for number in range(clients):
+                    federation.add(str(number), layout, 0.0, channel.weights)
                 _run(federation, layout, pool)
+            if final_evaluation:
+                _evaluate(federation, clients, pool)
         finally:
             pool.close()
     return Simulation(federation.history, layout.to_state_dict(federation.weights))
 
 
+def _check(strategy: FederatedStrategy, clients: int, *, final_evaluation: bool) -> None:
+    if clients < strategy.clients:
+        raise UsageError(f"{strategy} trains {strategy.clients} clients in each round, and there are {clients}")
+    if clients < (strategy.buffer or 0) and strategy.aggregation != Mean():
+        raise UsageError(f"{strategy} needs {strategy.buffer} different clients for a step, and there are {clients}")
+    if final_evaluation:
+        check_final_evaluation(strategy)
+    if strategy.is_private:
+        inform_once("a simulation is not private: its noise and its choice of clients follow from the seed")
+
+
 def _start_processes(runner: ClientRunner, count: int | None, on: str) -> Pool:
     if on:
         return RayProcesses(runner, count, on.partition("://")[2])
-    usual = 1 if torch.cuda.is_initialized() else len(os.sched_getaffinity(0))  # (CUDA does not survive a fork)
+    usual = 1 if torch.cuda.is_initialized() else usable_cores()  # (CUDA does not survive a fork)
     return ClientProcesses(runner, count or usual)
 
 
@@ -156,7 +192,7 @@ def _run(federation: Federation, layout: Layout, pool: Pool) -> None:
         for name, task in sorted(tasks, key=lambda item: -samples.get(item[0], usual)):
             if encoded_round != task.round:
                 weights, encoded_round = encode_weights(task.weights, strategy.download, layout, task.round), task.round
-            message = encode_task(task, weights)
+            message = encode_task(task, weights) | {"seed": task.seed}
             federation.count_bytes(down=_nbytes(message))
             pool.submit(name, message)
         if not waiting:
@@ -172,6 +208,17 @@ def _run(federation: Federation, layout: Layout, pool: Pool) -> None:
         samples[name] = update.samples
         federation.count_bytes(up=nbytes)
         reason = federation.receive(name, update, 0.0) or reason
+
+
+def _evaluate(federation: Federation, clients: int, pool: Pool) -> None:
+    """Let all clients evaluate the final weights."""
+    task = Task(round=federation.round, weights=federation.weights)
+    message = encode_task(task, encode_weights(task.weights, Identity(), federation.model.layout, task.round))
+    for name in map(str, range(clients)):
+        pool.submit(name, message | {"kind": "evaluate", "seed": task_seed(federation.seed, task.round, name)})
+    replies = dict(pool.wait() for _ in range(clients))
+    evaluations = [decode_evaluation(replies[name]) for name in sorted(replies)]
+    federation.history[-1] = with_final_evaluation(federation.history[-1], evaluations)
 
 
 def _nbytes(value: Any) -> int:

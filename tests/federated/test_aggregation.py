@@ -35,10 +35,28 @@ def test_krum_needs_enough_clients() -> None:
         parse("krum(2)", "aggregation").combine(HONEST, EVEN[:5])
 
 
-@pytest.mark.slow
-@pytest.mark.xdist_group("privacy")  # (for its import of opacus)
-def test_private_updates_are_clipped_and_noisy_and_the_cost_is_known() -> None:
-    pytest.importorskip("opacus", reason="pip install 'stretto[privacy]'")
+def test_trimming_leaves_out_at_least_one_client_at_each_end() -> None:
+    updates = torch.tensor([[1e6], [1.0], [1.0], [1.0]])
+    assert parse("trimmed_mean(0.2)", "aggregation").combine(updates, EVEN[:4]).item() == 1
+
+
+@pytest.mark.parametrize(
+    ("strategy", "reason"),
+    [
+        ("fedavg(2, aggregation=median)", "needs clients=3"),
+        ("fedavg(2, aggregation=clipped(1, trimmed_mean))", "needs clients=3"),
+        ("fedavg(5, aggregation=krum(1, keep=5))", "needs clients=6"),
+        ("fedavg(7, aggregation=krum(2, keep=8))", "needs clients=10"),
+        ("fedbuff(9, size=2, aggregation=median)", "needs size=3"),
+        ("fedavg(aggregation=clipped(1, private_mean))", "must be the whole aggregation"),
+    ],
+)
+def test_a_rule_that_could_not_keep_its_bound_is_refused(strategy: str, reason: str) -> None:
+    with pytest.raises(UsageError, match=reason):
+        parse(strategy, "federated")
+
+
+def test_private_updates_are_clipped_and_noisy() -> None:
     rule = parse("private_mean(0.5, clip=2)", "aggregation")
     updates = torch.full((10, 4000), 1e3)
     result = rule.combine(updates, torch.rand(10))
@@ -46,15 +64,3 @@ def test_private_updates_are_clipped_and_noisy_and_the_cost_is_known() -> None:
     assert result.mean().item() == pytest.approx(exact, abs=0.01)
     assert result.std().item() == pytest.approx(0.5 * 2 / 10, rel=0.1)
     assert not torch.equal(result, rule.combine(updates, torch.rand(10)))
-    once, often = (rule.epsilon([0.1] * rounds, 100) for rounds in (1, 100))
-    assert 0 < once < often < rule.epsilon([1.0] * 100, 100)
-
-
-@pytest.mark.slow
-@pytest.mark.xdist_group("privacy")  # (for its import of opacus)
-def test_noise_of_the_clients_costs_more_than_that_of_the_server() -> None:
-    pytest.importorskip("opacus", reason="pip install 'stretto[privacy]'")
-    strategy = parse("fedavg(2, noise=gaussian(4, clip=0.1))", "federated")
-    change = strategy.noise.apply(torch.full((4000,), 7.0))
-    assert change.std().item() == pytest.approx(0.4, rel=0.1)
-    assert strategy.noise.epsilon(10, 100) > parse("private_mean(4)", "aggregation").epsilon([0.1] * 10, 100)

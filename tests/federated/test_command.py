@@ -6,17 +6,23 @@ import json
 import re
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 from textwrap import dedent
 
 import pytest
 import torch
+from click.testing import CliRunner
+from support.federations import read_audit, train
 from support.forked import ForkedPopen
 from support.ports import free_port
 from torch import nn
 
+from stretto.cli.federate import federate
 from stretto.core.event_log import read_events
+from stretto.errors import DataError, UsageError
 from stretto.federated import join
+from stretto.federated.weight_files import write_weights
 from stretto.monitoring import Run
 
 
@@ -58,6 +64,41 @@ def test_the_command_needs_no_script_and_writes_weights_for_plain_pytorch(
     shown = run.snapshot()
     assert (shown.ended, shown.step, shown.trained, shown.strategy) == (True, 2, 8, "fedavg(1)")
     assert [event.what.split(":")[0] for event in shown.happenings] == ["round 1", "round 2"]
+
+
+@pytest.mark.parametrize(("out", "reason"), [("", "is a folder"), ("new/", "is a folder"), ("no/a.pt", "cannot be")])
+def test_a_place_that_cannot_take_the_weights_is_refused_before_the_training(
+    tmp_path: Path, out: str, reason: str
+) -> None:
+    with pytest.raises(UsageError, match=reason):
+        CliRunner().invoke(federate, ["--host", "127.0.0.1", "--out", f"{tmp_path}/{out}"], catch_exceptions=False)
+
+
+def test_weights_that_cannot_be_written_at_the_end_are_not_lost(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    with pytest.raises(DataError, match=f"the final weights are in {tmp_path}"):
+        write_weights({"w": torch.ones(1)}, str(tmp_path / "removed" / "model.pt"))
+    assert torch.load(next(tmp_path.glob("*.pt"))) == {"w": 1}
+
+
+@pytest.mark.network
+def test_the_command_issues_and_revokes_keys_and_serves_with_them(tmp_path: Path) -> None:
+    keys, audit = tmp_path / "keys", tmp_path / "audit.jsonl"
+    issued = CliRunner().invoke(federate, ["--keys", str(keys), "--issue", "north", "--issue", "south"])
+    assert issued.exit_code == 0 and (keys / "north.key").read_text().split(":")[1].strip() not in issued.output
+    assert CliRunner().invoke(federate, ["--keys", str(keys), "--revoke", "south"]).exit_code == 0
+    assert sorted(path.name for path in keys.iterdir()) == ["north.key", "south.revoked"]
+    torch.save({"weight": torch.tensor([[1.0, 0.0]])}, tmp_path / "init.pt")
+    command = [sys.executable, "-m", "stretto", "federate", "--rounds", "1", "--strategy", "fedavg(1)", "--port", "0"]
+    command += ["--host", "127.0.0.1", "--keys", str(keys), "--audit", str(audit), "--init", str(tmp_path / "init.pt")]
+    command += ["--final-evaluation", "--json", str(tmp_path / "result")]
+    with ForkedPopen(command, env={"STRETTO_TRACE": ""}, stdout=subprocess.PIPE) as server:
+        environ = dict(re.findall(r"(\w+)=(\S+)", server.stdout.readline().decode()))
+        train(join(environ=environ | {"STRETTO_KEY": str(keys / "north.key")}))
+    assert json.loads((tmp_path / "result").read_text())["rounds"][0]["final"]["distance"]["mean"] == 1 / 4
+    assert [event["clients"] for event in read_audit(audit, "round")] == [["north"]]
 
 
 CLIENT = dedent(

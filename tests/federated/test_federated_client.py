@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 from torch import Tensor, nn
-from torch.utils.data import DataLoader, SubsetRandomSampler, TensorDataset
+from torch.utils.data import BatchSampler, DataLoader, SubsetRandomSampler, TensorDataset
 
 from stretto.core.registry import parse
 from stretto.errors import UsageError
@@ -65,15 +65,57 @@ def test_a_client_weighs_as_much_as_the_samples_that_its_loader_chooses() -> Non
         client.local(X, weight=0)
 
 
-def test_a_sampler_without_a_length_counts_the_whole_dataset() -> None:
-    class Pairs:
-        def __iter__(self) -> Iterator[list[int]]:
-            return iter([[0, 1], [2, 3]])
+class Pairs:
+    def __iter__(self) -> Iterator[list[int]]:
+        return iter([[0, 1], [2, 3]])
 
+
+@pytest.mark.parametrize(
+    ("options", "samples"),
+    [
+        ({"batch_sampler": Pairs()}, 4),
+        ({"batch_sampler": [[0, 1], [2]]}, 3),
+        ({"batch_size": None, "sampler": BatchSampler(range(7), 3, drop_last=False)}, 7),
+        ({"batch_size": None}, 8),
+    ],
+)
+def test_a_client_weighs_as_much_as_the_samples_in_its_batches(options: dict[str, Any], samples: int) -> None:
     channel = Channel()
     client, *_ = prepare(channel)
-    assert len(list(client.local(DataLoader(TensorDataset(X), batch_sampler=Pairs())))) == 2  # type: ignore[arg-type]
-    assert channel.update is not None and channel.update.samples == 8
+    assert sum(x.numel() // 2 for (x,) in client.local(DataLoader(TensorDataset(X), **options))) == samples
+    assert channel.update is not None and channel.update.samples == samples
+
+
+def test_a_sampler_that_counting_would_use_up_needs_a_weight() -> None:
+    client, *_ = prepare(Channel())
+    loader = DataLoader(TensorDataset(X), batch_sampler=iter(Pairs()))
+    with pytest.raises(UsageError, match="pass weight="):
+        client.local(loader)
+    assert len(list(client.local(loader, weight=4))) == 2
+
+
+@pytest.mark.slow
+@pytest.mark.xdist_group("privacy")  # (for its import of opacus)
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_the_model_optimizer_and_loader_of_opacus_train_under_the_plain_names() -> None:
+    opacus = pytest.importorskip("opacus", reason="pip install opacus")
+    channel, plain = Channel("fedprox", tasks=2), nn.Linear(2, 1, bias=False)
+    model, optimizer, loader = opacus.PrivacyEngine().make_private(
+        module=plain,
+        optimizer=torch.optim.SGD(plain.parameters(), 0.1),
+        data_loader=DataLoader(TensorDataset(X), 4),
+        noise_multiplier=1.0,
+        max_grad_norm=1.0,
+    )
+    client = Client("0", channel)
+    client.prepare(model, optimizer)
+    for (x,) in client.local(loader):
+        model(x).sum().backward()
+        optimizer.step()  # (the last step of a round is not followed by zero_grad(), which Opacus insists on)
+        if client.batch < client.num_batches:
+            optimizer.zero_grad()
+    assert list(channel.layout.places()) == ["weight"]
+    assert (channel.update.samples, channel.update.steps) == (8, 2) and channel.update.change.all()
 
 
 def test_gradients_of_the_last_round_do_not_act_in_the_next() -> None:

@@ -7,6 +7,7 @@ import torch
 from torch import nn
 
 from stretto.errors import Disagreement, UsageError
+from stretto.federated.hints import inform_once, warn_once
 from stretto.federated.layout import FlatModel
 
 
@@ -78,3 +79,25 @@ def test_frozen_layers_with_other_values_are_refused() -> None:
         model[0].requires_grad_(False)
     with pytest.raises(Disagreement, match="not trained differ"):
         FlatModel(models[0]).layout.check_equal(FlatModel(models[1]).layout)
+
+
+def resnet() -> nn.Module:
+    block = nn.ModuleDict(
+        {"bn1": nn.BatchNorm2d(2), "downsample": nn.Sequential(nn.Conv2d(2, 2, 1), nn.BatchNorm2d(2))}
+    )
+    return nn.ModuleDict({"conv1": nn.Conv2d(2, 2, 1), "bn1": nn.BatchNorm2d(2), "layer2": nn.Sequential(block)})
+
+
+def test_local_layers_can_be_named_by_type_and_are_logged(capsys: pytest.CaptureFixture[str]) -> None:
+    inform_once.cache_clear()
+    layout = FlatModel(resnet(), "type:BatchNorm").layout
+    assert {name.rpartition(".")[0] for name in layout.places()} == {"conv1", "layer2.0.downsample.0"}
+    assert "on each client: bn1, layer2.0.bn1, layer2.0.downsample.1\n" in capsys.readouterr().err
+    with pytest.raises(UsageError, match="its layers have the types BatchNorm2d, Conv2d"):
+        FlatModel(resnet(), "type:GroupNorm")
+
+
+def test_a_pattern_that_misses_some_batch_norms_is_warned_of(capsys: pytest.CaptureFixture[str]) -> None:
+    warn_once.cache_clear()
+    FlatModel(resnet(), "*.bn*")
+    assert "sends bn1, layer2.0.downsample.1 to the server" in capsys.readouterr().err

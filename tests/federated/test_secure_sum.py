@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import Tensor
 
-pytest.importorskip("Crypto", reason="pip install 'stretto[privacy]'")
+pytest.importorskip("Crypto", reason="pip install pycryptodome")
 
 from stretto.errors import ProtocolError
 from stretto.federated.secure_sum import Summand, add_securely
@@ -16,7 +16,9 @@ from stretto.federated.secure_sum import Summand, add_securely
 NAMES = list("abcde")
 
 
-def add(vectors: dict[str, Tensor], gone_before: dict[str, str]) -> tuple[Tensor, dict[str, Tensor]]:
+def add(
+    vectors: dict[str, Tensor], gone_before: dict[str, str], min_clients: int = 3
+) -> tuple[Tensor, dict[str, Tensor]]:
     """Run all steps. ``gone_before``: the step before which clients leave. Returns the sum and the masked vectors."""
     clients = {name: Summand(name, vector) for name, vector in vectors.items()}
 
@@ -31,7 +33,7 @@ def add(vectors: dict[str, Tensor], gone_before: dict[str, str]) -> tuple[Tensor
         masked.update({name: reply["masked"] for name, reply in replies.items() if step == "masked"})
         return replies
 
-    total, counted = add_securely(list(clients), ask)
+    total, counted = add_securely(list(clients), ask, min_clients)
     return total, {name: masked[name] for name in counted}
 
 
@@ -57,6 +59,23 @@ def test_without_enough_clients_there_is_no_sum() -> None:
         add(vectors, {"a": "masked", "b": "masked", "c": "masked"})
     with pytest.raises(ProtocolError, match="fewer than three"):
         add({name: torch.ones(3) for name in "ab"}, {})
+
+
+def test_no_sum_has_fewer_than_min_clients() -> None:
+    with pytest.raises(ProtocolError, match="4 clients have sent their masked update, and 5 are needed"):
+        add({name: torch.ones(3) for name in NAMES}, {"a": "masked"}, min_clients=5)
+
+
+def test_clients_do_not_unmask_a_sum_of_two_whatever_the_server_wants() -> None:
+    with pytest.raises(ProtocolError, match="would show it a single update"):
+        add({name: torch.ones(3) for name in "abc"}, {"a": "masked"}, min_clients=2)
+
+
+def test_more_than_half_of_the_clients_must_stay_to_the_end() -> None:
+    vectors = {name: torch.ones(3) for name in "abcdef"}
+    assert add(vectors, dict.fromkeys("ab", "unmask"))[0].tolist() == [6, 6, 6]
+    with pytest.raises(ProtocolError, match="3 clients have stayed to the end, and 4 are needed"):
+        add(vectors, dict.fromkeys("abc", "unmask"))
 
 
 def test_a_client_takes_each_step_once() -> None:

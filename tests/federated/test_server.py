@@ -3,54 +3,28 @@
 from __future__ import annotations
 
 import errno
+import math
 import socket
 import struct
 import time
-from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
 import torch
+from support.federations import connect, read_audit, server, train
 from support.ports import free_port
 from torch import Tensor, nn
 
-from stretto.errors import Disagreement, PeerLost, Refused, UsageError
-from stretto.federated import Client, Round, join, joining, serve, wire
+from stretto.checkpoint.tensor_file import write_tensors
+from stretto.errors import DataError, Disagreement, PeerLost, Refused, UsageError
+from stretto.federated import Client, Round, Stop, join, joining, serve, wire
 from stretto.federated.rounds import Federation
 
-SECRET = "a secret of a test"
 pytestmark = pytest.mark.network
-
-
-@contextmanager
-def server(**options: Any) -> Iterator[tuple[str, Future[Any]]]:
-    """Run a server in a thread; yield its address and its result."""
-    address: Future[str] = Future()
-    with ThreadPoolExecutor(1) as pool:
-        result = pool.submit(serve, secret=SECRET, host="127.0.0.1", on_start=address.set_result, **options)
-        yield address.result(10), result
-
-
-def connect(address: str, **options: Any) -> Client:
-    return join(address, environ={"STRETTO_SECRET": SECRET}, **{"patience": 20} | options)
-
-
-def train(client: Client, width: int = 2, stop: Callable[[Client], bool] = lambda client: False) -> nn.Module:
-    """Move the weights towards 1 until the training is over."""
-    model = nn.Linear(width, 1, bias=False)
-    optimizer = torch.optim.SGD(model.parameters(), 0.5)
-    client.prepare(model, optimizer)
-    for _ in client.local(torch.zeros(4, 1), 2, evaluate=lambda: {"distance": (model.weight - 1).norm().item()}):
-        optimizer.zero_grad()
-        (model.weight - 1).square().sum().div(2).backward()
-        optimizer.step()
-        if stop(client):
-            break
-    return model
 
 
 def test_clients_train_together_and_end_with_the_common_weights() -> None:
@@ -174,13 +148,14 @@ def test_a_client_that_registers_while_the_server_fails_is_not_refused(monkeypat
 
 
 def test_a_secure_sum_gives_the_same_weights_and_survives_a_client_that_leaves() -> None:
-    pytest.importorskip("Crypto", reason="pip install 'stretto[privacy]'")
+    pytest.importorskip("Crypto", reason="pip install pycryptodome")
     options = {"strategy": "fedavg(4, secure=true)", "rounds": 3, "min_available": 4, "gather_seconds": 0.1}
     with server(**options) as (address, result):
 
         def leave(client: Client) -> nn.Module:
             channel = client._channel  # type: ignore[attr-defined]
-            channel._answer = lambda *_: channel._connection.close()  # type: ignore[attr-defined]
+            send = channel._send
+            channel._send = lambda message: channel._connection.close() if message["kind"] == "sum" else send(message)
             with suppress(ValueError, OSError):
                 train(client)
             return nn.Linear(2, 1)
@@ -190,7 +165,7 @@ def test_a_secure_sum_gives_the_same_weights_and_survives_a_client_that_leaves()
             models = [pool.submit(train, connect(address)) for _ in range(3)]
             weights, history = result.result(40)
             assert all(torch.allclose(m.result(20).weight, weights["weight"]) for m in models) and gone
-    assert [r.clients for r in history] == [3, 3, 3]
+    assert [(r.clients, r.samples) for r in history] == [(3, 12)] * 3
     distance = [r.metrics["distance"].mean for r in history]
     assert distance[1] < distance[0] * 0.6
 
@@ -246,3 +221,90 @@ def test_what_does_not_fit_is_refused_in_words(tmp_path: Path) -> None:
             train(second)
             running.result(20)
     assert (tmp_path / "client.state").exists()
+
+
+def test_no_round_is_made_of_a_secure_sum_of_fewer_than_min_clients(tmp_path: Path) -> None:
+    pytest.importorskip("Crypto", reason="pip install pycryptodome")
+    options = {"strategy": "fedavg(4, secure=true)", "rounds": 1, "min_clients": 4, "audit": tmp_path / "audit"}
+    with server(**options) as (address, result), ThreadPoolExecutor(4) as pool:
+        clients = [connect(address) for _ in range(4)]
+        channel, send, failures = clients[0]._channel, clients[0]._channel._send, [PeerLost("the connection broke")]
+
+        def break_once(message: dict[str, Any]) -> None:
+            if "masked" in message and failures:
+                raise failures.pop()
+            send(message)
+
+        channel._send = break_once
+        list(pool.map(train, clients))
+        assert [r.clients for r in result.result(20)[1]] == [4]
+    assert [event["round"] for event in read_audit(tmp_path / "audit", "sum failed")] == [1]
+
+
+def test_a_wrong_model_counts_only_while_its_client_is_there() -> None:
+    with server(strategy="fedavg(1)", rounds=1) as (address, result):
+        wrong, model = connect(address), nn.Linear(3, 1, bias=False)
+        wrong.prepare(model, torch.optim.SGD(model.parameters()))
+        with pytest.raises(Disagreement, match="If the others' model is the wrong one, end them"):
+            train(connect(address))
+        wrong._channel._connection.finish()
+        with pytest.raises(PeerLost):  # (the server has noticed)
+            wrong._channel._connection.receive()
+        train(connect(address))
+        assert result.result(20)[0]["weight"].shape == (1, 2)
+
+
+@pytest.mark.parametrize("name", ["model.pt", "model.safetensors"])
+def test_initial_weights_come_from_the_server_and_decide_which_model_is_right(tmp_path: Path, name: str) -> None:
+    weights, path = {"weight": torch.tensor([[5.0, -3.0]])}, tmp_path / name
+    torch.save(weights, path) if path.suffix == ".pt" else write_tensors(path, weights, {})
+    with server(strategy="fedavg(1)", rounds=1, init=path) as (address, result):
+        with pytest.raises(Disagreement, match=r"initial weights have the shape \[1, 2\]"):
+            train(connect(address), width=3)
+        train(connect(address))
+        assert result.result(20)[0]["weight"].tolist() == [[2, 0]]  # (two steps, each half of the way to 1)
+
+
+def test_a_file_without_weights_is_refused_before_clients_come(tmp_path: Path) -> None:
+    (tmp_path / "text").write_text("no weights")
+    torch.save({"epoch": 3}, tmp_path / "other")
+    for name, reason in (("text", "cannot read"), ("other", "holds no tensors"), ("missing", "are missing")):
+        with pytest.raises(DataError, match=reason):
+            serve(secret="unused", host="127.0.0.1", init=tmp_path / name)
+
+
+def test_the_test_function_stops_the_training_and_clients_evaluate_the_final_weights(tmp_path: Path) -> None:
+    def stop_when_near(weights: dict[str, Tensor]) -> dict[str, float]:
+        distance = (weights["weight"] - 1).norm()
+        return Stop(distance=distance) if distance < 0.1 else {"distance": distance, "other": math.nan}
+
+    init = {"weight": torch.tensor([[1.0, 0.0]])}
+    options = {"strategy": "fedavg(2)", "rounds": 50, "test": stop_when_near, "checkpoint": str(tmp_path)}
+    with server(init=init, final_evaluation=True, **options) as (address, result), ThreadPoolExecutor(2) as pool:
+        models = list(pool.map(lambda _: train(connect(address)), range(2)))
+        weights, history = result.result(20)
+    assert [r.test["distance"] for r in history] == [1 / 4, 1 / 16]
+    assert (history[-1].final["distance"].mean, history[-1].final_clients) == (1 / 16, 2)
+    assert all(torch.equal(model.weight, weights["weight"]) for model in models)
+    with server(init=init, **options) as (_, result):  # (a server that is started again has nothing left to do)
+        assert torch.equal(result.result(20)[0]["weight"], weights["weight"])
+
+
+@pytest.mark.parametrize("name", ["a", None])
+def test_scaffold_finds_the_optimum_although_a_client_has_lost_its_memory(name: str | None) -> None:
+    def run(name: str | None, target: float, leaves_in: int = 0) -> None:
+        client, model = connect(address, name=name), nn.Linear(1, 1, bias=False)
+        _, optimizer = client.prepare(model, torch.optim.SGD(model.parameters(), 0.2))
+        for x in client.local(torch.full((2, 1), target), 1):
+            if client.round == leaves_in:
+                client._channel._connection.finish()
+                with pytest.raises(PeerLost):  # (the server has noticed)
+                    client._channel._connection.receive()
+                return run(name, target)
+            optimizer.zero_grad()
+            (model.weight - x).square().sum().div(2).backward()
+            optimizer.step()
+
+    with server(strategy="scaffold(2)", rounds=40, min_clients=2) as (address, result), ThreadPoolExecutor(2) as pool:
+        list(pool.map(lambda arguments: run(*arguments), [(name, 10.0, 5), ("b", -10.0)]))
+        assert result.result(20)[0]["weight"].item() == pytest.approx(0, abs=1e-3)

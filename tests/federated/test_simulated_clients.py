@@ -125,7 +125,7 @@ def test_the_control_of_scaffold_is_the_mean_of_all_clients_also_when_some_come_
     assert strategy.task_correction(state, 1).tolist() == [4]
     for option in ({"noise": "gaussian"}, {"aggregation": "median"}):
         with pytest.raises(UsageError, match="do not cover"):
-            Scaffold(2, **option)
+            Scaffold(3, **option)
 
 
 @pytest.mark.parametrize("codec", ["identity", "feedback(int8)"])

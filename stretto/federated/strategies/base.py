@@ -18,7 +18,7 @@ from stretto.codecs.identity import Identity
 from stretto.core import Codec
 from stretto.core.registry import parse_or_check
 from stretto.errors import UsageError
-from stretto.federated.aggregation import Aggregation, Mean
+from stretto.federated.aggregation import Aggregation, Clipped, Mean, least_updates
 from stretto.federated.privacy import GaussianNoise, PrivateMean
 from stretto.federated.updates import Update
 
@@ -73,7 +73,7 @@ class FederatedStrategy:
     """The settings that every strategy has.
 
     Attributes:
-        clients: how many clients train in each round.
+        clients: how many clients train in each round; with ``private_mean``, how many on average.
         epochs: how many times each of them passes over its data in a round.
         aggregation: how their updates are combined.
         codec: compresses the updates.
@@ -82,12 +82,12 @@ class FederatedStrategy:
         secure: whether the server learns only the sum of the updates: see :mod:`stretto.federated.secure_sum`.
         prefer_fast: choose clients that were quick before more often, so that rounds take less time. Then the data of
             slow clients count less. Otherwise all have the same probability.
-        local: names of tensors that clients keep for themselves, such as ``"*.bn*, head.*"``. With ``"*.bn*"`` this is
-            FedBN (Li et al., ICLR 2021, arXiv 2102.07623), and with the last layer FedPer (Arivazhagan et al., 2019,
-            arXiv 1912.00818).
+        local: the tensors that clients keep for themselves, by type of layer or by name: ``"type:BatchNorm, head.*"``.
+            With batch norm this is FedBN (Li et al., ICLR 2021, arXiv 2102.07623), and with the last layer FedPer
+            (Arivazhagan et al., 2019, arXiv 1912.00818).
 
     Raises:
-        UsageError: a number is out of range.
+        UsageError: a number is out of range, or a combination would not keep its bound on one client's influence.
     """
 
     clients: int = 10
@@ -113,12 +113,25 @@ class FederatedStrategy:
                 raise UsageError(f"{name}={codec} needs several exchanges, which clients do not make; use int8 or topk")
         if self.clients < 1 or self.epochs < 1:
             raise UsageError(f"{self}: clients and epochs must be 1 or more")
+        self._check_aggregation()
+        if self.secure:
+            self._check_secure()
+
+    def _check_aggregation(self) -> None:
+        """Check that the aggregation can keep its bound."""
         if self.prefer_fast and isinstance(self.aggregation, PrivateMean):
             raise UsageError(
                 f"{self}: private_mean needs clients with the same probability to be chosen: leave prefer_fast out"
             )
-        if self.secure:
-            self._check_secure()
+        inner = self.aggregation
+        while isinstance(inner, Clipped):
+            inner = inner.aggregation
+            if isinstance(inner, PrivateMean):
+                raise UsageError(f"{self}: private_mean clips by itself, and must be the whole aggregation")
+        least = least_updates(self.aggregation)
+        if (self.buffer or self.clients) < least:
+            argument = "clients" if self.buffer is None else "size"
+            raise UsageError(f"{self}: {self.aggregation} needs {argument}={least} or more to leave bad updates out")
 
     def _check_secure(self) -> None:
         """Check that the server needs no more than the sum of the updates."""
@@ -133,6 +146,11 @@ class FederatedStrategy:
     def buffer(self) -> int | None:
         """How many updates make a step, if clients do not wait for each other."""
         return None
+
+    @property
+    def is_private(self) -> bool:
+        """Whether noise or a secure sum protects the clients' updates."""
+        return self.secure or self.noise is not None or isinstance(self.aggregation, PrivateMean)
 
     # On the clients
 
@@ -169,7 +187,7 @@ class FederatedStrategy:
         return None
 
     def resume(self, state: dict[str, Any]) -> None:
-        """Change the state for a new server that continues from a checkpoint. Its clients begin without memory."""
+        """Change the state for clients that begin without memory: the server is new, or a client has lost its own."""
 
     def apply(
         self, weights: Tensor, updates: Sequence[Update], state: dict[str, Any], *, parameters: int, population: int

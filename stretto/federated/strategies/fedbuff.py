@@ -9,7 +9,6 @@ from torch import Tensor
 
 from stretto.core.registry import register
 from stretto.errors import UsageError
-from stretto.federated.aggregation import least_updates
 from stretto.federated.privacy import PrivateMean
 from stretto.federated.strategies.base import FederatedStrategy
 
@@ -19,7 +18,8 @@ from stretto.federated.strategies.base import FederatedStrategy
 class FedBuff(FederatedStrategy):
     """``clients`` train at any time, and each ``size`` updates make a step.
 
-    An update that was trained from weights of s steps ago counts ``1 / √(1 + s)``.
+    An update that was trained from weights of s steps ago counts ``1 / √(1 + s)``. With another aggregation than the
+    mean, a step has at most one update of each client: otherwise a fast client could outvote the others.
 
     Nguyen et al.: Federated learning with buffered asynchronous aggregation, AISTATS 2022 (arXiv 2106.06639).
 
@@ -35,8 +35,6 @@ class FedBuff(FederatedStrategy):
         super().__post_init__()
         if self.size < 1 or self.server_lr <= 0:
             raise UsageError(f"{self}: size must be 1 or more, and server_lr above 0")
-        if self.size < least_updates(self.aggregation):
-            raise UsageError(f"{self}: {self.aggregation} needs size={least_updates(self.aggregation)} or more")
         if isinstance(self.aggregation, PrivateMean):
             raise UsageError(
                 f"{self}: the noise of private_mean hides one update of each client in a step, and here fast clients "

@@ -10,6 +10,8 @@ import torch
 from torch import Tensor
 
 from stretto.core.registry import register
+from stretto.errors import UsageError
+from stretto.federated.aggregation import Mean
 from stretto.federated.strategies.base import FederatedStrategy
 from stretto.federated.updates import Update
 
@@ -22,6 +24,14 @@ class FedNova(FederatedStrategy):
     Wang et al.: Tackling the objective inconsistency problem in heterogeneous federated optimization, NeurIPS 2020
     (arXiv 2007.07481), equation 7.
     """
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.noise is not None or self.aggregation != Mean():
+            raise UsageError(
+                f"{self}: fednova scales all updates by the clients' numbers of steps, which noise and aggregation do "
+                "not cover; use fedavg or fedprox"
+            )
 
     def apply(
         self, weights: Tensor, updates: Sequence[Update], state: dict[str, Any], *, parameters: int, population: int

@@ -1,0 +1,150 @@
+"""Runs the server of a federated training, with its checkpoints and logs."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from torch import Tensor
+
+from stretto.core.linux import require_linux
+from stretto.core.logging import logger
+from stretto.core.optional_packages import needs_packages
+from stretto.core.registry import parse_or_check
+from stretto.errors import UsageError
+from stretto.federated.audit import AuditLog
+from stretto.federated.evaluation import Evaluation
+from stretto.federated.history import Round, with_final_evaluation
+from stretto.federated.keys import KeyFolder
+from stretto.federated.privacy import PrivateMean
+from stretto.federated.round_log import RoundLog
+from stretto.federated.rounds import Federation, Test
+from stretto.federated.server import FederatedServer
+from stretto.federated.storage import FederationStorage
+from stretto.federated.strategies.base import FederatedStrategy
+from stretto.federated.weight_files import Weights, read_weights
+
+
+def serve(
+    strategy: FederatedStrategy | str = "fedavg",
+    rounds: int = 100,
+    *,
+    secret: str | KeyFolder,
+    host: str = "",
+    port: int = 0,
+    min_clients: int | None = None,
+    min_available: int = 1,
+    gather_seconds: float = 10.0,
+    checkpoint: str | None = None,
+    test: Test | None = None,
+    seed: int = 0,
+    on_start: Callable[[str], object] = lambda address: None,
+    event_log: Path | None = None,
+    init: Weights | None = None,
+    audit: str | os.PathLike[str] | None = None,
+    final_evaluation: bool = False,
+) -> tuple[dict[str, Tensor], list[Round]]:
+    """Run the server of a federated training until all rounds are over.
+
+    Args:
+        strategy: the strategy, as a value or as text.
+        rounds: how many rounds.
+        secret: a long random text that all clients know, or a :class:`KeyFolder` with a key for each client.
+        host: the address to listen at; empty for all.
+        port: 0 for any free one.
+        min_clients: the least number of updates that end a round. By default half of the strategy's ``clients``.
+        min_available: a round begins when so many clients are there.
+        gather_seconds: how long to wait for the strategy's number of clients. After that, rounds begin with fewer.
+        checkpoint: a folder or URL. Each round is saved there, and a new server continues with the next one.
+        test: evaluates the weights after each round; it gets a ``state_dict()`` and returns results by name. If it
+            returns a :class:`Stop`, the training ends.
+        seed: for the choice of clients. With ``private_mean`` the choice is secret, and has no seed.
+        on_start: called with the address where clients connect to.
+        event_log: a file for ``stretto watch``.
+        init: the initial weights, as a ``state_dict()`` or its file; by default those of the first client. A checkpoint
+            comes before both.
+        audit: a file that gets who took part in which round, and who was refused and why.
+        final_evaluation: let the clients evaluate the final weights; the results are in ``history[-1].final``.
+
+    Returns:
+        The final weights, for ``model.load_state_dict()``, and the results of all rounds.
+    """
+    require_linux("federated training")
+    chosen: FederatedStrategy = parse_or_check(strategy, "federated")
+    _check(chosen, secret, final_evaluation=final_evaluation)
+    storage = FederationStorage(checkpoint) if checkpoint is not None else None
+    audit_log = AuditLog(None if audit is None else Path(audit))
+
+    def on_round(result: Round) -> None:
+        logger.info("%s", result)
+        log.add(result)
+
+    federation = Federation(
+        chosen,
+        rounds,
+        min_clients=min_clients,
+        min_available=min_available,
+        gather_seconds=gather_seconds,
+        seed=seed,
+        test=test,
+        now=time.monotonic(),
+        on_round=on_round,
+        init=None if init is None else read_weights(init),
+        ledger=None if storage is None else storage.ledger,
+        audit=audit_log,
+    )
+    if storage is not None:
+        storage.load(federation, time.monotonic())
+    elif chosen.noise is not None or isinstance(chosen.aggregation, PrivateMean):
+        logger.warning("without a checkpoint, epsilon counts only the rounds of this server, not those of earlier ones")
+    has_keys = isinstance(secret, KeyFolder)
+    audit_log.write("start", strategy=str(chosen), round=federation.round, rounds=rounds, keys=has_keys)
+    server = FederatedServer(federation, secret, host, port, storage, audit_log, final_evaluation=final_evaluation)
+    log = RoundLog(event_log, str(chosen), sum(result.samples for result in federation.history))
+    try:
+        on_start(server.address)
+        server.run()
+    finally:
+        log.close(failed=not federation.is_over)
+    history = federation.history
+    audit_log.write("end", round=len(history), reason=federation.why_over)
+    if len(history) < rounds:
+        logger.info("the training ends after round %d of %d: %s", len(history), rounds, federation.why_over)
+    if final_evaluation:
+        history[-1] = _report_final(history[-1], server.evaluations)
+    return federation.model.layout.to_state_dict(federation.weights), history
+
+
+def check_final_evaluation(strategy: FederatedStrategy) -> None:
+    """Raise UsageError if clients send no results with this strategy."""
+    if strategy.noise is not None:
+        raise UsageError(
+            f"with noise={strategy.noise} results of evaluations stay on the clients: leave the final evaluation out"
+        )
+
+
+def _check(strategy: FederatedStrategy, secret: str | KeyFolder, *, final_evaluation: bool) -> None:
+    """Refuse now what would fail when clients have come."""
+    if isinstance(secret, KeyFolder) and not secret.path.is_dir():
+        raise UsageError(
+            f"{secret.path} is no folder with keys: create one with stretto federate --keys {secret.path} --issue NAME"
+        )
+    if final_evaluation:
+        check_final_evaluation(strategy)
+    if strategy.secure:
+        with needs_packages("secure=true", "pycryptodome"):
+            import stretto.federated.secure_sum  # noqa: F401, PLC0415
+
+
+def _report_final(last: Round, evaluations: dict[str, Evaluation]) -> Round:
+    result = with_final_evaluation(last, [evaluations[name] for name in sorted(evaluations)])
+    if result.final_clients:
+        numbers = ", ".join(f"{name} {spread}" for name, spread in result.final.items())
+        logger.info(
+            "the final weights on the data of %d of %d clients: %s", result.final_clients, last.population, numbers
+        )
+    else:
+        logger.warning("no client has evaluated the final weights: clients need client.local(..., evaluate=)")
+    return result
