@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import UserDict
 from collections.abc import Sequence
 from statistics import fmean, pstdev
 
@@ -11,7 +12,7 @@ import msgspec
 from stretto.federated.evaluation import Evaluation, usual_direction
 
 
-class Stop(dict[str, float]):
+class Stop(UserDict[str, float]):
     """Results of a ``test`` function that end the training after this round: ``return Stop(accuracy=accuracy)``."""
 
 

@@ -12,6 +12,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from stretto.checkpoint.filesystem import FileSystem
+from stretto.checkpoint.retries import retried
 from stretto.core.optional_packages import needs_packages
 from stretto.errors import DataError
 
@@ -38,7 +39,7 @@ class Release(msgspec.Struct, frozen=True):
     rate: float = 1.0
 
 
-class Record(msgspec.Struct, frozen=True):
+class Record(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """All releases, and the smallest delta for which an epsilon was reported."""
 
     releases: tuple[Release, ...] = ()
@@ -59,16 +60,7 @@ class Ledger:
     """
 
     def __init__(self, place: FileSystem | None = None) -> None:
-        self._place, self.record = place, Record()
-        if place is not None and _FILE in place.list_folder(""):
-            with place.open(_FILE) as file:
-                text = file.read()
-            try:
-                self.record = msgspec.json.decode(text, type=Record)
-            except msgspec.DecodeError as e:
-                raise DataError(
-                    f"{place}/{_FILE} is damaged ({e}), so nobody knows how much privacy was spent: restore the file"
-                ) from e
+        self._place, self.record = place, Record() if place is None else _read(place)
 
     @property
     def mechanisms(self) -> set[Mechanism]:
@@ -85,8 +77,22 @@ class Ledger:
             return
         record = Record((*self.record.releases, release), min(delta, self.record.delta))
         if self._place is not None:
-            self._place.write(_FILE, [msgspec.json.encode(record)])
+            retried(self._place.write)(_FILE, [msgspec.json.encode(record)])
         self.record = record
+
+
+@retried
+def _read(place: FileSystem) -> Record:
+    if _FILE not in place.list_folder(""):
+        return Record()
+    with place.open(_FILE) as file:
+        text = file.read()
+    try:
+        return msgspec.json.decode(text, type=Record)
+    except msgspec.DecodeError as e:
+        raise DataError(
+            f"{place}/{_FILE} is damaged ({e}), so nobody knows how much privacy was spent: restore the file"
+        ) from e
 
 
 def epsilon_of(releases: Iterable[Release], delta: float) -> float:

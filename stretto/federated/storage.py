@@ -34,7 +34,7 @@ class FederationStorage:
     def __init__(self, place: str) -> None:
         self._found = CheckpointStorage(place).latest()
         newest = self._found.name.run if self._found is not None else ""
-        run = create_run_name(time.time(), secrets.randbits(32), after=newest)
+        run = create_run_name(time.time(), secrets.randbits(32), after=newest, continues=newest)
         self._storage = CheckpointStorage(place, run=run)
         self._storage.check_writable(0)
         self._storage.record_origin(self._found.name if self._found is not None else None)
