@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import tarfile
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -18,8 +18,7 @@ ARCHIVE = Path(__file__).parents[3] / "shared" / "compat" / "checkpoints-3efc9f3
 @pytest.mark.network
 @pytest.mark.skipif(not ARCHIVE.exists(), reason="needs the saved runs in ../shared/compat")
 def test_a_saved_server_and_its_clients_continue_as_the_version_that_saved_them(tmp_path: Path) -> None:
-    with tarfile.open(ARCHIVE) as archive:
-        archive.extractall(tmp_path, [x for x in archive if "federated" in x.name], filter="data")
+    subprocess.run(["tar", "-xf", ARCHIVE, "-C", tmp_path], check=True)
 
     def train(number: int) -> float:
         model = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 1))
