@@ -1,8 +1,15 @@
-# make demo   four agents train a CNN on real digits while you watch
-# make check  linters, types and the quick tests: for use while writing
-# make test   everything that CI runs
-# make proofs more seeds, more combinations, whole trainings, and every launcher
+# make demo      four agents train a CNN on real digits while you watch
+# make check     linters, types and the quick tests: for use while writing
+# make test      everything that CI runs
+# make lint      only linters and types
+# make proofs    more seeds, more combinations, whole trainings, and every launcher
+# make fuzz      the fuzz tests, for five minutes
+# make storms    simulated runs with faults, of every strategy
+# make versions  the wheel with the lowest and the newest Python, PyTorch and dependencies; needs micromamba or conda
+# make site      the documentation as a web site
+# make clean     deletes what these have created
 # Each target sets up .venv by itself; Python 3.11 or newer and pip are all that is needed.
+# The benchmarks have a command of their own: .venv/bin/python -m benchmarks
 
 # pyenv builds Python without optimizations, and tests then take a third longer. So the system's Python is used if it
 # has pip and the version of python3.
@@ -24,22 +31,24 @@ say     = @printf '\n== %s\n' "$(1)"
 # Else every process that tests start would compile all modules anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo check quick test lint tests fuzz storms bench faults laboratory layouts loose plan agent policies accuracy proofs site blame watching docs clean
+.PHONY: demo check test lint proofs fuzz storms versions site clean
+# Parts of check and test, which run side by side.
+.PHONY: _quick_tests _tests _doctests
 
 demo: $(STAMP)
 	@$(BIN)/stretto demo
 
 check: $(STAMP)
-	@$(MAKE) --no-print-directory -j 2 lint quick
+	@$(MAKE) --no-print-directory -j 2 lint _quick_tests
 
-quick: $(COMPILED)
+_quick_tests: $(COMPILED)
 	$(call say,the quick tests)
 	@$(PYTEST) -n $$(expr 1 + $$(nproc)) -m 'not proof and not slow and not network'
 
 test: $(STAMP)
-	@$(MAKE) --no-print-directory -j 2 lint tests docs
+	@$(MAKE) --no-print-directory -j 2 lint _tests _doctests
 
-tests: $(PAGES) $(COMPILED)
+_tests: $(PAGES) $(COMPILED)
 	$(call say,pytest)
 	@$(PYTEST)
 
@@ -68,51 +77,15 @@ storms: $(STAMP)
 	@$(BIN)/stretto simulate --faults storm --seeds 1250 --strategy "$(SERVED)" --page docs/results/simulate-served.md
 	@$(BIN)/stretto simulate --faults storm --seeds 1250 --strategy "$(SERVED)" --servers 2 --page docs/results/simulate-servers.md
 
-bench: $(STAMP)
-	@mkdir -p docs/results
-	@$(BIN)/stretto bench all --folder docs/results
-
-faults: $(STAMP)
-	@$(BIN)/python -m benchmarks.faults.recovery
-
-laboratory: $(STAMP)
-	@$(BIN)/python -m benchmarks.network.allreduce
-	@$(BIN)/python -m benchmarks.network.parameter_server
-
-layouts: $(STAMP)
-	@$(BIN)/python -m benchmarks.parallel.layouts
-	@$(BIN)/python -m benchmarks.torch_backend.collectives
-
-loose: $(STAMP)
-	@$(BIN)/python -m benchmarks.local_steps.compare --tune
-
-plan: $(STAMP)
-	@$(BIN)/python -m benchmarks.forecasts.compare
-
-agent: $(STAMP)
-	@$(BIN)/python -m benchmarks.auto.balance
-	@$(BIN)/python -m benchmarks.auto.extra_samples
-	@$(BIN)/python -m benchmarks.auto.compare
-
-policies: $(STAMP)
-	@$(BIN)/python -m benchmarks.auto.policies
-
-accuracy: $(STAMP)
-	@$(BIN)/python -m benchmarks.accuracy.agents
-	@$(BIN)/python -m benchmarks.accuracy.codecs
+versions: $(STAMP)
+	@$(BIN)/python .ci/versions.py
 
 site: $(PAGES)
 	$(call say,the documentation as a site)
 	@$(BIN)/mkdocs build --quiet
 	@echo "open site/index.html"
 
-blame: $(STAMP)
-	@$(BIN)/python -m benchmarks.monitoring.slow_agent
-
-watching: $(PAGES)
-	@$(BIN)/python -m benchmarks.monitoring.costs
-
-docs: $(PAGES)
+_doctests: $(PAGES)
 	$(call say,doctests in docs and modules)
 	@$(BIN)/python -m pytest --doctest-modules --doctest-glob='*.md' stretto docs README.md
 

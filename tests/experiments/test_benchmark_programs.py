@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks import __main__ as command_line
 from benchmarks import pages
 from benchmarks.auto.networks import NETWORKS, SCHEDULES, Schedule
 from benchmarks.auto.page import AUTO, Curve, Found, Run, sections
@@ -18,7 +19,7 @@ ROOT = Path(__file__).parents[2]
 PROGRAMS = sorted(
     ".".join(path.relative_to(ROOT).with_suffix("").parts)
     for path in (ROOT / "benchmarks").rglob("*.py")
-    if "pages.run(main)" in path.read_text(encoding="utf-8")
+    if path.stem != "__main__" and "pages.run(main)" in path.read_text(encoding="utf-8")
 )
 
 
@@ -36,11 +37,25 @@ def test_every_program_explains_its_options_and_has_a_quick_setting(
     assert ended.value.code == 0 and "--quick" in output and f"python -m {name}" in output
 
 
+def test_one_command_lists_all_programs(capsys: pytest.CaptureFixture[str]) -> None:
+    assert command_line.main([]) == 0
+    listed = re.findall(r"^(\w+\.\w+) +[A-Z]", capsys.readouterr().out, re.M)
+    assert [f"benchmarks.{name}" for name in listed] == PROGRAMS
+    assert "did you mean faults.recovery" in command_line.main(["fault.recover"])
+
+
+def test_the_programs_of_a_folder_run_until_one_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    started = []
+    monkeypatch.setattr("subprocess.call", lambda command: started.append(command[2:]) or 3 * (len(started) == 2))
+    assert command_line.main(["network", "--quick"]) == 3
+    assert started == [["benchmarks.network.allreduce", "--quick"], ["benchmarks.network.links", "--quick"]]
+
+
 def test_every_page_names_a_command_that_exists() -> None:
     for path in pages.RESULTS.glob("*.md"):
         if not path.stem.endswith("-remarks"):
             command = re.search(
-                r"^Written by `(?:python -m (benchmarks\S*?)|make bench|stretto [^`]+)[ `]", path.read_text(), re.M
+                r"^Written by `(?:python -m (benchmarks\S*?)|stretto [^`]+)[ `]", path.read_text(), re.M
             )
             assert command is not None, f"{path.name} does not name the command that writes it"
             assert command[1] is None or command[1] in PROGRAMS, f"{path.name}: there is no {command[1]}"

@@ -146,7 +146,7 @@ def number(x: float) -> str:
 
 CORE: Final = Heading(
     "Benchmarks of the core",
-    "make bench",
+    "stretto bench all",
     "core",
     "Each agent has one thread. The contenders take turns in the same processes. Each turn begins at a barrier, and "
     "the order rotates. A time lasts from the beginning of the last agent to the end of the last one. Numbers are "
