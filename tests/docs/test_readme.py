@@ -42,7 +42,9 @@ def test_the_quick_start_trains_in_two_agents(tmp_path: Path) -> None:
     ("claim", "page", "measured"),
     [
         (r"sends (\d+) times fewer bytes", "loose", r"at least 200 \| (\d+) \|"),
-        (r"final accuracy (\d+) times sooner", "loose", r"\| 344\.1 \| 74\.30 \| ~21\.8 \| ~(\S+) \|"),
+        (r"(\d+) times sooner with the CNN", "loose", r"\| 344\.1 \| 74\.30 \| ~21\.8 \| ~(\S+) \|"),
+        (r"and (\d+) times\s+fewer for a small GPT", "loose", r"\| 21,138 \| (\S+) \| 28\.68"),
+        (r"(\d+) times sooner with the GPT", "loose", r"\| 28\.68 \| ~76\.8 \| ~(\S+) \|"),
         (r"takes (\S+) of the time of PyTorch's DDP", "core", r"\| 2 \| mlp-10m, 10\.0 M \| shm \| [^|]*\| (\S+) "),
         (r"shared memory, and (\S+) over TCP", "core", r"\| 2 \| mlp-10m, 10\.0 M \| tcp \| [^|]*\| (\S+) "),
     ],
