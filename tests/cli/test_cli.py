@@ -112,7 +112,7 @@ def test_the_shell_completes_commands_workloads_and_strategies(
         (["compare", "--strategies", "allreduce; allreduc"], 2, "no strategy is named 'allreduc'"),
         (["run", "--agents", "0", __file__], 2, "0 agents"),
         (["run", "no-such-script.py"], 2, "there is no script no-such-script.py"),
-        (["run", "--agentz", "4", "train.py"], 2, "No such option '--agentz'"),
+        (["run", "--agentz", "4", "train.py"], 2, "--agentz"),
         (["run", "--host", "a", __file__], 2, "give --cluster FILE too"),
         (["run", "--cluster", "/nowhere.toml", __file__], 2, "cannot read /nowhere.toml"),
         (["run"], 2, "Missing argument 'SCRIPT'"),

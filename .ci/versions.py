@@ -1,0 +1,207 @@
+"""Test the wheel with the lowest and the newest supported Python, PyTorch and dependencies: ``make versions``.
+
+Each environment is created anew from conda-forge, whose CPU builds of PyTorch are small, and is deleted if it passes.
+The lowest versions are the bounds in pyproject.toml. docs/versions.md lists what was tested.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import shutil
+import subprocess
+import sys
+import time
+import tomllib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from install import find_pip, uv_environ
+
+ROOT = Path(__file__).resolve().parents[1]
+PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+EXTRAS: dict[str, list[str]] = PYPROJECT["project"]["optional-dependencies"]
+TEST_TOOLS = ("hypothesis", "pytest", "pytest-timeout", "pytest-xdist", "safetensors")
+BESIDE_THE_WHEEL = ("README.md", "benchmarks", "constraints.txt", "docs", "examples", "pyproject.toml", "tests")
+"""What the tests read. They run in a copy without the package, so that they import the installed wheel."""
+
+QUICK_TESTS = ("-m", "not proof and not slow and not network")
+TESTS_OF_PYTORCH = (
+    "tests/core/test_torch_internals.py",
+    "tests/integrations/test_ddp_hook.py",
+    "tests/integrations/test_torch_backend.py",
+    "tests/parallel/test_loss_scaling.py",
+    "tests/parallel/test_parallel.py::test_a_layout_trains_as_one_process_does",
+    "tests/rl/test_actors.py",
+    "tests/transport/test_handshake.py",
+)
+"""Slower tests of what depends most on the versions of PyTorch, Python and cryptography."""
+_AS_ONE_PROCESS = "test_two_agents_train_what_one_process_trains"
+TESTS_OF_EXTRAS = {
+    "accelerate": f"tests/integrations/test_accelerate.py::{_AS_ONE_PROCESS}",
+    "grpc": "tests/transport/test_grpc.py",
+    "images": "tests/workloads/test_text_and_images.py",
+    "kafka": "tests/data/test_message_servers.py",
+    "lightning": f"tests/integrations/test_lightning.py::{_AS_ONE_PROCESS}",
+    "parquet": "tests/workloads/test_files.py",
+    "privacy": "tests/federated/test_aggregation.py tests/federated/test_secure_sum.py",
+    "redis": "tests/data/test_message_servers.py",
+    "rl": "tests/rl/test_sb3_training.py tests/rl/test_worlds.py",
+    "transformers": f"tests/integrations/test_transformers.py::{_AS_ONE_PROCESS}",
+    "xlsx": "tests/workloads/test_files.py",
+    "zookeeper": "tests/membership/test_stores.py::test_a_watch_calls_back_after_each_change",
+}
+PROOFS_OF_EXTRAS = {
+    "mpi": "tests/launch/test_launchers.py::test_mpirun",
+    "ray": "tests/federated/test_simulation_on_ray.py",
+}
+WITHOUT_NETWORK = ("unshare", "--map-root-user", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh")
+"""Runs a command with nothing but loopback, because Ray connects to other hosts by itself."""
+
+
+@dataclass(frozen=True)
+class Environment:
+    """The versions of one environment.
+
+    Attributes:
+        conda: what conda-forge installs.
+        lowest: whether the other packages have their lower bounds, or else their newest versions.
+        extras: whether the optional packages are tested, too.
+    """
+
+    conda: tuple[str, ...]
+    lowest: bool = False
+    extras: bool = False
+
+
+def lowest(requirement: str) -> str:
+    return requirement.replace(">=", "==")
+
+
+def name_of(requirement: str) -> str:
+    return re.split("[<=>]", requirement)[0]
+
+
+TORCH, *DEPENDENCIES = PYPROJECT["project"]["dependencies"]
+ENVIRONMENTS = {
+    "lowest": Environment(("python=3.11", f"py{lowest(TORCH)}=cpu*"), lowest=True, extras=True),
+    "newest-torch": Environment(("python=3.13", "pytorch=2.14.1=cpu*"), extras=True),
+    "newest-python": Environment(("python=3.14", "pytorch=*=cpu*")),
+}
+
+
+class Failed(Exception):
+    """A step has failed, and its output has been shown."""
+
+
+def run(title: str, command: Sequence[str | Path], folder: Path, environ: Mapping[str, str]) -> str:
+    """Run one step and return its output. Show the output only if the step fails."""
+    print(f"   {title} ... ", end="", flush=True)
+    start = time.monotonic()
+    done = subprocess.run(
+        command, cwd=folder, env=environ, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False
+    )
+    print("FAILED" if done.returncode else "ok", f"({time.monotonic() - start:.0f} s)", flush=True)
+    if done.returncode:
+        print(done.stdout)
+        raise Failed(title)
+    return done.stdout
+
+
+class Trial:
+    """One environment in a folder, and the steps that test it."""
+
+    def __init__(self, environment: Environment, folder: Path, uv: str, environ: Mapping[str, str]) -> None:
+        self._environment, self._folder, self._uv = environment, folder, uv
+        self._prefix, self._copy = folder / "prefix", folder / "copy"
+        self._python = self._prefix / "bin" / "python"
+        self._environ = {name: value for name, value in environ.items() if not name.startswith(("PYTHON", "VIRTUAL"))}
+        self._environ |= {"PATH": f"{self._prefix / 'bin'}:{environ['PATH']}", "XDG_STATE_HOME": str(folder)}
+
+    def run(self, conda: str, wheel: Path) -> None:
+        self._copy_tests()
+        create = conda, "create", "-y", "-p", self._prefix, "--override-channels", "-c", "conda-forge"
+        self._step("conda-forge", *create, *self._environment.conda)
+        self._install([*DEPENDENCIES, *EXTRAS["grpc"], *EXTRAS["zookeeper"]], wheel, *TEST_TOOLS)
+        self._step("demo", "stretto", "demo")
+        self._step("rejoin", "stretto", "run", "--agents", "2", "--restarts", "1", ROOT / ".ci" / "rejoin.py")
+        self._test("quick tests", *QUICK_TESTS)
+        self._test("backend, parallelism, actors, TLS", *TESTS_OF_PYTORCH)
+        if self._environment.extras:
+            self._test_extras()
+        shutil.rmtree(self._folder)
+
+    def _test_extras(self) -> None:
+        """Do this last: some optional packages need more than the lowest versions of Stretto's dependencies."""
+        self._install(sorted({one for extra in TESTS_OF_EXTRAS | PROOFS_OF_EXTRAS for one in EXTRAS[extra]}))
+        tests = sorted({one for names in TESTS_OF_EXTRAS.values() for one in names.split()})
+        self._test("optional packages", "tests/integrations/test_framework_releases.py", *tests)
+        self._test("MPI and Ray", "-m", "proof", *PROOFS_OF_EXTRAS.values(), wrapper=WITHOUT_NETWORK)
+
+    def _step(self, title: str, *command: str | Path) -> str:
+        return run(title, command, self._copy, self._environ)
+
+    def _copy_tests(self) -> None:
+        shutil.rmtree(self._folder, ignore_errors=True)
+        self._copy.mkdir(parents=True)
+        for name in BESIDE_THE_WHEEL:
+            copy = shutil.copytree if (ROOT / name).is_dir() else shutil.copy
+            copy(ROOT / name, self._copy / name)
+
+    def _install(self, requirements: Sequence[str], *more: str | Path) -> None:
+        """Install packages beside the PyTorch that is there, and print their versions."""
+        names = ["torch", *map(name_of, requirements)]
+        chosen = map(lowest, requirements) if self._environment.lowest else requirements
+        torch = f"torch=={self._versions('torch')[0]}"  # (uv shall fail rather than fetch a build for CUDA)
+        self._step("install", self._uv, "pip", "install", "--python", self._python, torch, *chosen, *more)
+        print("     ", ", ".join(f"{name} {one}" for name, one in zip(names, self._versions(*names), strict=True)))
+
+    def _versions(self, *names: str) -> list[str]:
+        script = "import sys; from importlib.metadata import version; print(*map(version, sys.argv[1:]))"
+        return subprocess.check_output([self._python, "-I", "-c", script, *names], text=True).split()
+
+    def _test(self, title: str, *arguments: str, wrapper: Sequence[str] = ()) -> None:
+        """Run tests, and print how many have passed, and why any were skipped."""
+        workers = str(len(os.sched_getaffinity(0)) + 1)
+        pytest = self._python, "-m", "pytest", "-n", workers, "--dist", "loadgroup"
+        *lines, summary = self._step(title, *wrapper, *pytest, *arguments).splitlines()
+        for line in (*(line for line in lines if line.startswith("SKIPPED")), summary):
+            print("     ", line)
+
+
+def build_wheel(folder: Path, uv: str, environ: Mapping[str, str]) -> Path:
+    """Build the wheel with the lowest version of the build backend."""
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir(parents=True)
+    (folder / "backend.txt").write_text("\n".join(map(lowest, PYPROJECT["build-system"]["requires"])))
+    run("wheel", [uv, "build", "--wheel", "-b", folder / "backend.txt", "-o", folder], ROOT, environ)
+    return next(folder.glob("*.whl"))
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("names", nargs="*", metavar="NAME", help=f"{', '.join(ENVIRONMENTS)}; by default all")
+    parser.add_argument("--folder", type=Path, default=ROOT / "build" / "versions", help="for the environments")
+    options = parser.parse_args()
+    if unknown := set(options.names) - set(ENVIRONMENTS):
+        parser.error(f"there is no environment {min(unknown)}; there are {', '.join(ENVIRONMENTS)}")
+    conda = next(filter(None, map(shutil.which, ("micromamba", "mamba", "conda"))), None)
+    uv = shutil.which("uv", path=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
+    if conda is None or uv is None:
+        parser.error("this needs uv (pip install uv), and micromamba, mamba or conda on the PATH")
+    folder, environ = options.folder.resolve(), uv_environ(find_pip(Path(sys.executable)))
+    wheel, failed = build_wheel(folder / "wheel", uv, environ), []
+    for name in options.names or ENVIRONMENTS:
+        print(f"== {name}: {', '.join(ENVIRONMENTS[name].conda)}")
+        try:
+            Trial(ENVIRONMENTS[name], folder / name, uv, environ).run(conda, wheel)
+        except Failed as e:
+            failed.append(f"{name} has failed at: {e}; the environment stays in {folder / name}")
+    print("\n".join(failed) or "all environments have passed")
+    return bool(failed)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
