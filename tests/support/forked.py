@@ -39,6 +39,11 @@ class Leader:
         self.stdout, self.stderr = (os.fdopen(fd, "rb") for fd in outputs) if outputs else (None, None)
         self._code: int | None = None
 
+    def poll(self) -> int | None:
+        if self._code is None and (ended := os.waitpid(self.pid, os.WNOHANG))[0]:
+            self._code = os.waitstatus_to_exitcode(ended[1])
+        return self._code
+
     def wait(self) -> int:
         if self._code is None:
             self._code = os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
