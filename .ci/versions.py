@@ -23,7 +23,7 @@ from install import find_pip, uv_environ
 ROOT = Path(__file__).resolve().parents[1]
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
 EXTRAS: dict[str, list[str]] = PYPROJECT["project"]["optional-dependencies"]
-TEST_TOOLS = ("hypothesis", "pytest", "pytest-timeout", "pytest-xdist", "safetensors")
+TEST_TOOLS = ("hypothesis", "pyftpdlib", "pytest", "pytest-timeout", "pytest-xdist", "safetensors")
 BESIDE_THE_WHEEL = ("README.md", "benchmarks", "constraints.txt", "docs", "examples", "pyproject.toml", "tests")
 """What the tests read. They run in a copy without the package, so that they import the installed wheel."""
 
