@@ -17,6 +17,7 @@ from stretto.errors import UsageError
 from stretto.federated.audit import AuditLog
 from stretto.federated.evaluation import Evaluation
 from stretto.federated.history import Round, with_final_evaluation
+from stretto.federated.hub import Hub
 from stretto.federated.keys import KeyFolder
 from stretto.federated.privacy import PrivateMean
 from stretto.federated.round_log import RoundLog
@@ -101,7 +102,8 @@ def serve(
         logger.warning("without a checkpoint, epsilon counts only the rounds of this server, not those of earlier ones")
     has_keys = isinstance(secret, KeyFolder)
     audit_log.write("start", strategy=str(chosen), round=federation.round, rounds=rounds, keys=has_keys)
-    server = FederatedServer(federation, secret, host, port, storage, audit_log, final_evaluation=final_evaluation)
+    hub = Hub(federation, storage, audit_log, final_evaluation=final_evaluation)
+    server = FederatedServer(hub, secret, host, port)
     log = RoundLog(event_log, str(chosen), sum(result.samples for result in federation.history))
     try:
         on_start(server.address)
@@ -113,7 +115,7 @@ def serve(
     if len(history) < rounds:
         logger.info("the training ends after round %d of %d: %s", len(history), rounds, federation.why_over)
     if final_evaluation:
-        history[-1] = _report_final(history[-1], server.evaluations)
+        history[-1] = _report_final(history[-1], hub.evaluations)
     return federation.model.layout.to_state_dict(federation.weights), history
 
 

@@ -126,3 +126,11 @@ def test_a_server_that_cannot_write_its_audit_log_ends(tmp_path: Path) -> None:
             train(connect(address, patience=0))
         with pytest.raises(DataError, match="cannot write the audit log"):
             result.result(20)
+
+
+def test_a_client_of_another_version_is_refused_before_it_is_asked_for_weights(monkeypatch: pytest.MonkeyPatch) -> None:
+    with server(strategy="fedavg(1)", rounds=1) as (address, _):
+        with monkeypatch.context() as patch, pytest.raises(Disagreement, match="another version of Stretto"):
+            patch.setattr(joining, "hello", lambda name: {"kind": "hello", "name": name})
+            train(connect(address))
+        train(connect(address))
