@@ -1,18 +1,14 @@
-"""The API for training scripts: ``stretto.join()`` returns an :class:`Agent`.
+"""What a training script calls, and all parts of an agent that need a real process.
 
-Where to find what:
-
-* ``join``, ``agent`` and ``run_member``: the functions that scripts call. ``components`` creates what they use.
-* ``connect``: connects agents and parameter servers to the others.
-* ``preparation`` and ``strategy_choice``: start the training. ``validation`` checks the arguments.
-* ``between_batches``: what is due between two batches.
-* ``synchronizers``: exchanges gradients or weights of the prepared models. ``synchronizer_factory`` creates what the
-  strategy needs, and ``optimizer_hooks`` runs before and after each step.
-* ``data_sharding``: the loaders that ``agent.shard()`` returns.
-* ``state`` and ``progress``: what an agent trains, and how far it is.
-* ``checkpointing`` and ``state_transfer``: save and load this state, and send it to agents that join.
-* ``strategy_switch`` and ``auto_strategy``: change the strategy during the training.
-* ``replica_processes``: agents that consist of several processes.
+* ``join`` and ``connect`` connect a process to the others of its run. ``agent`` has the class :class:`Agent`.
+* ``components`` creates the parts of an agent. The most important one is the step, :mod:`stretto.training.step`.
+* ``peers`` reaches the other agents. ``loaders`` creates what ``agent.shard()`` returns.
+* ``preparation`` and ``strategy_choice`` carry out ``agent.prepare()``, with the parts in ``prepare/``.
+* ``saving/`` writes and loads checkpoints, and sends the state to agents that join.
+* ``switching/`` changes the strategy during the training.
+* ``checks/`` notices scripts that differ between agents, or that would train something else than they expect.
+* ``loop`` is the interface for frameworks that run the training loop themselves.
+* ``replica_processes`` and ``replica_batches`` are for agents that consist of several processes.
 """
 
 from __future__ import annotations

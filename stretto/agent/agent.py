@@ -2,33 +2,43 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from types import EllipsisType
-from typing import TYPE_CHECKING, Any, Unpack
+import atexit
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import replace
+from types import EllipsisType, TracebackType
+from typing import TYPE_CHECKING, Any, Self, Unpack
 
 from torch import Tensor, nn
 
 from stretto.agent.components import AgentComponents
-from stretto.agent.data_sharding import ShardOptions
-from stretto.agent.gradient_controls import GradientControls
+from stretto.agent.loaders import ShardOptions
+from stretto.agent.loop import Loop
+from stretto.agent.peers import Connected
 from stretto.agent.preparation import Preparation
-from stretto.agent.progress import SyncCallback
 from stretto.agent.strategy_choice import StrategyChoice
 from stretto.checkpoint import Keep
 from stretto.checkpoint.saver import DEFAULT_INTERVAL, Saver
 from stretto.communicator import CommunicatorOptions
-from stretto.core import Strategy
+from stretto.communicator.channel import ProcessChannel
+from stretto.core import Network, Strategy, World
+from stretto.core.logging import logger
 from stretto.data import LoaderSettings, ShardedLoader, describe_loader
 from stretto.data.messages import MessageLoader, MessageStream, Start
 from stretto.errors import UsageError
 from stretto.training.buckets.bucket import BufferRule
 from stretto.training.buckets.nonfinite import NonFiniteRule
+from stretto.training.model_state import model_tensors
+from stretto.training.step import Meeting
+from stretto.transport.report import Report
 
 if TYPE_CHECKING:
-    from stretto.parallel import Pipeline
+    from stretto.parallel import Pipeline, ReplicaGroup
 
 
-class Agent(GradientControls):
+class Agent:
     """One training process of a run. It keeps your model synchronized with the other agents.
 
     ``stretto.join()`` creates it. The training loop stays the one you know from PyTorch. If the script was started
@@ -55,6 +65,7 @@ class Agent(GradientControls):
         *,
         saver: Saver | None = None,
         on_leave: Callable[[], None] = lambda: None,
+        components: AgentComponents | None = None,
     ) -> None:
         """Create an agent; scripts call ``stretto.join()`` instead.
 
@@ -62,13 +73,32 @@ class Agent(GradientControls):
             options: How to communicate with the other agents. None if there are none.
             saver: Writes checkpoints, if the launcher asked for them.
             on_leave: Called when the agent has left the run.
+            components: The parts of the agent, in place of ``options`` and ``saver``. The simulator passes its own.
         """
-        components = AgentComponents(options, saver)
-        super().__init__(components, on_leave)
-        self._state, self._progress, self._checkpointer = components.state, components.progress, components.checkpointer
-        self._shard_factory = components.shard_factory
+        components = components or AgentComponents(ProcessChannel(options) if options else None, saver)
+        self._components, self._on_leave = components, on_leave
+        self._position, self._state, self._step = components.position, components.state, components.step
         self._strategy_choice = StrategyChoice(components)
         self._preparation = Preparation(components, self._strategy_choice)
+        self.label = components.label
+        """The number that the launcher gave to this agent. It stays the same after a restart."""
+        self.link = components.link
+        """How the agents communicate: ``"tcp"``, ``"shm"``, ..., or ``"none"`` if the agent trains alone."""
+        self.team: ReplicaGroup | None = None
+        """The processes of this agent if it has several (see ``stretto.parallel``), else None."""
+        self.event_log = components.event_log
+        """The event log of this agent, which ``stretto watch`` reads."""
+        self.launched_size = 1
+        """The number of agents that the launcher started. It stays the same if agents die."""
+        self.prints_summary = False
+        """Whether the first agent says at the end of a run which samples were trained."""
+        self.loop = Loop(components)
+        """For frameworks that run the training loop themselves. See :class:`stretto.agent.loop.Loop`."""
+        self._start_time = time.monotonic()
+        atexit.register(self._at_exit)
+        components.meet_others()
+
+    # Training
 
     def prepare(
         self,
@@ -196,16 +226,16 @@ class Agent(GradientControls):
         Raises:
             UsageError: There are fewer samples than agents, or ``dataset`` is not a dataset.
         """
-        sync_callback, team = SyncCallback(meet, on_meet), self.team
+        team = self.team
         if team is not None:
             from stretto.agent import replica_batches  # noqa: PLC0415  (only agents with several processes need it)
 
             if not team.leads:
-                return replica_batches.loader_of_other_process(self._components, team, self.synchronise)
+                return replica_batches.loader_of_other_process(self._components, team)
         loader_options = describe_loader(
             dataset, batch_size, seed=seed, shuffle=shuffle, workers=workers, collate_fn=collate_fn, **settings
         )
-        loader = self._shard_factory.shard(ShardOptions(loader_options, epochs, balance, sync_callback))
+        loader = self._components.loaders.shard(ShardOptions(loader_options, epochs, balance, Meeting(meet, on_meet)))
         if team is not None:
             replica_batches.send_batches_to_others(loader, self._components, team)
         return loader
@@ -269,7 +299,256 @@ class Agent(GradientControls):
             max_wait=max_wait,
             idle_timeout=idle_timeout,
         )
-        return self._shard_factory.stream(stream, batch_size, collate_fn, self.observe)
+        return self._components.loaders.stream(stream, batch_size, collate_fn, self.observe)
+
+    # The weight of gradients, and when they are exchanged
+
+    def weigh(self, share: float) -> None:
+        """Set the weight of this agent's next gradients in the mean over agents.
+
+        1 is the weight of an equal part. Call it before ``backward()``. You need it only if you load data without
+        ``shard()``, which sets the weight for each batch.
+
+        Example:
+            ```python
+            agent.weigh(len(x) * agent.size / samples_of_all_agents)
+            loss.backward()
+            ```
+        """
+        self._step.weight.set(share)
+
+    @property
+    def weight(self) -> float:
+        """The weight of the present batch in the mean over agents: 1 for an equal part, 0 if it has no samples."""
+        return self._step.weight.value
+
+    def weigh_tokens(self, count: Tensor | float) -> None:
+        """Average gradients over the tokens of all agents, for a loss that is a mean over tokens.
+
+        Without it each agent has the same weight, although some agents have more tokens in their batch than others. It
+        also serves for pixels, boxes, words and whatever else the loss is a mean over. Call it on all agents, before
+        each ``backward()``. Strategies with local steps ignore it.
+
+        Example:
+            ```python
+            loss = cross_entropy(model(x)[mask], y[mask])
+            agent.weigh_tokens(mask.sum())
+            loss.backward()
+            ```
+
+        Args:
+            count: The number of tokens of this agent.
+        """
+        if self._state.steps_together:
+            own_count = 0.0 if self._position.data.repeats_samples else float(count)
+            mean = self.mean(own_count)
+            self.weigh(own_count / mean if mean > 0 else 1.0)
+
+    def accumulate(self) -> AbstractContextManager[None]:
+        """Accumulate gradients without exchanging them, as ``no_sync()`` of ``DistributedDataParallel``.
+
+        The next ``backward()`` outside the context exchanges the sum.
+
+        Example:
+            ```python
+            with agent.accumulate():
+                loss_function(model(x1), y1).backward()
+            loss_function(model(x2), y2).backward()  # exchanges the sum of both gradients
+            optimizer.step()
+            ```
+        """
+        return self._step.accumulate()
+
+    def release(self) -> None:
+        """Exchange the gradients accumulated under ``accumulate()`` now, without another ``backward()``."""
+        self._step.release()
+
+    @contextmanager
+    def local(self) -> Iterator[None]:
+        """Call ``backward()`` for a purpose other than training, such as a saliency map.
+
+        Inside the context nothing is exchanged, so the other agents need not do the same. Afterwards every ``.grad`` is
+        what it was before.
+
+        Example:
+            ```python
+            with agent.local():
+                model(image).max().backward()
+                saliency = image.grad.abs()
+            ```
+        """
+        gradients = [(p, p.grad) for model in self._components.modules for p in model.parameters()]
+        for p, _ in gradients:
+            p.grad = None
+        try:
+            with self._step.weight.suspended(), self._step.accumulate(exchanged_later=False):
+                yield
+        finally:
+            for p, gradient in gradients:
+                p.grad = gradient
+
+    # The run
+
+    @property
+    def members(self) -> World:
+        """The agents that take part now, in the order of ranks.
+
+        They change between two steps when agents join or leave.
+        """
+        return self._position.world
+
+    @property
+    def epoch(self) -> World:
+        """The former name of ``members``. It is not an epoch of the data."""
+        return self.members
+
+    @property
+    def rank(self) -> int:
+        """The rank of this agent, from 0 to ``size - 1``. It may change when agents join or leave."""
+        return self._position.rank
+
+    @property
+    def size(self) -> int:
+        """The number of agents now, as ``torch.distributed.get_world_size()``."""
+        return self._position.size
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether this agent still waits to join a training that has begun. Until then its rank and size mean nothing.
+
+        It joins in its first backward pass. Before that it should write no logs and no files.
+        """
+        return self._position.is_waiting
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether this agent has joined, and its script has not reached the epoch of the others yet.
+
+        Until then ``mean()`` and ``gather()`` return without them.
+        """
+        return self._position.catching_up
+
+    @property
+    def steps(self) -> int:
+        """The number of steps of the run so far, the same on all agents. It also counts steps before a restart."""
+        return self._position.script_steps
+
+    @property
+    def network(self) -> Network:
+        """The delay and the bandwidth between the agents, measured by ``prepare()``."""
+        return self._state.network
+
+    # Agreeing with the other agents
+
+    def first(self, text: str) -> str:
+        """Return the text that the first agent passed, on all agents.
+
+        For something that one agent decides, such as the name of a run. Call it on all agents before the training. The
+        text has at most 256 bytes.
+
+        Example:
+            ```python
+            name = agent.first(f"run-{time.time():.0f}")
+            ```
+        """
+        peers = self._components.peers
+        return (peers.broadcast_text(text) or "") if peers.is_connected else text
+
+    def mean(self, value: float) -> float:
+        """Return the mean of a number over all agents. All agents get exactly the same result.
+
+        Call it on all agents, between the same two steps: for a validation loss, or to decide something together.
+
+        Example:
+            ```python
+            if agent.mean(validation_loss) > best_loss:  # all agents stop at the same time
+                break
+            ```
+
+        A script that is resumed, or that of an agent that was restarted, loops over the epochs that are already
+        trained; after these the function returns the result of that time, so the script decides as it did before. An
+        agent that still waits to join gets its own ``value``.
+
+        Raises:
+            UsageError: The agents are not in step: parameter servers are used, and not all batches are trained.
+        """
+        result = self._state.recorded_means.next_recorded()
+        if result is None:
+            value = value if self.team is None else self.team.mean(value)
+            peers = self._components.peers_for("agent.mean()")
+            result = value if peers.is_alone else float(peers.mean([value], "agent.mean()"))
+            self._state.recorded_means.record(result)
+        return result
+
+    def gather(self, value: Any) -> list[Any]:
+        """Return the values that all agents pass, in the order of ranks, for example predictions or tables.
+
+        Call it on all agents, between the same two steps. If an agent is lost meanwhile, its value may be missing. An
+        agent that still waits to join gets only its own value.
+
+        Example:
+            ```python
+            with torch.no_grad():
+                correct = [(model(x).argmax(1) == y).sum() for x, y in agent.shard(test_set, batch_size=64)]
+            total = sum(agent.gather(torch.stack(correct).sum()))
+            ```
+
+        Args:
+            value: A tensor, a number, a text, or lists, tuples and dicts of these.
+        """
+        return self._components.peers_for("agent.gather()").gather(value, "agent.gather()")
+
+    def broadcast(self, *models: nn.Module) -> None:
+        """Give all agents the weights and buffers of the first one, for example after it has loaded a file.
+
+        Call it on all agents, between the same two steps.
+
+        Args:
+            models: The models, also such that are not prepared. By default all that are.
+        """
+        peers = self._components.peers_for("agent.broadcast()")
+        peers.broadcast_tensors(model_tensors(models or self._state.models))
+
+    def digest(self) -> str:
+        """Return a checksum of all parameters and buffers of the prepared models.
+
+        Two agents with the same checksum have exactly the same weights.
+        """
+        return self._state.digest()
+
+    def pull(self) -> None:
+        """Fetch the current weights from the parameter servers, between two steps.
+
+        The embedding layer fetches the rows that a batch needs. Call this if you need more, such as all rows of a table
+        with the option ``lazy``. Without parameter servers it does nothing.
+        """
+        if self._state.parameter_server is not None:
+            self._step.run(self._state.parameter_server.pull())
+
+    def synchronize(self) -> None:
+        """Give all agents the same weights now.
+
+        With local steps (``diloco``, ``local_sgd``, ``asp``, ...) the weights of the agents differ between two
+        exchanges. Call this on all agents, after the same batch, if the script leaves its loop early and then evaluates
+        or saves the model. At the regular end of the data it happens by itself.
+
+        Example:
+            ```python
+            for x, y in loader:
+                ...
+                if agent.steps >= 1000:
+                    break
+            agent.synchronize()
+            torch.save(model.state_dict(), "model.pt")
+            ```
+        """
+        self._step.synchronize()
+
+    def synchronise(self) -> None:
+        """The former spelling of ``synchronize()``."""
+        self.synchronize()
+
+    # Checkpoints
 
     def checkpoint(self, place: str, every: float = DEFAULT_INTERVAL, keep: Keep = Keep()) -> bool:  # noqa: B008
         """Write checkpoints regularly, and resume from the newest one if there is any.
@@ -300,17 +579,7 @@ class Agent(GradientControls):
             DataError: The folder cannot be written, or the checkpoint is damaged or does not fit this script. (To
                 change how a model is split over processes use ``stretto.parallel.save()`` and ``load()``.)
         """
-        return self._checkpointer.save_to(place, every, keep)
-
-    def broadcast(self, *models: nn.Module) -> None:
-        """Give all agents the weights and buffers of the first one, for example after it has loaded a file.
-
-        Call it on all agents, between the same two steps.
-
-        Args:
-            models: The models, also such that are not prepared. By default all that are.
-        """
-        self._components.script_exchanges.broadcast_models(models)
+        return self._components.checkpointer.save_to(place, every, keep)
 
     def state_dict(self) -> dict[str, Any]:
         """Return how far the run is, for frameworks that write checkpoints of their own.
@@ -320,7 +589,7 @@ class Agent(GradientControls):
 
         Example:
             ```python
-            agent.synchronise()
+            agent.synchronize()
             if agent.rank == 0:
                 torch.save({"model": model.state_dict(), "run": agent.state_dict()}, "model.pt")
             ```
@@ -337,6 +606,8 @@ class Agent(GradientControls):
         if state_dict["strategies"] != own["strategies"]:
             state_dict = {**state_dict, "outers": own["outers"], "beside": own["beside"]}
         self._state.load_progress_state(state_dict)
+
+    # The strategy
 
     def switch(self, strategy: Strategy | str) -> None:
         """Change the strategy of all agents during the training.
@@ -365,6 +636,8 @@ class Agent(GradientControls):
             UsageError: ``prepare()`` was not called yet.
         """
         return self._strategy_choice.current
+
+    # Models on several processes
 
     def parallelize(
         self, model: nn.Module, plan: Mapping[str, str] | None = None, example: Any = None, schedule: str = "1f1b"
@@ -421,43 +694,74 @@ class Agent(GradientControls):
         from stretto.parallel import Pipeline  # noqa: PLC0415
 
         def exchange() -> None:
-            if not self._synchronizers.is_accumulating:  # (else they are exchanged with those of a later batch)
+            if not self._step.is_accumulating:  # (else they are exchanged with those of a later batch)
                 self.release()
 
         return Pipeline(self.team, stage, loss, microbatches=microbatches, adds=self.accumulate, exchange=exchange)
 
-    def digest(self) -> str:
-        """Return a checksum of all parameters and buffers of the prepared models.
+    def _join_replica_group(self, group: ReplicaGroup) -> None:
+        """Make this process one of several that hold the agent's model together."""
+        self.team = self._components.team = group
+        self._state.is_split = True
+        self._components.checkpointer.set_process_group(group)
+        atexit.unregister(self._at_exit)
+        atexit.register(self._at_exit)  # (functions registered last run first: leave before the group is closed)
 
-        Two agents with the same checksum have exactly the same weights.
-        """
-        return self._state.digest()
+    # The end
 
-    def pull(self) -> None:
-        """Fetch the current weights from the parameter servers, between two steps.
-
-        The embedding layer fetches the rows that a batch needs. Call this if you need more, such as all rows of a table
-        with the option ``lazy``. Without parameter servers it does nothing.
-        """
-        if self._synchronizers.parameter_server is not None:
-            self._progress.run_exchange(self._synchronizers.parameter_server.pull())
-
-    def synchronise(self) -> None:
-        """Give all agents the same weights now.
-
-        With local steps (``diloco``, ``local_sgd``, ``asp``, ...) the weights of the agents differ between two
-        exchanges. Call this on all agents, after the same batch, if the script leaves its loop early and then evaluates
-        or saves the model. At the regular end of the data it happens by itself.
+    def report(self) -> Report:
+        """Return how many bytes were sent and received so far, and where the time went.
 
         Example:
             ```python
-            for x, y in loader:
-                ...
-                if agent.steps >= 1000:
-                    break
-            agent.synchronise()
-            torch.save(model.state_dict(), "model.pt")
+            report = agent.report()
+            print(f"sent {report.bytes_sent / 1e6:.1f} MB, waited {report.waiting:.1f} of {report.seconds:.1f} s")
             ```
         """
-        if self._state.synchronizer is not None:
-            self._progress.run_exchange(self._state.synchronizer.synchronize())
+        peers, seconds = self._components.peers, time.monotonic() - self._start_time
+        if not (isinstance(peers, Connected) and peers.is_connected):
+            return Report(seconds=seconds)
+        return replace(
+            peers.statistics(), waiting=peers.waiting_seconds, seconds=seconds, staleness=self._position.staleness
+        )
+
+    def leave(self) -> None:
+        """Leave the run. The other agents continue without this one.
+
+        When the process ends, its agent leaves by itself.
+        """
+        self._leave(None, finished=False)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+        self._leave(error)
+
+    def _leave(self, error: BaseException | None, *, finished: bool = True) -> None:
+        """Leave the run. See :meth:`AgentComponents.leave_others` for the arguments."""
+        failed, components = error is not None, self._components
+        atexit.unregister(self._at_exit)
+        if not failed and self.prints_summary and components.peers.is_connected and self.rank == 0:
+            self._print_summary()
+        components.checkpointer.close(failed=failed)
+        self.event_log.event("leave", failed=failed, step=self.steps)
+        self.event_log.close()
+        if components.peers.is_connected:
+            components.leave_others(error, finished=finished)
+            self._on_leave()
+
+    def _print_summary(self) -> None:
+        ledger = self._position.data.ledger
+        if ledger is not None and ledger.trained:
+            logger.info("%s steps with %d agents: %s", f"{self.steps:,}", self.size, ledger.proof())
+
+    def _at_exit(self) -> None:
+        """Leave the run at the end of the process."""
+        error = getattr(sys, "last_value", None)
+        if error is None and self.rank == 0 and self.size > 1 and self._state.synchronizer.weights_differ:
+            logger.warning(
+                "the agents end with different weights, because their last steps were not exchanged. If the script "
+                "leaves its loop early, call agent.synchronize() on all agents before it evaluates or saves the model"
+            )
+        self._leave(error)

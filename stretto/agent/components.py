@@ -3,140 +3,103 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, ClassVar
 
 from torch import nn
 
-from stretto.agent.auto_strategy import AutoStrategy
-from stretto.agent.between_batches import BetweenBatches
-from stretto.agent.checkpointing import RunCheckpointer
-from stretto.agent.consistency_reports import ConsistencyReporter
-from stretto.agent.data_sharding import ShardFactory
+from stretto.agent.checks.consistency_reports import ConsistencyReporter
+from stretto.agent.checks.every_step import stop_calling
+from stretto.agent.checks.mixed_residuals import MixedResiduals
+from stretto.agent.checks.replaced_optimizers import OptimizerCheck
+from stretto.agent.checks.unprepared_training import UnpreparedTraining
+from stretto.agent.loaders import Loaders
 from stretto.agent.metrics import MetricsLogger
-from stretto.agent.progress import Progress
-from stretto.agent.script_exchanges import ScriptExchanges
-from stretto.agent.skipped_batches import SkippedBatchHandler
-from stretto.agent.state import AgentState
-from stretto.agent.state_transfer import StateTransfer
-from stretto.agent.strategy_switch import StrategySwitcher
-from stretto.agent.synchronizers import Synchronizers
-from stretto.agent.unprepared_training import UnpreparedTraining
+from stretto.agent.peers import Connected
+from stretto.agent.prepare.synchronizers import Synchronizers
+from stretto.agent.saving.checkpointing import RunCheckpointer
+from stretto.agent.saving.state_transfer import StateTransfer
+from stretto.agent.switching.auto_strategy import AutoStrategy
+from stretto.agent.switching.switcher import StrategySwitcher
 from stretto.checkpoint.saver import Saver
-from stretto.communicator import Communicator, CommunicatorOptions
+from stretto.communicator import Communicator
+from stretto.communicator.channel import Channel
 from stretto.communicator.session import world_of
-from stretto.core import Member, World
+from stretto.communicator.session.missed_calls import NOT_SYNCHRONIZED
+from stretto.core import Member, Network, World
 from stretto.core.event_log import EventLog
 from stretto.core.logging import logger
+from stretto.errors import Disagreement, Diverged, UsageError
+from stretto.training.buckets.bucket import BUCKET_BYTES
+from stretto.training.peers import Peers
+from stretto.training.position import Position
+from stretto.training.prepared_models import PreparedModels
+from stretto.training.state import TrainingState
+from stretto.training.step import Step
 
 if TYPE_CHECKING:
     from stretto.parallel import ReplicaGroup
 
 
 class AgentComponents:
-    """Creates the parts of an agent, and connects them.
+    """Creates the parts of an agent. Each part uses only parts that were created before it.
+
+    The exception is the step, which reaches checkpoints and changes of the strategy through this object: it implements
+    :class:`stretto.training.step.Services`.
+
+    Args:
+        channel: leads to the communicator; None if there are no other agents.
+        saver: writes checkpoints, if the launcher asked for them.
 
     Attributes:
         link: how the agents communicate; ``"none"`` if there are no others.
         label: the number that the launcher gave to this agent.
-        uid: the id of this agent among all that have ever taken part.
         server_count: the number of parameter servers that the run was started with.
         team: the processes of this agent, if it has several.
-        communicator: reaches the other agents; None if there are none, or if this agent has left them.
-        event_log: what ``stretto watch`` reads.
         modules: the models given to ``prepare()``, as the script has them.
-        state: what is trained.
-        checkpointer: saves and loads it.
-        progress: how far the training is, and who takes part.
-        synchronizers: exchange gradients or weights.
-        strategy_switcher: changes the strategy.
-        auto_strategy: chooses it, with ``strategy="auto"``.
+        auto_strategy: chooses the strategy, with ``strategy="auto"``.
         loss_observers: called with the loss of each batch that the script reports.
         metrics_logger: writes metrics to the event log, if there is one.
-        consistency_reporter: tells the other agents what this one does, so that they notice a difference.
-        skipped_batches: deals with batches for which the script calls no ``backward()``.
-        between_batches: does what is due between two batches.
-        shard_factory: creates the loaders of ``agent.shard()``.
-        script_exchanges: exchanges numbers and values for the script.
-        state_transfer: sends the state to agents that join.
     """
 
-    def __init__(self, options: CommunicatorOptions | None, saver: Saver | None) -> None:
-        self.link, self.label = (options.link, options.participant.label) if options else ("none", 0)
-        world = world_of(options.view).agents if options else World(0, (Member(0, "here", 0, ()),))
-        self.uid = options.participant.uid if options else world.uids[0]
-        joins_late = self.uid not in world.uids
-        self.server_count = len(options.view.members) - world.size if options else 0
-        self.team: ReplicaGroup | None = None
-        self.event_log = EventLog(options.event_log if options else None, self.label)
-        self.event_log.event("join", epoch=world.number, agents=world.size, hosts=world.hosts, link=self.link)
-        self.communicator = communicator = Communicator(options) if options else None
+    bucket_bytes: ClassVar[int] = BUCKET_BYTES
+    step_class: ClassVar[type[Step]] = Step
 
-        self.between_batches = BetweenBatches(self)
+    def __init__(self, channel: Channel | None, saver: Saver | None) -> None:
+        self.link, self.label = (channel.link, channel.participant.label) if channel else ("none", 0)
+        world = world_of(channel.view).agents if channel else World(0, (Member(0, "here", 0, ()),))
+        self.server_count = len(channel.view.members) - world.size if channel else 0
+        self.team: ReplicaGroup | None = None
         self.modules: list[nn.Module] = []
-        if communicator is not None:
-            self._unprepared_training = UnpreparedTraining(
-                self.modules, lambda: (self.progress.rank, self.progress.size)
-            )
-        self.state = state = AgentState()
-        self.checkpointer = RunCheckpointer(
-            saver,
-            state,
-            communicator,
-            lambda: (self.progress.world, self.progress.rank),
-            lambda: self.strategy_switcher,
-            self.event_log,
-            logger.info,
-        )
-        rank = 0 if joins_late else world.uids.index(self.uid)
-        self.progress: Progress = Progress(world, rank, communicator, state, self.checkpointer, self.event_log)
-        self.synchronizers = Synchronizers(
-            self.progress,
-            communicator,
-            state,
-            joining=joins_late,
-            on_step_without_shard=self.between_batches.after_step_without_shard,
-        )
-        self.strategy_switcher: StrategySwitcher = StrategySwitcher(
-            state, self.synchronizers, communicator, self.event_log, self._rebuild_shards
-        )
-        self.consistency_reporter = ConsistencyReporter(state)
-        self.skipped_batches = SkippedBatchHandler(
-            state, self.synchronizers, communicator, lambda: self.consistency_reporter.steps_made
-        )
-        self.shard_factory = ShardFactory(
-            self.progress,
-            state,
-            self.synchronizers,
-            self.checkpointer,
-            communicator,
-            self.between_batches.run,
-            self.between_batches.before_pass,
-        )
-        self.script_exchanges = ScriptExchanges(self)
-        self.state_transfer = StateTransfer(
-            state, self.progress, self.checkpointer, self.synchronizers, self.skipped_batches
-        )
+        self.event_log = event_log = EventLog(channel.event_log if channel else None, self.label)
+        event_log.event("join", epoch=world.number, agents=world.size, hosts=world.hosts, link=self.link)
+
+        uid = channel.participant.uid if channel else world.uids[0]
+        self.position = position = Position(world, uid, alone=channel is None)
+        self.communicator = communicator = Communicator(channel) if channel else None
+        self.peers = peers = Connected(position, communicator) if communicator else Peers(position)
+        self.state = state = TrainingState(position)
+        self.step = step = self.step_class(position, state, peers, self, event_log)
+        self.loaders = Loaders(position, state, peers, step)
+        self.synchronizers = Synchronizers(position, state, peers, step, communicator, self.bucket_bytes)
+        self.switcher = StrategySwitcher(position, state, peers, step, self.synchronizers, self.loaders, event_log)
+        self.checkpointer = RunCheckpointer(saver, position, state, peers, self.switcher, event_log, logger.info)
+        self.state_transfer = StateTransfer(state, step, self.checkpointer)
+
+        self.consistency_reporter = ConsistencyReporter(position, state)
+        self.optimizer_check = OptimizerCheck(state, peers)
+        self._checks = [
+            self.optimizer_check,
+            MixedResiduals(position, state),
+            UnpreparedTraining(position, self.modules),
+        ]
+        self._unsynchronized_call: UsageError | None = None
         self.auto_strategy: AutoStrategy | None = None
         self.loss_observers: list[Callable[[float], None]] = []
         self.metrics_logger: MetricsLogger | None = None
-        if self.event_log.enabled:
-            self._log_metrics()
-
-    def _log_metrics(self) -> None:
-        """Write metrics to the event log."""
-        self.metrics_logger = MetricsLogger(self.progress, self.state, self.communicator, self.event_log)
-        self.shard_factory.meters.append(self.metrics_logger.meter)
-        self.loss_observers.append(self.metrics_logger.observe_loss)
-
-    def _rebuild_shards(self) -> None:
-        """Adapt the loaders of ``agent.shard()`` to a new strategy."""
-        self.shard_factory.rebuild()
-
-    @property
-    def steps(self) -> int:
-        """The number of steps of the run so far, the same on all agents."""
-        drawn = self.state.batches_drawn if self.link == "none" else None
-        return self.state.steps if drawn is None else drawn  # (an agent alone exchanges nothing that would count)
+        if event_log.enabled and isinstance(peers, Connected):
+            self.metrics_logger = MetricsLogger(position, state, peers, event_log)
+            self.loaders.meters.append(self.metrics_logger.meter)
+            self.loss_observers.append(self.metrics_logger.observe_loss)
 
     def meet_others(self) -> None:
         """Begin to exchange with the other agents, if there are any."""
@@ -144,4 +107,74 @@ class AgentComponents:
             self.communicator.set_state_provider(self.state_transfer)
             self.communicator.make_step_report = self.consistency_reporter
             self.communicator.batches_trained = self.consistency_reporter.batches_trained
-            self.progress.enter_world()
+        self.step.on_members_changed(self.peers.enter_world())
+
+    def measure_network(self) -> Network:
+        return self.peers.measure_network()
+
+    def peers_for(self, call: str) -> Peers:
+        """Return the peers for a call that the script makes between two steps, such as ``agent.mean()``.
+
+        An agent has none after it has left, or while its script is behind: the others have made the call long ago.
+
+        Raises:
+            UsageError: the agents are not in step, because they use parameter servers.
+        """
+        if not self.peers.is_connected or self.position.catching_up:
+            return Peers(self.position)
+        synchronizer = self.state.synchronizer
+        if synchronizer.uses_servers and synchronizer.weights_differ:
+            self._unsynchronized_call = UsageError(f"{call}: {NOT_SYNCHRONIZED}")
+            raise self._unsynchronized_call
+        self.step.wait_for_exchange()
+        return self.peers
+
+    def leave_others(self, error: BaseException | None, *, finished: bool) -> None:
+        """Stop to exchange with the other agents.
+
+        If the training has diverged, or the agents differ, all agents end with the same error. Then this agent is not
+        reported as lost.
+
+        Args:
+            error: what ended the script.
+            finished: whether the script has ended, so that the others need not train on.
+        """
+        assert self.communicator is not None and isinstance(self.peers, Connected)
+        stop_calling(*self._checks)
+        if error is not None and error is self._unsynchronized_call:
+            self.communicator.report_unsynchronized_call(str(error).split(":", 1)[0])
+        self.peers.leave(
+            failed=error is not None and not isinstance(error, Diverged | Disagreement),
+            finished=finished and self.step.end_of_run.has_finished,
+        )
+
+    # The services of the step
+
+    @property
+    def saves_checkpoints(self) -> bool:
+        return self.checkpointer.saves_checkpoints
+
+    @property
+    def checkpoint_is_due(self) -> bool:
+        return self.checkpointer.checkpoint_is_due
+
+    def checkpoint_is_worthwhile(self) -> bool:
+        return self.checkpointer.checkpoint_is_worthwhile()
+
+    def resume(self) -> bool:
+        return self.checkpointer.resume()
+
+    def on_checkpoint_announced(self) -> None:
+        self.checkpointer.on_checkpoint_announced()
+
+    def save_if_due(self) -> None:
+        self.checkpointer.save_if_due()
+
+    def add_last_checkpoint(self, error: Diverged) -> Diverged:
+        return self.checkpointer.add_last_checkpoint(error)
+
+    def switch_if_due(self) -> None:
+        self.switcher.switch_if_due()
+
+    def exchange_new_parameters(self, prepared: PreparedModels) -> None:
+        self.switcher.exchange_new_parameters(prepared)

@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+import numpy as np
 import torch
 
-from stretto.agent.checkpointing import RunCheckpointer
-from stretto.agent.gathering import exchange
-from stretto.agent.progress import Progress
-from stretto.agent.state import AgentState
-from stretto.communicator import Communicator
-from stretto.communicator.client import SCRATCH
+from stretto.training.peers import MAX_BYTES, Peers
+from stretto.training.position import Position
+from stretto.training.step import Step
 
 _CALL: Final = "agent.stream()"
 _HEADER: Final = 8
@@ -24,51 +22,42 @@ _FIRST: Final = 1 << 12
 class MessageExchange:
     """Implements :class:`stretto.data.messages.shard.AgentGroup`. All agents call it between the same two steps."""
 
-    def __init__(
-        self,
-        progress: Progress,
-        state: AgentState,
-        communicator: Communicator | None,
-        checkpointer: RunCheckpointer,
-    ) -> None:
-        self._progress, self._state, self._communicator = progress, state, communicator
-        self._checkpointer = checkpointer
+    def __init__(self, position: Position, peers: Peers, step: Step) -> None:
+        self._position, self._peers, self._step = position, peers, step
 
     @property
     def place(self) -> tuple[int, int]:
         """The rank of this agent among the present ones, and their number."""
-        return self._progress.rank, self._progress.size
+        return self._position.rank, self._position.size
 
     def wants_checkpoint(self) -> bool:
         """Return whether something is trained that is in no checkpoint, and the last one is not very recent."""
-        return self._checkpointer.is_worthwhile()
+        return self._step.services.checkpoint_is_worthwhile()
 
     def request_checkpoint(self) -> None:
         """Write a checkpoint before the next batch, with all that the agents have trained since their last exchange."""
-        if self._state.synchronizer is not None:
-            self._progress.run_exchange(self._state.synchronizer.synchronize())
-        self._checkpointer.on_requested()
+        self._step.synchronize()
+        self._step.services.on_checkpoint_announced()
 
     def share(self, offer: Callable[[], bytes]) -> bytes | None:
         """Return on all agents what ``offer()`` returns on the first one, which may take as long as it likes.
 
         Returns None on all agents if the members have changed. An agent that waits to join calls its own ``offer()``.
         """
-        if self._communicator is None:
+        if self._peers.is_alone:
             return offer()
-        if self._state.synchronizer is not None:  # (only one exchange can run at a time)
-            self._progress.run_exchange(self._state.synchronizer.wait_for_exchange())
-        members = self._progress.members
-        own = offer() if self._progress.rank == 0 else b""
+        self._step.wait_for_exchange()
+        members = self._position.members
+        own = offer() if self._position.rank == 0 else b""
         received, start, length = bytearray(), 0, _FIRST - _HEADER
         sent = len(own).to_bytes(_HEADER, "little") + own if own else b""
         while start < length + _HEADER:
-            count = min(SCRATCH, length + _HEADER - start)
+            count = min(MAX_BYTES, length + _HEADER - start)
             piece = torch.frombuffer(bytearray(sent[start : start + count].ljust(count, b"\0")), dtype=torch.uint8)
-            chosen, result = self._communicator.choose_first_of_members(piece, _CALL)
-            if result is not None and result.not_in_world:
+            chosen = self._peers.choose_first(piece, _CALL)
+            if chosen is None:
                 return own or offer()
-            if self._progress.members != members:
+            if self._position.members != members:
                 return None
             received += chosen.numpy().tobytes()
             length = int.from_bytes(received[:_HEADER], "little")
@@ -80,12 +69,8 @@ class MessageExchange:
 
         Returns None on all agents if the members have changed.
         """
-        if self._communicator is None:
-            return [own]
-        members = self._progress.members
-        sent = torch.frombuffer(bytearray(len(own).to_bytes(_HEADER, "little") + own), dtype=torch.uint8)
-        parts = exchange(self._communicator, self._progress.size, sent)
-        if parts is None or self._progress.members != members:
+        members = self._position.members
+        parts = self._peers.gather_bytes(torch.from_numpy(np.frombuffer(own, np.uint8).copy()), _CALL)
+        if parts is None or self._position.members != members:
             return None
-        received = [part.numpy().tobytes() for part in parts]
-        return [part[_HEADER : _HEADER + int.from_bytes(part[:_HEADER], "little")] for part in received]
+        return [part.numpy().tobytes() for part in parts]

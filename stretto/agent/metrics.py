@@ -10,16 +10,13 @@ import time
 from collections.abc import Sequence
 from typing import Any, Final
 
-import torch
-from torch import Tensor
-
-from stretto.agent.progress import Progress
-from stretto.agent.state import AgentState
-from stretto.communicator import Communicator
+from stretto.agent.peers import Connected
 from stretto.core.event_log import EventLog
 from stretto.core.linux import peak_memory
 from stretto.monitoring.metrics import SUMS, AgentMetrics, LinkMetrics, LossTrend
 from stretto.training.buckets.gradient_noise import GradientNoise
+from stretto.training.position import Position
+from stretto.training.state import TrainingState
 from stretto.transport.report import Report
 from stretto.transport.tcp_info import PeerStats
 
@@ -159,45 +156,34 @@ class StepMeter:
         self._reset_sums()
 
 
-def place_in_row(rows: Tensor, numbers: Sequence[float], rank: int) -> None:
-    """Write the numbers of one agent so that the mean over agents contains the numbers of all."""
-    rows.zero_()
-    rows[rank] = torch.tensor(numbers, dtype=torch.float64) * len(rows)
-
-
 class MetricsLogger:
     """Writes the metrics of one agent to its event log at regular intervals."""
 
-    def __init__(
-        self, progress: Progress, state: AgentState, communicator: Communicator | None, event_log: EventLog
-    ) -> None:
-        self._progress, self._state, self._communicator, self._event_log = progress, state, communicator, event_log
+    def __init__(self, position: Position, state: TrainingState, peers: Connected, event_log: EventLog) -> None:
+        self._position, self._peers, self._event_log = position, peers, event_log
         self.meter, self._samples_before = StepMeter(state.gradient_noise), 0
 
     def on_step(self, *_: Any) -> None:
         """Runs after each optimizer step."""
-        self.meter.on_step(self._communicator.waiting_seconds if self._communicator is not None else 0.0)
+        self.meter.on_step(self._peers.waiting_seconds)
         if self.meter.steps and self._event_log.due:
             self.log()
 
     def observe_loss(self, loss: float) -> None:
         """Record the loss of a batch."""
-        self.meter.record_loss(loss, self._progress.samples)
+        self.meter.record_loss(loss, self._position.samples)
 
     def log(self) -> None:
         """Write the event ``pulse`` now."""
-        progress, communicator = self._progress, self._communicator
-        statistics, waited = (
-            (communicator.statistics(), communicator.waiting_seconds) if communicator is not None else (Report(), 0.0)
-        )
-        own_samples, self._samples_before = (progress.samples - self._samples_before) / progress.size, progress.samples
-        metrics = self.meter.report(statistics, waited, own_samples, progress.members, with_links=True)
+        position, statistics, waited = self._position, self._peers.statistics(), self._peers.waiting_seconds
+        own_samples, self._samples_before = (position.samples - self._samples_before) / position.size, position.samples
+        metrics = self.meter.report(statistics, waited, own_samples, position.members, with_links=True)
         self._event_log.event(
             "pulse",
-            step=progress.steps,
-            trained=progress.samples,
+            step=position.steps,
+            trained=position.samples,
             loss=math.exp(metrics.loss.mean) if metrics.loss.n else None,
-            staleness=progress.staleness,
+            staleness=position.staleness,
             ways=self._get_links(metrics),
             memory=metrics.memory,
             **{name: getattr(metrics, name) for name in SUMS},
@@ -205,5 +191,5 @@ class MetricsLogger:
 
     def _get_links(self, metrics: AgentMetrics) -> dict[int, tuple[float, ...]]:
         """Return the known links, by the label of the agent at the other end."""
-        pairs = zip(self._progress.world.labels, metrics.links, strict=True)
+        pairs = zip(self._position.world.labels, metrics.links, strict=True)
         return {label: tuple(link) for label, link in pairs if link.delay > 0}

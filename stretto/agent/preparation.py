@@ -9,14 +9,14 @@ from torch import nn
 from torch.optim import Optimizer
 
 from stretto.agent.components import AgentComponents
-from stretto.agent.model_state import broadcast_model, signature
+from stretto.agent.prepare.validation import check_arguments
 from stretto.agent.strategy_choice import StrategyChoice
-from stretto.agent.validation import check_arguments
 from stretto.autotune import Auto, parse_strategy_or_auto
 from stretto.checkpoint.state_dict import is_dtensor
 from stretto.core import Strategy
 from stretto.training.buckets.bucket import BufferRule
 from stretto.training.buckets.nonfinite import NonFiniteRule, check_rule
+from stretto.training.model_state import model_digest, model_tensors, signature
 
 _MODELS: Final = "the models given to prepare()"
 
@@ -37,7 +37,7 @@ class Preparation:
     ) -> None:
         """Synchronize these objects from now on. See :meth:`stretto.agent.Agent.prepare`."""
         components, requested = self._components, parse_strategy_or_auto(strategy)
-        state, is_first_call = components.state, not components.state.models
+        state, is_first_call = components.state, not components.state.prepared
         modules = [o for o in objects if isinstance(o, nn.Module)]
         optimizers = [o for o in objects if isinstance(o, Optimizer)]
         others = [o for o in objects if not isinstance(o, nn.Module)]
@@ -48,18 +48,16 @@ class Preparation:
         models = [_with_local_parameters(module) for module in modules]
         requested = self._strategy_choice.check_first(requested, models)
         components.modules += modules
-        state.models += models
         rules = buffers if nonfinite == "warn" else f"{buffers}\nnonfinite {nonfinite}"
         self._start_from_same_weights(models, signature(models, optimizers, str(requested), rules))
         if isinstance(requested, Auto):
             chosen = self._strategy_choice.start_auto_strategy(requested, models, optimizers)
         else:
             chosen = requested
-        state.stateful += others
-        state.grow_functions += [grow] if grow is not None else []
         components.consistency_reporter.add_optimizers(optimizers)
-        components.synchronizers.add(chosen, models, others, buffers, nonfinite)
-        components.strategy_switcher.on_prepared(str(chosen), str(requested))
+        components.synchronizers.add(chosen, models, others, buffers, nonfinite, grow)
+        components.optimizer_check.add(optimizers)
+        components.switcher.on_prepared(str(chosen), str(requested))
         if components.metrics_logger is not None and is_first_call and optimizers:
             optimizers[-1].register_step_post_hook(components.metrics_logger.on_step)
         components.event_log.event("prepare", strategy=str(chosen), buffers=buffers, digest=state.digest())
@@ -70,12 +68,12 @@ class Preparation:
         Raises:
             Disagreement: the agents have different models, optimizers or strategies, which ``description`` lists.
         """
-        state, communicator = self._components.state, self._components.communicator
-        if communicator is not None:
-            communicator.check_equal(_MODELS, description, required_to_join=True)
-            state.network = communicator.measure_network()
-            broadcast_model(models, communicator.scratch, communicator.broadcast, unsaved=True)
-            communicator.check_equal("the weights after the first agent sent its own", state.digest())
+        state, peers = self._components.state, self._components.peers
+        if peers.is_connected:
+            peers.check_equal(_MODELS, description, required_to_join=True)
+            state.network = self._components.measure_network()
+            peers.broadcast_tensors(model_tensors(models, unsaved=True))
+            peers.check_equal("the weights after the first agent sent its own", model_digest([*state.models, *models]))
 
 
 def _with_local_parameters(model: nn.Module) -> nn.Module:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import cast
 
 from stretto.agent.components import AgentComponents
@@ -16,32 +15,28 @@ def send_batches_to_others(loader: ShardedLoader, components: AgentComponents, t
 
     def get_message() -> StepMessage:
         return StepMessage(
-            components.synchronizers.gradient_weight.value,
-            components.steps,
+            components.step.weight.value,
+            components.position.script_steps,
             request.strategy,
             request.announced,
             components.checkpointer.last_saved_step,
         )
 
-    loader.transform = lambda batches: team.send_batches(batches, lambda: components.progress.world.number, get_message)
+    loader.transform = lambda batches: team.send_batches(batches, lambda: components.position.world.number, get_message)
 
 
-def loader_of_other_process(
-    components: AgentComponents, team: ReplicaGroup, synchronise: Callable[[], None]
-) -> ShardedLoader:
-    """Return the loader of a process that is not the first one, and let it follow that one from now on.
+def loader_of_other_process(components: AgentComponents, team: ReplicaGroup) -> ShardedLoader:
+    """Return the loader of a process that is not the first one, and let it follow that one from now on."""
+    step = components.step
 
-    Args:
-        synchronise: gives all agents the same weights, after the last batch.
-    """
-    components.between_batches.follows_first_process = True
-    return cast(
-        ShardedLoader,
-        FollowerLoader(
-            team,
-            components.checkpointer.resume,
-            components.between_batches.follow_first_process,
-            synchronise,
-            components.shard_factory.skipped_epochs.begin,
-        ),
-    )
+    def before_batch(message: StepMessage) -> None:
+        """Do what the first process has done before this batch."""
+        step.skipped_epochs.end()
+        components.position.on_first_process_advanced(message.steps)
+        components.switcher.follow(message.strategy, switch_pending=message.switch_pending)
+        components.checkpointer.save_with_first_process(message.last_saved_step)
+        step.weight.set(message.weight)
+
+    components.switcher.follows_first_process = True
+    loader = FollowerLoader(team, components.resume, before_batch, step.synchronize, step.skipped_epochs.begin)
+    return cast(ShardedLoader, loader)

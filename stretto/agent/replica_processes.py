@@ -123,7 +123,7 @@ def _get_command() -> Sequence[str]:
 def start_coordinators(agent: Agent, count: int, size: int, secret: str) -> Sequence[str]:
     """Return the addresses of ``count`` coordinators for runs of ``size`` agents. The first agent starts them."""
     addresses = []
-    same_machine = len(set(agent.epoch.hosts)) == 1
+    same_machine = len(set(agent.members.hosts)) == 1
     for _ in range(count):
         address = ""
         if agent.rank == 0:
@@ -218,7 +218,7 @@ def group_processes(
     (agent_number, process_number), count, world = (
         divmod(agent.rank, layout.size),
         agent.size // layout.size,
-        agent.epoch,
+        agent.members,
     )
     first = agent_number * layout.size
     host = _find_address(world, first, world.hosts[agent.rank])

@@ -5,14 +5,16 @@ from __future__ import annotations
 from torch import nn
 from torch.optim import Optimizer
 
-from stretto.agent.auto_strategy import AutoStrategy
 from stretto.agent.components import AgentComponents
-from stretto.agent.validation import (
+from stretto.agent.peers import Connected
+from stretto.agent.prepare.validation import (
     check_devices,
     check_native_allreduce,
     check_parameter_patterns,
     check_sparse_embeddings,
+    check_switch,
 )
+from stretto.agent.switching.auto_strategy import AutoStrategy
 from stretto.autotune import Auto
 from stretto.core import Strategy
 from stretto.core.logging import logger
@@ -58,13 +60,13 @@ class StrategyChoice:
     def _check_strategy(self, strategy: Strategy, models: list[nn.Module]) -> None:
         """Raise UsageError if the strategy cannot train these models here."""
         components = self._components
-        check_native_allreduce(strategy, components.link, components.progress.size)
+        check_native_allreduce(strategy, components.link, components.position.size)
         check_parameter_patterns(strategy, models)
         check_sparse_embeddings(strategy, models)
         check_devices(strategy, models)
         if (
             components.server_count
-            and components.progress.rank == 0
+            and components.position.rank == 0
             and not isinstance(strategy.exchange, ServerOptions)
         ):
             logger.warning(
@@ -87,22 +89,21 @@ class StrategyChoice:
     def _choose_first(self, auto: Auto, models: list[nn.Module], optimizers: list[Optimizer]) -> Strategy:
         """Start the automatic choice, and return the first strategy. An agent alone needs no other than allreduce."""
         components = self._components
-        if components.communicator is None:
+        if not isinstance(components.peers, Connected):
             return allreduce()
         components.auto_strategy = auto_strategy = AutoStrategy(
             auto,
-            components.progress,
+            components.position,
             components.state,
-            components.synchronizers,
-            components.communicator,
+            components.peers,
             components.event_log,
             logger.info,
         )
         strategy: Strategy = parse(auto_strategy.choose_first(models, components.link), "strategy")
         if optimizers:
             optimizers[-1].register_step_post_hook(auto_strategy.on_step)
-        components.strategy_switcher.chooser = auto_strategy
-        components.shard_factory.meters.append(auto_strategy.meter)
+        components.state.switch_request.chooser = auto_strategy
+        components.loaders.meters.append(auto_strategy.meter)
         components.loss_observers.append(auto_strategy.observe_loss)
         return strategy
 
@@ -122,8 +123,7 @@ class StrategyChoice:
                 f"{chosen}: an agent of several processes cannot change to parameter servers during the training: give "
                 "this strategy to prepare()"
             )
-        components.synchronizers.check_switch(chosen)
-        check_native_allreduce(chosen, components.link, components.progress.size)
+        check_switch(chosen, components.state.only_prepared, components.position.data.shards)
+        check_native_allreduce(chosen, components.link, components.position.size)
         check_parameter_patterns(chosen, components.state.models)
-        if not components.between_batches.follows_first_process:
-            components.strategy_switcher.request(str(chosen))
+        components.switcher.request(str(chosen))

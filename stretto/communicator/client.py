@@ -1,45 +1,62 @@
-"""The training process's side of the communicator: :class:`Communicator`."""
+"""The training process's side of the communicator: :class:`Communicator`.
+
+All agents take part in *rounds*, one after the other. Between rounds an agent may exchange with some peers or with
+parameter servers.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Sequence
-from typing import Final
+import time
+from collections.abc import Callable, Sequence
+from hashlib import blake2b
+from typing import Any, Final
+from zlib import crc32
 
 import torch
 from torch import Tensor
 
 from stretto import errors
-from stretto.communicator.connection import StateProvider
+from stretto.communicator.channel import Channel, ProcessChannel
+from stretto.communicator.connection import Connection, StateProvider
 from stretto.communicator.messages import (
     Acknowledged,
+    AskServers,
+    CheckRound,
     CodecState,
     CodecStateLoaded,
+    ConfigureGroup,
     EnableSharedMemory,
     GetCodecState,
     GetStatistics,
+    Leave,
     LoadCodecState,
+    Push,
+    RoundChecked,
     SetStrategy,
+    StartServing,
     Statistics,
+    StopServing,
     UpdatePosition,
+    encode,
 )
 from stretto.communicator.options import CommunicatorOptions
-from stretto.communicator.session import TrainerPosition
-from stretto.communicator.session.rounds import Operation
-from stretto.communicator.training_exchanges import TrainingExchanges
-from stretto.core import Network, World
-from stretto.core.allocator import keep_freed_memory
-from stretto.core.round import RoundResult
+from stretto.communicator.session import StepReport, TrainerPosition
+from stretto.communicator.session.rounds import ExchangeRequest, Operation
+from stretto.communicator.session.step_comparison import encode as encode_report
+from stretto.communicator.shared_memory_path import SharedMemoryRound
+from stretto.core import Network, Payload, World
+from stretto.core.round import BACKWARD, BucketLayout, RoundResult
 from stretto.errors import StrettoError
 from stretto.transport.report import Report
 from stretto.transport.shared_memory import SharedMemory, SharedMemoryAllReduce
 
+Wait = Callable[[], RoundResult | None]
 SCRATCH: Final = 4 << 20
 """Bytes of the memory through which weights, texts and single numbers are exchanged."""
 NUMBERS: Final = -1
 """The group of buckets for averages that belong to no model."""
-_MAX_TEXT: Final = 4096
 _ENTER_WORLD: Final = "a change of members"
 """The call that is reported for rounds of :meth:`Communicator.enter_world`."""
 
@@ -49,20 +66,46 @@ def _has_ended(result: RoundResult | None) -> bool:
     return result is not None and (result.world is not None or result.not_in_world)
 
 
-class Communicator(TrainingExchanges):
-    """Lets all agents exchange gradients and weights, and agree on numbers and texts between two steps.
+class Communicator:
+    """Requests the exchanges of one agent, and counts their rounds.
+
+    Args:
+        channel: leads to the communicator. Given options, a communicator process is started.
 
     Attributes:
         scratch: :data:`SCRATCH` bytes of shared memory.
+        make_step_report: returns what this agent does in a round, from the name of the call that the script is in and a
+            hash of what is exchanged.
+        batches_trained: returns how many batches this agent has trained.
+        has_peer_exchanges: agents also exchange between rounds, with some peers or with parameter servers.
+        peers_in_step: all agents do so equally often.
+        waiting_seconds: how long this process has waited for exchanges.
     """
 
-    def __init__(self, options: CommunicatorOptions) -> None:
-        keep_freed_memory()
-        super().__init__(options)
+    def __init__(self, channel: Channel | CommunicatorOptions) -> None:
+        self._channel = ProcessChannel(channel) if isinstance(channel, CommunicatorOptions) else channel
+        self._connection, self._round_status = Connection(self._channel), self._channel.round_status
+        self._common_memory: list[SharedMemory] = []
         self._all_reduce_memory: SharedMemory | None = None
+        self._shared_all_reduce: SharedMemoryAllReduce | None = None
+        self._shared_memory_round: SharedMemoryRound | None = None
+        self._members: tuple[int, ...] = ()
+        self._native_groups: set[int] = set()
+        self._group_hashes: dict[int, int] = {}
+        self._last_round = 0
+        self._position = TrainerPosition(0, 0)
+        self.make_step_report: Callable[[str, int], StepReport] = StepReport
+        self.batches_trained: Callable[[], int] = int
+        self.has_peer_exchanges = self.peers_in_step = False
+        self.waiting_seconds = 0.0
         self.scratch = self.allocate(SCRATCH)
         self._numbers = self.allocate(64)
         self.configure_group(NUMBERS, "allreduce", native=self.needs_separate_output)
+
+    @property
+    def pid(self) -> int:
+        """The process id of the communicator."""
+        return self._channel.pid
 
     def set_state_provider(self, provider: StateProvider) -> None:
         """Use ``provider`` when an agent that joins needs the state, or when this agent does."""
@@ -71,6 +114,49 @@ class Communicator(TrainingExchanges):
     def set_strategy(self, strategy: str) -> None:
         """Use this strategy from the next round on, and tell it to agents that join."""
         self._connection.ask(SetStrategy(strategy), Acknowledged)
+
+    def allocate(self, nbytes: int) -> Tensor:
+        """Allocate zeroed memory (uint8) that is shared with the communicator.
+
+        All agents must allocate the same sizes in the same order.
+        """
+        memory = self._connection.allocate(nbytes)
+        self._common_memory.append(memory)
+        if self._shared_all_reduce is not None:
+            self._shared_all_reduce.register(self._common_memory, self.pid)
+        return memory.bytes[:nbytes]
+
+    def allocate_local(self, nbytes: int) -> Tensor:
+        """Allocate such memory on this agent only, in any size and at any time."""
+        return self._connection.allocate(nbytes).bytes[:nbytes]
+
+    @property
+    def needs_separate_output(self) -> bool:
+        """Whether the output of :meth:`all_reduce` must not be its input."""
+        return self._channel.link == "shm"
+
+    def configure_group(
+        self,
+        group: int,
+        strategy: str,
+        layouts: Sequence[BucketLayout] = (),
+        *,
+        native: bool = False,
+        reset: bool = False,
+    ) -> None:
+        """Average the buckets of ``group`` by ``strategy`` from now on.
+
+        Args:
+            layouts: what is in each bucket. Without them, buckets are sent uncompressed.
+            native: average in shared memory without the communicator, where all agents share memory.
+            reset: forget the state of the group's codecs.
+        """
+        message = ConfigureGroup(group, strategy, tuple(layouts), reset)
+        self._connection.send(message)
+        self._group_hashes[group] = crc32(encode(message))
+        self._native_groups.discard(group)
+        if native:
+            self._native_groups.add(group)
 
     def enter_world(self, world: World, rank: int) -> RoundResult | None:
         """Set up all-reduce in shared memory for a new world, if all agents share memory.
@@ -101,7 +187,7 @@ class Communicator(TrainingExchanges):
             error = e
         else:
             all_reduce = SharedMemoryAllReduce(memory, rank, world.size, self._world_ended)
-            all_reduce.register(self._common_memory, self._connection.pid)
+            all_reduce.register(self._common_memory, self.pid)
             self._connection.send(EnableSharedMemory(os.getpid(), memory.fd, memory.nbytes, rank))
         failed = self._numbers[:8].fill_(error is not None)
         result = self._wait_for(
@@ -126,139 +212,257 @@ class Communicator(TrainingExchanges):
         """
         return (
             self._round_status.frozen
-            or not self._connection.is_alive()
+            or not self._channel.is_alive()
             or (self._shared_all_reduce is not None and not self._shared_all_reduce.calls_match)
         )
 
-    # Exchanges between two steps. All agents make the same ones.
+    # Rounds
 
-    def broadcast(self, x: Tensor, call: str = "prepare()") -> None:
-        """Copy the first agent's ``x`` to all agents."""
-        self._complete(self._start_round("broadcast", x, call=call))
-
-    def broadcast_text(self, text: str) -> str | None:
-        """Return the first agent's ``text``, of at most 256 bytes, on all agents.
-
-        Returns None on an agent that is not a member yet.
-        """
-        return self._exchange_text("broadcast", text, 256)
-
-    def choose_text(self, text: str) -> str | None:
-        """Return the text of the first agent that has any, on all agents.
-
-        Returns None on an agent that is not a member yet.
-
-        Raises:
-            UsageError: the text is too long.
-        """
-        if len(text.encode()) > _MAX_TEXT:
-            raise errors.UsageError(f"{text[:80]}… is longer than {_MAX_TEXT} bytes")
-        return self._exchange_text("choose_first", text, _MAX_TEXT)
-
-    def choose_first(self, x: Tensor, call: str) -> Tensor:
-        """Return the first agent's ``x`` that is not all zeros, on all agents.
-
-        ``x`` (uint8) has the same length everywhere, and the result is in :attr:`scratch`.
-        """
-        return self.choose_first_of_members(x, call)[0]
-
-    def choose_first_of_members(self, x: Tensor, call: str) -> tuple[Tensor, RoundResult | None]:
-        """Return what :meth:`choose_first` does, and the result of the round."""
-        scratch = self.scratch[: len(x)]
-        scratch.copy_(x)
-        return scratch, self._complete(self._start_round("choose_first", scratch, call=call))
-
-    def gather(self, x: Tensor, call: str) -> tuple[Tensor, RoundResult | None]:
-        """Return the ``x`` of each agent as a row, in the order of ranks, and the result of the round.
-
-        ``x`` (uint8) has the same length everywhere, and the rows are in :attr:`scratch`. If agents are lost, the last
-        rows are zeros.
-        """
-        rows = self.scratch[: len(x) * len(self._members)]
-        rows[: len(x)] = x
-        result = self._complete(self._start_round("gather", rows, call=call, part=len(x)))
-        return rows.view(-1, len(x)), result
-
-    def _exchange_text(self, operation: Operation, text: str, nbytes: int) -> str | None:
-        x = self.scratch[:nbytes]
-        x.copy_(torch.frombuffer(bytearray(text.encode()[:nbytes].ljust(nbytes, b"\0")), dtype=torch.uint8))
-        result = self._complete(
-            self._start_round(
-                operation, x, call="agent.first()" if operation == "broadcast" else "a change of strategy"
-            )
-        )
-        if result is not None and result.not_in_world:
-            return None
-        return bytes(x.tolist()).rstrip(b"\0").decode()
-
-    def average(self, x: Tensor, mean: Tensor, call: str = "a mean of numbers") -> RoundResult | None:
-        """Average ``x`` over all agents into ``mean``, both in :attr:`scratch`.
-
-        All agents call this between the same steps.
-        """
-        return self._report_changes(self.all_reduce(NUMBERS, x, mean, call=call)())
-
-    def average_numbers(
-        self, numbers: Sequence[float], call: str = "a mean of numbers"
-    ) -> tuple[list[float], RoundResult | None]:
-        """Return the means of up to 8 numbers over all agents, and the result of the round."""
-        x, means = self.scratch[:128].view(torch.float64).view(2, 8)[:, : len(numbers)]
-        x.copy_(torch.tensor(numbers, dtype=torch.float64))
-        result = self.average(x, means, call)
-        return means.tolist(), result
-
-    def check_equal(self, subject: str, text: str, *, required_to_join: bool = False) -> None:
-        """Check that ``text`` is the same on all agents.
+    def all_reduce(
+        self,
+        group: int,
+        x: Tensor,
+        out: Tensor,
+        *,
+        index: int = 0,
+        count: int = 1,
+        barrier: bool = False,
+        bucket: int | None = None,
+        call: str = BACKWARD,
+    ) -> Wait:
+        """Start to average ``x`` over all agents into ``out``, and return a function that waits for it.
 
         Args:
-            subject: what is compared, for the error message.
-            required_to_join: agents that join later must have the same text.
+            group: the group of buckets, see :meth:`configure_group`.
+            x: a 1-d tensor in memory from :meth:`allocate`.
+            out: may be ``x``, unless :attr:`needs_separate_output`.
+            index, count: this is the ``index``-th of ``count`` buckets of the round.
+            barrier: agents may join in this round.
+            bucket: number of the bucket in its group, if that is not ``index``.
+            call: what the script has called. The other agents must have called the same.
 
-        Raises:
-            Disagreement: the text differs; the message says on which agents and where.
+        Returns:
+            A function that waits until ``out`` is complete. For one bucket of the round it returns the round's result.
         """
-        raw = text.encode()
-        for at in range(0, len(raw), SCRATCH):
-            part = raw[at : at + SCRATCH]
-            x = self.scratch[: len(part)]
-            x.copy_(torch.frombuffer(bytearray(part), dtype=torch.uint8))
-            self._complete(
-                self._start_round(
-                    "check_equal",
-                    x,
-                    call=f"a comparison of {subject}",
-                    subject=subject,
-                    required_to_join=required_to_join,
+        bucket = index if bucket is None else bucket
+        step_report = b""
+        if index == 0:
+            step_report, self._shared_memory_round = (
+                self._report_step(call, hash((self._group_hashes.get(group, 0), count, bucket, x.numel()))),
+                None,
+            )
+            if (
+                self._shared_all_reduce is not None
+                and group in self._native_groups
+                and self._round_status.start_round(self._last_round + 1, count, barrier)
+            ):
+                self._shared_memory_round = SharedMemoryRound(
+                    self._shared_all_reduce,
+                    self._round_status,
+                    self._last_round + 1,
+                    count,
+                    barrier,
+                    self._members,
+                    self,
+                    step_report,
+                )
+        if self._shared_memory_round is not None:
+            wait = self._shared_memory_round.submit(group, index, x, out, bucket)
+        else:
+            wait = self.request_all_reduce(
+                group, x, out, index=index, count=count, barrier=barrier, bucket=bucket, step_report=step_report
+            )
+        return lambda: self._measure_wait(wait)
+
+    def request_all_reduce(
+        self,
+        group: int,
+        x: Tensor,
+        out: Tensor,
+        *,
+        index: int,
+        count: int,
+        barrier: bool,
+        bucket: int,
+        step_report: bytes,
+    ) -> Wait:
+        """Do the same as :meth:`all_reduce`, always through the communicator."""
+        in_place = out.data_ptr() == x.data_ptr()  # (there may be two tensors of the same memory)
+        output = None if in_place else self._connection.find(out)
+        number = self._request(
+            "all_reduce",
+            x,
+            output=output,
+            group=group,
+            index=index,
+            count=count,
+            barrier=barrier,
+            bucket=bucket,
+            step_report=step_report,
+        )
+
+        def wait() -> RoundResult | None:
+            result = self._wait_for(number)
+            if not in_place and output is None:
+                out.copy_(x)
+            return result
+
+        return wait
+
+    def finish_round(self, round: int) -> None:
+        """Note that this process has finished the round."""
+        self._last_round = round
+
+    def round_counts(self, round: int) -> bool:
+        """Whether the communicator knew that this process had finished the round when the world ended."""
+        return self._connection.ask(CheckRound(round), RoundChecked).yes
+
+    def is_alive(self) -> bool:
+        """Whether the communicator process is running."""
+        return self._channel.is_alive()
+
+    @property
+    def agent_waiting_to_join(self) -> bool:
+        """Whether an agent waits to join at the next barrier."""
+        return self._round_status.agent_waiting_to_join
+
+    def _start_round(self, operation: Operation, x: Tensor, call: str, **fields: Any) -> int:
+        """Request a round that has one exchange."""
+        return self._request(operation, x, step_report=self._report_step(call), **fields)
+
+    def _request(self, operation: Operation, x: Tensor, **fields: Any) -> int:
+        number = self._connection.next_number()
+        self._connection.send(
+            ExchangeRequest(number, operation, self._connection.locate(x), round=self._last_round + 1, **fields)
+        )
+        return number
+
+    def _wait_for(self, number: int) -> RoundResult | None:
+        """Wait until the request with this number is done, and return the result of its round."""
+        result = self._connection.wait_for(number)
+        if result is not None and not result.not_in_world:
+            self._last_round = result.round
+        return result
+
+    def _measure_wait(self, wait: Wait) -> RoundResult | None:
+        begin = time.perf_counter()
+        try:
+            return wait()
+        finally:
+            self.waiting_seconds += time.perf_counter() - begin
+
+    def _report_step(self, call: str, exchange_hash: int = 0) -> bytes:
+        """Return the report of what this agent does in the round that begins, encoded."""
+        before, self._position = self._position, TrainerPosition(self._last_round + 1, 0)
+        if self.has_peer_exchanges and call != BACKWARD and (self.peers_in_step or not before.peer_exchanges):
+            self._connection.send(
+                UpdatePosition(
+                    TrainerPosition(
+                        max(before.round, self._last_round), before.peer_exchanges, call, self.batches_trained()
+                    )
                 )
             )
+        step_report = encode_report(self.make_step_report(call, exchange_hash))
+        if self._shared_all_reduce is not None:
+            self._shared_all_reduce.announce_call(
+                self._last_round + 1, int.from_bytes(blake2b(step_report, digest_size=8).digest(), signed=True)
+            )
+        return step_report
+
+    # Rounds between two steps. All agents make the same ones.
+
+    def run_round(self, operation: Operation, x: Tensor, call: str, **fields: Any) -> RoundResult | None:
+        """Carry out a round with one operation on ``x``, which is in :attr:`scratch`, and return its result."""
+        return self._report_changes(self._wait_for(self._start_round(operation, x, call, **fields)))
+
+    def average(self, x: Tensor, mean: Tensor, call: str) -> RoundResult | None:
+        """Average ``x`` over all agents into ``mean``. Both are in :attr:`scratch`."""
+        return self._report_changes(self.all_reduce(NUMBERS, x, mean, call=call)())
 
     def measure_network(self) -> Network:
         """Measure the network between the agents, and return what they agree on."""
         x = self._numbers[32:48].view(torch.float64)
-        self._complete(self._start_round("measure_network", x, call="prepare()"))
+        self.run_round("measure_network", x, "prepare()")
         return Network(*x.tolist())
 
     def set_network(self, network: Network) -> None:
         """Use an earlier measurement of the network. All agents call this with the same values."""
         x = self._numbers[32:48].view(torch.float64)
         x.copy_(torch.tensor([network.delay, network.rate], dtype=torch.float64))
-        self._complete(self._start_round("set_network", x, call="a checkpoint"))
-
-    def _complete(self, number: int) -> RoundResult | None:
-        """Wait for a round that belongs to no training step, and report if the members have changed."""
-        return self._report_changes(self._wait_for(number))
+        self.run_round("set_network", x, "a checkpoint")
 
     def _report_changes(self, result: RoundResult | None) -> RoundResult | None:
         if result is not None and result.world is not None and self._connection.state_provider is not None:
             self._connection.state_provider.on_members_changed(result)
         return result
 
+    # With some peers, or with parameter servers
+
+    def average_with_peers(self, group: int, x: Tensor, *, bucket: int, clock: int) -> Callable[[], bool]:
+        """Start to average ``x`` with some peers, in place; ``clock`` is the same for all who take part.
+
+        Returns:
+            A function that waits for it and returns whether it succeeded. If it did not, ``x`` is unchanged.
+        """
+        if clock > 0 and bucket == 0:
+            self._count_peer_exchange()
+        number = self._request("average_with_peers", x, group=group, bucket=bucket, clock=clock)
+        return lambda: self._measure_wait(lambda: self._wait_for(number)) is None
+
+    def start_serving(
+        self, spec: bytes, layouts: Sequence[BucketLayout], values: Sequence[Tensor], *, already_serving: bool = False
+    ) -> None:
+        """Let parameter servers hold the parameters.
+
+        Args:
+            spec: a packed :class:`~stretto.parameter_server.placement.ModelSpec`.
+            values: where the values of each bucket are written, in memory from :meth:`allocate`.
+            already_serving: the servers hold them already. Otherwise all agents call this after the same round.
+        """
+        locations = tuple(self._connection.locate(x) for x in values)
+        self._connection.send(StartServing(spec, tuple(layouts), locations, 0 if already_serving else self._last_round))
+
+    def stop_serving(self) -> None:
+        """Let parameter servers forget the parameters. All agents call this at the same point."""
+        self._connection.send(StopServing())
+
+    def push(
+        self, weights: Sequence[float], lease: int, hyper: tuple[float, ...], parts: Sequence[Payload]
+    ) -> Callable[[], bool]:
+        """Start to push gradients to the parameter servers.
+
+        Args:
+            parts: for each bucket its elements or, for a sparse embedding, the rows and their elements.
+
+        Returns:
+            A function that waits for the new values and returns whether the servers were reached.
+        """
+        self._count_peer_exchange()
+        number = self._connection.next_number()
+        locations = tuple(tuple(self._connection.locate(x) for x in tensors) for tensors in parts)
+        self._connection.send(Push(number, tuple(weights), lease, hyper, locations))
+        return lambda: self._measure_wait(lambda: self._wait_for(number)) is None
+
+    def ask_servers(self, operation: str, x: Tensor, clock: int = 0) -> Callable[[], bool]:
+        """Start a request to the parameter servers; the result is as that of :meth:`push`."""
+        number = self._connection.next_number()
+        self._connection.send(AskServers(number, operation, self._connection.locate(x), clock))
+        return lambda: self._measure_wait(lambda: self._wait_for(number)) is None
+
+    def _count_peer_exchange(self) -> None:
+        """Tell the communicator that this agent has gone on, so that nobody waits for it in an earlier call."""
+        if self.has_peer_exchanges:
+            self._position = TrainerPosition(
+                max(self._position.round, self._last_round), self._position.peer_exchanges + 1
+            )
+            self._connection.send(UpdatePosition(self._position))
+
     # State of the communicator
 
     def codec_state(self) -> Tensor:
         """Return the state of the codecs, packed (uint8). Call this between two rounds."""
         response = self._connection.ask(GetCodecState(), CodecState)
-        memory = SharedMemory.open(self._connection.pid, response.fd, response.nbytes)
+        memory = self._channel.open_memory(response.fd, response.nbytes)
         return memory.bytes[: response.nbytes].clone()
 
     def load_codec_state(self, parts: Tensor, scale: float) -> None:
@@ -301,4 +505,4 @@ class Communicator(TrainingExchanges):
             failed: the others treat this agent as lost.
             finished: the training loop of this agent has ended.
         """
-        self._connection.close(failed=failed, finished=finished)
+        self._channel.close(None if failed else Leave(finished))

@@ -6,26 +6,18 @@ state of another agent.
 
 from __future__ import annotations
 
-import contextlib
-import os
-import select
-import signal
-import socket
 from collections.abc import Callable
 from typing import Protocol, TypeVar
 
 from torch import Tensor
 
 from stretto import errors
-from stretto.communicator.fork import fork
+from stretto.communicator.channel import Channel
 from stretto.communicator.messages import (
     LAST_RESPONSE,
-    MAX_MESSAGE,
     Done,
     Failed,
-    Leave,
     LoadState,
-    MapMemory,
     MemoryReady,
     Request,
     RequestMemory,
@@ -34,16 +26,9 @@ from stretto.communicator.messages import (
     SnapshotReady,
     StateLoaded,
     TensorLocation,
-    decode_answer,
-    encode,
 )
-from stretto.communicator.options import CommunicatorOptions
-from stretto.communicator.process import run_communicator
-from stretto.communicator.shared_memory_path import RoundStatus
-from stretto.core.linux import wait_for_exit
 from stretto.core.round import RoundResult
-from stretto.core.signals import leave_signals_to_the_script
-from stretto.errors import NetworkError, StrettoError
+from stretto.errors import StrettoError
 from stretto.transport.shared_memory import SharedMemory
 
 T = TypeVar("T")
@@ -70,52 +55,19 @@ class StateProvider(Protocol):
 
 
 class Connection:
-    """Starts the communicator process, sends it requests, and reads its responses.
+    """Sends requests to the communicator, and reads its responses.
 
     Attributes:
-        pid: the process id of the communicator.
         state_provider: has the training state.
     """
 
-    def __init__(self, options: CommunicatorOptions, round_status: RoundStatus) -> None:
-        self._name = f"agent {options.participant.label}"
+    def __init__(self, channel: Channel) -> None:
+        self._channel = channel
         self._memory: list[SharedMemory] = []
         self._state_memory: Tensor | None = None
         self._responses: dict[int, Done | Failed] = {}
         self._last_request = 0
         self.state_provider: StateProvider | None = None
-        own_socket, child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        for end in (own_socket, child_socket):
-            end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, MAX_MESSAGE)
-        training_pid = os.getpid()
-        self.pid = fork(
-            lambda: run_communicator(options, child_socket, training_pid, round_status),
-            leave_signals_to_the_script,
-        )
-        child_socket.close()
-        options.close()
-        self._socket = own_socket
-        self._hangup = select.poll()
-        self._hangup.register(own_socket, 0)
-
-    def is_alive(self) -> bool:
-        """Whether the communicator process is running."""
-        return not self._hangup.poll(0)
-
-    def close(self, *, failed: bool = False, finished: bool = False) -> None:
-        """Leave the run, and end the communicator process. If ``failed``, the others treat this agent as lost."""
-        if not failed:
-            with contextlib.suppress(OSError, StrettoError):
-                self.send(Leave(finished))
-                while self._socket.recv(MAX_MESSAGE):
-                    continue
-        self._end_communicator()
-        self._socket.close()
-        os.waitpid(self.pid, 0)
-
-    def _end_communicator(self) -> None:
-        with contextlib.suppress(OSError):
-            self._socket.shutdown(socket.SHUT_RDWR)  # a data loader's worker may hold a copy of the socket
 
     # Requests and responses
 
@@ -126,8 +78,7 @@ class Connection:
 
     def send(self, request: Request) -> None:
         """Send a request. If the communicator has ended, raise the error that it gave as the reason."""
-        with contextlib.suppress(ConnectionError):
-            self._socket.send(encode(request))
+        if self._channel.send(request):
             return
         while True:  # until its last response, which may say why it has ended
             self._receive()
@@ -151,37 +102,20 @@ class Connection:
         if isinstance(response, Failed):
             error = _to_exception(response)
             if isinstance(error, errors.TurnedAway):
-                self._end_communicator()  # (the others wait until this agent is gone)
+                self._channel.hang_up()  # (the others wait until this agent is gone)
             raise error
         if response.result is not None and response.result.strategy and self.state_provider is not None:
             self.state_provider.follow_strategy(response.result.strategy)
         return response.result
 
     def _receive(self) -> Response:
-        try:
-            raw = self._socket.recv(MAX_MESSAGE)
-        except ConnectionResetError:  # it ended before it read all requests; its last responses can still be read
-            raw = self._socket.recv(MAX_MESSAGE)
-        if not raw:
+        response = self._channel.receive()
+        if response is None:
             last = self._responses.get(LAST_RESPONSE)
-            if isinstance(last, Failed):
-                raise _to_exception(last)
-            if number := self._killed_by():
-                memory = ": was the machine out of memory?" if number == signal.SIGKILL else ""
-                raise NetworkError(
-                    f"the communicator process of {self._name} was killed by {signal.Signals(number).name}{memory}"
-                )
-            raise StrettoError(f"the communicator process of {self._name} has ended: its traceback is above")
-        response: Response = decode_answer(raw)
+            raise _to_exception(last) if isinstance(last, Failed) else self._channel.explain_end()
         if isinstance(response, Done | Failed):
             self._responses[response.number] = response
         return response
-
-    def _killed_by(self) -> int:
-        """Return the signal that has killed the communicator process, or 0."""
-        wait_for_exit(self.pid, 1.0)  # (its socket is closed a moment before the process has ended)
-        status = os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-        return status.si_status if status and status.si_code in (os.CLD_KILLED, os.CLD_DUMPED) else 0
 
     def _handle(self, response: Response) -> None:
         """Handle requests for the training state that arrive while this process waits."""
@@ -202,8 +136,7 @@ class Connection:
 
     def allocate(self, nbytes: int) -> SharedMemory:
         """Allocate zeroed memory that the communicator can access."""
-        self._memory.append(memory := SharedMemory.create(nbytes))
-        self.send(MapMemory(memory.fd, memory.nbytes, len(self._memory) - 1))
+        self._memory.append(memory := self._channel.create_memory(nbytes, len(self._memory)))
         return memory
 
     def locate(self, x: Tensor) -> TensorLocation:
@@ -243,8 +176,7 @@ class Connection:
         if self._memory[index].nbytes < nbytes:
             self._state_memory = None
             self._memory[index].close()
-            self._memory[index] = memory = SharedMemory.create(capacity)
-            self.send(MapMemory(memory.fd, memory.nbytes, index))
+            self._memory[index] = self._channel.create_memory(capacity, index)
         return self._memory[index].bytes
 
 

@@ -68,8 +68,8 @@ class RoundPosition:
 class RoundStatus:
     """Status of the current round, in memory shared by both processes. Create it before the communicator is forked."""
 
-    def __init__(self) -> None:
-        self._memory = SharedMemory.create(8 * (_HEADER + MAX_BUCKETS * _COLUMNS))
+    def __init__(self, create_memory: Callable[[int], SharedMemory] = SharedMemory.create) -> None:
+        self._memory = create_memory(8 * (_HEADER + MAX_BUCKETS * _COLUMNS))
         words = self._memory.bytes.view(torch.int64).numpy()
         self._header = words[:_HEADER]
         self._buckets = words[_HEADER : _HEADER + MAX_BUCKETS * _COLUMNS].reshape(MAX_BUCKETS, _COLUMNS)

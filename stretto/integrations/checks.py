@@ -34,10 +34,10 @@ def prepare(agent: Agent, objects: Sequence[Any], strategy: Strategy | str) -> N
     Scripts train a model several times with new optimizers, for example first the last layer and then all. The agent
     knows the model then, and lets the new optimizer take the place of the earlier one.
     """
-    known, requested = agent._components.modules, parse_strategy_or_auto(strategy)
+    known, requested = agent.loop.models, parse_strategy_or_auto(strategy)
     if any(not any(one is other for other in known) for one in objects if isinstance(one, nn.Module)):
         agent.prepare(*objects, strategy=strategy)
         return
-    choose_already = isinstance(requested, Auto) and str(requested) == agent._components.state.requested_strategy
+    choose_already = isinstance(requested, Auto) and str(requested) == agent.loop.requested_strategy
     if not choose_already and str(requested) != str(agent.strategy):
         agent.switch(strategy)

@@ -9,8 +9,8 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from stretto.agent.agent import Agent
-from stretto.agent.model_state import model_digest
 from stretto.data.own_random_state import OwnRandomState
+from stretto.training.model_state import model_digest
 
 _READING_SETTINGS: Final = (
     "collate_fn",

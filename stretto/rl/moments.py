@@ -31,18 +31,8 @@ def add_up(agent: Agent, x: Tensor) -> Tensor:
 
     On one machine this takes place in shared memory, without the communicators.
     """
-    communicator = agent._components.communicator
-    if communicator is None or agent.is_waiting or agent.is_catching_up:
-        return x
-    agent._components.script_exchanges._begin_call(_CALL)
-    own, mean = communicator.scratch[: 16 * (x.numel() + 1)].view(torch.float64).view(2, -1)
-    own[:-1], own[-1] = x.reshape(-1), 1.0
-    result = communicator.average(own, mean, _CALL)
-    if result is None or result.not_in_world:
-        return x
-    share = mean[-1]  # (less than 1 if an agent was lost before it has sent anything)
-    total: Tensor = mean[:-1] / share * len(result.contributors)
-    return total.view(x.shape)
+    total = None if agent.is_waiting else agent.loop.peers_for(_CALL).sum(x, _CALL)
+    return x if total is None else total
 
 
 def sums(x: Tensor) -> Tensor:

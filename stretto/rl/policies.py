@@ -72,7 +72,6 @@ class Policies:
         self._checks_samples = chosen.signal != "gradient" and agent.launched_size > 1
         self._sample_counts = SampleCounts(len(self._networks))
         agent.prepare(*self._networks.values(), self._sample_counts, *objects, strategy=chosen)
-        self._prepared = agent._synchronizers.prepared[-1]
 
     def backward(self, losses: Mapping[str, Tensor]) -> None:
         """Compute the gradients of the mean loss of each policy, over the samples of all agents.
@@ -97,7 +96,7 @@ class Policies:
         self._checks_samples = False
         for p in (self._sample_counts.numbers, *(p for parameters in self._parameters for p in parameters)):
             p.grad = None
-        strategy = self._prepared.strategy
+        strategy = self._agent.loop.strategy_of(self._sample_counts)
         if strategy.signal == "gradient" and strategy.codec != Identity():
             self._backward_of_means(losses, counts)
         else:

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 
 from stretto.agent.agent import Agent
-from stretto.communicator.client import SCRATCH
+from stretto.training.peers import MAX_BYTES
 
 _CALL: Final = "an exchange of experience"
 
@@ -21,21 +21,18 @@ def gather_rows(agent: Agent, own: Sequence[np.ndarray[Any, Any]]) -> list[list[
     All agents call it between the same two steps, with arrays of the same shapes. If agents are lost meanwhile, there
     are zeros in place of their arrays. An agent that is no member any more gets nothing.
     """
-    communicator = agent._components.communicator
-    assert communicator is not None
-    agent._components.script_exchanges._begin_call(_CALL)
+    peers = agent.loop.peers_for(_CALL)
     packed = torch.from_numpy(np.concatenate([x.reshape(-1).view(np.uint8) for x in own]))
     while True:
-        parts, pieces, has_changed = packed.split(SCRATCH // agent.size), [], False
+        parts, pieces, members = packed.split(MAX_BYTES // agent.size), [], agent.members
         for part in parts:
-            rows, result = communicator.gather(part, _CALL)
-            if result is not None and result.not_in_world:
+            rows = peers.gather_rows(part, _CALL)
+            if rows is None:
                 return []
             pieces.append(rows.numpy().copy())
-            has_changed = result is not None and result.world is not None
-            if has_changed:
+            if agent.members is not members:
                 break
-        if not has_changed or len(parts) == 1:
+        if agent.members is members or len(parts) == 1:
             return [_unpack(row, own) for row in np.concatenate(pieces, axis=1)]
 
 

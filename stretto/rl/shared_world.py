@@ -134,8 +134,8 @@ class SharedWorld(BaseParallelWrapper):  # type: ignore[misc]
         Raises:
             Disagreement: The worlds differ.
         """
-        communicator, agent = self._agent._components.communicator, self._agent
-        if communicator is None or agent.is_waiting:
+        agent = self._agent
+        if agent.link == "none" or agent.is_waiting:
             return actions
         actors = len(self.possible_agents)
         rows = torch.zeros(actors + agent.size, 1 + max(2, *self._widths.values()), dtype=torch.float64)
@@ -143,11 +143,7 @@ class SharedWorld(BaseParallelWrapper):  # type: ignore[misc]
             if actor in actions:
                 rows[i, 0], rows[i, 1 : 1 + self._widths[actor]] = 1, torch.as_tensor(actions[actor])
         rows[actors + agent.rank, :3] = torch.tensor([1, self._steps, self._fingerprint])
-        agent._components.script_exchanges._begin_call(_CALL)
-        x, mean = communicator.scratch[: 2 * rows.nbytes].view(torch.float64).view(2, -1)
-        x.copy_(rows.view(-1))
-        communicator.average(x, mean, _CALL)
-        found = mean.view(rows.shape).clone()
+        found = agent.loop.peers_for(_CALL).mean(rows, _CALL)
         found[:, 1:] /= found[:, :1]  # (NaN where nobody has written anything)
         self._check([(rank, *row[1:3]) for rank, row in enumerate(found[actors:].tolist()) if row[0]])
         return {

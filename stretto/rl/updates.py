@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -50,15 +49,14 @@ class Updates:
     """
 
     def __init__(self, agent: Agent, count: int = 0) -> None:
-        self._agent, self._components, self._count = agent, agent._components, count
+        self._agent, self._loop, self._count = agent, agent.loop, count
         self._members = frozenset[int]()
-        self._own_parts: list[Any] = []
         self._last_optimizers = list[Optimizer]()
         self.steps = self._total_steps = 0
         self.number, self.is_idle = 0, False
 
     def __iter__(self) -> Iterator[int]:
-        self.watch([o for prepared in self._agent._synchronizers.prepared for o in prepared.optimizers])
+        self.watch(self._loop.optimizers)
         self._compare_seeds()
         self.resume()
         while self.number < self._count:
@@ -66,7 +64,7 @@ class Updates:
             self.begin()
             yield self.number
             self.number += 1
-        self._agent.synchronise()
+        self._agent.synchronize()
         self._compare_total_steps()
 
     def _compare_seeds(self) -> None:
@@ -85,10 +83,9 @@ class Updates:
         Raises:
             Disagreement: they have not.
         """
-        synchronizer = self._agent._components.state.synchronizer
-        if self._agent.link == "none" or synchronizer is None or synchronizer.uses_servers:
+        if self._agent.link == "none" or not self._loop.exchanges_between_steps or self._loop.uses_servers:
             return
-        totals = dict(zip(self._agent.epoch.labels, self._agent.gather(self._total_steps), strict=False))
+        totals = dict(zip(self._agent.members.labels, self._agent.gather(self._total_steps), strict=False))
         least, most = min(totals, key=lambda label: totals[label]), max(totals, key=lambda label: totals[label])
         if totals[least] != totals[most]:
             raise Disagreement(
@@ -109,14 +106,15 @@ class Updates:
         """
         self.number, left_out = state["number"], 0
         if self.is_idle and not self.are_synchronous:
-            self._agent._synchronizers.steps_left_out = left_out = max(0, state["steps"] - self.steps)
+            left_out = max(0, state["steps"] - self.steps)
+            self._loop.leave_out(left_out)
             self._agent.weigh(0.0)
         self.steps, self._total_steps = state["steps"], state.get("total_steps", 0) - left_out
 
     @property
     def are_synchronous(self) -> bool:
         """Whether all agents make each step together, with the mean of their gradients."""
-        return self._agent.link != "none" and self._agent._synchronizers.weighs_gradients
+        return self._loop.steps_together
 
     # What the loop does; for frameworks that have a loop of their own
 
@@ -128,36 +126,27 @@ class Updates:
 
     def keep(self, part: Any) -> None:
         """Save an object with a state that each agent has for itself in all checkpoints."""
-        self._own_parts.append(part)
-        self._add_own_parts()
+        self._loop.keep(part)
 
     def resume(self) -> bool:
         """Continue from the newest checkpoint, if the run has any. All agents call it before their first update."""
-        return self._components.checkpointer.resume()
+        return self._loop.resume()
 
     def save_if_due(self) -> None:
         """Save a checkpoint if it is time. All agents call it between two updates."""
-        self._add_own_parts()
-        self._components.checkpointer.save_if_due()
+        self._loop.save_if_due()
 
     def begin(self) -> None:
         """The next optimizer step begins an update. Other agents can join in its first exchange."""
         agent, self.steps = self._agent, 0
         if self.is_idle and not self.are_synchronous:
             agent.weigh(1.0)
-        self.is_idle, self._members = agent.is_waiting, frozenset(agent.epoch.uids)
+        self.is_idle, self._members = agent.is_waiting, frozenset(agent.members.uids)
         if agent.link == "none":
-            self._components.state.steps += 1  # (an agent alone exchanges nothing that would count)
+            self._loop.count_step()  # (an agent alone exchanges nothing that would count)
         if self.are_synchronous:
-            agent._synchronizers.current_step.on_batch_drawn()
+            self._loop.begin_step()
             self._weigh()
-
-    @contextmanager
-    def without_exchanges(self) -> Iterator[None]:
-        """All agents compute the same steps inside the context, and exchange no gradients."""
-        self._components.state.steps += 1  # (no exchange counts this update)
-        with self._agent._synchronizers.accumulate(exchanged_later=False):
-            yield
 
     def add_steps(self, steps: int) -> None:
         """Count steps that another agent has made for this one."""
@@ -168,15 +157,10 @@ class Updates:
         is_last = optimizer in self._last_optimizers
         self.steps, self._total_steps = self.steps + is_last, self._total_steps + is_last
         if self.are_synchronous:
-            self._agent._synchronizers.current_step.continue_exchange()
+            self._loop.extend_step()
             self._weigh()
 
     def _weigh(self) -> None:
         """Let only agents count that have data for this update."""
-        counted = len(self._members.intersection(self._agent.epoch.uids))
+        counted = len(self._members.intersection(self._agent.members.uids))
         self._agent.weigh(0.0 if self.is_idle or not counted else self._agent.size / counted)
-
-    def _add_own_parts(self) -> None:
-        """Add the parts that a change of the strategy has removed."""
-        state = self._components.state
-        state.local_parts = [*state.local_parts, *(part for part in self._own_parts if part not in state.local_parts)]

@@ -1,4 +1,4 @@
-"""Simulates whole clusters in virtual time, with random failures: the real code except sockets and autograd."""
+"""Simulates whole clusters in virtual time, with random failures: the real code except sockets and clocks."""
 
 from stretto.simulation.checks import InvariantError
 from stretto.simulation.cluster import SimulatedCluster

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import itertools
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 
 import torch
@@ -23,6 +24,7 @@ from stretto.simulation.process import SimulatedProcess
 from stretto.simulation.recompute import recompute_error
 from stretto.simulation.server_history import History
 from stretto.simulation.toy_problem import ToyProblem, TrainingRecord, draw_problem
+from stretto.simulation.trainer import Trainer
 from stretto.transport.simulated.clock import VirtualClock
 
 MAX_SECONDS_TO_END = 400.0
@@ -104,12 +106,27 @@ class SimulatedCluster:
             InvariantError: a guarantee was violated.
         """
         last = max((fault.time + fault.seconds for fault in self.faults), default=0.0)
-        with torch.no_grad():
+        with self.running():
             self.clock.run(last + 0.5)
             if not self.clock.halted:
                 self._end_faults()
                 self.clock.run(self.clock.now + MAX_SECONDS_TO_END)
             self._check_result()
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Run the clock inside this context. Afterwards no script is left waiting."""
+        try:
+            with torch.no_grad():
+                yield
+        finally:
+            for agent in self.agents:
+                agent.stop_script()
+
+    @property
+    def trainers(self) -> dict[SimulatedProcess, Trainer]:
+        """The training scripts of all processes that have one."""
+        return {a: a.trainer for a in self.agents if isinstance(a, SimulatedAgent) and a.trainer is not None}
 
     # Processes
 
@@ -130,6 +147,7 @@ class SimulatedCluster:
         ``silently``: its connections stay open, as after a power failure.
         """
         agent.alive, agent.unreachable = False, silently
+        agent.stop_script()
         for connection in [connection for connection in self.network.connections if agent.uid in connection.uids]:
             if silently:
                 connection.close_silently(agent.uid)
@@ -249,7 +267,8 @@ class SimulatedCluster:
 
     def _check_result(self) -> None:
         stuck = [a for a in self.agents if a.alive and a.trains and not a.finished]
-        ended = [a for a in self.agents if a.finished and a.trainer is not None and not a.trainer.leaving]
+        trainers = self.trainers
+        ended = [a for a, trainer in trainers.items() if trainer.finished and not trainer.leaving]
         if self._violation:
             raise InvariantError(self._violation)
         if self.outcome:
@@ -264,7 +283,7 @@ class SimulatedCluster:
         if not ended:
             return
         last = max(a.number for a in ended)
-        states = {a.trainer.state_id for a in ended if a.trainer is not None and a.number == last}
+        states = {trainers[a].state_id for a in ended if a.number == last}
         if len(states) > 1:
             raise InvariantError(f"{', '.join(map(str, ended))} have ended with different weights")
         (state,) = states
@@ -290,12 +309,10 @@ class SimulatedCluster:
         An agent that left while the members changed may have one step more.
         """
         self.steps = len(path) - 1
-        for agent in self.agents:
-            if agent.finished and agent.trainer is not None and agent.trainer.state_id not in ("", *path):
+        for agent, trainer in self.trainers.items():
+            if trainer.finished and trainer.state_id not in ("", *path):
                 self.torn += 1
-                before = self.record.previous(
-                    agent.trainer.state_id
-                )  # a step has two states: its agreed result, and the weights after it
+                before = self.record.previous(trainer.state_id)  # (a step has two states: its result, and the weights)
                 if before not in path and self.record.previous(before) not in path:
                     raise InvariantError(f"{agent} left with weights that the others never had")
 

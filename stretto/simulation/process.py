@@ -41,12 +41,12 @@ from stretto.simulation.link import DataConnections, SimulatedMesh
 from stretto.simulation.network import Network as SimulatedNetwork
 from stretto.simulation.server_history import History
 from stretto.simulation.toy_problem import ToyProblem, TrainingRecord
-from stretto.simulation.trainers.base import Trainer
-from stretto.transport.event_loop import Future
 from stretto.transport.simulated.clock import VirtualClock
 
 MAX_LINGER = 1.0
 """Seconds that a leaving process stays reachable for the others, at most."""
+TO_SESSION, TO_MEMBERSHIP, TO_TRAINER = range(3)
+"""The channels between the parts of a process."""
 
 
 class ControlConnections(Protocol):
@@ -97,7 +97,6 @@ class SimulatedProcess(ABC):
 
     Attributes:
         number: the number of its session's membership view.
-        trainer: the simulated training process; None for servers.
         has_model: whether it has received the model.
         states: by exchange round, the state after the step it applied, as named in the training record.
         excluded: whether it was removed from the view.
@@ -109,7 +108,6 @@ class SimulatedProcess(ABC):
         self.cluster, self.uid, self.label, self.vote = world, uid, label, vote
         self.alive, self.unreachable, self.stopped_until = True, False, 0.0
         self.membership: MembershipStateMachine | None = None
-        self.trainer: Trainer | None = None
         self.number = 0
         self.excluded = self.has_model = self.departing = False
         self.states: dict[int, str] = {}
@@ -146,7 +144,12 @@ class SimulatedProcess(ABC):
 
     @property
     def finished(self) -> bool:
-        return self.trainer is not None and self.trainer.finished
+        """Whether its training script has ended."""
+        return False
+
+    def stop_script(self) -> None:
+        """End its training script, if it has one, since the process has died or the simulation is over."""
+        return
 
     @property
     @abstractmethod
@@ -192,7 +195,7 @@ class SimulatedProcess(ABC):
     def schedule(self, channel: int, call: Callable[[], object]) -> None:
         """Schedule a call to another part of this process: mostly at once, else some milliseconds later.
 
-        Each of the three channels (0: to the session, 1: to the membership, 2: to the trainer) keeps its order.
+        Each channel keeps its order.
         """
         delay = 0.02 * max(0.0, self.cluster.random.random() - 0.75)
         self._last[channel] = time = max(self._last[channel], self.cluster.clock.now + delay)
@@ -200,14 +203,11 @@ class SimulatedProcess(ABC):
 
     def to_session(self, name: str, *arguments: Any) -> None:
         """Schedule a call of the session's method ``name``."""
-        self.schedule(0, lambda: getattr(self.session, name)(*arguments))
+        self.schedule(TO_SESSION, lambda: getattr(self.session, name)(*arguments))
 
     def notify_membership(self, name: str, *arguments: Any) -> None:
         """Schedule an event of the membership."""
-        self.schedule(1, lambda: self.membership_event(name, *arguments))
-
-    def sleep(self, seconds: float) -> Future:
-        return self.cluster.clock.sleep(seconds, self)
+        self.schedule(TO_MEMBERSHIP, lambda: self.membership_event(name, *arguments))
 
     # Membership: events and effects
 
@@ -249,15 +249,15 @@ class SimulatedProcess(ABC):
         """Carry out an effect that concerns the session."""
         match effect:
             case Freeze(number):
-                self.schedule(0, partial(self._freeze, number))
+                self.schedule(TO_SESSION, partial(self._freeze, number))
             case HoldAtBarrier():
                 self.to_session("pause_at_barrier")
             case Install(view):
-                self.schedule(0, partial(self.enter_view, view))
+                self.schedule(TO_SESSION, partial(self.enter_view, view))
             case Removed():
-                self.schedule(0, self.on_excluded)
+                self.schedule(TO_SESSION, self.on_excluded)
             case StopServer():
-                self.schedule(0, self.on_dismissed)
+                self.schedule(TO_SESSION, self.on_dismissed)
 
     def _freeze(self, number: int) -> None:
         if self.number != number:
@@ -301,8 +301,6 @@ class SimulatedProcess(ABC):
         return task.cancel
 
     def enter_world(self, epoch: World, rank: int) -> None:
-        if self.trainer is not None:
-            self.trainer.join_requested = False
         self.mesh.enter_world(epoch, rank)
 
     def disconnect_all(self) -> None:
@@ -337,12 +335,11 @@ class SimulatedProcess(ABC):
             self.notify_membership("report_lost_peer", uid, self._left[uid])
 
     def announce_joining_agent(self) -> None:
-        """Let the trainer tell the others that an agent wants to join."""
-        if self.trainer is not None:
-            self.trainer.join_requested = True
+        """Only the training script of an agent passes that on."""
+        return
 
     def stop_shared_memory_rounds(self) -> None:
-        """Simulated trainers do not use shared memory."""
+        """Simulated agents do not use shared memory."""
         return
 
     def shared_memory_results(self, round: int) -> dict[int, Tensor]:

@@ -10,14 +10,12 @@ from __future__ import annotations
 import hashlib
 import random
 from dataclasses import dataclass, field
-from functools import lru_cache
 
 import torch
 from torch import Tensor
 
-from stretto.core import ParameterInfo, Strategy
-from stretto.core.round import BucketLayout
-from stretto.data import Assignment, Ranges
+from stretto.core import Strategy
+from stretto.data import Ranges
 from stretto.parameter_server.options import ServerOptions
 from stretto.simulation.checks import InvariantError
 from stretto.simulation.server_history import History
@@ -42,7 +40,7 @@ class ToyProblem:
         measures_network: whether agents measure their network first.
         number_fraction: the fraction of steps before which agents average a number.
         draws_late: whether they draw the next batch after that instead of before.
-        checkpoint_after: batches after which the first agent requests a checkpoint, where there are servers; 0: never.
+        checkpoint_after: batches after which the first agent requests a checkpoint; 0: never.
     """
 
     coefficients: Tensor
@@ -64,15 +62,6 @@ class ToyProblem:
     @property
     def dtype(self) -> torch.dtype:
         return self.weighted_targets.dtype
-
-    @property
-    def layouts(self) -> list[BucketLayout]:
-        """The layouts of the buckets. Each has one parameter, a matrix if its size is even."""
-        shapes = [(2, n // 2) if n % 2 == 0 else (n,) for n in self.sizes]
-        return [
-            BucketLayout(n, (ParameterInfo(f"layer{i}.weight", s),), str(self.dtype).removeprefix("torch."))
-            for i, (n, s) in enumerate(zip(self.sizes, shapes, strict=True))
-        ]
 
     def averages_number(self, step: int) -> bool:
         """Whether all agents average a number before this step."""
@@ -127,15 +116,6 @@ class Part:
     epoch: int
     ranges: Ranges
     share: float
-
-
-@lru_cache(maxsize=256)  # all agents ask for the same
-def parts_of_batch(assignment: Assignment, uids: tuple[int, ...]) -> tuple[Part, ...]:
-    """Return the parts of the first batch of ``assignment``, which is divided among these agents."""
-    return tuple(
-        Part(uid, assignment.epoch, assignment.part(0, rank), assignment.share(0, rank))
-        for rank, uid in enumerate(uids)
-    )
 
 
 @dataclass(frozen=True)

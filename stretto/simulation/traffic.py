@@ -55,7 +55,7 @@ def _run(strategy: Strategy, agents: int, sizes: tuple[int, ...], steps: int) ->
     """Return the bytes that all agents send in a run of ``steps`` steps."""
     world = SimulatedCluster(0, strategy, agents, (), task=_create_problem(sizes, agents * steps))
     world.step_seconds = STEP_SECONDS
-    with torch.no_grad():
+    with world.running():
         world.clock.run(math.inf)
     if not world.clock.halted:
         raise InvariantError(f"with {strategy} the training did not end")

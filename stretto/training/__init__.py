@@ -1,15 +1,19 @@
-"""The code in the training process that carries out a strategy.
+"""The training step: what happens in the training process between one batch and the next.
 
-Each kind of strategy has a synchronizer (:class:`stretto.training.synchronizer.Synchronizer`):
+Begin with :mod:`stretto.training.step`, which shows a step from top to bottom. It works with:
 
-* :mod:`stretto.training.gradients.allreduce` averages gradients in every backward (``allreduce``). Its docstring
-  follows one gradient from the backward hook to the optimizer's step.
+* :mod:`stretto.training.position`: the step counter, the members, and the place in the data.
+* :mod:`stretto.training.state`: the prepared models and optimizers, and their state as a dictionary.
+* :mod:`stretto.training.peers`: the other agents, if there are any.
+* :mod:`stretto.training.catching_up`: what an agent needs whose script is behind those of the others.
+
+Each kind of strategy has a :class:`~stretto.training.synchronizer.Synchronizer`:
+
+* :mod:`stretto.training.gradients.allreduce` averages gradients in every backward pass (``allreduce``).
 * :mod:`stretto.training.gradients.delayed` uses the mean one step later (``delayed``).
-* :mod:`stretto.training.local.synchronizer` lets agents train locally, and averages pseudo-gradients now
-  and then (``local_sgd``, ``diloco``), or with some peers (``gossip_sgd``, ``async_easgd``).
-* :mod:`stretto.training.servers.synchronizer` exchanges gradients or pseudo-gradients with parameter
-  servers (``bsp``, ``ssp``, ``asp``, ``delayed_nesterov``).
+* :mod:`stretto.training.local.synchronizer` lets agents train locally. It averages pseudo-gradients now and then
+  (``local_sgd``, ``diloco``), or with some peers (``gossip_sgd``, ``async_easgd``).
+* :mod:`stretto.training.servers.synchronizer` pushes to parameter servers (``bsp``, ``ssp``, ``asp``).
 
-What they exchange lies in flat :mod:`stretto.training.buckets.bucket`. They reach the other agents through the
-Protocols in :mod:`stretto.training.interface`, so the simulator and the forecasts run the same code.
+What they exchange lies in flat :mod:`stretto.training.buckets`. Nothing here has a socket, a thread or a clock.
 """

@@ -38,8 +38,13 @@ class BucketExchange:
     mean: Tensor
 
 
-class TrainingProgress(Protocol):
-    """What a synchronizer asks and tells its own agent: how far the training is, and what the agent requests."""
+class Progress(Protocol):
+    """What a synchronizer asks and tells its own agent: :class:`stretto.training.step.Step`, or that of a forecast."""
+
+    @property
+    def rank(self) -> int:
+        """The rank of this agent now."""
+        ...
 
     @property
     def size(self) -> int:
@@ -64,6 +69,11 @@ class TrainingProgress(Protocol):
         """
         ...
 
+    @property
+    def saves_checkpoints(self) -> bool:
+        """Whether this run writes checkpoints."""
+        ...
+
     def requests(self) -> Requests:
         """Return what this agent requests of the others now."""
         ...
@@ -72,9 +82,21 @@ class TrainingProgress(Protocol):
         """An exchange has ended: all batches drawn before are trained, except the last ``pending`` ones."""
         ...
 
+    def on_members_changed(self, result: RoundResult) -> None:
+        """An exchange round has ended that is no full synchronization. The members may have changed."""
+        ...
+
+    def on_servers_stopped(self, result: RoundResult, status: bytes, requests: Requests) -> None:
+        """All agents are synchronized.
+
+        Args:
+            status: which samples are trained (:class:`stretto.parameter_server.partition.TrainingStatus`, as JSON).
+        """
+        ...
+
 
 class Communication(Protocol):
-    """How a synchronizer reaches the other agents."""
+    """How a synchronizer reaches other agents and servers: :class:`stretto.training.exchanges.Exchanges`."""
 
     def all_reduce(self, exchanges: Sequence[BucketExchange], *, barrier: bool) -> Awaitable[RoundResult]:
         """Start to average these buckets over all agents. Await the result to wait for the means.
@@ -86,6 +108,22 @@ class Communication(Protocol):
 
     def average_with_peers(self, bucket: int, x: Tensor, clock: int) -> Awaitable[bool]:
         """Start to average ``x`` in place with some of the agents. Await the result to learn whether that succeeded."""
+        ...
+
+    def push(
+        self, weights: Sequence[float], lease: int, hyper: tuple[float, ...], parts: Sequence[Payload]
+    ) -> Awaitable[bool]:
+        """Start to push. Await the result to wait for the new values; it is False if no server can be reached.
+
+        See :meth:`stretto.parameter_server.client.Client.push`.
+        """
+        ...
+
+    def ask_servers(self, operation: str, x: Tensor, clock: int = 0) -> Awaitable[bool]:
+        """Start a request to the servers. Await the result to wait for the answer, which is written to ``x``.
+
+        It is False if no server can be reached. See :meth:`stretto.communicator.session.Session.ask_servers`.
+        """
         ...
 
 
@@ -109,56 +147,6 @@ class GradientCommunication(Protocol):
 
     def on_gradients_set(self) -> None:
         """``.grad`` of all parameters is set to the mean, and backward is about to end."""
-        ...
-
-
-class ServerCommunication(Protocol):
-    """How the synchronizer for parameter servers reaches the other agents and the servers. See also
-    :class:`Communication`.
-    """
-
-    def all_reduce(self, exchanges: Sequence[BucketExchange], *, barrier: bool) -> Awaitable[RoundResult]: ...
-
-    def push(
-        self, weights: Sequence[float], lease: int, hyper: tuple[float, ...], parts: Sequence[Payload]
-    ) -> Awaitable[bool]:
-        """Start to push. Await the result to wait for the new values; it is False if no server can be reached.
-
-        See :meth:`stretto.parameter_server.client.Client.push`.
-        """
-        ...
-
-    def ask_servers(self, operation: str, x: Tensor, clock: int = 0) -> Awaitable[bool]:
-        """Start a request to the servers. Await the result to wait for the answer, which is written to ``x``.
-
-        It is False if no server can be reached. See :meth:`stretto.communicator.session.Session.ask_servers`.
-        """
-        ...
-
-
-class ServerProgress(Protocol):
-    """What the synchronizer for parameter servers asks and tells its own agent. See also :class:`TrainingProgress`."""
-
-    @property
-    def rank(self) -> int: ...
-    @property
-    def size(self) -> int: ...
-    @property
-    def switch_pending(self) -> bool: ...
-    @property
-    def saves_checkpoints(self) -> bool: ...
-    def requests(self) -> Requests: ...
-
-    def on_members_changed(self, result: RoundResult) -> None:
-        """An exchange round has ended that is no full synchronization. The members may have changed."""
-        ...
-
-    def on_servers_stopped(self, result: RoundResult, status: bytes, requests: Requests) -> None:
-        """All agents are synchronized.
-
-        Args:
-            status: which samples are trained (:class:`stretto.parameter_server.partition.TrainingStatus`, as JSON).
-        """
         ...
 
 

@@ -14,37 +14,31 @@ It switches to that strategy, and loads the state of the others when it is let i
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from typing import NamedTuple
+from typing import Any, Protocol
 
 
-class StrategyChange(NamedTuple):
-    """The strategy to train with from now on.
+class StrategyChooser(Protocol):
+    """Chooses strategies for ``strategy="auto"``: :class:`stretto.agent.switching.auto_strategy.AutoStrategy`."""
 
-    Attributes:
-        joining: the others use it already, and let this agent join at its next full synchronization.
-    """
+    @property
+    def review_due(self) -> bool:
+        """Whether it is time for all agents to choose a strategy again."""
+        ...
 
-    strategy: str
-    joining: bool = False
+    def on_review_announced(self) -> None:
+        """All agents have learned that one of them has a request. They have not synchronized for it yet."""
+        ...
 
+    def decide(self) -> str:
+        """Return the strategy to use next, with a checksum of what it was decided by."""
+        ...
 
-class SkippedBatches:
-    """What one agent knows of batches that scripts skip (:mod:`stretto.agent.skipped_batches`).
+    def check_decision(self, first_decision: str, own_decision: str) -> str:
+        """Compare this agent's decision with that of the first agent, and return the strategy."""
+        ...
 
-    Attributes:
-        samples: samples that this agent skipped and has not reported to the others yet.
-        reported: whether any agent has reported skipped samples.
-        current_skipped: returns whether the script has skipped the batch that was drawn last, as far as that is known.
-        check_last: with parameter servers, called before the next samples are requested: returns whether the script has
-            skipped the last batch.
-    """
-
-    def __init__(self) -> None:
-        self.samples = 0
-        self.reported = False
-        self.current_skipped: Callable[[], bool] = lambda: False
-        self.check_last: Callable[[], bool] = lambda: False
+    def state(self) -> Any: ...
+    def load(self, state: Any) -> None: ...
 
 
 class SwitchRequest:
@@ -55,48 +49,30 @@ class SwitchRequest:
         wanted: the strategy that this agent has requested; "" if none.
         announced: whether all agents know that one of them has a request.
         others_use: the strategy that the others use, if this agent has missed the change; else "".
-        review_due: returns whether it is time for all agents to choose a strategy again (``strategy="auto"``).
-        parameters_changed: returns whether the model trains other parameters than are exchanged.
-        on_announced: called when all agents learn that one of them has a request, before they synchronize for it.
+        chooser: requests and chooses strategies, with ``strategy="auto"``.
     """
 
     def __init__(self) -> None:
         self.strategy = self.wanted = self.others_use = ""
         self.announced = False
-        self.review_due: Callable[[], bool] = lambda: False
-        self.parameters_changed: Callable[[], bool] = lambda: False
-        self.on_announced: Callable[[], None] = lambda: None
+        self.chooser: StrategyChooser | None = None
 
     @property
     def needed(self) -> bool:
         """Whether this agent requests a full synchronization, after which all agents choose."""
-        return bool(self.wanted) or self.review_due() or self.parameters_changed()
+        return bool(self.wanted) or (self.chooser is not None and self.chooser.review_due)
 
-    def announce(self) -> None:
-        """Record that all agents know of a request."""
-        if not self.announced:
-            self.announced = True
-            self.on_announced()
+    @property
+    def is_pending(self) -> bool:
+        """Whether the strategy is about to change, or this agent has missed a change."""
+        return self.announced or bool(self.others_use)
 
     def request(self, strategy: str) -> None:
         """Request ``strategy``, unless this agent uses it already."""
         self.wanted = strategy if strategy != self.strategy else ""
 
-    async def next_change(self, in_sync: bool, choose: Callable[[str], Awaitable[str | None]]) -> StrategyChange | None:
-        """Return what to change to now, or None. All agents call this between the same two steps.
-
-        Args:
-            in_sync: whether all agents have equal weights, and no exchange is in progress.
-            choose: sends what this agent wants, and returns what the first agent with a request wants; None at an agent
-                that has not joined yet.
-        """
-        if self.others_use:
-            change, self.others_use = StrategyChange(self.others_use, joining=True), ""
-            return change
-        if not (self.announced and in_sync):
-            return None
-        self.announced = False
-        chosen = await choose(self.wanted)
-        if chosen == self.wanted:
-            self.wanted = ""
-        return StrategyChange(chosen) if chosen and chosen != self.strategy else None
+    def announce(self) -> None:
+        """Record that all agents know of a request."""
+        if not self.announced and self.chooser is not None:
+            self.chooser.on_review_announced()
+        self.announced = True

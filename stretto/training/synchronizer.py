@@ -36,10 +36,12 @@ class Synchronizer:
     """The part of a strategy that runs in the training process.
 
     All methods have defaults, which do nothing: they are right for a strategy in which all agents always have equal
-    weights, and no exchange is in progress between two steps. Coroutines run without autograd.
+    weights, and no exchange is in progress between two steps. So an instance of this class exchanges nothing, which is
+    all that an agent needs to train alone. Coroutines run without autograd.
 
     Attributes:
         stored_as: the name of the class in checkpoints. It must never change.
+        exchanges_between_steps: whether the coroutines have anything to do. If not, an exchange ends with its backward.
         regular_call: what error messages call the exchange of each step.
         uses_servers: whether parameter servers hold the weights.
         keeps_weights_equal: whether all agents have equal weights after each step of the optimizer.
@@ -51,7 +53,8 @@ class Synchronizer:
         backward_ran: set to True when backward reaches a parameter.
     """
 
-    stored_as: ClassVar[str]
+    stored_as: ClassVar[str] = "NoneType"
+    exchanges_between_steps: ClassVar[bool] = False
     regular_call: ClassVar[str] = BACKWARD
     uses_servers: ClassVar[bool] = False
     keeps_weights_equal: ClassVar[bool] = True
@@ -121,13 +124,26 @@ class Synchronizer:
         """
         return False
 
+    # Around the optimizer step
+
+    async def before_optimizer_step(self, *, skip: bool = False, end_run: bool = False) -> None:
+        """The last optimizer is about to make a step.
+
+        Args:
+            skip: its gradients are not finite, and the step is to be skipped.
+            end_run: for the same reason all agents are to stop.
+        """
+
+    def restore_gradients(self) -> None:
+        """The last optimizer has made a step: put back the gradients that were hidden from it."""
+
+    async def on_optimizer_step(self) -> None:
+        """The last optimizer has made a step."""
+
     # Between steps
 
     async def before_batch(self, end: bool) -> None:
         """The next batch is about to be drawn. ``end``: there is none."""
-
-    async def on_optimizer_step(self) -> None:
-        """The last optimizer has made a step."""
 
     async def wait_for_exchange(self) -> None:
         """Wait for the exchange in progress."""

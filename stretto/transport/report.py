@@ -21,7 +21,7 @@ class Report:
         connections: The number of connections.
         waiting: Seconds in which the training waited for an exchange.
         seconds: Seconds since the start.
-        courier_cpu: CPU seconds of the communicator process.
+        communicator_cpu: CPU seconds of the communicator process.
         codec_cpu: The part of these that was spent on compression.
         dense, coded: Bytes before and after compression.
         staleness: With parameter servers: how many pushes arrived how many pushes late, until the last synchronization
@@ -37,10 +37,15 @@ class Report:
     connections: int = 0
     waiting: float = 0.0
     seconds: float = 0.0
-    courier_cpu: float = 0.0
+    communicator_cpu: float = 0.0
     codec_cpu: float = 0.0
     dense: int = 0
     coded: int = 0
     staleness: dict[int, int] = field(default_factory=dict)
     retransmitted: int = 0
     peers: tuple[PeerStats, ...] = ()
+
+    @property
+    def courier_cpu(self) -> float:
+        """The former name of ``communicator_cpu``."""
+        return self.communicator_cpu

@@ -26,7 +26,7 @@ WIDE = 600
 
 def kill_communicator(agent: Agent) -> None:
     assert agent._components.communicator is not None
-    os.kill(agent._components.communicator._connection.pid, signal.SIGKILL)
+    os.kill(agent._components.communicator.pid, signal.SIGKILL)
 
 
 class Deaths:

@@ -148,8 +148,8 @@ def train_gan(agent: Agent) -> Any:
     other.requires_grad_(False)
     optimizers = [make_sgd(one), make_sgd(other)]
     agent.prepare(one, other, *optimizers)
-    laid, lay, step = list[int](), agent._synchronizers.on_new_layout, 0
-    agent._synchronizers.on_new_layout = lambda group: (laid.append(step), lay(group))[1]
+    laid, lay, step = list[int](), agent._components.switcher.exchange_new_parameters, 0
+    agent._components.switcher.exchange_new_parameters = lambda group: (laid.append(step), lay(group))[1]
     generator = torch.Generator().manual_seed(1)
     x = torch.randn(12, 4, generator=generator, dtype=torch.float64)[agent.rank :: agent.size]
     for step in range(COUNT):  # noqa: B007

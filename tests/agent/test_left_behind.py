@@ -128,10 +128,10 @@ def test_an_agent_has_finished_if_its_script_goes_on_after_its_loop(end: str) ->
                 break
 
     with Agent() as agent:
-        agent._progress.last_join_step = 0
+        agent._position._last_join_step = 0
         with suppress(SystemExit):
             train(agent)
-        assert agent._progress.end_of_run.has_finished == (end == "break")
+        assert agent._step.end_of_run.has_finished == (end == "break")
 
 
 def test_a_step_with_several_backward_passes_is_undone_as_a_whole() -> None:
@@ -143,7 +143,7 @@ def test_a_step_with_several_backward_passes_is_undone_as_a_whole() -> None:
         for x in agent.shard(torch.ones(8, 1), 2):
             for _ in range(2):
                 net(x).sum().backward()
-                agent._progress.end_of_run.on_loop_ended()
+                agent._step.end_of_run.on_loop_ended()
                 optimizer.step()
         assert agent.digest() == before
 
@@ -170,7 +170,7 @@ def test_a_script_whose_agent_comes_when_the_run_is_over_ends_with_one_line(
 def test_when_the_others_have_finished_a_script_that_never_ends_gets_an_error() -> None:
     data, batches = torch.zeros(8, 1), 0
     with Agent() as agent:
-        agent._progress.end_of_run.on_others_finished()
+        agent._step.end_of_run.on_others_finished()
         with pytest.raises(UsageError, match="count with agent"):
             while True:
                 batches += len(list(agent.shard(data, 2))) + len(list(agent.shard(data, 2, seed=1)))

@@ -8,11 +8,12 @@ import pytest
 import torch
 from torch import nn
 
-from stretto.agent.resized_runs import FormerAgent, merge_agents
+from stretto.agent.saving.resized_runs import FormerAgent, merge_agents
 from stretto.core.registry import parse
 from stretto.training.buckets.bucket import BucketOptions
 from stretto.training.local.pseudo_gradients import PseudoGradients
 from stretto.training.local.synchronizer import LocalTrainingSynchronizer
+from stretto.training.peers import Peers
 
 
 @pytest.mark.parametrize("largest", [1 << 20, 4])
@@ -40,5 +41,5 @@ def test_the_mean_contains_what_an_agent_had_not_received_from_a_peer(largest: i
         states = [*({"owed": x, "value": x} for x in added), None]  # (the last one is that of the agent's status)
         return FormerAgent({"drifts": {"weights": weights, "buffers": []}}, states)
 
-    merge_agents(synchronizer, [former(3.0, None), former(5.0, -2.0)], None)
+    merge_agents(synchronizer, [former(3.0, None), former(5.0, -2.0)], Peers(Mock()))
     assert model.weight.tolist() == [[3.0, 3.0]] and model.bias.tolist() == [3.0]

@@ -16,8 +16,8 @@ from torch import nn
 
 import stretto
 from stretto.agent.agent import Agent
-from stretto.agent.state import AgentState
 from stretto.errors import DataError, Disagreement
+from stretto.training.state import TrainingState
 
 SAMPLES = 24
 
@@ -133,7 +133,7 @@ def test_a_script_may_name_the_place_of_its_checkpoints_before_its_data(tmp_path
 
 
 def without_what_older_versions_did_not_save(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("stretto.agent.checkpointing.describe_stateful", lambda models, stateful: None)
+    monkeypatch.setattr("stretto.agent.saving.checkpointing.describe_stateful", lambda models, stateful: None)
     script(place)
     for file in ("run.json", "whole"):
         next(place.glob(f"*/{file}")).unlink()
@@ -163,7 +163,7 @@ def test_resuming_with_another_batch_size_trains_the_remaining_samples(
     capfd.readouterr()
     with stretto.join(environ={}) as agent:
         train(agent, str(tmp_path), None, batch=6)
-        assert agent._state.shards[0].proof().startswith("24 samples, each exactly once in each of 2 epochs")
+        assert agent._position.data.shards[0].proof().startswith("24 samples, each exactly once in each of 2 epochs")
     assert "resumes at step 3, in epoch 1 of 2 (checkpoint of " in capfd.readouterr().err
 
 
@@ -313,15 +313,15 @@ def train_with_strategy(agent: Agent, place: str, strategy: str) -> str:
 
 @pytest.mark.slow
 def test_a_run_of_an_older_version_keeps_its_default_arguments(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def older(holds: AgentState, *names: Any, **options: Any) -> dict[str, Any]:
+    def older(holds: TrainingState, *names: Any, **options: Any) -> dict[str, Any]:
         """Write the strategy as a version did whose default was 0.7, and which left out default values."""
         found = tree(holds, *names, **options)
         strategies = [text.replace(", outer_lr=0.7", "") for text in found["strategies"]]
         return {key: x for key, x in found.items() if key != "means"} | {"strategies": strategies}
 
-    tree = AgentState.shared_state
+    tree = TrainingState.shared_state
     with monkeypatch.context() as patch:
-        patch.setattr(AgentState, "shared_state", older)
+        patch.setattr(TrainingState, "shared_state", older)
         agents(2, train_with_strategy, str(tmp_path), "eager_diloco(4, outer_lr=0.7)")
     assert agents(2, train_with_strategy, str(tmp_path), "eager_diloco(4)") == ["eager_diloco(4, outer_lr=0.7)"] * 2
     assert agents(2, train_with_strategy, str(tmp_path / "new"), "eager_diloco(4)") == ["eager_diloco(4)"] * 2

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from stretto.agent.server_handover import join_state, read_optimizer_state
+from stretto.agent.switching.server_handover import join_state, read_optimizer_state
 from stretto.parameter_server.optimizers import DENSE_OPTIMIZERS
 from stretto.training.buckets.bucket import BucketOptions
 from stretto.training.buckets.memory import BucketMemory, private_memory

@@ -250,7 +250,7 @@ def test_accumulated_gradients_that_are_never_used_block_nobody() -> None:
 
 def pretend_replica_group(agent: Agent) -> None:
     """Pretend that this is the first process of an agent that has several."""
-    agent._synchronizers.has_replica_group = True
+    agent._state.is_split = True
     train(agent)
 
 

@@ -213,7 +213,7 @@ def stay(agent: Agent, life: int, stop: str, before: str, after: str, dies: str 
     net, optimizer = agent.prepare(net, torch.optim.SGD(net.parameters(), lr=0.1, momentum=0.9), strategy=before)
     shard = agent.shard(data(), BATCH, epochs=100_000, seed=3)
     if dies and (agent.label, life) == (1, 0):
-        setattr(agent._components.communicator, dies, lambda *_, **__: kill_this_agent())
+        setattr(agent._components.peers, dies, lambda *_, **__: kill_this_agent())
     for x, y, _ in shard:
         functional.cross_entropy(net(x), y).backward()
         optimizer.step()
@@ -283,7 +283,7 @@ def test_an_agent_that_was_suspended_during_a_switch_uses_the_new_strategy(tmp_p
     ("before", "after", "dies"),
     [
         *((*pair, "choose_text") for pair in PAIRS),
-        ("diloco(5)", "allreduce", "broadcast"),
+        ("diloco(5)", "allreduce", "broadcast_tensors"),
         ("diloco(5)", "bsp", "set_strategy"),
     ],
 )

@@ -15,9 +15,9 @@ from support.processes import agents, running
 from support.trainings import write_decisions
 from torch.nn import functional
 
-from stretto.agent import auto_strategy
 from stretto.agent.agent import Agent
 from stretto.agent.join import join
+from stretto.agent.switching import auto_strategy
 from stretto.autotune import tuner
 from stretto.core.event_log import read_events
 from stretto.errors import Disagreement

@@ -16,8 +16,8 @@ import msgspec
 import pytest
 
 from benchmarks.auto.simulated_trainings import Training, random_trainings, simulate
-from stretto.agent.auto_strategy import AutoStrategy
 from stretto.agent.metrics import StepMeter
+from stretto.agent.switching.auto_strategy import AutoStrategy
 from stretto.autotune import (
     Auto,
     Decision,
@@ -254,7 +254,7 @@ def test_the_loss_is_recorded_over_the_samples_trained_so_far() -> None:
     """Between two reviews the samples of the run are updated now and then, and those of an agent at each step."""
     run = SimpleNamespace(samples=0, steps=0)
     deciding = AutoStrategy.__new__(AutoStrategy)
-    deciding._progress, deciding.meter, deciding._samples_before = run, StepMeter(GradientNoise()), 0
+    deciding._position, deciding.meter, deciding._samples_before = run, StepMeter(GradientNoise()), 0
     deciding.meter.on_step(0.0)
     for step in range(64):
         deciding.observe_loss(math.exp(-16 * step / 1000))

@@ -61,7 +61,7 @@ def test_a_tensor_outside_shared_memory_raises_an_error() -> None:
 
 def compares_long_texts(agent: Agent, differs: bool) -> None:
     text = "x" * (SCRATCH + 1000) + ("odd" if differs and agent.rank == 1 else "all")
-    communicator_of(agent).check_equal("a long text", text)
+    agent._components.peers.check_equal("a long text", text)
 
 
 def test_texts_longer_than_the_scratch_memory_are_compared_completely() -> None:
@@ -110,7 +110,7 @@ def test_only_the_script_handles_signals_to_the_process_group() -> None:
 def loses_its_communicator(agent: Agent) -> int:
     """Exchange until the other agent is left with its own value."""
     if agent.rank == 1:
-        os.kill(communicator_of(agent)._connection.pid, signal.SIGKILL)
+        os.kill(communicator_of(agent).pid, signal.SIGKILL)
         with pytest.raises(NetworkError, match=r"communicator process of agent 1 was killed by SIGKILL: .* memory\?"):
             while True:
                 agent.mean(1.0)
@@ -128,7 +128,7 @@ def test_an_agent_whose_communicator_was_killed_ends_as_one_that_lost_the_others
 
 def leaves_twice(agent: Agent) -> tuple[bool, int]:
     agent.mean(0.0)
-    pid = communicator_of(agent)._connection.pid
+    pid = communicator_of(agent).pid
     agent.leave()
     agent.leave()
     return psutil.pid_exists(pid), len(psutil.Process().children())
@@ -189,7 +189,7 @@ def changes_members_often(agent: Agent) -> list[list[list[int]]]:
             assert communicator.enter_world(agent.epoch, agent.rank) is None
             communicator._connection._handle(RequestSnapshot())
         communicator.statistics()  # the communicator has done what was ordered before
-        found.append([shared_memory_of(os.getpid()), shared_memory_of(communicator._connection.pid)])
+        found.append([shared_memory_of(os.getpid()), shared_memory_of(communicator.pid)])
     agent.mean(0.0)
     return found
 

@@ -87,7 +87,7 @@ class OthersFinish(Callback):  # type: ignore[misc]
 
     def on_train_batch_end(self, trainer: Any, *args: Any) -> None:
         if trainer.global_step == self.step:
-            self.agent._progress.end_of_run.on_others_finished()
+            self.agent._step.end_of_run.on_others_finished()
 
 
 class Counting(Net):

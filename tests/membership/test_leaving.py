@@ -42,7 +42,7 @@ def kill_trainer(agent: Agent) -> None:
 
 def kill_communicator(agent: Agent) -> None:
     assert agent._components.communicator is not None
-    os.kill(agent._components.communicator._connection.pid, signal.SIGKILL)
+    os.kill(agent._components.communicator.pid, signal.SIGKILL)
 
 
 WAYS_TO_END = {

@@ -66,7 +66,7 @@ for x, y in shard:
     if dies == "all":
         time.sleep(0.05)
         if len(losses) == 12:
-            while not agent._checkpointer._saver.describe_last().startswith("the last good checkpoint"):
+            while not agent._components.checkpointer._saver.describe_last().startswith("the last good checkpoint"):
                 time.sleep(0.01)
             os.kill(os.getpid(), signal.SIGKILL)
 if agent.rank == 0 and not resumes:

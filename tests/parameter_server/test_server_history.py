@@ -166,7 +166,7 @@ def test_a_sample_that_was_never_pushed_is_detected() -> None:
 @pytest.mark.parametrize("seed", range(3))
 def test_simulated_bsp_equals_allreduce(seed: int, agents: int) -> None:
     ends = [
-        world.record.weights(next(a.trainer.state_id for a in world.agents if a.trainer is not None and a.finished))
+        world.record.weights(next(trainer.state_id for trainer in world.trainers.values() if trainer.finished))
         for world in (trained(BSP, seed, agents), trained(parse("allreduce(topology=star)", "strategy"), seed, agents))
     ]
     assert torch.equal(*ends)
@@ -211,6 +211,7 @@ def test_a_server_that_applies_repeated_pushes_is_detected(monkeypatch: pytest.M
     assert "applied more than once" in broken_by(monkeypatch, PartitionStore, "push", push, ASP)
 
 
+@pytest.mark.proof
 def test_repeating_an_answered_push_is_harmless(monkeypatch: pytest.MonkeyPatch) -> None:
     real = Client.enter_world
 

@@ -57,7 +57,7 @@ def learn_until_back(agent: Agent, life: int) -> dict[str, Any]:
     while joined_at is None or search.steps < joined_at + 5:
         search.step(lambda: closeness(model.weight))
         agent.event_log.event("stepped", step=search.steps)
-        if joined_at is None and (life or agent.event_log.enabled) and agent._components.progress.last_join_step >= 0:
+        if joined_at is None and (life or agent.event_log.enabled) and agent._components.position.last_join_step >= 0:
             joined_at = search.steps
         time.sleep(0.02)
     return {"weight": model.weight.flatten().tolist(), "steps": search.steps}

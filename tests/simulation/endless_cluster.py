@@ -126,8 +126,7 @@ class EndlessCluster(SimulatedCluster):
             )
 
     def run_for(self, seconds: float) -> None:
-        with torch.no_grad():
-            self.clock.run(self.clock.now + seconds)
+        self.clock.run(self.clock.now + seconds)
 
     def remove_process(self, agent: SimulatedProcess) -> None:
         super().remove_process(agent)
@@ -148,8 +147,7 @@ class EndlessCluster(SimulatedCluster):
     def _forget(self) -> None:
         """Check the latest steps, and forget old steps, views, and processes that ended."""
         for agent in self.members[:1]:
-            assert agent.trainer is not None
-            self.record.forget(agent.trainer.state_id)
+            self.record.forget(self.trainers[agent].state_id)
         ended = [agent for agent in self.agents if not agent.alive and self._by_label[agent.label] is not agent]
         for agent in ended[:-KEPT_PROCESSES]:
             self.agents.remove(agent)

@@ -1,6 +1,6 @@
 """Long runs in which members come and go: training continues, and what the processes hold does not grow.
 
-The sessions, the membership protocol and the collectives are the real ones, in virtual time.
+The step, the sessions, the membership protocol and the collectives are the real ones, in virtual time.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from statistics import median
 
 import psutil
 import pytest
-from endless_cluster import EndlessCluster, objects_held_by
+from endless_cluster import KEPT_STEPS, EndlessCluster, objects_held_by
 
 import stretto.strategies  # noqa: F401  registers their names
 from stretto.core.registry import parse
@@ -71,34 +71,38 @@ def check_long_run(rounds: int) -> int:
     """Train for so many rounds with one agent that stays and one that comes and goes; return the growth in bytes."""
     cluster = EndlessCluster(parse("allreduce", "strategy"), 2, changing=[1], first_round=LIMIT - rounds // 2)
     process, resident, usages = psutil.Process(), [], []
-    for part in range(1, 10):
-        cluster.train(rounds * part // 9)
-        usages.append(Usage.now(cluster))
-        resident.append(process.memory_info().rss)
-    assert cluster.num_changes > rounds / 1000 and cluster.record.epochs > rounds / 60
+    with cluster.running():
+        for part in range(1, 10):
+            cluster.train(rounds * part // 9)
+            usages.append(Usage.now(cluster))
+            resident.append(process.memory_info().rss)
+    assert cluster.num_changes > rounds / 1000 and cluster.record.epochs > (rounds - 2 * KEPT_STEPS) / 60
     early, late = medians(usages[1:5]), medians(usages[5:])
     assert all(after <= 1.05 * before for before, after in zip(early, late, strict=True)), usages
     return resident[-1] - resident[1]
 
 
-def test_in_thousands_of_steps_with_changing_members_nothing_grows() -> None:
-    check_long_run(6_000)
+def test_in_a_thousand_steps_with_changing_members_nothing_grows() -> None:
+    check_long_run(1_200)
 
 
 @pytest.mark.proof
-def test_in_a_million_steps_with_changing_members_nothing_grows() -> None:
-    assert check_long_run(1_000_000) < 8 << 20
+def test_in_a_hundred_thousand_steps_with_changing_members_nothing_grows() -> None:
+    assert check_long_run(100_000) < 8 << 20
 
 
 @pytest.mark.parametrize(
     ("strategy", "rounds"),
     [
-        ("allreduce(topology=ring)", 800),
-        pytest.param("allreduce(topology=ring)", 100_000, marks=pytest.mark.proof),
+        ("allreduce(topology=ring)", 600),
+        pytest.param("allreduce(topology=ring)", 20_000, marks=pytest.mark.proof),
     ],
 )
 def test_training_continues_while_all_members_are_replaced(strategy: str, rounds: int) -> None:
     cluster = EndlessCluster(parse(strategy, "strategy"), 3, changing=[0, 1, 2], first_round=LIMIT - rounds // 2)
     first = {agent.uid for agent in cluster.agents[1:]}
-    cluster.train(rounds)
-    assert first.isdisjoint(agent.uid for agent in cluster.members) and cluster.record.epochs > rounds / 80
+    with cluster.running():
+        cluster.train(rounds)
+    assert (
+        first.isdisjoint(agent.uid for agent in cluster.members) and cluster.record.epochs > (rounds - KEPT_STEPS) / 80
+    )

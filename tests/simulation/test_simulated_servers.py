@@ -18,7 +18,7 @@ every_strategy = pytest.mark.parametrize("text", STRATEGIES)
 
 def ends(world: SimulatedCluster) -> set[tuple[float, ...]]:
     """The weights with which agents ended."""
-    return {tuple(a.trainer.weights.tolist()) for a in world.agents if a.finished and a.trainer is not None}
+    return {tuple(trainer.weights.tolist()) for trainer in world.trainers.values() if trainer.finished}
 
 
 @every_strategy
@@ -31,12 +31,12 @@ def test_servers_do_not_change_the_result(text: str) -> None:
     assert len(ends(plain)) == 1 and ends(plain) == ends(served)
 
 
-@pytest.mark.sampled(1)
 @every_strategy
-def test_random_faults_with_servers_violate_no_guarantee(text: str) -> None:
-    tally = run_seeds(range(30), parse(text, "strategy"), SimulationOptions("storm", servers=2))
+@pytest.mark.parametrize("runs", [5, pytest.param(30, marks=pytest.mark.proof)])
+def test_random_faults_with_servers_violate_no_guarantee(text: str, runs: int) -> None:
+    tally = run_seeds(range(runs), parse(text, "strategy"), SimulationOptions("storm", servers=2))
     assert tally.breaks == ()
-    assert tally.outcomes["ended"] > 20 and tally.steps > 100
+    assert tally.outcomes["ended"] > runs * 2 / 3 and tally.steps > 3 * runs
 
 
 def test_faults_affect_servers_and_agents() -> None:

@@ -171,8 +171,8 @@ def end_early(agent: Agent, strategy: str, place: str, every: float, steps: int,
         optimizer.step()
         optimizer.zero_grad()
     if failed:
-        assert agent._checkpointer._saver is not None
-        agent._checkpointer._saver.close()  # (finishes pending writes)
+        assert agent._components.checkpointer._saver is not None
+        agent._components.checkpointer._saver.close()  # (finishes pending writes)
         raise RuntimeError("the run is over")
 
 
@@ -435,7 +435,7 @@ def stop_early(agent: Agent, strategy: str, synchronise: bool) -> str:
 @pytest.mark.parametrize(("strategy", "says"), [("local_sgd(2)", True), ("asp", True), ("allreduce", False)])
 def test_leaving_the_loop_early_with_unsynchronised_weights_prints_a_warning(strategy: str, says: bool) -> None:
     first, _ = agents(2, stop_early, strategy, False)
-    assert ("agent.synchronise()" in first) == says
+    assert ("agent.synchronize()" in first) == says
     assert agents(2, stop_early, strategy, True) == ["", ""]
 
 

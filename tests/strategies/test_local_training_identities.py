@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
-from stretto.agent.validation import uses_native_allreduce
+from stretto.agent.prepare.validation import uses_native_allreduce
 from stretto.collectives.graphs import Ring, spectral_gap
 from stretto.core import Link
 from stretto.core.registry import parse

@@ -84,8 +84,8 @@ def train_plainly(agent: Agent, strategy: str, twice: bool = False, place: str =
         optimizer.zero_grad()
         net(x).backward()
         optimizer.step()
-        if step == HALF and not resumed and agent._checkpointer._saver is not None:
-            agent._checkpointer._saver._last_time -= 2 * NEVER_DUE  # it is time
+        if step == HALF and not resumed and agent._components.checkpointer._saver is not None:
+            agent._components.checkpointer._saver._last_time -= 2 * NEVER_DUE  # it is time
     held = (net.drawn, net.single, net.first.weight, net.fine)
     return {
         "drawn": [x for p in held for x in p.detach().flatten().tolist()],

@@ -35,7 +35,7 @@ def train_with_each(agent: Agent, way: Sequence[str]) -> dict[str, Any]:
     scaler = torch.amp.GradScaler("cpu", init_scale=64.0, growth_interval=3)
     net, optimizer, scaler = agent.prepare(net, optimizer, scaler, strategy=way[0])
     shard = agent.shard(data(), BATCH, epochs=1000, seed=3)
-    digests, change = [agent.digest()], agent._components.strategy_switcher._switch_to
+    digests, change = [agent.digest()], agent._components.switcher._switch_to
 
     def changing(after: Strategy) -> None:
         assert str(after) == way[len(digests)]
@@ -47,7 +47,7 @@ def train_with_each(agent: Agent, way: Sequence[str]) -> dict[str, Any]:
         if len(digests) < len(way) and len(digests) % agent.size == agent.rank:
             agent.switch(way[len(digests)])
 
-    agent._components.strategy_switcher._switch_to = changing  # type: ignore[method-assign]
+    agent._components.switcher._switch_to = changing  # type: ignore[method-assign]
     ask()
     for x, y, _ in shard:
         if len(digests) == len(way):

@@ -21,7 +21,7 @@ from stretto.core.registry import parse_or_check
 
 ERROR: Final = 0.3
 """Nine of ten forecasts were wrong by at most this part of the measured value, in the first 23 held-out cases of
-``make plan``."""
+``python -m benchmarks forecasts``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -110,8 +110,7 @@ class PendingResult:
 class SimulatedCommunicator:
     """The session of an agent, the interfaces that it needs, and those that the synchronizers need.
 
-    The latter are :class:`stretto.training.interface.Communication` and its counterpart in
-    :mod:`stretto.training.servers.requests`.
+    The latter are ``Communication`` and ``Progress`` of :mod:`stretto.training.interface`.
 
     Args:
         order: seconds from a request of the training process to the communicator, and back.

@@ -189,7 +189,6 @@ class ParameterServerTrainer(Trainer):
             for p in model.module.parameters():
                 p.grad = p
         words = torch.empty(MESSAGE_BYTES, dtype=torch.uint8)
-        self._pushed, together = pushed, exchange.staleness == 0
         self._synchronizer = ParameterServerSynchronizer(
             pushed,
             status_tensors(_CPU_MEMORY),
@@ -197,7 +196,7 @@ class ParameterServerTrainer(Trainer):
             self._communicator,
             self._communicator,
             joining=False,
-            synchronous=together,
+            synchronous=exchange.staleness == 0,
         )
         self._communicator.session.configure_group(0, allreduce(), [BucketLayout(0)])
         spec = ModelSpec(str(self._strategy), pushed.served_buckets, pushed.optimizer_spec)
@@ -212,8 +211,9 @@ class ParameterServerTrainer(Trainer):
         assert lease is not None
         self._synchronizer.batch_started(lease.number, lease.share)
         await self._compute_time.compute()
+        await self._synchronizer.before_optimizer_step()
+        self._synchronizer.restore_gradients()
         await self._synchronizer.on_optimizer_step()
-        self._pushed.restore_gradients()
 
 
 def trainer_class(strategy: Strategy) -> Callable[..., Trainer]:

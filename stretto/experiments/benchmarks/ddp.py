@@ -21,12 +21,12 @@ from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
 
-from stretto.agent.model_state import model_digest
 from stretto.core import Network
 from stretto.core.event_log import EventLog
 from stretto.data import Shard
 from stretto.integrations.torch_backend import coded
 from stretto.launch.environment import read_identity
+from stretto.training.model_state import model_digest
 from stretto.transport import addresses
 from stretto.transport.report import Report
 from stretto.workloads.job import run_job

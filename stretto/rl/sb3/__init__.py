@@ -7,20 +7,22 @@ from collections import Counter
 from typing import Any, Final, Literal, TypeAlias, get_args
 
 import numpy as np
-from stable_baselines3 import A2C, DQN, PPO, SAC
+from stable_baselines3 import A2C, DQN, PPO, SAC, HerReplayBuffer
 from stable_baselines3.common.base_class import BaseAlgorithm
 from stable_baselines3.common.buffers import DictRolloutBuffer, RolloutBuffer
+from stable_baselines3.common.callbacks import CallbackList
+from stable_baselines3.common.distributions import CategoricalDistribution, DiagGaussianDistribution
 from stable_baselines3.common.off_policy_algorithm import OffPolicyAlgorithm
 from stable_baselines3.common.on_policy_algorithm import OnPolicyAlgorithm
 from stable_baselines3.common.type_aliases import TrainFrequencyUnit
+from stable_baselines3.common.vec_env import VecEnv
 from torch import nn
 from torch.optim import Optimizer
 
 from stretto.agent.agent import Agent
-from stretto.agent.mixed_residuals import feeds_back_gradients
-from stretto.agent.synchronizer_factory import averages_in_backward
 from stretto.autotune import parse_strategy_or_auto
 from stretto.core import Strategy
+from stretto.core.frameworks import check_framework
 from stretto.errors import Disagreement, UsageError
 from stretto.parameter_server import ServerOptions
 from stretto.rl.sb3.algorithm import TeamAlgorithm, join_team
@@ -29,8 +31,27 @@ from stretto.rl.sb3.experience import Experience
 from stretto.rl.sb3.normalizer import NormalizerStatistics
 from stretto.rl.sb3.progress import SPACES, LearningProgress
 from stretto.rl.sb3.team import Team
+from stretto.strategies.traits import averages_in_backward, feeds_back_gradients
 
 __all__ = ["prepare"]
+
+check_framework(
+    "stable-baselines3",
+    {
+        BaseAlgorithm: """
+            load save set_env _excluded_save_params _init_callback _last_episode_starts _last_obs _last_original_obs
+            _n_updates _total_timesteps _update_learning_rate _vec_normalize_env""",
+        OnPolicyAlgorithm: "collect_rollouts train",
+        OffPolicyAlgorithm: "collect_rollouts train _on_step",
+        DQN: "target_update_interval _n_calls",
+        CallbackList: "_on_rollout_end _on_rollout_start _on_step _on_training_end _on_training_start",
+        RolloutBuffer: "_get_samples",
+        HerReplayBuffer: "_current_ep_start",
+        VecEnv: "_seeds",
+        CategoricalDistribution: "proba_distribution",
+        DiagGaussianDistribution: "proba_distribution",
+    },
+)
 
 _SETTINGS: Final = (
     *SPACES, "n_envs", "n_steps", "batch_size", "n_epochs", "target_kl",
@@ -174,7 +195,7 @@ def compare_settings(agent: Agent, settings: dict[str, str]) -> None:
     for name in settings:
         values = [other.get(name) for other in everywhere]
         usual = Counter(values).most_common(1)[0][0]
-        for label, value in zip(agent.epoch.labels, values, strict=False):
+        for label, value in zip(agent.members.labels, values, strict=False):
             if value != usual:
                 raise Disagreement(
                     f"agent {label} has {name}={value}, and others have {name}={usual}: give all agents the same "

@@ -37,9 +37,7 @@ class EarlyEnd(nn.Module):
         """A callback of this agent has ended the training."""
         self.wishes += 1
         self.has_asked = True
-        synchronizer = self._agent._components.state.synchronizer
-        if synchronizer is not None:  # (with gossip there would be no exchange with all agents before the end)
-            synchronizer.request_full_synchronization()
+        self._agent.loop.request_full_synchronization()  # (gossip has no exchange with all agents before the end)
 
     @property
     def is_asking(self) -> bool:
@@ -59,8 +57,5 @@ class EarlyEnd(nn.Module):
     @property
     def _common(self) -> float:
         """The wishes that were exchanged, divided by the number of agents."""
-        for buffers in self._agent._components.state.exchanged_buffers():
-            shared = buffers.shared_tensors()
-            if id(self.wishes) in shared:
-                return float(shared[id(self.wishes)])
-        return 0.0
+        common = self._agent.loop.common_value(self.wishes)
+        return 0.0 if common is None else float(common)

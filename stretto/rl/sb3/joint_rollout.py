@@ -73,7 +73,7 @@ class JointRollout:
         rows = None if self._agent.is_waiting or self._agent.is_catching_up else self._exchange()
         if rows is None:
             return False
-        with updates.without_exchanges():
+        with self._agent.loop.step_without_exchange():
             if all(row.numbers[_TAKES_COPIES] for row in rows):
                 self._let_first_train(updates, lambda: self._train(rows, train))
             else:
@@ -134,8 +134,7 @@ class JointRollout:
         if self._statistics is not None:
             for b, *values in zip(self._statistics.buffers(), *(row.statistics for row in rows), strict=True):
                 b.copy_(torch.as_tensor(np.mean(values, axis=0)))
-            for buffers_of_model in self._agent._components.state.exchanged_buffers():
-                buffers_of_model.mark_shared()
+            self._agent.loop.mark_buffers_as_common()
         return rows
 
 

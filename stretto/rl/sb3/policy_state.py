@@ -13,8 +13,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from stretto.agent.agent import Agent
-from stretto.communicator.client import SCRATCH
 from stretto.core.torch_internals import flatten
+from stretto.training.peers import MAX_BYTES
 
 _HEADER: Final = 8
 """Bytes before each piece of a copy."""
@@ -66,20 +66,15 @@ def copy_from_first(agent: Agent, model: OnPolicyAlgorithm, numbers: Tensor, *, 
     Returns:
         Whether the first agent had it. If not, nothing is changed.
     """
-    communicator = agent._components.communicator
-    assert communicator is not None
-    agent._components.script_exchanges._begin_call(_CALL)
+    peers = agent.loop.peers_for(_CALL)
     policy = [x for x in model.policy.state_dict().values() if isinstance(x, Tensor)]
     tensors = [numbers, *policy, *OptimizerState(model.policy.optimizer).buffers()]
     own = torch.cat([x.detach().cpu().contiguous().view(-1).view(torch.uint8) for x in tensors])
-    pieces = own.split(SCRATCH - _HEADER)
-    for piece in pieces:
-        x = communicator.scratch[: _HEADER + len(piece)]
-        x[:_HEADER], x[_HEADER:] = is_new, piece
-        communicator.broadcast(x, _CALL)
-        if not x[0]:
+    for piece in own.split(MAX_BYTES - _HEADER):
+        header = torch.full((_HEADER,), is_new, dtype=torch.uint8)
+        peers.broadcast_tensors([header, piece], _CALL)
+        if not header[0]:
             return False
-        piece.copy_(x[_HEADER:])
     starts = accumulate((x.nbytes for x in tensors), initial=0)
     for x, start in zip(tensors, starts, strict=False):
         x.copy_(own[start : start + x.nbytes].clone().view(x.dtype).view_as(x))

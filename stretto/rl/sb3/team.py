@@ -55,7 +55,7 @@ class Team:
         if experience is not None:
             self._updates.keep(experience)
         self._joint_rollout = JointRollout(model, agent, statistics, self._needs_exchange) if joins_rollouts else None
-        self._members = agent.epoch.uids
+        self._members = agent.members.uids
         self._has_acted = self._has_updated = False
         self._returns: list[float] = []
         self._began = self._reported = time.monotonic()
@@ -96,7 +96,8 @@ class Team:
         if self._progress.call < 0:  # (the run is resumed)
             self._progress.dropped_episodes += self._model.n_envs * self.agent.size
         self._progress.begin_call()
-        self.agent._components.state.catching_up &= self.is_behind
+        if not self.is_behind:
+            self.agent.loop.catch_up()
         if self._statistics is not None:
             self._statistics.write()
         self._restart_environments()
@@ -104,11 +105,12 @@ class Team:
     def _compare_lengths(self) -> None:
         """Check that all agents are to train equally long. Else the last ones would train on alone."""
         lengths = self.agent.gather(f"{self._model.num_timesteps:,} to {self._model._total_timesteps:,.0f}")
-        for label, length in zip(self.agent.epoch.labels, lengths, strict=False):
+        for label, length in zip(self.agent.members.labels, lengths, strict=False):
             if length != lengths[0]:
                 raise Disagreement(
-                    f"agent {label} is to learn from environment step {length}, and agent {self.agent.epoch.labels[0]} "
-                    f"from {lengths[0]}: give learn() the same total_timesteps on all agents, and load the same model"
+                    f"agent {label} is to learn from environment step {length}, and agent "
+                    f"{self.agent.members.labels[0]} from {lengths[0]}: give learn() the same total_timesteps on all "
+                    "agents, and load the same model"
                 )
 
     def _follow_normalizer(self) -> None:
@@ -125,11 +127,10 @@ class Team:
     def end_learning(self) -> None:
         """``learn()`` ends: give all agents the same model."""
         self._report_returns()
-        state = self.agent._components.state
         if not self._progress.end_call():
-            state.catching_up = state.joined  # (the others have made the exchanges that follow this call in the script)
+            self.agent.loop.fall_behind()  # (the others have made the exchanges that follow this call in the script)
             return
-        self.agent.synchronise()
+        self.agent.synchronize()
         self._progress.wishes, self._ends_now = self._early_end.forget(), False
         if not self._updates.are_synchronous or self._joint_rollout is not None:
             self.agent.broadcast()  # (target networks have followed the weights of their own agent)
@@ -147,7 +148,7 @@ class Team:
 
     def _is_wish_outdated(self) -> bool:
         """Whether the wish to end the training was meant for the call before. With delayed gradients it comes late."""
-        is_delayed = self._updates.are_synchronous and self.agent._components.state.synchronizer is not None
+        is_delayed = self._updates.are_synchronous and self.agent.loop.exchanges_between_steps
         return is_delayed and not any(self.agent.gather(self._early_end.has_asked))
 
     def after_environment_step(self, infos: Sequence[dict[str, Any]]) -> None:
@@ -222,7 +223,7 @@ class Team:
 
     def _needs_exchange(self) -> bool:
         """Whether this agent has something to tell the others that travels with gradients."""
-        return any(self.agent._components.progress.requests()) or self._early_end.is_asking
+        return self.agent.loop.has_requests or self._early_end.is_asking
 
     def _fill_up(self) -> None:
         """Make the steps that are missing, without gradients: others wait for an exchange after a number of steps."""
@@ -248,7 +249,7 @@ class Team:
 
     def _count_dropped_episodes(self) -> None:
         """Count the episodes that agents had begun who were lost since the last call."""
-        members = self.agent.epoch.uids
+        members = self.agent.members.uids
         lost = len(set(self._members) - set(members))
         self._members = members
         if lost:

@@ -3,7 +3,7 @@
 The parameters that are exchanged are laid out in buckets once. But a script may unfreeze a backbone after some epochs,
 attach an adapter, replace the last layer, or freeze layers. So at every exchange each agent checks
 :attr:`ExchangedModels.changed`. If that is true at any agent, all compare which parameters they train now, and lay out
-the buckets again (:mod:`stretto.agent.strategy_switch`).
+the buckets again (:mod:`stretto.agent.switching.switcher`).
 
 Parameters that are only frozen stay in their buckets: networks that train against each other are frozen and unfrozen in
 turn at every step, and that must cost nothing. They are removed when the buckets are laid out again for another reason.

@@ -1,7 +1,7 @@
 """What codecs with error feedback have not sent yet, when the strategy changes. It is used by the next strategy.
 
 A residual of pseudo-gradients is added to the next pseudo-gradient. If the next strategy has none, the mean of all
-agents' residuals is applied to the weights at once (:mod:`stretto.agent.strategy_switch`).
+agents' residuals is applied to the weights at once (:mod:`stretto.agent.switching.switcher`).
 
 A residual of gradients cannot be applied to the weights, since only an optimizer can turn a gradient into a step. So it
 is added to this agent's next gradient (:class:`ResidualGradients`).

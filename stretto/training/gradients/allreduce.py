@@ -6,8 +6,8 @@ This is the path of one gradient:
    on it. The hook copies the gradient into its bucket (:mod:`stretto.training.buckets.bucket`), and makes
    ``.grad`` a view of the bucket. Nothing is copied if it is such a view already, as after
    ``zero_grad(set_to_none=False)``.
-2. When a bucket is complete, it is passed to the communicator (``all_reduce_bucket`` of
-   :class:`stretto.agent.synchronizer_adapters.BackwardAdapter`), which averages it over agents while backward goes on.
+2. When a bucket is complete, it is passed to the communicator (:meth:`stretto.training.step.Step.send_bucket`), which
+   averages it over agents while backward goes on.
    Buckets are always sent in the same order, so that all agents exchange the same ones.
 3. When backward ends, :meth:`GradientSynchronizer.finish` sends the remaining buckets, waits for all means, and sets
    ``.grad`` to them.
@@ -32,6 +32,7 @@ from stretto.core.round import RoundResult
 from stretto.core.torch_internals import last_gradient_hook
 from stretto.errors import UsageError
 from stretto.training.buckets.bucket import (
+    BUCKET_BYTES,
     NO_REQUESTS,
     BucketOptions,
     exchanged_parameters,
@@ -67,11 +68,12 @@ class GradientSynchronizer(Synchronizer):
         communication: GradientCommunication,
         *,
         order: deque[GradientSynchronizer] | None = None,
+        max_bytes: int = BUCKET_BYTES,
     ) -> None:
         self._communication, self._order = communication, deque() if order is None else order
         self.model_buffers = ModelBuffers(models, options)
         numel, dtype = self.model_buffers.numel, self.model_buffers.dtype
-        self.buckets = make_buckets(exchanged_parameters(models), numel, options, buffer_dtype=dtype)
+        self.buckets = make_buckets(exchanged_parameters(models), numel, options, max_bytes, dtype)
         self.weight = 1.0
         self.backward_ran = False
         self._accumulates = self._running = self._skips_batch = False

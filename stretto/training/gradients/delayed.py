@@ -35,7 +35,7 @@ from stretto.training.gradients.earlier_gradients import EarlierGradients
 from stretto.training.interface import (
     BucketExchange,
     Communication,
-    TrainingProgress,
+    Progress,
     read_status,
     write_status,
 )
@@ -125,6 +125,7 @@ class DelayedGradientSynchronizer(Synchronizer):
     """
 
     stored_as = "Delayed"
+    exchanges_between_steps = True
     regular_call = DELAYED_BACKWARD
     averages_gradients = True
     model_buffers: ModelBuffers
@@ -135,7 +136,7 @@ class DelayedGradientSynchronizer(Synchronizer):
         options: BucketOptions,
         status: tuple[Tensor, Tensor],
         communication: Communication,
-        progress: TrainingProgress,
+        progress: Progress,
         *,
         joining: bool,
         on_backward_end: Callable[[DelayedGradientSynchronizer], None],

@@ -19,7 +19,7 @@ There are two kinds of exchanges:
   trained. No agent can join there.
 
 Whatever the schedule says, a full synchronization is also made if the strategy is to be changed, if this agent finds
-that it was disconnected, after the last batch, when the script calls ``agent.synchronise()``, and, with strategies that
+that it was disconnected, after the last batch, when the script calls ``agent.synchronize()``, and, with strategies that
 use the second kind, if an agent waits to join. If the schedule does not ask for an outer step then, the plain mean of
 the weights is used.
 
@@ -29,7 +29,7 @@ is still applied only when it is due.
 A batch counts as trained when every fragment has been exchanged after it.
 
 Everything that waits is a coroutine. A training process runs it to its end at once
-(:mod:`stretto.agent.communication`); a simulated agent runs it in virtual time.
+(:mod:`stretto.training.blocking`); a forecast runs it in virtual time.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from stretto.training.buckets.manual_edits import ManualEdits
 from stretto.training.interface import (
     BucketExchange,
     Communication,
-    TrainingProgress,
+    Progress,
     read_status,
     write_status,
 )
@@ -73,6 +73,7 @@ class LocalTrainingSynchronizer(Synchronizer):
     """
 
     stored_as = "Loose"
+    exchanges_between_steps = True
     regular_call = "an exchange of weights"
     keeps_weights_equal = False
 
@@ -82,7 +83,7 @@ class LocalTrainingSynchronizer(Synchronizer):
         pseudo_gradients: PseudoGradients,
         status: tuple[Tensor, Tensor],
         communication: Communication,
-        progress: TrainingProgress,
+        progress: Progress,
         *,
         joining: bool,
         several_optimizers: bool = False,

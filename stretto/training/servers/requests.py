@@ -8,7 +8,7 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from stretto.training.interface import ServerCommunication
+from stretto.training.interface import Communication
 
 MESSAGE_BYTES: Final = (1 << 20) + (1 << 16)
 """Bytes for messages to and from servers: one about the samples of a batch, one about all samples that are trained."""
@@ -22,7 +22,7 @@ class ServerRequests:
         memory: :data:`MESSAGE_BYTES` bytes that the communicator can access.
     """
 
-    def __init__(self, communication: ServerCommunication, memory: Tensor) -> None:
+    def __init__(self, communication: Communication, memory: Tensor) -> None:
         self._ask = communication.ask_servers
         self._message, self._ledger = memory[:-_LEDGER_BYTES].view(torch.float64), memory[-_LEDGER_BYTES:]
 

@@ -27,7 +27,9 @@ from typing import Any
 
 from torch import Tensor
 
+from stretto.core.logging import logger
 from stretto.core.round import RoundResult
+from stretto.errors import UsageError
 from stretto.parameter_server.leases import Lease
 from stretto.parameter_server.messages import BARRIER, END, GRANTED, SKIP_STEP, WAIT
 from stretto.parameter_server.samples import decode_lease
@@ -36,12 +38,13 @@ from stretto.training.buckets.manual_edits import ManualEdits
 from stretto.training.buckets.model_buffers import BufferAverage
 from stretto.training.interface import (
     BucketExchange,
-    ServerCommunication,
-    ServerProgress,
+    Communication,
+    Progress,
     read_status,
     write_status,
 )
 from stretto.training.local.pseudo_gradients import diverged_error
+from stretto.training.servers.gradient_changes import GradientChanges
 from stretto.training.servers.gradients import ServerGradients
 from stretto.training.servers.pseudo_gradients import ServerPseudoGradients
 from stretto.training.servers.requests import ServerRequests
@@ -59,15 +62,17 @@ class ParameterServerSynchronizer(Synchronizer):
         joining: this agent joins others that are training already.
         buffers: model buffers, which are averaged when all agents synchronize.
         loss_scales: returns the scales of all ``GradScaler`` s.
+        gradient_changes: finds out whether the script changes gradients, if the servers make the optimizer's steps.
+        name: the strategy, for messages.
 
     Attributes:
         synchronous: whether all agents make each step together (staleness 0).
-        diverged: set this if gradients are not finite and the run must end. Then all agents synchronize and stop.
         in_sync: whether this agent has made no step since all agents synchronized.
         weights_differ: whether agents may have made different numbers of steps since they last had the same values.
     """
 
     stored_as = "Pushing"
+    exchanges_between_steps = True
     uses_servers = True
     keeps_weights_equal = False
     in_sync: bool = True
@@ -78,17 +83,20 @@ class ParameterServerSynchronizer(Synchronizer):
         gradients: ServerGradients | ServerPseudoGradients,
         status: tuple[Tensor, Tensor],
         memory: Tensor,
-        communication: ServerCommunication,
-        progress: ServerProgress,
+        communication: Communication,
+        progress: Progress,
         *,
         joining: bool,
         synchronous: bool,
         buffers: BufferAverage | None = None,
         loss_scales: Callable[[], Sequence[float]] = lambda: (),
+        gradient_changes: GradientChanges | None = None,
+        name: str = "",
     ) -> None:
+        self._gradient_changes, self._name = gradient_changes, name
         self.gradients, self.synchronous, self._loss_scales = gradients, synchronous, loss_scales
         self._buffer_average = self.model_buffers = buffers
-        self.diverged, self._scales_at_start = False, loss_scales()
+        self._diverged, self._scales_at_start = False, loss_scales()
         self._status, self._communication, self._progress = status, communication, progress
         self._joining = joining
         self._servers = ServerRequests(communication, memory)
@@ -114,6 +122,8 @@ class ParameterServerSynchronizer(Synchronizer):
     def close(self) -> None:
         """Give the parameters memory of their own again."""
         self.gradients.close()
+        if self._gradient_changes is not None:
+            self._gradient_changes.close()
 
     @property
     def rank(self) -> int:
@@ -213,11 +223,40 @@ class ParameterServerSynchronizer(Synchronizer):
         if not self.gradients.push_due:  # no push will follow with which the next samples could be requested
             self._answer = self._answer or self._request_samples(prefetch=True)
 
-    async def on_optimizer_step(self, *, skip: bool = False) -> None:
-        """Push, if it is time to, and request the next samples.
+    async def before_optimizer_step(self, *, skip: bool = False, end_run: bool = False) -> None:
+        """Push gradients. The agent's own optimizer then has none, and changes nothing.
 
-        With gradients this is called before the agent's own optimizer step, which then has no gradients and changes
-        nothing. With pseudo-gradients it is called after the step.
+        Raises:
+            UsageError: the script has changed weights that the servers hold.
+        """
+        if self.edits.pop_changed():
+            raise UsageError(
+                f"{self._name}: the script has changed weights since the last step. Servers hold the weights, so the "
+                "change would be lost: load weights before prepare(); to clamp or replace them during training use a "
+                "strategy without servers, such as allreduce()"
+            )
+        if self.trains_locally:
+            return
+        self._diverged |= end_run
+        changed = self._gradient_changes is not None and not skip and self._gradient_changes.found_before_step()
+        if changed and self.rank == 0 and self.size > 1:
+            logger.warning(
+                "the script changes gradients before optimizer.step(). With parameter servers these are the "
+                "gradients of one agent, not their mean: to clip the norm of the whole batch's gradient take "
+                "allreduce()"
+            )
+        await self._push_if_due(skip=skip)
+
+    def restore_gradients(self) -> None:
+        self.gradients.restore_gradients()
+
+    async def on_optimizer_step(self) -> None:
+        """Push pseudo-gradients, if it is time to."""
+        if self.trains_locally:
+            await self._push_if_due(skip=False)
+
+    async def _push_if_due(self, *, skip: bool) -> None:
+        """A batch is trained: push, if it is time to, and request the next samples.
 
         Args:
             skip: if agents make each step together, no agent is to make this one.
@@ -312,7 +351,7 @@ class ParameterServerSynchronizer(Synchronizer):
     def _request_samples(self, prefetch: bool = False) -> Awaitable[bool]:
         idle = self._current_lease is not None and not prefetch
         requests = self._progress.requests()._replace(batch_skipped=False)
-        must_synchronize = self._leaving or self.diverged or any(requests)
+        must_synchronize = self._leaving or self._diverged or any(requests)
         skipped, self._skipped_leases = self._skipped_leases, []
         return self._servers.request_samples(
             self._batch_size,
@@ -404,7 +443,7 @@ class ParameterServerSynchronizer(Synchronizer):
         write_status(
             own,
             requests._replace(checkpoint=requests.checkpoint or (barrier and self._leaving)),
-            diverged=self.diverged or not self.gradients.is_finite,
+            diverged=self._diverged or not self.gradients.is_finite,
         )
         exchanges = [BucketExchange(0, own, mean)]
         if buffers is not None and buffers.copy_in():

@@ -1,0 +1,1 @@
+"""Notices scripts that would train something else than their authors expect."""

@@ -1,0 +1,187 @@
+"""Reports what this agent does in each exchange, so that agents that differ end with an error and not with wrong
+gradients.
+
+The agents compare these reports (:mod:`stretto.communicator.session.step_comparison`). That costs some microseconds per
+step: only a few weights are compared, different ones every 16 steps; all weights are compared after the last batch.
+"""
+
+from __future__ import annotations
+
+import platform
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from functools import cache
+from typing import Any, Final, TypeVar
+from zlib import crc32
+
+import msgspec
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from stretto.communicator.session import FROZEN, StepReport
+from stretto.core.devices import to_cpu
+from stretto.core.round import BACKWARD, DELAYED_BACKWARD
+from stretto.training.position import Position
+from stretto.training.state import TrainingState
+from stretto.training.step import END_OF_TRAINING
+
+T = TypeVar("T")
+STEPS_BETWEEN_CHECKS: Final = 16
+_PARAMETERS_PER_CHECK: Final = 16
+_ELEMENTS_PER_PARAMETER: Final = 1024
+_MAX_CHECKSUMS: Final = 256
+"""The number of checksums in the last report."""
+_INTEGER_DTYPES: Final = {2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+
+def batched(x: Sequence[T], size: int) -> Iterator[Sequence[T]]:
+    """Split a sequence into parts of at most this size."""
+    return (x[at : at + size] for at in range(0, len(x), size))
+
+
+class ConsistencyReporter:
+    """Creates the reports. The communicator calls it at the start of each exchange."""
+
+    def __init__(self, position: Position, state: TrainingState) -> None:
+        self._position, self._state = position, state
+        self._steps_since_report: list[int] = []
+        self._optimizers: list[Optimizer] = []
+        self._reported_once = False
+        self._last_learning_rates: tuple[float, ...] = ()
+        self._weight_checksums: dict[str, int] = {}
+        """Computed right after the last step. Before the next ``backward()`` a script may change weights temporarily,
+        differently on each agent: sharpness-aware minimisation does that."""
+
+    def add_optimizers(self, optimizers: Sequence[Optimizer]) -> None:
+        """Count the steps of these optimizers."""
+        for optimizer in optimizers:
+            optimizer.register_step_post_hook(self._make_step_hook(len(self._steps_since_report)))
+            self._steps_since_report.append(0)
+            self._optimizers.append(optimizer)
+
+    def _make_step_hook(self, index: int) -> Any:
+        def on_step(*_: object) -> None:
+            self._steps_since_report[index] += 1
+            if self._reported_once and self._state.synchronizer.keeps_weights_equal:
+                self._weight_checksums = self._sample_weights()
+                if self._weight_checksums:
+                    self._last_learning_rates = self._learning_rates()
+
+        return on_step
+
+    def batches_trained(self) -> int:
+        """Return how many batches this agent has trained; without ``agent.shard()`` the optimizer steps."""
+        return self._position.batches_drawn or self._position.optimizer_steps
+
+    def __call__(self, call: str, exchange_hash: int) -> StepReport:
+        """Return the report for an exchange.
+
+        Args:
+            call: the name of the call that the script is in, such as ``"backward()"``.
+            exchange_hash: a hash of what is exchanged, and by which strategy.
+        """
+        report, shard = self._describe_step(call, exchange_hash), self._position.data.training_shard
+        loop_ended = shard is not None and shard.lockstep and not shard.in_progress
+        return msgspec.structs.replace(report, loop_ended=True) if loop_ended else report
+
+    def _describe_step(self, call: str, exchange_hash: int) -> StepReport:
+        """Return the report without its last field."""
+        position, synchronizer, steps = self._position, self._state.synchronizer, tuple(self._steps_since_report)
+        self._steps_since_report[:] = [0] * len(steps)
+        checksums, self._weight_checksums, self._reported_once = self._weight_checksums, {}, True
+        if synchronizer.uses_servers:  # (agents are not in step)
+            return StepReport(call, exchange_hash)
+        batches = position.batches_drawn
+        batch, samples_hash = (-1, 0) if batches is None else (batches, crc32(position.data.ledger_checksum.encode()))
+        step = batches if synchronizer.exchanges_between_steps and batches is not None else position.steps
+        if call == END_OF_TRAINING:
+            return StepReport(
+                call,
+                exchange_hash,
+                step,
+                batch,
+                samples_hash,
+                (),
+                self._checksum_all_weights(),
+                self._hash_environment(),
+                self._learning_rates(),
+            )
+        if "exchange" in call or call == BACKWARD:
+            samples_hash ^= position.data.batch_checksum
+        if call == BACKWARD:
+            call = synchronizer.regular_call
+        if call not in (BACKWARD, DELAYED_BACKWARD):
+            return StepReport(call, exchange_hash, step, batch, samples_hash)
+        # (without an optimizer the script changes weights itself)
+        sampled = checksums if steps else self._sample_weights()
+        if not sampled:
+            return StepReport(call, exchange_hash, step, batch, samples_hash, steps)
+        return StepReport(
+            call,
+            exchange_hash,
+            step,
+            batch,
+            samples_hash,
+            steps,
+            sampled,
+            self._hash_environment(),
+            self._last_learning_rates,
+        )
+
+    def _learning_rates(self) -> tuple[float, ...]:
+        return tuple(float(optimizer.param_groups[0].get("lr", 0.0)) for optimizer in self._optimizers)
+
+    def _hash_environment(self) -> int:
+        """Return a hash of what influences rounding: hardware, number of threads, and the version of PyTorch."""
+        devices = {p.device for model in self._state.models for p in model.parameters()}
+        return crc32(
+            f"{_describe_processor()} {torch.get_num_threads()} {sorted(map(_describe_device, devices))}".encode()
+        )
+
+    def _named_parameters(self) -> list[tuple[str, Tensor]]:
+        """Return names and elements of the parameters that must be equal on all agents."""
+        parameters = [
+            ((f"{number}.{name}" if number else name) + FROZEN * (not p.requires_grad), p.detach().reshape(-1))
+            for number, model in enumerate(self._state.models)
+            for name, p in model.named_parameters()
+            if any(models.is_synchronized(p) for models in self._state.exchanged_models)
+        ]
+        return [(name, x) for name, x in parameters if x.numel()]
+
+    def _sample_weights(self) -> dict[str, int]:
+        """Return checksums of a few elements of a few parameters, different ones each time; {} if no check is due."""
+        check, remainder = divmod(self._position.steps, STEPS_BETWEEN_CHECKS)
+        if remainder:
+            return {}
+        parameters, checksums = self._named_parameters(), {}
+        for i in range(min(_PARAMETERS_PER_CHECK, len(parameters))):
+            name, x = parameters[(check * _PARAMETERS_PER_CHECK + i) % len(parameters)]
+            start = check * _ELEMENTS_PER_PARAMETER % len(x)
+            checksums[name] = crc32(to_cpu(x[start : start + _ELEMENTS_PER_PARAMETER]).view(torch.uint8).numpy().data)
+        return checksums
+
+    def _checksum_all_weights(self) -> dict[str, int]:
+        """Return checksums of all parameters. If there are many, each one covers several parameters."""
+        parameters, checksums = self._named_parameters(), {}
+        for group in batched(parameters, -(-len(parameters) // _MAX_CHECKSUMS) or 1):
+            names = [name.removesuffix(FROZEN) for name, _ in group]
+            are_frozen = all(name.endswith(FROZEN) for name, _ in group)
+            name = (names[0] if len(group) == 1 else f"{names[0]} to {names[-1]}") + FROZEN * are_frozen
+            checksums[name] = sum(int(x.view(_INTEGER_DTYPES[x.dtype.itemsize]).sum()) for _, x in group) & 0xFFFFFFFF
+        return checksums
+
+
+@cache
+def _describe_processor() -> str:
+    """Return the version of PyTorch and the type of processor."""
+    with suppress(OSError), open("/proc/cpuinfo") as lines:
+        model = next((line for line in lines if line.startswith("model name")), "")
+        return f"{torch.__version__} {platform.machine()} {torch.backends.cpu.get_cpu_capability()} {model}"
+    return f"{torch.__version__} {platform.machine()} {torch.backends.cpu.get_cpu_capability()}"
+
+
+@cache
+def _describe_device(device: torch.device) -> str:
+    """Return the type of the device."""
+    return torch.cuda.get_device_name(device) if device.type == "cuda" else device.type

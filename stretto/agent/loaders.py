@@ -1,0 +1,224 @@
+"""Creates the loaders that ``agent.shard()`` returns, and lets them call the step."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from functools import partial
+from inspect import unwrap
+from types import FrameType
+from typing import Any
+
+import msgspec
+from torch.optim.swa_utils import update_bn
+
+from stretto.agent.message_exchange import MessageExchange
+from stretto.agent.metrics import StepMeter
+from stretto.data import LeasedShard, LoaderOptions, Shard, ShardedLoader, ShardHandle, describe_loader
+from stretto.data.messages import MessageLoader, MessageShard, MessageStream
+from stretto.errors import UsageError
+from stretto.parameter_server.leases import Lease
+from stretto.parameter_server.samples import DataOptions
+from stretto.training.peers import Peers
+from stretto.training.position import Position
+from stretto.training.servers.synchronizer import ParameterServerSynchronizer
+from stretto.training.state import TrainingState
+from stretto.training.step import Meeting, Step
+
+
+@dataclass(frozen=True, slots=True)
+class ShardOptions:
+    """The arguments of ``agent.shard()``."""
+
+    loader: LoaderOptions
+    epochs: int
+    balance: bool
+    meeting: Meeting
+
+    def matches(self, other: ShardOptions) -> bool:
+        """Whether the other loader has the same data and options, so that it continues this one."""
+        own, others = ((options.balance, options.meeting.every) for options in (self, other))
+        return own == others and self.loader.matches(other.loader)
+
+
+def _is_called_by_update_bn() -> bool:
+    """Whether :func:`torch.optim.swa_utils.update_bn` loops over the data."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and frame.f_globals.get("__name__", "").startswith("stretto."):
+        frame = frame.f_back
+    return frame is not None and frame.f_code is unwrap(update_bn).__code__
+
+
+class Loaders:
+    """The loaders of one agent.
+
+    Attributes:
+        meters: measure the time for loading data.
+    """
+
+    def __init__(self, position: Position, state: TrainingState, peers: Peers, step: Step) -> None:
+        self._position, self._state, self._peers, self._step = position, state, peers, step
+        self._handles: list[tuple[ShardOptions, ShardHandle]] = []
+        self.meters: list[StepMeter] = []
+
+    def shard(self, options: ShardOptions) -> ShardedLoader:
+        """Return a loader. See :meth:`stretto.agent.Agent.shard`."""
+        if self._state.parameter_server is not None and options.balance:
+            raise UsageError(
+                "agent.shard(): with parameter servers faster agents get more samples anyway: leave balance out"
+            )
+        if options.balance and options.loader.whole_batches:
+            raise UsageError(
+                "agent.shard(): balance=True gives faster agents more samples of each batch, but batch_sampler, "
+                "drop_last, batch_size=None, and workers that read a stream keep batches whole: leave balance out"
+            )
+        return ShardedLoader(
+            lambda: self._find_or_create_handle(options),
+            options.loader,
+            options.epochs,
+            lambda: self._iterate_without_training(options),
+        )
+
+    def stream(
+        self,
+        stream: MessageStream,
+        batch_size: int,
+        collate_fn: Callable[[list[Any]], Any] | None,
+        observe: Callable[[Any], None],
+    ) -> MessageLoader:
+        """Return a loader of messages. See :meth:`stretto.agent.Agent.stream`."""
+        loader_options = describe_loader(stream, batch_size, collate_fn=collate_fn)
+        options = ShardOptions(replace(loader_options, shuffle=False), 1, False, Meeting())
+        return MessageLoader(
+            lambda: self._find_or_create_handle(options), options.loader, 1, lambda: iter(stream), observe=observe
+        )
+
+    def _find_or_create_handle(self, options: ShardOptions) -> ShardHandle:
+        """Return the shard for a loader.
+
+        A script may create a loader for each epoch. If it has the same options as an earlier one that is not in use, it
+        continues that one.
+        """
+        for other, handle in self._handles:
+            if handle.loader is None and options.matches(other) and handle.shard.has_length_of(options.loader):
+                self._step.meeting = options.meeting
+                return handle
+        handle = ShardHandle(self._create_shard(options, len(self._handles)))
+        self._handles.append((options, handle))
+        self._step.on_shard_created(handle.shard)
+        return handle
+
+    def _iterate_without_training(self, options: ShardOptions) -> Iterator[Any]:
+        """Yield this agent's part of the data, for loops under ``torch.no_grad()``. It does not affect the training.
+
+        ``update_bn()`` gets all data, so that the statistics that it computes are the same on all agents.
+        """
+        shares: list[float] = []
+        rank, size = (0, 1) if _is_called_by_update_bn() else (self._position.rank, self._position.size)
+        shard = Shard(options.loader, epochs=options.epochs, rank=rank, size=size, on_batch=shares.append)
+        return (batch for batch in shard if shares[-1])
+
+    def rebuild(self) -> None:
+        """Replace the shards if the new strategy assigns samples in another way."""
+        for index, (options, handle) in enumerate(self._handles):
+            shard = handle.shard
+            if (
+                isinstance(shard, LeasedShard)
+                or self._state.parameter_server is not None
+                or shard.manual_commit != self._commits_after_exchange
+            ):
+                handle.replace_shard(self._create_shard(options, index))
+                self._position.on_shard_replaced(index, handle.shard)
+
+    @property
+    def _commits_after_exchange(self) -> bool:
+        """Whether an exchange decides which batches are trained. An agent alone without exchanges commits them
+        itself.
+        """
+        return not self._peers.is_alone or self._state.synchronizer.exchanges_between_steps
+
+    def _create_shard(self, options: ShardOptions, index: int) -> Shard | LeasedShard:
+        """Create the shard for a loader. ``index``: the number of the loader."""
+        parameter_server = self._state.parameter_server
+        if parameter_server is not None:
+            self._step.meeting = options.meeting
+            return self._create_leased_shard(parameter_server, options, index)
+        return self._create_synchronous_shard(options, index)
+
+    def _create_synchronous_shard(self, options: ShardOptions, index: int) -> Shard:
+        """Create a shard for agents that draw their batches together."""
+        position, step = self._position, self._step
+        kind: Callable[..., Shard] = Shard
+        if isinstance(options.loader.dataset, MessageStream):
+            kind = partial(MessageShard, group=MessageExchange(position, self._peers, step))
+        shard: Shard = kind(
+            options.loader,
+            epochs=options.epochs,
+            rank=position.rank,
+            size=position.size,
+            members=position.members,
+            manual_commit=self._commits_after_exchange,
+            on_pass_start=step.before_pass,
+            before_batch=lambda end: step.before_batch(shard, index, end=end),
+            on_batch=lambda share: self._on_batch_drawn(shard, share),
+            on_empty_pass=lambda whole: step.on_epoch_skipped(shard, index, whole=whole),
+            on_left=lambda: step.end_of_run.on_loop_left(shard),
+        )
+        if options.balance:
+            step.balance.add(shard)
+        return shard
+
+    def _on_batch_drawn(self, shard: Shard | LeasedShard, share: float) -> None:
+        self._step.on_batch_drawn(shard, share)
+        for meter in self.meters:
+            # (With parameter servers it would include the time for requesting samples, which counts as waiting.)
+            read_seconds = sum(one.read_seconds for one in self._position.data.shards if isinstance(one, Shard))
+            meter.on_batch_loaded(share, read_seconds)
+
+    def _create_leased_shard(
+        self, parameter_server: ParameterServerSynchronizer, options: ShardOptions, index: int
+    ) -> LeasedShard:
+        """Create a shard whose samples are requested from the parameter servers."""
+        position, step = self._position, self._step
+
+        def on_pass_start() -> None:
+            if any(other.in_progress for other in position.data.shards if other is not shard):
+                raise UsageError(
+                    "with parameter servers a script can loop over one agent.shard() at a time, and another loop has "
+                    "not ended yet: put the data into one dataset, or take a strategy without servers (allreduce)"
+                )
+            step.services.resume()
+            if not shard.closed:
+                step.run(parameter_server.before_epoch())
+
+        def before_leasing() -> None:
+            position.on_leasing_started(shard)
+            batch_size = options.loader.part_size
+            data_options = DataOptions(shard.ledger, batch_size, shard.end_epoch, options.meeting.every)
+            step.run(parameter_server.start_epoch(msgspec.json.encode(data_options), batch_size))
+
+        def on_batch(share: float) -> None:
+            self._on_batch_drawn(shard, share)
+            parameter_server.batch_started(shard.lease_number, share)
+
+        def request_samples(ahead: bool) -> Lease | None:
+            if step.skipped_batches.check_without_exchange():
+                parameter_server.skip_batch()
+            return step.run(parameter_server.next_assignment(ahead))
+
+        shard: LeasedShard = LeasedShard(
+            options.loader,
+            ...,
+            request_samples,
+            before_leasing=before_leasing,
+            return_lease=lambda number: step.run(parameter_server.return_assignment(number)),
+            epochs=options.epochs,
+            rank=position.rank,
+            size=position.size,
+            on_pass_start=on_pass_start,
+            before_batch=lambda end: step.before_batch(shard, index, end=end),
+            on_batch=on_batch,
+            on_empty_pass=lambda whole: step.on_epoch_skipped(shard, index, whole=whole),
+        )
+        return shard

@@ -1,0 +1,139 @@
+"""What code that runs a training loop for the script needs beyond the methods of ``Agent``.
+
+Reinforcement learning (:mod:`stretto.rl`) and the integrations use ``agent.loop``, and no private part of an agent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from stretto.agent.components import AgentComponents
+from stretto.checkpoint.state_dict import Stateful
+from stretto.core import Strategy
+from stretto.training.peers import Peers
+
+
+class Loop:
+    """Does by hand what the loader of ``agent.shard()`` does for a script."""
+
+    def __init__(self, components: AgentComponents) -> None:
+        self._components = components
+        self._position, self._state, self._step = components.position, components.state, components.step
+
+    # What is prepared
+
+    @property
+    def models(self) -> Sequence[nn.Module]:
+        """The models that were given to ``prepare()``."""
+        return self._components.modules
+
+    @property
+    def optimizers(self) -> list[Optimizer]:
+        """The optimizers that were given to ``prepare()``."""
+        return [optimizer for prepared in self._state.prepared for optimizer in prepared.optimizers]
+
+    @property
+    def requested_strategy(self) -> str:
+        """The strategy that ``prepare()`` was given first, as text. It may be ``"auto"``."""
+        return self._state.requested_strategy
+
+    def strategy_of(self, model: nn.Module) -> Strategy:
+        """Return the strategy by which a prepared model is exchanged now."""
+        return next(prepared.strategy for prepared in self._state.prepared if model in prepared.models)
+
+    @property
+    def steps_together(self) -> bool:
+        """Whether there are other agents, and all make each step together with the mean of their gradients."""
+        return not self._components.peers.is_alone and self._state.steps_together
+
+    @property
+    def exchanges_between_steps(self) -> bool:
+        """Whether the strategy exchanges outside of the backward pass, as all do except ``allreduce`` and its kin."""
+        return self._state.synchronizer.exchanges_between_steps
+
+    @property
+    def uses_servers(self) -> bool:
+        """Whether parameter servers hold the weights."""
+        return self._state.synchronizer.uses_servers
+
+    # Steps
+
+    def begin_step(self) -> None:
+        """The next exchange of gradients begins a step. Other agents can join in it."""
+        self._step.begin()
+
+    def extend_step(self) -> None:
+        """The next exchange of gradients belongs to the current step. No agent can join in it."""
+        self._step.extend()
+
+    def count_step(self) -> None:
+        """Count a step that no exchange counts."""
+        self._position.on_step_without_exchange()
+
+    @contextmanager
+    def step_without_exchange(self) -> Iterator[None]:
+        """All agents compute the same step inside the context, and exchange no gradients."""
+        self.count_step()
+        with self._step.accumulate(exchanged_later=False):
+            yield
+
+    def leave_out(self, steps: int) -> None:
+        """Exchange nothing after so many optimizer steps: the others have made them before this agent joined."""
+        self._step.leave_out(steps)
+
+    def fall_behind(self) -> None:
+        """The script passes through a part that the run has finished. Its exchanges are made without the others."""
+        self._position.on_trained_part_reached()
+
+    def catch_up(self) -> None:
+        """The script has reached the place where the run is."""
+        self._position.on_caught_up()
+
+    # Exchanges
+
+    def peers_for(self, call: str) -> Peers:
+        """Return the other agents, for exchanges that all agents make between the same two steps.
+
+        Args:
+            call: what error messages call these exchanges.
+
+        Raises:
+            UsageError: the agents are not in step, because they use parameter servers.
+        """
+        return self._components.peers_for(call)
+
+    @property
+    def has_requests(self) -> bool:
+        """Whether this agent has something to tell the others that only travels with gradients or weights."""
+        return any(self._step.requests())
+
+    def request_full_synchronization(self) -> None:
+        """Let all agents take the mean of all weights soon, if the strategy does not do that by itself."""
+        self._state.synchronizer.request_full_synchronization()
+
+    def common_value(self, buffer: Tensor) -> Tensor | None:
+        """Return the value that all agents had of a model's buffer after the last exchange; None if it has none."""
+        shared = (buffers.shared_tensors() for buffers in self._state.exchanged_buffers)
+        return next((tensors[id(buffer)] for tensors in shared if id(buffer) in tensors), None)
+
+    def mark_buffers_as_common(self) -> None:
+        """Record that the buffers of the models are equal on all agents now."""
+        self._state.mark_buffers_as_common()
+
+    # Checkpoints
+
+    def resume(self) -> bool:
+        """Continue from the newest checkpoint, if there is one. All agents call it before their first step."""
+        return self._components.resume()
+
+    def save_if_due(self) -> None:
+        """Save a checkpoint if it is time. All agents call it between the same two steps."""
+        self._components.save_if_due()
+
+    def keep(self, part: Stateful) -> None:
+        """Save an object in all checkpoints whose state each agent has for itself."""
+        self._state.own_parts.append(part)

@@ -1,0 +1,1 @@
+"""Sets up the exchange of the objects that ``agent.prepare()`` is given."""

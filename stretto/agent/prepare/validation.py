@@ -1,0 +1,188 @@
+"""Checks of the arguments of ``agent.prepare()`` and ``agent.switch()``."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Collection, Iterator, Sequence
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn.parameter import is_lazy
+from torch.optim import Optimizer
+
+from stretto.checkpoint.state_dict import Stateful
+from stretto.codecs import Identity
+from stretto.codecs import PerLayer as PerLayerCodec
+from stretto.collectives import AllReduce
+from stretto.collectives.topologies import Auto, Native
+from stretto.core import Strategy
+from stretto.core.devices import has_data
+from stretto.core.torch_internals import has_step_hooks
+from stretto.data import LeasedShard, Shard
+from stretto.errors import UsageError
+from stretto.parameter_server import ServerOptions
+from stretto.parameter_server.optimizers import OptimizerSpec
+from stretto.strategies.schedules import PerLayer as PerLayerSchedule
+from stretto.training.buckets.parameters import parameter_infos
+from stretto.training.closures import check_closures
+from stretto.training.prepared_models import PreparedModels
+from stretto.training.servers.sparse_embeddings import sparse_parameters
+
+_DTYPES = (torch.float32, torch.float64, torch.float16, torch.bfloat16)
+
+
+def check_arguments(objects: Sequence[Any], buffers: str, prepared: Sequence[nn.Module]) -> None:
+    """Check that these objects can be prepared.
+
+    Args:
+        prepared: the models of earlier calls.
+
+    Raises:
+        UsageError: one of them cannot be prepared. The message names it.
+    """
+    models = [o for o in objects if isinstance(o, nn.Module)]
+    for o in objects:
+        if not isinstance(o, nn.Module | Optimizer | Stateful):
+            raise UsageError(
+                f"prepare() takes models, optimizers and other objects with state_dict() and load_state_dict(), not a "
+                f"{type(o).__name__}"
+            )
+    if not models:
+        raise UsageError("prepare() was given no model")
+    if buffers not in ("mean", "broadcast", "local"):
+        raise UsageError(f"buffers={buffers!r}: use 'mean', 'broadcast' or 'local'")
+    prepared_ids = {id(p) for m in prepared for p in m.parameters()}
+    for model in models:
+        _check_parameters(model, prepared_ids)
+    all_ids = {id(p) for m in models for p in m.parameters()} | prepared_ids
+    for optimizer in (o for o in objects if isinstance(o, Optimizer)):
+        if not has_step_hooks(optimizer):
+            raise UsageError(
+                f"the steps of this {type(optimizer).__name__} cannot be followed, since its __init__() does not call "
+                "that of torch.optim.Optimizer: give prepare() the optimizer that it wraps"
+            )
+        for group in optimizer.param_groups:
+            if any(id(p) not in all_ids for p in group["params"]):
+                raise UsageError(
+                    f"this {type(optimizer).__name__} has parameters of no prepared model, so their gradients would "
+                    "differ between agents: give that model to prepare() too (a single parameter p as "
+                    "torch.nn.ParameterList([p]))"
+                )
+
+
+def _check_parameters(model: nn.Module, prepared_ids: Collection[int]) -> None:
+    for name, p in (*model.named_parameters(), *model.named_buffers()):
+        if is_lazy(p):
+            raise UsageError(f"{name} has no size yet, as in LazyLinear: call the model with a batch before prepare()")
+    for name, p in model.named_parameters():
+        if id(p) in prepared_ids:
+            raise UsageError(
+                f"parameter {name} was prepared before: give models that share a parameter to one prepare() call"
+            )
+        if p.is_meta and not has_data(p):
+            raise UsageError(f"parameter {name} is on meta and has no values: call to_empty() and initialize it first")
+        if p.dtype not in _DTYPES:
+            raise UsageError(f"parameter {name} is {p.dtype}: use float32, float64, float16 or bfloat16")
+
+
+def uses_native_allreduce(strategy: Strategy) -> bool:
+    """Whether the all-reduce of this strategy can be done in shared memory."""
+    exchange = strategy.exchange
+    may_be_native = isinstance(exchange, AllReduce) and isinstance(exchange.topology, Native | Auto)
+    return may_be_native and strategy.codec == Identity()
+
+
+def check_native_allreduce(strategy: Strategy, link: str, size: int) -> None:
+    """Check that the transport has an all-reduce of its own if the strategy asks for it.
+
+    Raises:
+        UsageError: it has none.
+    """
+    exchange = strategy.exchange
+    topology = exchange.topology if isinstance(exchange, AllReduce) else None
+    if isinstance(topology, Native) and link not in ("shm", "c10d") and size > 1:
+        raise UsageError(
+            f"{strategy} asks for the all-reduce of the transport, and the link {link} has none: use the link shm or "
+            "c10d, or another topology"
+        )
+
+
+def check_parameter_patterns(strategy: Strategy, models: Sequence[nn.Module]) -> None:
+    """Check that each pattern of parameter names in the strategy matches a parameter.
+
+    Raises:
+        UsageError: one matches none.
+    """
+    for part in _walk(strategy):
+        if isinstance(part, PerLayerCodec | PerLayerSchedule):
+            part.check(parameter_infos(models).values())
+
+
+def check_devices(strategy: Strategy, models: Sequence[nn.Module]) -> None:
+    """Check that the parameters are in CPU memory if the strategy uses parameter servers.
+
+    Raises:
+        UsageError: one is on another device.
+    """
+    on_device = next(((name, p) for m in models for name, p in m.named_parameters() if p.device.type != "cpu"), None)
+    if on_device is not None and isinstance(strategy.exchange, ServerOptions):
+        raise UsageError(
+            f"{strategy}: parameter {on_device[0]} is on {on_device[1].device}, and servers write parameters in CPU "
+            "memory: use a strategy without parameter servers, such as diloco"
+        )
+
+
+def check_sparse_embeddings(strategy: Strategy, models: Sequence[nn.Module]) -> None:
+    """Check that there are sparse embeddings if the strategy fetches their rows.
+
+    Raises:
+        UsageError: there are none.
+    """
+    exchange = strategy.exchange
+    if isinstance(exchange, ServerOptions) and exchange.lazy and not sparse_parameters(models):
+        raise UsageError(
+            f"{strategy}: no embedding here has sparse=True, so there are no rows to fetch: leave out lazy"
+        )
+
+
+def check_switch(strategy: Strategy, prepared: PreparedModels, shards: Sequence[Shard | LeasedShard]) -> None:
+    """Check that the agents can change to this strategy now.
+
+    Args:
+        shards: those of all loaders.
+
+    Raises:
+        UsageError: they cannot.
+    """
+    uses_servers = isinstance(strategy.exchange, ServerOptions)
+    check_closures(strategy, prepared.optimizers)
+    if uses_servers and strategy.signal == "gradient" and len(prepared.optimizers) != 1:
+        raise UsageError(
+            f"{strategy}: parameter servers can use one optimizer, and prepare() was given {len(prepared.optimizers)}"
+        )
+    if uses_servers and strategy.signal == "gradient":
+        OptimizerSpec.from_optimizer(prepared.optimizers[0])
+    if not uses_servers and sparse_parameters(prepared.models):
+        raise UsageError(
+            f"{strategy}: this model has sparse gradients, which only parameter servers support: use sparse=False"
+        )
+    if (uses_servers or prepared.parameter_server is not None) and not shards:
+        raise UsageError(
+            f"{strategy}: parameter servers can be used only if the data comes from agent.shard(): call it before "
+            "you change the strategy"
+        )
+    for shard in shards if uses_servers else ():
+        if shard.ledger.samples is None:
+            raise UsageError(
+                f"{strategy}: parameter servers cannot be used with an iterable dataset: use a map-style dataset"
+            )
+
+
+def _walk(value: Any) -> Iterator[Any]:
+    """Yield a value and all values inside it."""
+    yield value
+    if dataclasses.is_dataclass(value):
+        value = tuple(getattr(value, field.name) for field in dataclasses.fields(value))
+    for part in value if isinstance(value, tuple) else ():
+        yield from _walk(part)

@@ -1,0 +1,46 @@
+"""Sends the training state to agents that join, and loads it if this agent joins others."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from torch import Tensor
+
+from stretto.agent.saving.checkpointing import RunCheckpointer
+from stretto.checkpoint import packing
+from stretto.core.round import RoundResult
+from stretto.core.torch_internals import hide_writes
+from stretto.training.state import TrainingState
+from stretto.training.step import Step
+
+
+class StateTransfer:
+    """The communicator calls these methods while it waits for an exchange.
+
+    Implements :class:`stretto.communicator.connection.StateProvider`.
+    """
+
+    def __init__(self, state: TrainingState, step: Step, checkpointer: RunCheckpointer) -> None:
+        self._state, self._step, self._checkpointer = state, step, checkpointer
+
+    def snapshot(self, allocate: Callable[[int], Tensor]) -> Tensor:
+        """Return everything that a joining agent needs to continue as this one, as bytes (uint8)."""
+        return packing.pack(self._checkpointer.shared_state(within=True), allocate)
+
+    def load_state(self, memory: Tensor) -> None:
+        """Load the state that another agent's :meth:`snapshot` returned."""
+        state = packing.unpack(memory.clone())  # (the memory is reused, and what loads it may keep views of it)
+        models = self._state.models
+        # This may happen between the forward and the backward pass of another loss. Autograd must not complain that its
+        # inputs have changed: the gradients of this step count nothing here.
+        with hide_writes(x for model in models for x in (*model.parameters(), *model.buffers())):
+            self._step.on_state_received(state)
+        self._checkpointer.join_run(state["run"])
+
+    def on_members_changed(self, result: RoundResult) -> None:
+        """Agents have joined or left in a round that belongs to no training step."""
+        self._step.on_members_changed(result)
+
+    def follow_strategy(self, strategy: str) -> None:
+        """The other agents use this strategy now: change to it at the next full synchronization."""
+        self._state.switch_request.others_use = strategy

@@ -1,1 +1,0 @@
-"""Simulated training loops, one for each kind of strategy."""

@@ -1,0 +1,1 @@
+"""Brings an agent back in step whose script is not where the scripts of the others are."""

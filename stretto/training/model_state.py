@@ -1,0 +1,87 @@
+"""The part of the model state that is equal on all agents: its description, its checksum, and its tensors."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Container, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from stretto.checkpoint.state_dict import local_state_dict, unsaved_buffers
+from stretto.core.devices import to_cpu
+from stretto.training.buckets.parameters import parameter_infos
+
+
+def signature(models: Sequence[nn.Module], optimizers: Sequence[Optimizer], strategy: str, buffers: str) -> str:
+    """Describe what must be equal on all agents, one property per line."""
+    lines = [f"torch {torch.__version__}", f"strategy {strategy}", f"buffers {buffers}"]
+    for i, model in enumerate(models):
+        lines += [
+            f"model {i} {k} {tuple(v.shape)} {v.dtype}" for k, v in model.state_dict().items() if isinstance(v, Tensor)
+        ]
+        lines += [f"model {i} buffer {k} {tuple(b.shape)} {b.dtype}" for k, b in unsaved_buffers(model).items()]
+        lines += [f"model {i} {k} requires_grad={p.requires_grad}" for k, p in model.named_parameters()]
+    lines += [f"optimizer {type(o).__name__} with {[len(g['params']) for g in o.param_groups]}" for o in optimizers]
+    return "\n".join(lines)
+
+
+def trained_parameters(models: Sequence[nn.Module], exchanged: Container[int]) -> str:
+    """List all parameters, one per line, and whether they are trained (``exchanged`` contains their ``id``)."""
+    return "\n".join(
+        f"{p.name} {list(p.shape)} {'trains' if key in exchanged else 'is frozen'}"
+        for key, p in parameter_infos(models).items()
+    )
+
+
+def shared_state_dict(model: nn.Module, shared: Mapping[int, Tensor]) -> dict[str, Any]:
+    """Return the ``state_dict()`` of a model with the values that all agents share.
+
+    Args:
+        shared: tensors that replace parameters and buffers of this agent, by ``id``.
+    """
+    state = dict(model.state_dict())
+    for named_tensors in (model.named_parameters(remove_duplicate=False), model.named_buffers(remove_duplicate=False)):
+        state |= {name: shared[id(x)] for name, x in named_tensors if id(x) in shared and name in state}
+    return state
+
+
+@torch.no_grad()
+def load_unsaved_buffers(model: nn.Module, loaded: Mapping[str, Tensor]) -> None:
+    """Load what :func:`~stretto.checkpoint.state_dict.unsaved_buffers` returned on another agent.
+
+    A buffer that has another size here is left as it is: it is a cache, which grows with the longest input.
+    """
+    for name, b in unsaved_buffers(model).items():
+        if name in loaded and loaded[name].shape == b.shape:
+            b.copy_(loaded[name])
+
+
+def shared_part_state(part: Any, local: bool) -> Any:
+    """Return the state of an optimizer or scheduler, as far as all agents share it.
+
+    Args:
+        local: whether its state differs between agents. Then only the parameter groups of an optimizer are shared.
+    """
+    if not local:
+        return local_state_dict(part)
+    return {"state": {}, "param_groups": part.state_dict()["param_groups"]} if isinstance(part, Optimizer) else None
+
+
+def model_digest(models: Sequence[nn.Module]) -> str:
+    """Return a checksum of all parameters and buffers. It is equal only if every bit is."""
+    checksum = hashlib.blake2b(digest_size=16)
+    for model in models:
+        for name, x in sorted(model.state_dict().items()):
+            checksum.update(name.encode())
+            if isinstance(x, Tensor):
+                checksum.update(to_cpu(x.detach()).contiguous().reshape(-1).view(torch.uint8).numpy().tobytes())
+    return checksum.hexdigest()
+
+
+def model_tensors(models: Sequence[nn.Module], *, unsaved: bool = False) -> list[Tensor]:
+    """Return all weights and buffers. ``unsaved``: also the buffers that are not in ``state_dict()``."""
+    tensors = [x for m in models for x in m.state_dict().values() if isinstance(x, Tensor)]
+    return tensors + [b for m in models if unsaved for b in unsaved_buffers(m).values()]

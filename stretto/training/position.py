@@ -1,0 +1,265 @@
+"""The position of a run: how many steps it has made, which agents take part, and which samples are trained.
+
+Only :class:`Position` changes any of this, and each of its methods is named after the event that causes the change. It
+exchanges nothing. All agents stay at the same position because they see the same events in the same order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+from stretto.core import World
+from stretto.data import Ledger, Shard, ShardTracker
+from stretto.data.shard_tracker import AnyShard
+from stretto.parameter_server.partition import TrainingStatus
+
+
+class Position:
+    """The position of the run, as one agent knows it.
+
+    Args:
+        world: the agents that take part. An agent that joins a training that has begun is not among them yet.
+        uid: the id of this agent.
+        alone: whether this agent trains without any others.
+    """
+
+    def __init__(self, world: World, uid: int, *, alone: bool) -> None:
+        self._world, self._uid, self._alone = world, uid, alone
+        self._rank = world.uids.index(uid) if uid in world.uids else 0
+        self._data = ShardTracker()
+        self._steps = self._optimizer_steps = 0
+        self._last_join_step = -1
+        self._joined = self._catching_up = False
+        self._staleness: dict[int, int] = {}
+
+    # Who takes part
+
+    @property
+    def world(self) -> World:
+        """The agents that take part. It changes between two steps, when agents join or leave."""
+        return self._world
+
+    @property
+    def members(self) -> tuple[int, ...]:
+        """The ids of the agents, in the order of ranks."""
+        return self._world.uids
+
+    @property
+    def rank(self) -> int:
+        return self._rank
+
+    @property
+    def size(self) -> int:
+        return self._world.size
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether this agent has not been let into a training that has begun."""
+        return self._uid not in self._world.uids
+
+    @property
+    def joined(self) -> bool:
+        """Whether this agent has received the state of other agents."""
+        return self._joined
+
+    @property
+    def catching_up(self) -> bool:
+        """Whether this agent has joined, and its script has not reached the place where the other scripts are."""
+        return self._catching_up
+
+    @property
+    def last_join_step(self) -> int:
+        """The step after which an agent joined last; -1 if none has."""
+        return self._last_join_step
+
+    # How far the training is
+
+    @property
+    def steps(self) -> int:
+        """The steps of the run that exchanges have committed."""
+        return self._steps
+
+    @property
+    def script_steps(self) -> int:
+        """What ``agent.steps`` shows. An agent that trains alone may commit nothing, so its batches count instead."""
+        drawn = self._data.batches_drawn if self._alone else None
+        return self._steps if drawn is None else drawn
+
+    @property
+    def optimizer_steps(self) -> int:
+        """The steps that all optimizers of this process have made."""
+        return self._optimizer_steps
+
+    @property
+    def data(self) -> ShardTracker:
+        """The shards of all loaders. Other classes only read them."""
+        return self._data
+
+    @property
+    def batches_drawn(self) -> int | None:
+        """How many batches each agent has drawn; None if the data does not come from ``agent.shard()``."""
+        return self._data.batches_drawn
+
+    @property
+    def last_batch_drawn(self) -> bool:
+        """Whether the last batch of the data was drawn, as far as that is known."""
+        shard = self._data.training_shard
+        return self._data.batches_drawn is not None and shard is not None and shard.is_last_batch
+
+    @property
+    def samples(self) -> int:
+        """The samples that all agents have trained; without ``agent.shard()`` the steps of all agents."""
+        return self._data.samples_trained if self._data.batches_drawn is not None else self._steps * self.size
+
+    @property
+    def staleness(self) -> dict[int, int]:
+        """With parameter servers: how many pushes arrived how many pushes late, until the last synchronization."""
+        return self._staleness
+
+    # The script draws batches and makes steps
+
+    def on_shard_created(self, shard: AnyShard) -> None:
+        """The script has created a loader. If the run has used this loader before, the shard continues from there."""
+        self._data.add(shard)
+
+    def on_shard_replaced(self, index: int, shard: AnyShard) -> None:
+        """A new strategy assigns the samples of the loader with this index in another way."""
+        self._data.replace_shard(index, shard)
+
+    def on_leasing_started(self, shard: AnyShard) -> None:
+        """The parameter servers assign the samples of this shard from now on."""
+        self._data.set_training_shard(shard)
+
+    def on_batch_requested(self, shard: AnyShard, *, end: bool) -> bool:
+        """The script asks a shard for its next batch. ``end``: the shard has none.
+
+        Returns:
+            Whether a new step begins. It does not if the batch is trained together with the last one, as with ``zip``.
+        """
+        return not (shard.lockstep and self._data.continues_step(shard, end=end))
+
+    def on_batch_drawn(self, shard: AnyShard) -> None:
+        """The shard has handed out a batch."""
+        self._data.on_batch_drawn(shard)
+
+    def on_batch_used(self) -> None:
+        """The script trains with the last batch, so it has not drawn the batch for an evaluation."""
+        self._data.on_batch_used()
+
+    def on_pass_ended(self) -> None:
+        """A loop over a shard has reached its end."""
+        self._data.repeats_samples = False
+
+    def on_optimizer_step(self) -> None:
+        """An optimizer has made a step."""
+        self._optimizer_steps += 1
+
+    def on_step_without_exchange(self) -> None:
+        """All agents have made a step that no exchange commits."""
+        self._steps += 1
+
+    # Exchanges end
+
+    def on_round_committed(self, contributors: Collection[int], *, steps: int, pending: int) -> list[Shard]:
+        """An exchange has put batches into the weights of all agents.
+
+        Args:
+            contributors: the ids of the agents whose batches are included. Other batches are assigned again.
+            steps: how many steps of the run this completes.
+            pending: how many of the last batches are not included.
+
+        Returns:
+            The shards that have completed an epoch.
+        """
+        self._steps += steps
+        data, completed = self._data, []
+        data.commit_future(contributors)
+        for shard in data.shards:
+            if isinstance(shard, Shard):
+                epoch = shard.ledger.epoch
+                shard.commit(contributors, keep_pending=pending if shard is data.training_shard else 0)
+                if shard.ledger.epoch > epoch:
+                    completed.append(shard)
+        return completed
+
+    def on_servers_stopped(self, status: TrainingStatus) -> None:
+        """All agents have synchronized with the parameter servers, which know what is trained."""
+        self._staleness = status.staleness
+        if self._data.ledger is not None:
+            assert status.ledger is not None
+            self._data.set_ledger(status.ledger)
+            self._steps = status.ledger.steps
+
+    def on_samples_skipped(self, samples: int) -> None:
+        """The scripts of all agents together have skipped so many of the committed samples."""
+        shard = self._data.training_shard
+        if shard is not None:
+            shard.add_skipped(samples)
+
+    def on_leased_samples_skipped(self, ledger: Ledger, samples: int) -> None:
+        """The scripts have skipped so many of the samples that are trained according to the servers' ``ledger``."""
+        self._data.set_ledger(ledger.add_skipped(samples))
+
+    def on_members_changed(self, world: World, rank: int) -> None:
+        """Agents have joined or left. The remaining samples are divided equally among the new members."""
+        if set(world.uids) - set(self._world.uids):
+            self._last_join_step = self._steps
+        self._world, self._rank = world, rank
+        for shard in self._data.shards:
+            shard.update_members(None, rank, world.size, members=world.uids)
+
+    def on_shares_agreed(self, shard: Shard, shares: Sequence[int]) -> None:
+        """All agents divide each step of the shard in these proportions from now on."""
+        shard.update_members(None, self._rank, self.size, shares, members=self.members)
+
+    def on_first_process_advanced(self, steps: int) -> None:
+        """The first process of this agent, which has the data, is at this step."""
+        self._steps = steps
+
+    # The script is behind the run
+
+    def on_trained_part_reached(self) -> None:
+        """The script passes through a part of the training that the run has finished, such as an earlier epoch."""
+        self._catching_up = self._joined
+
+    def on_caught_up(self) -> None:
+        """The script has reached the place where the run is."""
+        self._catching_up = False
+
+    def on_others_left_loop(self) -> None:
+        """The other agents have left the loop in which this one still trains."""
+        self._catching_up = True
+
+    def on_loop_broken_off(self) -> None:
+        """This agent leaves its loop before the next batch, as the others have."""
+        assert self._data.training_shard is not None
+        self._catching_up = False
+        self._data.training_shard.break_off()
+
+    def on_run_ended(self) -> None:
+        """The other agents have finished, so no loader yields another batch."""
+        for shard in self._data.shards:
+            shard.close()
+
+    # Checkpoints, and agents that join
+
+    def on_saving(self) -> None:
+        """A checkpoint needs the step. An agent that trains alone may commit nothing, so its data tells the step."""
+        if self._alone:
+            self._steps = self._data.batches_trained or self._steps
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the steps and the place in the data, as plain values."""
+        return {"steps": self._steps, **self._data.state_dict()}
+
+    def on_state_loaded(self, state: Mapping[str, Any], *, join: bool, renamed: Mapping[int, int] | None) -> None:
+        """The run is resumed or joined at the position that :meth:`state_dict` returned.
+
+        Args:
+            join: whether this agent joins the agents that the state comes from.
+            renamed: the present id of each former agent, if a run is resumed with the same number of agents.
+        """
+        self._joined |= join
+        self._steps = state["steps"]
+        self._data.load_state_dict(state, join=join, renamed=renamed)

@@ -1,0 +1,499 @@
+"""One training step, from top to bottom.
+
+The script owns the loop. Its loader, its backward pass and its optimizer call :class:`Step`::
+
+    for x, y in agent.shard(dataset):    # before_pass(); then before_batch() and on_batch_drawn() for each batch
+        loss(model(x), y).backward()     # send_bucket() for each bucket, on_gradients_averaged(), after_backward()
+        optimizer.step()                 # before_optimizer_step(), after_optimizer_step()
+
+The strategy decides where the exchange is. ``allreduce`` averages gradients during the backward pass. ``delayed``
+starts its exchange at the end of the backward pass. Parameter servers get the gradients before the optimizer step.
+Strategies with local steps average weights after the optimizer step.
+
+When an exchange has ended, all agents know whose batches it included. Each agent then commits these batches, and adopts
+the new members if agents have joined or left. Only the first exchange of a step is a *barrier*, where agents can join.
+
+:class:`Step` orders the calls, and remembers only what the script has done in the current step. The position of the
+run belongs to :class:`~stretto.training.position.Position`, and the models to
+:class:`~stretto.training.state.TrainingState`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Coroutine, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from typing import Any, Final, Protocol, TypeVar
+
+import msgspec
+from torch import Tensor
+from torch.optim import Optimizer
+
+from stretto.core.event_log import EventLog
+from stretto.core.logging import logger
+from stretto.core.round import RoundResult
+from stretto.data import unsharded_loader_warning
+from stretto.data.shard_tracker import AnyShard
+from stretto.errors import Diverged
+from stretto.parameter_server.partition import TrainingStatus
+from stretto.training.balance import Balance
+from stretto.training.blocking import run_blocking
+from stretto.training.buckets.bucket import Bucket, Requests
+from stretto.training.catching_up.end_of_run import EndOfRun
+from stretto.training.catching_up.skipped_batches import SkippedBatches
+from stretto.training.catching_up.skipped_epochs import SkippedEpochs
+from stretto.training.closures import Closure, average_loss, with_first_evaluation
+from stretto.training.gradient_weight import GradientWeight
+from stretto.training.local.weighted_step import WeightedStep
+from stretto.training.peers import Peers
+from stretto.training.position import Position
+from stretto.training.prepared_models import PreparedModels
+from stretto.training.state import TrainingState
+
+T = TypeVar("T")
+END_OF_TRAINING: Final = "the end of the training"
+"""The name of the exchange in which all weights are compared."""
+
+
+class Services(Protocol):
+    """Checkpoints and changes of the strategy, which need a real process.
+
+    :class:`stretto.agent.components.AgentComponents` passes each call to the method of the same name in
+    :mod:`stretto.agent.saving.checkpointing` or :mod:`stretto.agent.switching.switcher`.
+    """
+
+    @property
+    def saves_checkpoints(self) -> bool: ...
+    @property
+    def checkpoint_is_due(self) -> bool: ...
+    def checkpoint_is_worthwhile(self) -> bool: ...
+    def resume(self) -> bool: ...
+    def on_checkpoint_announced(self) -> None: ...
+    def save_if_due(self) -> None: ...
+    def add_last_checkpoint(self, error: Diverged) -> Diverged: ...
+    def switch_if_due(self) -> None: ...
+    def exchange_new_parameters(self, prepared: PreparedModels) -> None: ...
+
+
+@dataclass(frozen=True, slots=True)
+class Meeting:
+    """The script's function that all agents call together each time ``every`` more samples are trained; never if 0."""
+
+    every: int = 0
+    callback: Callable[[], object] = lambda: None
+
+    def call_if_due(self, before: int, after: int) -> None:
+        """Call the function if due, given how many samples were trained at the last synchronization and are now."""
+        if self.every and after // self.every > before // self.every:
+            self.callback()
+
+
+class Step:
+    """The training step of one agent. It is also the :class:`~stretto.training.interface.Progress` of synchronizers.
+
+    Attributes:
+        services: checkpoints, and changes of the strategy.
+        weight: the weight of the current batch in the mean over agents.
+        balance: gives faster agents more samples.
+        skipped_batches: deals with batches for which the script calls no ``backward()``.
+        skipped_epochs: undoes what a resumed script does after epochs that are already trained.
+        end_of_run: ends the data if the other agents have finished without this one.
+        meeting: with parameter servers: what the script wants to do when the agents synchronize.
+    """
+
+    def __init__(
+        self, position: Position, state: TrainingState, peers: Peers, services: Services, event_log: EventLog
+    ) -> None:
+        self._position, self._state, self._peers, self.services = position, state, peers, services
+        self.weight = GradientWeight(state)
+        self.balance = Balance(position, peers, event_log)
+        self.skipped_batches = SkippedBatches(position, state, peers)
+        self.skipped_epochs = SkippedEpochs(position, state)
+        self.end_of_run = EndOfRun(position, state)
+        self.meeting = Meeting()
+        self._exchanged: list[int] = []
+        """The ``prepare()`` calls whose gradients were exchanged since the batch was drawn, in this order."""
+        self._next_is_barrier, self._is_barrier = True, False
+        self._is_accumulating = self._has_accumulated = self._in_closure = self._has_new_parameters = False
+        self._weighted_step = WeightedStep()
+        self._hidden_gradients: list[tuple[Tensor, Tensor]] = []
+        self._steps_left_out = self._last_compared_step = 0
+        self._has_checked_sharding = False
+
+    # 1. The loader
+
+    def on_shard_created(self, shard: AnyShard) -> None:
+        """The script has created a loader. From now on a step begins when a batch is drawn."""
+        self._position.on_shard_created(shard)
+        self._next_is_barrier &= self._position.batches_drawn is not None
+
+    def before_pass(self) -> None:
+        """The script begins a loop over a loader."""
+        self.services.resume()
+        self.end_of_run.before_pass()
+
+    def before_batch(self, shard: AnyShard, loader: int, *, end: bool) -> None:
+        """The script asks for the next batch of the loader with this index. ``end``: there is none."""
+        self.skipped_epochs.end()
+        if self._position.on_batch_requested(shard, end=end):
+            synchronizer = self._state.synchronizer
+            if synchronizer.exchanges_between_steps:
+                self.run(synchronizer.before_batch(end and shard is self._position.data.training_shard))
+            self._between_steps()
+        if end:
+            self.weight.end_pass()
+            self._position.on_pass_ended()
+            self._state.recorded_means.on_epoch_end(f"{loader}.{shard.epochs_after_pass}")
+
+    def _between_steps(self) -> None:
+        """The last batch is trained, and the next one is not drawn yet."""
+        if self.end_of_run.before_batch():
+            return
+        self.skipped_batches.before_batch(self._exchanged)
+        self._exchanged.clear()
+        if self.settled:
+            self.skipped_batches.report_if_announced()
+        self.services.switch_if_due()  # (before the comparison: a switch also exchanges newly trained parameters)
+        self._compare_final_weights()
+        self.services.save_if_due()
+
+    def _compare_final_weights(self) -> None:
+        """After the last batch: check once that all agents have the same weights, if the strategy keeps them equal.
+
+        An agent that has joined with the last batch does not know that it was the last one. Then nobody checks.
+        """
+        position = self._position
+        if not position.last_batch_drawn or position.steps in (self._last_compared_step, position.last_join_step):
+            return
+        if self._peers.is_connected and self.settled and not self._state.synchronizer.uses_servers:
+            self._last_compared_step = position.steps
+            self._peers.mean([0.0], END_OF_TRAINING)  # (the report of this call has the checksums)
+
+    def on_batch_drawn(self, shard: AnyShard, share: float) -> None:
+        """The loader hands out a batch. ``share``: its size, relative to an equal part of the step."""
+        self._state.recorded_means.on_batch_drawn()
+        self._position.on_batch_drawn(shard)
+        self.begin()
+        if shard.lockstep:  # (parameter servers weigh what is pushed to them)
+            self.weight.set(share)
+            self.balance.on_batch_drawn(shard, share)
+
+    def begin(self) -> None:
+        """A step begins: its first exchange is a barrier."""
+        self._next_is_barrier, self._has_accumulated = True, False
+        if not self._state.has_optimizers:  # (no optimizer step will tell)
+            self._position.on_batch_used()
+
+    def on_epoch_skipped(self, shard: AnyShard, loader: int, *, whole: bool) -> None:
+        """A loop yields no batches, because the run has trained its epochs. See :meth:`SkippedEpochs.begin`."""
+        self.skipped_epochs.begin(whole)
+        self._state.recorded_means.on_epoch_skipped(f"{loader}.{shard.epochs_after_pass}", whole=whole)
+
+    # 2. The backward pass
+
+    @contextmanager
+    def accumulate(self, *, exchanged_later: bool = True) -> Iterator[None]:
+        """Only accumulate gradients inside the context.
+
+        Args:
+            exchanged_later: False for a backward pass that is not for training.
+        """
+        if exchanged_later:
+            self._has_accumulated = True
+            self.weight.on_gradients_accumulated()
+            self._position.on_batch_used()
+        before, self._is_accumulating = self._is_accumulating, True
+        synchronizers = [prepared.synchronizer for prepared in self._state.prepared]
+        backward_ran = [synchronizer.backward_ran for synchronizer in synchronizers]
+        try:
+            with ExitStack() as stack:
+                for synchronizer in synchronizers:
+                    stack.enter_context(synchronizer.accumulate())
+                yield
+        finally:
+            self._is_accumulating = before
+            if not exchanged_later:
+                for synchronizer, ran in zip(synchronizers, backward_ran, strict=True):
+                    synchronizer.backward_ran = ran
+
+    def release(self) -> None:
+        """Exchange the accumulated gradients without another backward pass."""
+        for prepared in self._state.prepared:
+            prepared.synchronizer.release()
+
+    def send_bucket(
+        self, prepared: PreparedModels, index: int, count: int, bucket: Bucket
+    ) -> Callable[[], RoundResult | None]:
+        """Start to average one of ``count`` buckets of gradients, and return a function that waits for the mean."""
+        if index == 0:
+            self._exchanged.append(prepared.index)
+            self.on_gradients_sent(prepared)
+            self._is_barrier = self._next_is_barrier
+            self._next_is_barrier = self._position.batches_drawn is None and not self._in_closure
+        prepared.nonfinite_check.before_send(index, bucket)
+        wait = self._peers.all_reduce_bucket(prepared.index, index, count, bucket, barrier=self._is_barrier)
+
+        def wait_and_check() -> RoundResult | None:
+            result = wait()
+            prepared.nonfinite_check.after_receive(index, bucket)
+            return result
+
+        return wait_and_check
+
+    def on_gradients_sent(self, prepared: PreparedModels) -> None:
+        """The gradients of a backward pass are about to be sent, with all that were accumulated before."""
+        prepared.gradient_exchanges += not self._peers.is_alone
+        self.weight.on_gradients_sent()
+        self._position.on_batch_used()
+
+    def on_gradients_averaged(self, result: RoundResult, requests: Requests) -> None:
+        """The means of all buckets have arrived. The first exchange of a step commits its batch."""
+        self._has_new_parameters = requests.parameters_changed
+        if result.not_in_world:
+            if result.others_finished:
+                self.end_of_run.on_loop_ended()
+            return
+        if result.others_finished:
+            self.end_of_run.on_others_finished(trains=True)
+        self._record_requests(requests)
+        if self._is_barrier:
+            self.commit(result, steps=1, pending=0)
+        else:
+            self.on_members_changed(result)
+
+    def after_backward(self, prepared: PreparedModels) -> None:
+        """Each ``.grad`` is the mean over agents. Parameters that had their first gradient are exchanged now."""
+        if self._has_new_parameters:
+            self._has_new_parameters = False
+            self.services.exchange_new_parameters(prepared)
+
+    def exchange_remaining_gradients(self, prepared: PreparedModels, exchanged: Collection[int]) -> None:
+        """Exchange the gradients of all parameters whose ``id`` is not in ``exchanged``, as a part of this step."""
+        gradients = [(p, p.grad) for key, p in prepared.models.exchanged.items() if key in exchanged]
+        for p, _ in gradients:
+            p.grad = None
+        self.extend()
+        prepared.synchronizer.release()
+        self._exchanged.pop()
+        for p, gradient in gradients:
+            p.grad = gradient
+
+    def extend(self) -> None:
+        """The next exchange belongs to the current step, so it is no barrier."""
+        self._next_is_barrier = False
+
+    # 3. The optimizer step
+
+    def before_optimizer_step(
+        self, prepared: PreparedModels, optimizer: Optimizer, closure: Closure | None
+    ) -> Closure | None:
+        """An optimizer is about to make a step. Returns the closure that it is to call in place of ``closure``."""
+        if closure is None:
+            self._exchange_own_gradients(prepared, optimizer)
+        else:
+            closure = with_first_evaluation(optimizer, self._with_mean_loss(prepared, closure))
+        synchronizer, check = prepared.synchronizer, prepared.nonfinite_check
+        nonfinite = check.check_before_step(
+            optimizer, averaged=synchronizer.averages_gradients, alone=self._peers.is_alone
+        )
+        if nonfinite and check.rule == "skip":
+            self._hide_gradients(optimizer)
+        if synchronizer.edits is not None:
+            synchronizer.edits.compare()
+        self._weighted_step.begin(optimizer, self.weight.step_share if synchronizer.trains_locally else 1.0)
+        if optimizer is prepared.optimizers[-1]:
+            self._position.on_batch_used()
+            if synchronizer.exchanges_between_steps:
+                skip, end_run = nonfinite and check.rule != "warn", nonfinite and check.rule == "raise"
+                self.run(synchronizer.before_optimizer_step(skip=skip, end_run=end_run))
+        return closure
+
+    def _exchange_own_gradients(self, prepared: PreparedModels, optimizer: Optimizer) -> None:
+        """Average gradients that the script has computed without ``backward()``."""
+        synchronizer = prepared.synchronizer
+        if synchronizer.backward_ran or self._is_accumulating or self._peers.is_alone:
+            return
+        if not any(p.requires_grad and p.grad is not None for group in optimizer.param_groups for p in group["params"]):
+            return
+        if synchronizer.averages_gradients:
+            synchronizer.release()
+        else:
+            synchronizer.backward_ran = True  # (the batch is trained, though without a backward pass)
+
+    def _with_mean_loss(self, prepared: PreparedModels, closure: Closure) -> Closure:
+        """Return a closure that returns the mean loss over agents, if all agents call it at the same time."""
+
+        def evaluate() -> Any:
+            self._in_closure = True  # (all exchanges belong to one step, however often the closure is called)
+            loss = closure()
+            return average_loss(loss, self.weight.value, self._peers) if prepared.synchronizer.synchronous else loss
+
+        return evaluate
+
+    def _hide_gradients(self, optimizer: Optimizer) -> None:
+        """Set all gradients to None for this step. Then the optimizer changes neither weights nor its state."""
+        for p in (p for group in optimizer.param_groups for p in group["params"]):
+            if p.grad is not None:
+                self._hidden_gradients.append((p, p.grad))
+                p.grad = None
+
+    def after_optimizer_step(self, prepared: PreparedModels, optimizer: Optimizer) -> None:
+        """An optimizer has made a step. The last optimizer of a ``prepare()`` call ends the training step."""
+        self._position.on_optimizer_step()
+        self._weighted_step.end()
+        for p, gradient in self._hidden_gradients:
+            p.grad = gradient
+        self._hidden_gradients.clear()
+        if optimizer is prepared.optimizers[-1]:
+            self._end()
+        if prepared.synchronizer.edits is not None:
+            prepared.synchronizer.edits.record()
+
+    def _end(self) -> None:
+        """End the step. Strategies with local steps exchange weights here, if their schedule says so."""
+        self.weight.end_step()
+        self._next_is_barrier |= self._in_closure and self._position.batches_drawn is None
+        self._in_closure = self._has_accumulated = False
+        synchronizer = self._state.synchronizer
+        synchronizer.restore_gradients()
+        if self._steps_left_out:
+            self._steps_left_out -= 1
+        elif synchronizer.exchanges_between_steps:
+            self.run(synchronizer.on_optimizer_step())
+        if self._position.batches_drawn is None:  # (no loader will do that)
+            self.services.switch_if_due()
+
+    def leave_out(self, steps: int) -> None:
+        """Exchange nothing after so many optimizer steps: the others have made them before this agent joined."""
+        self._steps_left_out = steps
+
+    # 4. Any exchange: what it carries, and what follows from it
+
+    def requests(self) -> Requests:
+        """Return what this agent asks of the others in the next exchange."""
+        return Requests(
+            checkpoint=self.services.checkpoint_is_due,
+            join=self._peers.agent_waiting_to_join,
+            switch=self._state.switch_request.needed or self._state.waits_for_new_layout,
+            batch_skipped=self.skipped_batches.has_unreported,
+        )
+
+    def _record_requests(self, requests: Requests) -> None:
+        """Record what any agent has asked for. All agents learn it in the same exchange."""
+        if requests.checkpoint:
+            self.services.on_checkpoint_announced()
+        if requests.switch:
+            self._state.switch_request.announce()
+        if requests.batch_skipped:
+            self.skipped_batches.on_announced()
+
+    def on_weights_exchanged(self, result: RoundResult, requests: Requests, *, pending: int) -> None:
+        """Weights or delayed gradients were exchanged. They include all batches but the last ``pending`` ones."""
+        if result.not_in_world:
+            return
+        self._record_requests(requests)
+        drawn = self._position.batches_drawn
+        self.commit(result, steps=1 if drawn is None else drawn - pending - self._position.steps, pending=pending)
+
+    def commit(self, result: RoundResult, *, steps: int, pending: int) -> None:
+        """Record that an exchange has completed so many steps, with all batches but the last ``pending`` ones."""
+        self._warn_if_unsharded()
+        completed = self._position.on_round_committed(result.contributors, steps=steps, pending=pending)
+        self.on_members_changed(result)
+        for shard in completed:
+            self.balance.on_epoch_completed(shard)
+
+    def _warn_if_unsharded(self) -> None:
+        """After the first step: warn if the script seems to give the same samples to all agents."""
+        position, checked, self._has_checked_sharding = self._position, self._has_checked_sharding, True
+        if not checked and position.batches_drawn is None and position.rank == 0 and position.size > 1:
+            warning = unsharded_loader_warning(position.size)
+            if warning:
+                logger.info(warning)
+
+    def on_servers_stopped(self, result: RoundResult, status: bytes, requests: Requests) -> None:
+        """All agents have synchronized with the parameter servers, which report what is trained."""
+        self._record_requests(requests)
+        before = self._position.data.ledger
+        self._position.on_servers_stopped(msgspec.json.decode(status, type=TrainingStatus))
+        after = self._position.data.ledger
+        if after is not None and requests.batch_skipped:
+            self.skipped_batches.report_leased(after)
+        self.on_members_changed(result)
+        if before is not None and after is not None:
+            self.meeting.call_if_due(before.trained_samples, after.trained_samples)
+
+    def on_members_changed(self, result: RoundResult | None) -> None:
+        """Adopt the new members if the exchange has ended with other ones. They may change again meanwhile."""
+        while result is not None and result.world is not None:
+            if result.others_finished:
+                self.on_others_finished()
+            self._position.on_members_changed(result.world, result.rank)
+            result = self._peers.enter_world()
+
+    def on_others_finished(self) -> None:
+        """The other agents have left the run. Weights that the exchange has averaged are not used yet."""
+        self.end_of_run.on_others_finished(trains=self._state.synchronizer.trains_locally)
+
+    def on_state_received(self, state: dict[str, Any]) -> None:
+        """This agent joins in the middle of a step, and continues from the state of another one."""
+        self._state.load_shared_state(state, join=True)
+        self.weight.ignore_current_step(until_next_batch=self._position.batches_drawn is not None)
+        self.skipped_batches.forget_current_batch()
+
+    # For the script's own calls, and for synchronizers
+
+    def run(self, exchange: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine of a synchronizer to its end.
+
+        Raises:
+            Diverged: weights are not finite. The message names the last checkpoint.
+        """
+        try:
+            return run_blocking(exchange)
+        except Diverged as e:
+            raise self.services.add_last_checkpoint(e) from None
+
+    def synchronize(self) -> None:
+        """Give all agents the same weights now."""
+        self.run(self._state.synchronizer.synchronize())
+
+    def wait_for_exchange(self) -> None:
+        """Wait for the exchange in the background, if there is one. Only one exchange can run at a time."""
+        if self._state.synchronizer.exchanges_between_steps:
+            self.run(self._state.synchronizer.wait_for_exchange())
+
+    @property
+    def settled(self) -> bool:
+        """Whether, between two steps, all agents have equal weights and no exchange is in progress."""
+        return not self._has_accumulated and self._state.synchronizer.in_sync
+
+    @property
+    def is_accumulating(self) -> bool:
+        """Whether ``backward()`` only accumulates gradients now."""
+        return self._is_accumulating
+
+    @property
+    def rank(self) -> int:
+        return self._position.rank
+
+    @property
+    def size(self) -> int:
+        return self._position.size
+
+    @property
+    def batches_drawn(self) -> int | None:
+        return self._position.batches_drawn
+
+    @property
+    def last_batch_drawn(self) -> bool:
+        return self._position.last_batch_drawn
+
+    @property
+    def switch_pending(self) -> bool:
+        """Whether the strategy is about to change, or this agent has missed a change."""
+        return self._state.switch_request.is_pending
+
+    @property
+    def saves_checkpoints(self) -> bool:
+        return self.services.saves_checkpoints
