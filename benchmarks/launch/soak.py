@@ -41,7 +41,7 @@ class Soak:
         self._hosts, self._dice = hosts, random.Random(seed)
         self._output = hosts.folder / "launcher.log"
         epoch_seconds = tally.SAMPLES / tally.BATCH_SIZE / len(HOSTS) * tally.STEP_SECONDS
-        epochs = round(60 * minutes / epoch_seconds) + 2  # faults make it take longer
+        epochs = round(0.85 * 60 * minutes / epoch_seconds) + 2  # faults take the rest of the time
         shutil.copy(tally.__file__, hosts.work("laptop"))
         options = ("--hosts", ",".join(HOSTS), "--folder", "~/work", "--copy", "--checkpoint", "checkpoints")
         self._launcher = hosts.stretto("laptop", "run", *options, "tally.py", str(epochs), output=self._output)
@@ -133,6 +133,8 @@ def main(minutes: int, seed: int) -> None:
         _wait_for_all_agents(hosts)
         began = time.monotonic()
         for minute in range(minutes):
+            if any(folder.glob("*/work/result.json")):
+                break
             memory, step = _memory(hosts), (hosts.work(HOSTS[0]) / "step").read_text().split()[0]
             click.echo(f"{(time.monotonic() - began) / 60:5.1f} min  step {step:>6}  {memory}; then {soak.suffer()}")
             time.sleep(max(0.0, began + 60 * (minute + 1) - time.monotonic()))

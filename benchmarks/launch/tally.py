@@ -21,10 +21,10 @@ import torch
 
 import stretto
 
-SAMPLES: Final = 600
-BATCH_SIZE: Final = 4
+SAMPLES: Final = 150
+BATCH_SIZE: Final = 1
 STEP_SECONDS: Final = 0.2
-_CELLS: Final = 4
+_CELLS: Final = 3
 
 
 def main(epochs: int) -> None:
