@@ -190,7 +190,7 @@ def test_ssh(tmp_path: Path) -> None:
     Path("/run/sshd").mkdir(exist_ok=True)
     (tmp_path / "config").write_text(
         f"Port {port}\nListenAddress 127.0.0.1\nHostKey {tmp_path}/host\nAuthorizedKeysFile {tmp_path}/own.pub\n"
-        "StrictModes no\nUsePAM no\nPermitRootLogin yes\n"
+        f"StrictModes no\nUsePAM no\nPermitRootLogin yes\nSetEnv XDG_STATE_HOME={tmp_path}/state\n"
     )
     shell = (
         f"ssh -p {port} -i {tmp_path}/own -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null -o LogLevel=ERROR"

@@ -19,7 +19,7 @@ from benchmarks.launch.ssh_hosts import SshHosts, why_unavailable
 pytestmark = [pytest.mark.proof, pytest.mark.network]
 
 PATIENCE = 240
-EPOCHS = "30"
+EPOCHS = "20"
 PORTS = "29400-29409"
 
 

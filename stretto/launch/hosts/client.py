@@ -12,7 +12,7 @@ from typing import Final, Self
 from stretto.launch.hosts.requests import Follow, Update
 from stretto.launch.hosts.run import HostStatus, Message, Run
 from stretto.launch.hosts.run_folder import RunFolder, Stream
-from stretto.launch.hosts.ssh import HostError, Session
+from stretto.launch.hosts.ssh import HostError, Session, check_command
 
 _POLL_SECONDS: Final = 0.25
 _RETRY_SECONDS: Final = 3.0
@@ -74,6 +74,7 @@ class RunClient:
         self._threads: list[threading.Thread] = []
 
     def __enter__(self) -> Self:
+        check_command(self._ssh or self.run.ssh)
         self._save()
         self.update(self.run)
         return self

@@ -95,10 +95,8 @@ def describe_tie(run: Run, *, is_attached: bool) -> str | None:
     if len(run.hosts) != 2 or not all(host.agents for host in run.hosts):
         return None
     first, second = run.hosts
-    if (run.job.options.min_agents or run.size) <= second.agents:
+    if second.agents > first.agents or (run.job.options.min_agents or run.size) <= second.agents:
         return "if the two hosts lose each other, both train alone; when they meet again, the work of one is dropped"
-    if second.agents > first.agents:
-        first, second = second, first
     unless = " unless this command is attached" if is_attached and is_further_machine(run) else ""
     return (
         f"if {first.name} is lost, {second.name} waits for it{unless}; a third machine breaks the tie, even without "

@@ -17,14 +17,16 @@ from typing import Final, Self, TypeVar
 import msgspec
 
 from stretto.errors import NetworkError, UsageError
-from stretto.launch.hosts.requests import Answer, Problem, Request
+from stretto.launch.hosts.requests import Answer, Problem, Request, Update
 from stretto.launch.hosts.run import Host, Run
 from stretto.launch.hosts.run_folder import RunFolder
 
 _OPTIONS: Final = ("-T", "-o", "BatchMode=yes", "-o", "ConnectTimeout=8")
 """Nobody is there to type a password when a host returns at night. Options of the user come first, so they count."""
-_FIRST_ANSWER_SECONDS: Final = 60.0
-_ANSWER_SECONDS: Final = 10.0
+_ANSWER_SECONDS: Final = 60.0
+"""Python may start from a slow network disk, and names may take long to resolve."""
+_UPDATE_SECONDS: Final = 10.0
+"""A host that is being followed counts as unreachable after this time."""
 _NO_FOLDER: Final = 91
 _NO_PYTHON: Final = 92
 _SSH_FAILED: Final = 255
@@ -52,7 +54,7 @@ class Session:
     """
 
     def __init__(self, ssh: str | None, host: Host) -> None:
-        self._host, self._timeout = host, _FIRST_ANSWER_SECONDS
+        self._host, self._timeout = host, _ANSWER_SECONDS
         python = _quote(host.python)
         script = (
             f"cd {_quote(host.folder)} || exit {_NO_FOLDER}; command -v {python} >/dev/null || exit {_NO_PYTHON}; "
@@ -110,7 +112,8 @@ class Session:
         if isinstance(answer, Problem):
             raise HostError(self._host.name, answer.reason)
         assert isinstance(answer, expected)
-        self._timeout = _ANSWER_SECONDS
+        if isinstance(answer, Update):
+            self._timeout = _UPDATE_SECONDS
         return answer
 
     def _transfer(self, unsent: bytes) -> bytes:
@@ -152,6 +155,18 @@ class Session:
         return _explain(host.name, code, errors)
 
 
+def check_command(ssh: str) -> list[str]:
+    """Return the words of an ssh command.
+
+    Raises:
+        UsageError: it is empty, or a quote is not closed.
+    """
+    with contextlib.suppress(ValueError):
+        if words := shlex.split(ssh):
+            return words
+    raise UsageError('--ssh is no command; write it as for a shell, such as --ssh "ssh -p 2222"')
+
+
 def run_script(ssh: str, name: str, script: str) -> bytes:
     """Run a shell script on a host, and return what it prints.
 
@@ -163,7 +178,7 @@ def run_script(ssh: str, name: str, script: str) -> bytes:
             _command(ssh, name, script),
             stdin=subprocess.DEVNULL,
             capture_output=True,
-            timeout=_FIRST_ANSWER_SECONDS,
+            timeout=_ANSWER_SECONDS,
             check=False,
         )
     except (OSError, subprocess.TimeoutExpired) as e:
@@ -182,21 +197,24 @@ def resolve_alias(ssh: str, name: str) -> str:
     return name.rpartition("@")[2]
 
 
-def copy_folder(ssh: str, host: Host, excluded: str | None) -> None:
+def copy_folder(ssh: str, host: Host, checkpoint: str | None) -> None:
     """Copy the working folder to a host, without what ``.gitignore`` names. Nothing is deleted there.
 
     Args:
-        excluded: a further folder that is not copied.
+        checkpoint: the place of the checkpoints, which is not copied.
 
     Raises:
-        UsageError: this machine has no rsync.
+        UsageError: this machine has no rsync, or the working folder is no project.
         HostError: the copy fails.
     """
     if shutil.which("rsync") is None:
         raise UsageError("--copy needs rsync on this machine and on the hosts; install it")
+    if Path.home().resolve().is_relative_to(Path.cwd()):
+        raise UsageError(f"--copy would copy all of {Path.cwd()}, with your keys; run it in the folder of the project")
     script = f"mkdir -p {_quote(host.folder)} && cd {_quote(host.folder)} && echo && pwd"
     folder = os.fsdecode(run_script(ssh, host.name, script).splitlines()[-1])
-    files, skipped = _files_known_to_git(), f"{os.path.relpath(excluded)}/" if excluded else ".git/"
+    files = _files_known_to_git()
+    skipped = f"{os.path.relpath(checkpoint)}/" if checkpoint and "://" not in checkpoint else ".git/"
     selection = ["--filter=:- .gitignore"]
     if files:
         files = [name for name in files if os.path.lexists(name) and not name.startswith(os.fsencode(skipped))]
@@ -231,11 +249,11 @@ def _explain(name: str, code: int, errors: str) -> HostError:
 
 
 def _is_openssh(ssh: str) -> bool:
-    return Path(shlex.split(ssh)[0]).name == "ssh"
+    return Path(check_command(ssh)[0]).name == "ssh"
 
 
 def _ssh(ssh: str) -> list[str]:
-    return [*shlex.split(ssh), *(_OPTIONS if _is_openssh(ssh) else ())]
+    return [*check_command(ssh), *(_OPTIONS if _is_openssh(ssh) else ())]
 
 
 def _command(ssh: str, name: str, script: str) -> list[str]:

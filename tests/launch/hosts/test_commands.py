@@ -134,3 +134,27 @@ def test_a_new_run_replaces_an_interrupted_one_with_the_same_checkpoints(project
     (project.folder / "end").touch()
     assert project.stretto(*arguments, "train.py")[0] == 0
     assert "continues it" in project.stretto("status", name)[1]
+
+
+@pytest.mark.proof
+def test_a_host_that_shuts_down_does_not_end_the_run(project: Project) -> None:
+    assert project.stretto(*project.run, "--detach", "train.py")[0] == 0
+    supervisor = psutil.Process(project.wait_for_agents()[1]).parent()
+    supervisor.terminate()
+    wait_until(lambda: "localhost 1| saved" in project.stretto("logs")[1])
+    wait_until(lambda: "the supervisor of localhost is started again" in project.stretto("logs")[1])
+    (project.folder / "end").touch()
+    code, output = project.stretto("attach")
+    assert code == 0 and "0| ends" in output
+
+
+@pytest.mark.proof
+def test_the_only_agent_of_a_run_is_restarted_from_its_checkpoint(project: Project) -> None:
+    run = ("run", "--hosts", "localhost", *project.run[3:], "--checkpoint", "runs/1", "--detach", "train.py")
+    assert project.stretto(*run)[0] == 0
+    began = project.folder / "began-0"
+    wait_until(lambda: began.exists() and began.read_text() != "")
+    psutil.Process(int(began.read_text())).kill()
+    (project.folder / "end").touch()
+    code, output = project.stretto("attach")
+    assert code == 0 and "all are started again (1st time)" in output and "0| ends" in output

@@ -11,9 +11,12 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 from planned_runs import planned
+from support.network_namespaces import run_in_own_network
 from support.ports import free_port
 
+from stretto.agent import connect
 from stretto.errors import DataError, UsageError
+from stretto.launch import read_identity
 from stretto.launch.hosts import launcher, peers, script_files, ssh
 from stretto.launch.hosts.run import Job, Message, Outcome
 from stretto.launch.hosts.run_folder import Line, RunFolder
@@ -103,10 +106,36 @@ def test_a_copy_has_neither_ignored_files_nor_checkpoints(tmp_path: Path, is_rep
     assert copied == {".gitignore", "a b/train.py"}
 
 
+@pytest.mark.skipif(not shutil.which("rsync"), reason="needs rsync")
+def test_the_home_folder_is_not_copied(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(Path.cwd()))
+    with pytest.raises(UsageError, match="with your keys"):
+        ssh.copy_folder(local_shell(tmp_path), launcher.parse_hosts("a", (), [str(tmp_path / "a")])[0], None)
+
+
+@pytest.mark.parametrize("command", ["", "ssh 'open"])
+def test_an_ssh_command_that_is_none_is_refused(command: str) -> None:
+    with pytest.raises(UsageError, match="--ssh is no command"):
+        launcher.plan_run(Job(script="train.py"), launcher.parse_hosts("a"), command, copies=False, say=print)
+
+
+def test_agents_keep_to_a_range_of_ports_and_leave_that_of_the_coordinator_free() -> None:
+    def listen_until_none_is_left() -> tuple[list[int], str]:
+        identity, sockets = read_identity({"STRETTO_PORTS": "29400-29403"}), []
+        with pytest.raises(UsageError) as error:
+            for _ in range(5):
+                sockets.append(connect._listen(identity, "a:29401"))
+        return [sock.getsockname()[1] for sock in sockets], str(error.value)
+
+    ports, message = run_in_own_network(listen_until_none_is_left)
+    assert ports == [29400, 29402, 29403] and "give a larger range" in message
+
+
 def test_users_of_two_hosts_are_told_about_the_tie() -> None:
     assert "if a is lost, b waits for it;" in launcher.describe_tie(planned(1, 1), is_attached=False)
     assert "unless this command is attached" in launcher.describe_tie(planned(1, 1), is_attached=True)
     assert "both train alone" in launcher.describe_tie(planned(1, 1, min_agents=1), is_attached=True)
+    assert "both train alone" in launcher.describe_tie(planned(1, 2), is_attached=True)
     assert launcher.describe_tie(planned(1, 1, 0), is_attached=False) is None
 
 
