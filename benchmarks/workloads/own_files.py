@@ -11,7 +11,7 @@ from typing import Final
 
 from stretto import workloads
 from stretto.workloads import forecast, mnist, ner, recommender, text
-from stretto.workloads.files import read_table
+from stretto.workloads.readers.parts import find_tables
 
 IMAGES: Final = 6000
 PHOTOS: Final = 1500
@@ -48,7 +48,7 @@ def write_photos(path: Path, data: Path | None) -> Path:
 
 def write_texts(path: Path, data: Path | None) -> Path:
     """Writes the questions of some intents as JSON Lines with other names."""
-    rows = read_table(text.find(data) / "train.csv").rows[:TEXTS]
+    rows = find_tables(text.find(data)).train[0].rows[:TEXTS]
     lines = (json.dumps({"id": i, "question": question, "intent": name}) for i, (question, name) in enumerate(rows))
     path.with_suffix(".jsonl").write_text("\n".join(lines), encoding="utf-8")
     return path.with_suffix(".jsonl")
@@ -67,7 +67,7 @@ def write_sentences(path: Path, data: Path | None) -> Path:
 
 def write_text(path: Path, data: Path | None) -> Path:
     """Writes the questions of bank customers as a text."""
-    questions = (row[0] for row in read_table(text.find(data) / "train.csv").rows)
+    questions = (row[0] for row in find_tables(text.find(data)).train[0].rows)
     path.with_suffix(".txt").write_text("\n".join(questions)[:CHARACTERS], encoding="utf-8")
     return path.with_suffix(".txt")
 
@@ -85,7 +85,7 @@ def write_ratings(path: Path, _: Path | None) -> Path:
 
 def write_series(path: Path, data: Path | None) -> Path:
     """Writes the temperatures of the second year as a German spreadsheet does."""
-    table = read_table(forecast.find(data))
+    table = find_tables(forecast.find(data)).train[0]
     day, hour, degrees = (table.header.index(name) for name in ("dteday", "hr", "temp"))
     with path.with_suffix(".csv").open("w", encoding="utf-8", newline="") as file:
         writer = csv.writer(file, delimiter=";")

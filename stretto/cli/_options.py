@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -13,13 +13,14 @@ import click
 from click.core import ParameterSource
 
 import stretto
+from stretto.core.linux import usable_cores
 from stretto.errors import UnknownName, UsageError
 from stretto.launch.environment import LINKS, LINKS_WITH_SERVERS, parse_ports
 from stretto.launch.local import LaunchOptions
 
 if TYPE_CHECKING:
     from stretto.workloads import Workload
-    from stretto.workloads.result import Job
+    from stretto.workloads.result import Baseline, Job
 
 
 def _complete_workload(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
@@ -189,70 +190,79 @@ def build_job(
     batch_size: int | None,
     data: str | None,
     checkpoint: str | None = None,
+    use: Mapping[str, str] | None = None,
+    with_baseline: bool = False,
     **limits: Any,
 ) -> Job:
     """Checks the options of a training job, finds its data, and returns the job. Its ``folder`` is set at the start.
 
     Args:
-        checkpoint: where the job continues from. It then has the settings with which it began.
+        checkpoint: where the job continues from. It then has the model, settings and choices with which it began.
+        use: the files and columns that the user has named, by role.
+        with_baseline: fit the baseline of the workload for the result.
 
     Raises:
         UsageError: an option is out of range, or there are more agents than samples.
         DataError: the data are missing or damaged.
     """
     from stretto import workloads  # noqa: PLC0415  imports torch, which `stretto run` does not need
+    from stretto.workloads.readers.choices import Choices  # noqa: PLC0415
     from stretto.workloads.result import Job  # noqa: PLC0415
-    from stretto.workloads.saved_model import settings_to_resume  # noqa: PLC0415
+    from stretto.workloads.saved_model import to_resume  # noqa: PLC0415
 
     chosen = workloads.get(workload)
     check_agents(agents)
     check_link(link)
     _check_limits(**limits)
-    model = model or chosen.default_model
+    strategy = canonical_strategy(strategy)
+    earlier = to_resume(chosen, checkpoint) if checkpoint else None
+    model = model or (earlier.model if earlier else None) or chosen.default_model
     if model not in chosen.models and Path(model).is_dir():
         model = str(Path(model).absolute())  # so that stretto predict finds it from another folder
-    chosen = chosen.with_model(model)
-    settings = settings_to_resume(chosen, checkpoint) if checkpoint else {}
-    chosen = replace(chosen, **settings)
+    settings, trained = (earlier.settings, earlier.metadata) if earlier else ({}, {})
+    chosen = replace(chosen.with_model(model).using(Choices(use or {}, trained)), **settings)
     if batch_size is not None and batch_size < 1:
         raise UsageError(f"--batch-size {batch_size}: give at least 1")
     found = chosen.find(_data_path(chosen, data))
-    samples, prepared = _prepare_data(chosen, found)
+    samples, prepared, baseline = _prepare_data(chosen, found, with_baseline)
     if agents > samples:
         raise UsageError(f"more agents than samples: {agents} agents, {samples} samples of {workload}")
     return Job(
         workload=workload,
         model=model,
-        strategy=canonical_strategy(strategy),
+        strategy=strategy,
         link=link,
         batch_size=batch_size or chosen.batch_size_for(agents),
         data=str(found) if found else None,
         folder="",
-        threads=max(1, len(os.sched_getaffinity(0)) // agents),
+        threads=max(1, usable_cores() // agents),
         prepared=prepared,
         settings=dict(settings),
+        baseline=baseline,
         **limits,
     )
 
 
-def _prepare_data(workload: Workload, found: Path | None) -> tuple[int, str | None]:
+def _prepare_data(
+    workload: Workload, found: Path | None, with_baseline: bool
+) -> tuple[int, str | None, Baseline | None]:
     """Reads the data, so that a wrong file is one message here and not one of each agent.
 
-    Returns the number of training samples, and a file with the data for the agents. It is None if the data need no
-    files, or outside of a command, at whose end the file is removed.
+    Returns the number of training samples, a file with the data for the agents, and the baseline. The file is None if
+    the data need no files, or outside of a command, at whose end the file is removed.
     """
     from stretto.workloads import prepared_data  # noqa: PLC0415  imports torch
 
     context = click.get_current_context(silent=True)
-    if context is None or found is None:
-        return len(workload.load(found).train[1]), None
-    known: dict[Any, tuple[int, str]] = context.meta.setdefault(f"{__name__}.data", {})
+    known: dict[Any, tuple[int, str | None, Baseline | None]]
+    known = context.meta.setdefault(f"{__name__}.data", {}) if context is not None else {}
     key = workload.name, workload.default_model, found
     if key not in known:
-        data = workload.load(found)
-        path = Path(context.with_resource(tempfile.TemporaryDirectory(prefix="stretto-data-")), "data.safetensors")
-        prepared_data.write(path, data)
-        known[key] = len(data.train[1]), str(path)
+        data, path = workload.load(found), None
+        if context is not None and found is not None:
+            folder = context.with_resource(tempfile.TemporaryDirectory(prefix="stretto-data-"))
+            prepared_data.write(Path(path := os.path.join(folder, "data.safetensors")), data)
+        known[key] = len(data.train[1]), path, data.baseline() if with_baseline and data.baseline else None
     return known[key]
 
 

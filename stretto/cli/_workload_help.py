@@ -1,4 +1,4 @@
-"""The help of ``stretto train WORKLOAD --help``: what to type for this workload."""
+"""The help of ``stretto train WORKLOAD --help``: what to type for this workload. And the option ``--use``."""
 
 from __future__ import annotations
 
@@ -6,10 +6,34 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from stretto.errors import UsageError
+
 if TYPE_CHECKING:
     from stretto.workloads import Workload
 
 _WORDS: Final = f"{__name__}.words"
+
+
+def _parse_use(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) -> dict[str, str]:
+    named = dict[str, str]()
+    for value in values:
+        role, _, name = (part.strip() for part in value.partition("="))
+        if not role or not name or role in named:
+            raise UsageError(
+                f"--use {value}: give each role once, with a name, such as --use text=review --use label=2"
+            )
+        named[role] = name
+    return named
+
+
+use_option: Final = click.option(
+    "--use",
+    metavar="ROLE=NAME",
+    multiple=True,
+    callback=_parse_use,
+    help="Name a column or a file, such as label=stars or test=later.csv; can be repeated. "
+    "[default: as in the training, or by usual names]",
+)
 
 
 class TrainCommand(click.Command):
@@ -35,6 +59,9 @@ def _write(workload: Workload, formatter: click.HelpFormatter) -> None:
     commands = [(f"stretto train {name}", workload.about)]
     if workload.takes_data:
         commands.append((f"stretto train {name} --data {examples.data}", examples.content))
+    if workload.roles:
+        roles = f"name a column or a file; the roles are {', '.join(workload.roles)}"
+        commands.append((f"stretto train {name} --data {examples.data} --use ROLE=NAME", roles))
     others = [model for model in workload.models if model != workload.default_model]
     pretrained = ["a pretrained model of Hugging Face, by name or path"] if workload.pretrained else []
     if others or pretrained:
@@ -44,5 +71,7 @@ def _write(workload: Workload, formatter: click.HelpFormatter) -> None:
     with formatter.section("Examples"):
         formatter.write_dl(commands, col_max=50)
     epochs = f"{workload.epochs} epoch{'s' * (workload.epochs > 1)}"
+    if workload.fewest_steps:
+        epochs += f", or more if that makes fewer than {workload.fewest_steps} steps"
     with formatter.section("Defaults"):
         formatter.write_text(f"{epochs}; each step has {workload.batch_size} samples of all agents together.")

@@ -14,7 +14,7 @@ from rich.console import Console
 from stretto.cli import _event_logs, _options, _output, _policies
 from stretto.cli._live_table import progress_view
 from stretto.cli._training_jobs import launch
-from stretto.cli._workload_help import TrainCommand
+from stretto.cli._workload_help import TrainCommand, use_option
 from stretto.errors import StrettoError, UsageError
 from stretto.launch.local import DEFAULT_OPTIONS, LaunchOptions
 from stretto.workloads.result import Job, Result
@@ -40,6 +40,7 @@ from stretto.workloads.worlds import WORLDS
 @_options.seed
 @click.option("--render", metavar="FILE", help="Write a short film (GIF) of what cartpole or spread has learned.")
 @_options.data
+@use_option
 @_options.launch_options
 @_options.json
 def train(
@@ -63,19 +64,20 @@ def train(
     mnist          images of 28 x 28 pixels                     a folder with IDX files
     fashion-mnist  the same, of clothes                         a folder with IDX files
     images         the class of an image                        a folder with a subfolder for each class
-    text           the class of a text                          CSV or JSON Lines: text, label
+    text           the class of a text                          a table: text, label
     ner            names of persons, places, ... in sentences   CoNLL: a word and its tag in each line
     wnut17         the same, of short texts from the web        the same
     shakespeare    the next character of a text                 a text file
-    recommender    the ratings that users give to items         CSV: user, item, rating
-    forecast       the next day of an hourly time series        CSV: time, ..., value
-    cartpole       to balance a pole, by trying (stretto[rl])   -
+    recommender    the ratings that users give to items         a table: user, item, rating
+    forecast       the next day of an hourly time series        a table: time, ..., value
+    cartpole       to balance a pole, by trying                 -
     spread         to share out places among three actors; a    -
                    short training only learns to approach them
 
     \b
     stretto train text                             published data
     stretto train text --data reviews.csv          your own
+    stretto train text --data reviews.xlsx --use label=stars    name a column
     stretto train ner --data own.conll             your own sentences, tagged word by word
     stretto train forecast --data power.csv        your own time series
     stretto train text --model google-bert/bert-base-uncased    fine-tune a model of Hugging Face
@@ -95,6 +97,8 @@ def train(
     )
     if workload in WORLDS:
         _policies.check_options(workload)
+        if job_options["use"]:
+            raise UsageError(f"--use is for workloads with training data, and {workload} has none")
         chosen = {name: job_options[name] for name in ("strategy", "link", "seed")}
         policy = _policies.train_policy(
             _output.console(json), workload, agents, launch_options, film=render or "", **chosen
@@ -106,7 +110,7 @@ def train(
     if replay is not None:
         job_options["strategy"] = f"auto(replay='{_event_logs.find(replay)}')"
     saved_at = checkpoint or os.environ.get("STRETTO_CHECKPOINT")
-    job = _options.build_job(workload, agents, checkpoint=saved_at, **job_options)
+    job = _options.build_job(workload, agents, checkpoint=saved_at, with_baseline=True, **job_options)
     _options.check_servers(servers, job.link)
     result = run_and_summarize(_output.console(json), job, agents, launch_options, servers)
     _output.write_json(json, result)
@@ -143,6 +147,9 @@ def print_summary(console: Console, result: Result) -> None:
     console.print()
     metrics = "".join(f", {name} {value:.4f}" for name, value in result.metrics.items())
     console.print(f"accuracy {_output.percent(result.accuracy)}{metrics}, {_loss_text(result)} on the test data")
+    if (baseline := result.baseline) is not None:
+        value = _output.percent(baseline.value) if baseline.metric == "accuracy" else f"{baseline.value:.4f}"
+        console.print(f"baseline: {baseline.metric} {value} by {baseline.method}")
     samples, seconds = result.session
     resumed = f", {samples:,} of them in this session," if result.before[0] else ""
     waiting = statistics.fmean(result.waiting) / seconds if seconds > 0 else 0.0

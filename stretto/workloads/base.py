@@ -8,8 +8,9 @@ data
     data: ``download.locate(SOURCE, None)`` returns their folder and downloads them if needed. ``find`` is quick.
 
     ``load(found)`` reads them and returns :class:`Data`. The command calls it once before it starts the agents, so the
-    user gets one line for a wrong file: raise ``DataError("FILE, line N: cause; what to do")``. ``files.py`` reads text
-    and tables in all usual encodings, and finds the training and test files of a folder.
+    user gets one line for a wrong file: raise ``DataError("FILE, line N: cause; what to do")``. ``readers`` has the
+    code that reads files. With ``roles``, ``load`` and ``predict`` also take ``choices``, and the metadata have what
+    the reader has chosen, so that predictions and resumed runs read their files alike.
 model
     ``models`` by name, created with ``Data.model_arguments``. A model maps the inputs of a batch to anything that
     ``loss`` and ``is_correct`` take. ``loss`` is a mean over the samples of the batch; a mean over their tokens would
@@ -19,22 +20,27 @@ metric
     pad sequences. Other metrics, such as F1, follow from sums over the test data: ``sums(output, targets)`` returns
     those of a batch, always ``number_of_sums``, and ``metrics(sums)`` the metrics by name, from the sums of all agents.
 predictions
-    ``predict(model, path, metadata)`` yields one row for each sample in a file without targets: first the columns that
-    identify it, such as its text, then ``prediction``. ``metadata`` is that of the training data, with what the model
-    does not know, such as the names of the classes. ``stretto predict`` writes the rows as CSV or JSON Lines.
+    ``predict(model, path, metadata)`` yields one row for each sample in a file, in their order: first the columns of
+    the file, then ``prediction``. ``metadata`` is that of the training data, with what the model does not know, such as
+    the names of the classes. ``stretto predict`` writes the rows as CSV or JSON Lines.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 from torch import Tensor, nn
 from torch.optim import Adam, Optimizer
 
-from stretto.errors import UnknownName
+from stretto.errors import UnknownName, UsageError
+from stretto.workloads.readers.choices import Choices
+from stretto.workloads.result import Baseline
+from stretto.workloads.sequences import Sequences
 
 Split: TypeAlias = tuple[Tensor, Tensor]
 """The inputs of a model and its targets.
@@ -42,13 +48,14 @@ Split: TypeAlias = tuple[Tensor, Tensor]
 * Images: float32 in [0, 1], ``[samples, 1, side, side]``; the targets are labels, int64 ``[samples]``.
 * Text: int64, ``[samples, context]``; the targets are the following characters, of the same shape.
 * Ratings: pairs of a user and an item, int64 ``[samples, 2]``; the targets are ratings, float32 ``[samples]``.
+* Samples of different lengths: their indices in :attr:`Data.inputs` and :attr:`Data.targets`, int64 ``[samples]``.
 """
 
 IGNORED: Final = -100
 """A target that does not count in the accuracy, nor in PyTorch's losses."""
 
-Row: TypeAlias = Mapping[str, str | int | float]
-"""A row of predictions: values by the name of their column."""
+Row: TypeAlias = Mapping[str, Any]
+"""A row of predictions: values of JSON by the name of their column."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +68,8 @@ class Data:
         metadata: what predictions need beside the model, as values of JSON: names of the classes, the vocabulary, ...
         weights: initial weights by the name of their parameter, for those that are pretrained.
         development: data that choose the best epoch.
+        inputs, targets: those of all splits, if they differ in length. The splits then have their indices.
+        baseline: fits the strongest simple method to the training data, and tests it.
     """
 
     train: Split
@@ -70,6 +79,15 @@ class Data:
     metadata: Mapping[str, Any] = field(default_factory=dict)
     weights: Mapping[str, Tensor] = field(default_factory=dict)
     development: Split | None = None
+    inputs: Sequences | None = None
+    targets: Sequences | None = None
+    baseline: Callable[[], Baseline] | None = None
+
+    def batch(self, x: Tensor, y: Tensor) -> Split:
+        """Returns the inputs and targets of some samples of a split, padded to the longest of these samples."""
+        return x if self.inputs is None else self.inputs.padded(x), y if self.targets is None else self.targets.padded(
+            y
+        )
 
 
 def most_likely_class(scores: Tensor, targets: Tensor) -> Tensor:
@@ -100,7 +118,7 @@ class Examples:
     content: str = ""
 
 
-_SETTINGS: Final = ("lr", "batch_size", "epochs", "decays")
+_SETTINGS: Final = ("lr", "batch_size", "epochs", "fewest_steps", "decays")
 """The attributes of a workload that a run keeps when it is resumed, although they have other values by then."""
 
 
@@ -119,6 +137,8 @@ class Workload:
         loss: mean loss over the samples of a batch, from the output of the model and the targets.
         lr: learning rate.
         batch_size: samples of all agents together in a step.
+        epochs: their default number.
+        fewest_steps: few samples get more epochs by default, so that the training has this many steps.
         examples: files that users can name.
         predict: yields predictions for a file, from the model, the file and the ``metadata`` of the training data.
         optimizer_class: creates the optimizer from parameters and learning rate.
@@ -136,6 +156,8 @@ class Workload:
         page: returns an HTML page about the trained model and the test data.
         former: the :attr:`settings` of runs that do not name theirs, since an earlier version has saved them; only
             those that have changed.
+        variants: the attributes that have other values for some :attr:`models`, by the name of the model.
+        roles: what the user can name with ``--use``, such as the column ``label`` or the file ``test``.
     """
 
     name: str
@@ -155,6 +177,7 @@ class Workload:
     sums: Callable[[Any, Tensor], Sequence[float]] = no_sums
     number_of_sums: int = 0
     metrics: Callable[[Sequence[float]], Mapping[str, float]] = no_metrics
+    fewest_steps: int = 0
     shuffle: bool = True
     decays: bool = False
     greatest_norm: float | None = None
@@ -164,6 +187,8 @@ class Workload:
     pretrained: Callable[[str], Workload] | None = None
     page: Callable[[nn.Module, Data], str] | None = None
     former: Mapping[str, Any] = field(default_factory=dict)
+    variants: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    roles: tuple[str, ...] = ()
 
     @property
     def settings(self) -> dict[str, Any]:
@@ -176,16 +201,35 @@ class Workload:
         return bool(self.examples.data)
 
     def with_model(self, name: str) -> Workload:
-        """Returns the workload that trains the model ``name``: this one, unless the model is a pretrained one.
+        """Returns the workload that trains the model ``name``: this one, unless that is a variant or pretrained.
 
         Raises:
             UnknownName: there is no such model.
         """
+        if name in self.variants:
+            return replace(
+                self, **self.variants[name], models={name: self.models[name]}, default_model=name, variants={}
+            )
         if name in self.models:
             return self
         if self.pretrained is None:
             raise UnknownName(f"model of {self.name}", name, self.models)
         return self.pretrained(name)
+
+    def using(self, choices: Choices) -> Workload:
+        """Returns the workload that reads its files with these choices.
+
+        Raises:
+            UsageError: the user has named something for a role that the workload lacks.
+        """
+        for role, name in choices.named.items():
+            if role not in self.roles:
+                known = f"its roles are {', '.join(self.roles)}" if self.roles else "it has no files or columns to name"
+                raise UsageError(f"--use {role}={name}: {self.name} has no role {role!r}; {known}")
+        if not self.roles:
+            return self
+        load, predict = (_with_choices(read, choices) for read in (self.load, self.predict))
+        return replace(self, load=load, predict=predict)
 
     def model(self, name: str, **arguments: Any) -> nn.Module:
         """Returns a new model. ``arguments``: the ``model_arguments`` of the data.
@@ -195,9 +239,17 @@ class Workload:
         """
         return self.with_model(name).models[name](**arguments)
 
+    def epochs_for(self, samples: int) -> int:
+        """Returns the default number of epochs for so many training samples."""
+        return max(self.epochs, math.ceil(self.fewest_steps / math.ceil(samples / self.batch_size)))
+
     def batch_size_for(self, agents: int) -> int:
         """Returns the batch size of each of several agents, at least 1."""
         return max(1, self.batch_size // agents)
 
     def optimizer(self, model: nn.Module) -> Optimizer:
         return self.optimizer_class(model.parameters(), lr=self.lr)
+
+
+def _with_choices(read: Any, choices: Choices) -> Any:
+    return partial(read, choices=choices)

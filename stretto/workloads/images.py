@@ -22,10 +22,12 @@ from stretto.core.logging import logger
 from stretto.errors import DataError
 from stretto.workloads import digits
 from stretto.workloads.base import Data, Examples, Row, Split, Workload
-from stretto.workloads.files import hold_out, shorten, warn_of_repeated
-from stretto.workloads.image_files import find_images, is_image, read_images
+from stretto.workloads.held_out import hold_out, warn_of_repeated
 from stretto.workloads.models import ColourCNN
 from stretto.workloads.predictions import most_likely, outputs
+from stretto.workloads.readers.choices import log_use
+from stretto.workloads.readers.files import shorten
+from stretto.workloads.readers.image_files import find_images, is_image, read_images
 
 SIDE: Final = 64
 """Height and width to which the images are resized."""
@@ -96,6 +98,8 @@ def load(path: Path | None) -> Data:
     else:
         training, testing = hold_out(len(labels))
         tested, (images, labels) = (images[testing], labels[testing]), (images[training], labels[training])
+    log_use(train, f"{len(labels):,} images of {len(classes)} classes for training")
+    log_use(test or train, f"{len(tested[1]):,} images{'' if test else ', a random tenth,'} for testing")
     warn_of_repeated(map(_hash, images), list(map(_hash, tested[0])), test or train, "images")
     return _data((images, labels), tested, classes)
 

@@ -30,10 +30,12 @@ from torch.nn import functional
 from stretto.errors import DataError
 from stretto.workloads.base import Data, Examples, Row, Split, Workload
 from stretto.workloads.download import Remote, Source, locate
-from stretto.workloads.files import hold_out, read_bytes
-from stretto.workloads.image_files import find_images, read_images
+from stretto.workloads.held_out import hold_out
 from stretto.workloads.models import RowLSTM, cnn, mlp
 from stretto.workloads.predictions import most_likely, outputs
+from stretto.workloads.readers.choices import log_use
+from stretto.workloads.readers.files import read_bytes
+from stretto.workloads.readers.image_files import find_images, read_images
 
 SIDE = 28
 TRAINING = 60_000
@@ -190,6 +192,7 @@ def _read_split(folder: Path, parts: Sequence[str]) -> Split | None:
             f"{paths[0]} and {paths[1].name}: expected images [n, side, side] and labels [n], found "
             f"{list(images.shape)} and {list(labels.shape)}"
         )
+    log_use(paths[0], f"{len(images):,} images, with the labels in {paths[1].name}")
     return torch.from_numpy(images / np.float32(255)).unsqueeze(1), torch.from_numpy(labels.astype(np.int64))
 
 

@@ -7,6 +7,7 @@ None has dropout or batch norm, so several agents compute exactly what one proce
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from functools import partial
 from itertools import pairwise
 
@@ -103,6 +104,7 @@ class MatrixFactorization(nn.Module):
 
     Args:
         mean: initial value of the global mean.
+        scale: the lowest and the highest rating. Outside of training, the model predicts none beyond them.
         sparse: use sparse gradients for the embeddings.
 
     >>> model = MatrixFactorization(users=5, items=3, rank=2, sparse=True)
@@ -111,8 +113,11 @@ class MatrixFactorization(nn.Module):
     tensor([[4]])
     """
 
-    def __init__(self, users: int, items: int, rank: int, mean: float = 0.0, *, sparse: bool = False) -> None:
+    def __init__(
+        self, users: int, items: int, rank: int, mean: float = 0.0, *, scale: Sequence[float] = (), sparse: bool = False
+    ) -> None:
         super().__init__()
+        self.scale = tuple(scale)
         self.mean = nn.Parameter(torch.tensor([mean]))
         self.users = nn.Embedding(users, 1 + rank, sparse=sparse)
         self.items = nn.Embedding(items, 1 + rank, sparse=sparse)
@@ -127,7 +132,7 @@ class MatrixFactorization(nn.Module):
                 rows.register_hook(partial(_add_penalty, rows.detach()))
         fit = (users[:, 1:] * items[:, 1:]).sum(1)
         rating: Tensor = self.mean + users[:, 0] + items[:, 0] + fit
-        return rating
+        return rating.clamp(*self.scale) if self.scale and not self.training else rating
 
 
 def _add_penalty(rows: Tensor, gradient: Tensor) -> Tensor:

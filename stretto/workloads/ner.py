@@ -2,7 +2,7 @@
 
 ``ner`` takes Wikigold by default: 1,696 sentences of Wikipedia with the four types of CoNLL-2003, of which the last
 fifth is for testing. ``wnut17`` takes texts from the web with six types. ``--data PATH`` takes files in the format of
-CoNLL-2003 (:mod:`stretto.workloads.conll`): one file, or a folder with files for training and for testing.
+CoNLL-2003 (:mod:`stretto.workloads.readers.conll`): one file, or a folder with parts for training and for testing.
 Word vectors in the same folder, such as ``glove.6B.100d.txt``, are the initial embedding of the words.
 
 Sources: D. Balasuriya et al.: Named entity recognition in Wikipedia, 2009; L. Derczynski et al.: Results of the
@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeAlias
@@ -24,10 +25,15 @@ from torch import Tensor, nn
 
 from stretto.core.logging import logger
 from stretto.errors import DataError
-from stretto.workloads import conll, word_vectors
-from stretto.workloads.base import IGNORED, Data, Examples, Row, Split, Workload
+from stretto.workloads.base import IGNORED, Data, Examples, Row, Workload
 from stretto.workloads.download import Remote, Source, locate
-from stretto.workloads.files import find_development, find_parts, read_text, subfolder
+from stretto.workloads.entities import count_entities, f1, is_correct, lookup_baseline, tag_names
+from stretto.workloads.readers import conll, word_vectors
+from stretto.workloads.readers.choices import CHOSEN, NONE, Choices
+from stretto.workloads.readers.files import read_text
+from stretto.workloads.readers.parts import DEV, TEST, TRAIN, Parts, find_files, subfolder
+from stretto.workloads.readers.table import numbered
+from stretto.workloads.sequences import Sequences
 from stretto.workloads.taggers import (
     SPELLING,
     UNKNOWN,
@@ -67,11 +73,13 @@ LONGEST: Final = 128
 MOST_WORDS: Final = 30_000
 """Size of the vocabulary. Rarer words are unknown, and the model reads only their characters."""
 
-_SUFFIXES: Final = (".conll", ".txt", ".tsv", ".iob", ".iob2", ".bio", ".train", ".testa", ".testb", ".annotated")
+_SUFFIXES: Final = (".conll", ".txt", ".tsv", ".iob", ".iob2", ".bio", ".bmes", ".annotated")
+_PARTS: Final = (TRAIN, TEST, DEV)
 
 
-Encode: TypeAlias = Callable[[Sequence[Sequence[str]], Mapping[str, Any]], Tensor]
+Encode: TypeAlias = Callable[[Sequence[Sequence[str]], Mapping[str, Any]], Sequences]
 """Returns the inputs of a model for sentences of words, and the metadata of the training data."""
+_Sentences: TypeAlias = list[conll.Sentence]
 
 
 def find(source: Source, path: Path | None) -> Path:
@@ -81,7 +89,7 @@ def find(source: Source, path: Path | None) -> Path:
     return subfolder(path, source.name)
 
 
-def load(path: Path | None, source: Source, encode: Encode | None = None) -> Data:
+def load(path: Path | None, source: Source, encode: Encode | None = None, choices: Choices = NONE) -> Data:
     """Reads the sentences and numbers their words, characters and tags.
 
     Args:
@@ -91,28 +99,67 @@ def load(path: Path | None, source: Source, encode: Encode | None = None) -> Dat
         DataError: a file is missing or wrong, or has no entities.
     """
     found = find(source, path)
-    train_path, test_path, development_path = _find_files(found, source)
-    train, development = _read(train_path), _read(development_path) if development_path is not None else []
-    if test_path is None:
+    files = _find_files(found, source, choices)
+    train, test, development, choices = _read_parts(files, choices)
+    _check_types(train, test, files)
+    every = [*train, *test, *development]
+    metadata: dict[str, Any] = {"types": sorted(_types(every)), CHOSEN: dict(choices.saved)}
+    arguments, weights = {"tags": 1 + 2 * len(metadata["types"])}, dict[str, Tensor]()
+    if encode is None:
+        numbers, known, weights = _number_words(train, every, (files.train[0].parent, found))
+        arguments, metadata = arguments | numbers, metadata | known
+    training, testing, choosing = torch.arange(len(every)).split([len(train), len(test), len(development)])
+    return Data(
+        (training, training),
+        (testing, testing),
+        arguments,
+        metadata=metadata,
+        weights=weights,
+        development=(choosing, choosing) if development else None,
+        inputs=(encode or encode_words)([sentence.words for sentence in every], metadata),
+        targets=_encode_tags(every, metadata["types"]),
+        baseline=partial(lookup_baseline, train, test, metadata["types"]),
+    )
+
+
+def _read_parts(files: Parts[Path], choices: Choices) -> tuple[_Sentences, _Sentences, _Sentences, Choices]:
+    """Returns the sentences for training, for testing and for choosing the best epoch, and what was chosen."""
+    first = conll.parse(read_text(files.train[0]), str(files.train[0]), choices)
+    train = _divided(first.tagged("training"))
+    choices = choices.after({conll.TAG: numbered(first.tag or 0)})
+    further = replace(choices, trained={**choices.trained, "types": _types(train)})
+
+    def read(paths: Sequence[Path], purpose: str) -> _Sentences:
+        return [x for path in paths for x in _divided(conll.parse(read_text(path), str(path), further).tagged(purpose))]
+
+    train += read(files.train[1:], "training")
+    test, development = read(files.test, "testing"), read(files.dev, "choosing the best epoch")
+    if not test:
         at = len(train) - max(1, int(TESTED_SHARE * len(train)))
         if at < 1:
             raise DataError(
-                f"{train_path}: one sentence is too few for training and testing; end each one with an empty line"
+                f"{first.name}: one sentence is too few for training and testing; end each with an empty line"
             )
         train, test = train[:at], train[at:]
-    else:
-        test = _read(test_path)
-    if all(tag == conll.OUTSIDE for sentence in train for tag in sentence.tags):
-        raise DataError(f"{train_path} has no entities for training: all words have the tag O")
-    every = [*train, *test, *development]
-    metadata: dict[str, Any] = {"types": sorted({tag[2:] for x in every for tag in x.tags if tag != conll.OUTSIDE})}
-    arguments, weights = {"tags": 1 + 2 * len(metadata["types"])}, dict[str, Tensor]()
-    if encode is None:
-        numbers, known, weights = _number_words(train, every, (train_path.parent, found))
-        arguments, metadata = arguments | numbers, metadata | known
-    encoded = partial(_encode, metadata=metadata, encode=encode or encode_words)
-    chosen = encoded(development) if development else None
-    return Data(encoded(train), encoded(test), arguments, None, metadata, weights, chosen)
+        logger.info("%s: the last fifth of the sentences (%d) is for testing", first.name, len(test))
+    return train, test, development, choices
+
+
+def _types(sentences: Sequence[conll.Sentence]) -> set[str]:
+    return {tag[2:] for sentence in sentences for tag in sentence.tags if tag != conll.OUTSIDE}
+
+
+def _check_types(train: _Sentences, test: _Sentences, files: Parts[Path]) -> None:
+    """Logs a warning if the test data have types of entities that are not trained.
+
+    Raises:
+        DataError: none is trained.
+    """
+    if not _types(train):
+        raise DataError(f"{files.train[0]} has no entities for training: all words have the tag O")
+    if unknown := ", ".join(sorted(_types(test) - _types(train))):
+        name = (files.test or files.train)[0]
+        logger.warning("%s: only the test data have entities of the type %s, so none will be found", name, unknown)
 
 
 def _number_words(
@@ -160,21 +207,19 @@ def _word_weights(words: Sequence[str], vectors: Mapping[str, NDArray[np.float32
     return torch.from_numpy(weights.astype(np.float32))
 
 
-def _find_files(path: Path, source: Source) -> tuple[Path, Path | None, Path | None]:
-    """Returns the files for training, for testing, and for choosing the best epoch, if there are such."""
+def _find_files(path: Path, source: Source, choices: Choices) -> Parts[Path]:
+    """Returns the files for training, for testing, and for choosing the best epoch."""
     published = [path / file.name for file in source.files]
-    if not published[0].is_file():
-        train, test = find_parts(path, _SUFFIXES, word_vectors.PATTERNS)
-        return train, test, find_development(path, _SUFFIXES, (train, test))
-    test, development = published[1:] or (None, None)
-    return published[0], test, development if development is not None and development.is_file() else None
+    if published[0].is_file() and not any(map(choices.get, _PARTS)):
+        return Parts(*([file] if file.is_file() else [] for file in published))
+    return find_files(path, _SUFFIXES, choices, _PARTS, word_vectors.PATTERNS)
 
 
-def _read(path: Path) -> list[conll.Sentence]:
-    """Reads the sentences of a file, and divides the long ones."""
+def _divided(sentences: _Sentences) -> _Sentences:
+    """Divides the long sentences."""
     return [
         conll.Sentence(sentence.words[at : at + LONGEST], sentence.tags[at : at + LONGEST])
-        for sentence in conll.parse(read_text(path), str(path))
+        for sentence in sentences
         for at in range(0, len(sentence.words), LONGEST)
     ]
 
@@ -184,8 +229,8 @@ def _key(word: str) -> str:
     return "".join("0" if c.isdigit() else c for c in word.lower())
 
 
-def encode_words(sentences: Sequence[Sequence[str]], metadata: Mapping[str, Any]) -> Tensor:
-    """Returns the input of the models, int16 ``[sentences, length, features]``."""
+def encode_words(sentences: Sequence[Sequence[str]], metadata: Mapping[str, Any]) -> Sequences:
+    """Returns the input of the models, int16 ``[length, features]`` for each sentence."""
     known = {
         kind: {name: i for i, name in enumerate(metadata[kind], UNKNOWN + 1)}
         for kind in ("words", "characters", "patterns")
@@ -193,10 +238,7 @@ def encode_words(sentences: Sequence[Sequence[str]], metadata: Mapping[str, Any]
     }
     rows = {word: i for i, word in enumerate(dict.fromkeys(word for sentence in sentences for word in sentence))}
     features = np.array([_encode_word(word, **known) for word in rows], np.int16)
-    inputs = np.zeros((len(sentences), max(map(len, sentences)), features.shape[1]), np.int16)
-    for row, sentence in zip(inputs, sentences, strict=True):
-        row[: len(sentence)] = features[[rows[word] for word in sentence]]
-    return torch.from_numpy(inputs)
+    return Sequences.of((features[[rows[word] for word in sentence]] for sentence in sentences), np.int16)
 
 
 def _encode_word(
@@ -212,71 +254,25 @@ def _encode_word(
     return [words.get(_key(word), UNKNOWN), shape(word), *numbers, *found]
 
 
-def _encode(sentences: Sequence[conll.Sentence], metadata: Mapping[str, Any], encode: Encode) -> Split:
-    """Returns the inputs of a model, and the tags: 0 for ``O``, then ``B`` and ``I`` of each type."""
-    numbers = {
-        f"{prefix}-{kind}": 1 + 2 * i + j for i, kind in enumerate(metadata["types"]) for j, prefix in enumerate("BI")
-    }
-    numbers[conll.OUTSIDE] = 0
-    tags = np.full((len(sentences), max(len(s.tags) for s in sentences)), IGNORED, np.int64)
-    for row, sentence in zip(tags, sentences, strict=True):
-        row[: len(sentence.tags)] = [numbers[tag] for tag in sentence.tags]
-    return encode([sentence.words for sentence in sentences], metadata), torch.from_numpy(tags)
-
-
-def is_correct(potentials: Tensor, tags: Tensor) -> Tensor:
-    """Returns which words get the right tag."""
-    found = torch.full_like(tags, IGNORED)
-    found[:, : potentials.shape[1]] = most_likely_tags(potentials)
-    return found == tags
-
-
-def count_entities(potentials: Tensor, tags: Tensor) -> tuple[int, int, int]:
-    """Returns the numbers of entities that are found with the right words and type, that are found, and that exist."""
-    correct = found = existing = 0
-    for row, truth in zip(most_likely_tags(potentials).tolist(), tags.tolist(), strict=True):
-        length = len(truth) - truth.count(IGNORED)
-        ours, theirs = set(entities(row[:length])), set(entities(truth[:length]))
-        correct, found, existing = correct + len(ours & theirs), found + len(ours), existing + len(theirs)
-    return correct, found, existing
-
-
-def entities(tags: Sequence[int]) -> Iterator[tuple[int, int, int]]:
-    """Yields type, begin and end of each entity, as ``conlleval`` and seqeval count them.
-
-    >>> list(entities([1, 2, 0, 4, 1]))
-    [(0, 0, 2), (1, 3, 4), (0, 4, 5)]
-    """
-    begin, kind = 0, -1
-    for at, tag in enumerate([*tags, 0]):
-        new_kind = (tag - 1) // 2
-        if kind >= 0 and (new_kind != kind or tag % 2):
-            yield kind, begin, at
-        if new_kind != kind or tag % 2:
-            begin, kind = at, new_kind
-
-
-def f1(sums: Sequence[float]) -> dict[str, float]:
-    """Returns F1, precision and recall of the entities, from the sums of :func:`count_entities`."""
-    correct, found, existing = sums
-    return {
-        "F1": 2 * correct / max(1, found + existing),
-        "precision": correct / max(1, found),
-        "recall": correct / max(1, existing),
-    }
+def _encode_tags(sentences: _Sentences, types: Sequence[str]) -> Sequences:
+    numbers = {tag: i for i, tag in enumerate(tag_names(types))}
+    return Sequences.of(([numbers[tag] for tag in sentence.tags] for sentence in sentences), np.int64, IGNORED)
 
 
 @torch.no_grad()
-def predict(model: nn.Module, path: Path, metadata: Mapping[str, Any], encode: Encode = encode_words) -> Iterator[Row]:
+def predict(
+    model: nn.Module, path: Path, metadata: Mapping[str, Any], encode: Encode = encode_words, choices: Choices = NONE
+) -> Iterator[Row]:
     """Yields the words of a file with their sentence and tag. The file has one sentence, or one word, in each line."""
-    tags = [conll.OUTSIDE, *(f"{prefix}-{kind}" for kind in metadata["types"] for prefix in "BI")]
+    tags = tag_names(metadata["types"])
+    columns = conll.parse_untagged(read_text(path), str(path), replace(choices, trained=metadata))
     model.eval()
-    for number, words in enumerate(conll.parse_words(read_text(path), str(path)), 1):
-        for at in range(0, len(words), LONGEST):
-            part = words[at : at + LONGEST]
-            found = [tags[tag] for tag in most_likely_tags(model(encode([part], metadata)))[0].tolist()]
-            for word, tag in zip(part, conll.to_iob2(found), strict=True):
-                yield {"sentence": number, "word": word, "prediction": tag}
+    for number, rows in enumerate(columns.named_rows(), 1):
+        words = [row[conll.WORD] for row in rows]
+        parts = encode([words[at : at + LONGEST] for at in range(0, len(words), LONGEST)], metadata)
+        found = [tags[tag] for x in parts.batches(1) for tag in most_likely_tags(model(x))[0].tolist()]
+        for row, tag in zip(rows, conll.to_iob2(found), strict=True):
+            yield {"sentence": number, **row, "prediction": tag}
 
 
 def _pretrained(source: Source, name: str) -> Workload:
@@ -311,6 +307,7 @@ def _workload(name: str, about: str, source: Source) -> Workload:
         number_of_sums=3,
         metrics=f1,
         pretrained=partial(_pretrained, source),
+        roles=(conll.WORD, conll.TAG, *_PARTS),
     )
 
 

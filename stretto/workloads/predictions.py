@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
 import torch
 from torch import Tensor, nn
 
+from stretto.core.logging import logger
 from stretto.workloads.base import Row
+from stretto.workloads.readers.files import counted
+from stretto.workloads.readers.table import Table
+from stretto.workloads.sequences import Sequences
 
 _BATCH_SIZE: Final = 250
+_CHUNK: Final = 10_000
+"""Rows of a table that are encoded at once."""
 
 
 @torch.no_grad()
-def outputs(model: nn.Module, inputs: Tensor) -> Tensor:
+def outputs(model: nn.Module, inputs: Tensor | Sequences) -> Tensor:
     """Returns the output of the model for all inputs, computed in batches."""
-    return torch.cat([model(batch) for batch in inputs.split(_BATCH_SIZE)])
+    batches = inputs.split(_BATCH_SIZE) if isinstance(inputs, Tensor) else inputs.batches(_BATCH_SIZE)
+    return torch.cat([model(batch) for batch in batches])
 
 
 def most_likely(scores: Tensor, classes: Sequence[str]) -> Iterator[Row]:
@@ -28,3 +35,23 @@ def most_likely(scores: Tensor, classes: Sequence[str]) -> Iterator[Row]:
     best = scores.softmax(-1).max(-1)
     for score, index in zip(best.values.tolist(), best.indices.tolist(), strict=True):
         yield {"prediction": classes[index], "score": round(score, 4)}
+
+
+def beside_rows(
+    table: Table, columns: Sequence[int], names: Sequence[str], predict: Callable[[list[list[str]]], Iterable[Row]]
+) -> Iterator[Row]:
+    """Yields each row of a table with its prediction, which is empty if one of the ``columns`` is.
+
+    Args:
+        names: of the columns that a prediction has.
+        predict: returns the predictions for the fields in ``columns`` of some rows.
+    """
+    samples = [[row[i] for i in columns] for row in table.rows]
+    complete = list(filter(all, samples))
+    if len(complete) < len(samples):
+        logger.warning(
+            "%s: no prediction for %s with empty input", table.name, counted(len(samples) - len(complete), "row")
+        )
+    found = (row for at in range(0, len(complete), _CHUNK) for row in predict(complete[at : at + _CHUNK]))
+    for row, sample in zip(table.named_rows(names), samples, strict=True):
+        yield {**row, **(next(found) if all(sample) else dict.fromkeys(names))}

@@ -13,6 +13,7 @@ import msgspec
 
 from stretto.checkpoint.tensor_file import read_tensors, write_tensors
 from stretto.workloads.base import Data
+from stretto.workloads.sequences import Sequences
 
 _WEIGHT: Final = "weight "
 """Begins the names of the initial weights."""
@@ -21,13 +22,17 @@ _DEVELOPMENT: Final = "development inputs", "development targets"
 
 
 def write(path: Path, data: Data) -> None:
-    """Writes the data to ``path``."""
+    """Writes the data to ``path``, without their baseline."""
     names = ("train inputs", "train targets", "test inputs", "test targets")
-    others = {"arguments": data.model_arguments, "floor": data.floor, "metadata": data.metadata}
+    others: dict[str, Any] = {"arguments": data.model_arguments, "floor": data.floor, "metadata": data.metadata}
     tensors = dict(zip(names, (*data.train, *data.test), strict=True))
     if data.development is not None:
         tensors |= dict(zip(_DEVELOPMENT, data.development, strict=True))
     tensors |= {_WEIGHT + name: weight for name, weight in data.weights.items()}
+    for name, sequences in (("inputs", data.inputs), ("targets", data.targets)):
+        if sequences is not None:
+            tensors |= {name: sequences.values, f"bounds of {name}": sequences.bounds}
+            others[f"padding of {name}"] = sequences.padding
     write_tensors(path, tensors, {name: msgspec.json.encode(value).decode() for name, value in others.items()})
 
 
@@ -35,6 +40,12 @@ def read(path: Path) -> Data:
     """Returns the data that :func:`write` has written."""
     tensors, metadata = read_tensors(path)
     others: dict[str, Any] = {name: msgspec.json.decode(text) for name, text in metadata.items()}
+    inputs, targets = (
+        Sequences(tensors[name], tensors[f"bounds of {name}"], others[f"padding of {name}"])
+        if name in tensors
+        else None
+        for name in ("inputs", "targets")
+    )
     return Data(
         (tensors["train inputs"], tensors["train targets"]),
         (tensors["test inputs"], tensors["test targets"]),
@@ -43,4 +54,6 @@ def read(path: Path) -> Data:
         others["metadata"],
         {name.removeprefix(_WEIGHT): weight for name, weight in tensors.items() if name.startswith(_WEIGHT)},
         (tensors[_DEVELOPMENT[0]], tensors[_DEVELOPMENT[1]]) if _DEVELOPMENT[0] in tensors else None,
+        inputs,
+        targets,
     )

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from torch.optim import AdamW
 
+from stretto.core.optional_packages import needs_packages
 from stretto.errors import UnknownName, UsageError
 from stretto.workloads.base import Workload
 
@@ -14,6 +15,7 @@ SETTINGS: Final[dict[str, Any]] = {
     "optimizer_class": AdamW,
     "lr": 5e-5,
     "epochs": 3,
+    "fewest_steps": 0,
     "decays": True,
     "greatest_norm": 1.0,
 }
@@ -36,10 +38,8 @@ def load_tokenizer(workload: Workload, name: str) -> Any:
         raise UnknownName(f"model of {workload.name}", name, workload.models)
     if name.startswith(("/", ".", "~")) and not is_folder:
         raise UsageError(f"the model {name} is no folder; name the one with its config.json")
-    try:
+    with needs_packages(f"--model {name}", "transformers"):
         import transformers  # noqa: PLC0415  an optional package
-    except ImportError as e:
-        raise UsageError(f"--model {name} needs transformers: pip install 'stretto[transformers]'") from e
     transformers.logging.set_verbosity_error()
     transformers.logging.disable_progress_bar()
     try:

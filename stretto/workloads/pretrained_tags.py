@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from stretto.errors import UsageError
 from stretto.workloads.base import Data, Row, Workload
 from stretto.workloads.pretrained import SETTINGS, load_tokenizer
+from stretto.workloads.sequences import Sequences
 from stretto.workloads.taggers import potentials
 
 MOST_TOKENS: Final = 512
@@ -46,8 +47,8 @@ def adapt(workload: Workload, name: str, load: Callable[..., Data], predict: Cal
     )
 
 
-def encode_tokens(tokenizer: Any, sentences: Sequence[Sequence[str]], metadata: Mapping[str, Any]) -> Tensor:
-    """Returns tokens and their marks, int32 ``[sentences, length, 2]``.
+def encode_tokens(tokenizer: Any, sentences: Sequence[Sequence[str]], metadata: Mapping[str, Any]) -> Sequences:
+    """Returns tokens and their marks, int32 ``[length, 2]`` for each sentence.
 
     Raises:
         UsageError: the model reads fewer tokens than the longest sentence has words.
@@ -72,11 +73,7 @@ def encode_tokens(tokenizer: Any, sentences: Sequence[Sequence[str]], metadata: 
             first, *others = tokens[word][:most]
             row += [(first, _FIRST), *((token, _OTHER) for token in others)]
         rows.append([*row, *((token, _OTHER) for token in after)])
-    result = np.zeros((len(rows), max(map(len, rows)), 2), np.int32)
-    result[..., 0] = tokenizer.pad_token_id
-    for target, row in zip(result, rows, strict=True):
-        target[: len(row)] = row
-    return torch.from_numpy(result)
+    return Sequences.of(rows, np.int32)
 
 
 def _special_tokens(tokenizer: Any) -> tuple[list[int], list[int]]:

@@ -8,11 +8,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.nn import functional
 
 from stretto.workloads.base import Data, Row, Workload
 from stretto.workloads.pretrained import SETTINGS, load_tokenizer
+from stretto.workloads.sequences import Sequences
 
 MOST_TOKENS: Final = 256
 """Tokens of a text that are used."""
@@ -33,18 +36,16 @@ def adapt(workload: Workload, name: str, load: Callable[..., Data], predict: Cal
         predict=partial(predict, encode=encode),
         models={name: partial(PretrainedClassifier, name, padding=int(tokenizer.pad_token_id))},
         default_model=name,
+        loss=functional.cross_entropy,
         batch_size=32,
         **SETTINGS,
     )
 
 
-def _encode(tokenizer: Any, texts: Sequence[str]) -> Tensor:
-    """Returns the tokens of texts, int64 ``[n, length]``, padded to the longest."""
-    length = min(MOST_TOKENS, tokenizer.model_max_length)
-    tokenizer.padding_side = "right"
-    found = tokenizer(list(texts), padding=True, truncation=True, max_length=length, return_tensors="pt")
-    tokens: Tensor = found["input_ids"]
-    return tokens
+def _encode(tokenizer: Any, texts: Sequence[str]) -> Sequences:
+    """Returns the tokens of texts."""
+    found = tokenizer(list(texts), truncation=True, max_length=min(MOST_TOKENS, tokenizer.model_max_length))
+    return Sequences.of(found["input_ids"], np.int64, int(tokenizer.pad_token_id))
 
 
 class PretrainedClassifier(nn.Module):

@@ -17,6 +17,16 @@ from typing import Any
 import msgspec
 import torch
 
+from stretto.core.linux import usable_cores
+
+
+class Baseline(msgspec.Struct, frozen=True):
+    """The ``value`` of a ``metric`` that a simple ``method`` reaches on the test data."""
+
+    method: str
+    metric: str
+    value: float
+
 
 class Job(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The training job of an agent.
@@ -29,6 +39,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
         prepared: a file with the data as the command has read them; see :mod:`prepared_data`.
         saved_model: the file to which the trained model is written; none by default.
         settings: of a run that is resumed, where they differ from those of the workload.
+        baseline: for the result.
     """
 
     workload: str
@@ -47,6 +58,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     prepared: str | None = None
     saved_model: str | None = None
     settings: dict[str, Any] = {}
+    baseline: Baseline | None = None
 
 
 class Progress(msgspec.Struct, frozen=True, kw_only=True):
@@ -129,6 +141,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
         floor: lowest possible RMSE; null if it is not known.
         ratio: ``rmse`` divided by ``floor``.
         metrics: other metrics of the workload on the test data, by name.
+        baseline: the result of the strongest simple method; null if the workload has none.
         reached: whether the target accuracy was reached; null without a target.
         proof: text about how often each sample was trained, from the record of trained samples.
         finished: numbers of the agents in the lists.
@@ -161,6 +174,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     floor: float | None
     ratio: float | None
     metrics: dict[str, float] = {}
+    baseline: Baseline | None = None
     reached: bool | None
     proof: str
     finished: list[int]
@@ -214,6 +228,7 @@ def combine(job: Job, outcomes: Sequence[Outcome]) -> Result:
         floor=first.floor,
         ratio=first.rmse / first.floor if first.rmse and first.floor else None,
         metrics=first.metrics,
+        baseline=job.baseline,
         reached=None if job.target is None else first.accuracy >= job.target,
         proof=first.proof,
         finished=[o.rank for o in outcomes],
@@ -247,7 +262,7 @@ def versions() -> dict[str, str]:
 
 def machine() -> dict[str, str | int]:
     """Returns a description of this machine without the name of the host."""
-    return {"system": platform.platform(), "processor": platform.machine(), "cores": len(os.sched_getaffinity(0))}
+    return {"system": platform.platform(), "processor": platform.machine(), "cores": usable_cores()}
 
 
 PROGRESS_FIFO = "news"

@@ -17,8 +17,10 @@ from torch import Tensor, nn
 from stretto.checkpoint import Checkpoint, CheckpointStorage, tensor_entries, unflatten
 from stretto.checkpoint.tensor_file import read_tensors, write_tensors
 from stretto.core.logging import logger
+from stretto.core.redaction import redact
 from stretto.errors import DataError
 from stretto.workloads.base import Data, Workload
+from stretto.workloads.readers.choices import CHOSEN
 
 STATE_KEY: Final = "_workload"
 """The key of the description in the state of a run. Checkpoints without it can be resumed, as it is private."""
@@ -46,11 +48,15 @@ class Description(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         return msgspec.json.encode(self).decode()
 
     def check_same_data(self, earlier: str | None) -> None:
-        """Raises DataError if ``earlier``, a description as text, is of data with another meaning."""
-        if earlier is not None and _parse(earlier, "the checkpoint").metadata != self.metadata:
+        """Raises DataError if ``earlier``, a description as text, is of data with another meaning.
+
+        What the metadata of an earlier version lack does not count, nor how the files and columns are named.
+        """
+        before = _parse(earlier, "the checkpoint").metadata if earlier is not None else {}
+        if any(value != self.metadata.get(name, value) for name, value in before.items() if name != CHOSEN):
             raise DataError(
                 "it was trained on other data, whose classes or characters differ: give the same --data, or another "
-                "--checkpoint"
+                "--checkpoint; --use names the files and columns that an earlier version has taken"
             )
 
 
@@ -109,24 +115,35 @@ def read_checkpoint(location: str) -> SavedModel:
     storage = CheckpointStorage(location)
     found = storage.latest()
     if found is None:
-        raise DataError(f"there is no complete checkpoint at {location}")
+        raise DataError(f"there is no complete checkpoint at {redact(location)}")
     description = _find_description(found)
     if description is None:
         raise DataError(
-            f"the checkpoint at {location} does not name a workload: it is of a script of your own, or of an older "
-            "version; load its weights in a script"
+            f"the checkpoint at {redact(location)} does not name a workload: it is of a script of your own, or of an "
+            "older version; load its weights in a script"
         )
-    return SavedModel(_parse(description, location), unflatten(*storage.shared(found))["models"][0])
+    return SavedModel(_parse(description, redact(location)), unflatten(*storage.shared(found))["models"][0])
 
 
-def settings_to_resume(workload: Workload, location: str) -> Mapping[str, Any]:
-    """Returns the settings of the run that continues from ``location``; none if a new one begins there."""
+def to_resume(workload: Workload, location: str) -> Description | None:
+    """Returns the description of the run that continues from ``location``; None if a new one begins there.
+
+    The model is empty if the checkpoint does not name it.
+
+    Raises:
+        DataError: the run is of another workload.
+    """
     found, _ = CheckpointStorage(location).search(verify=False)
     if found is None:
-        return {}
-    description = _find_description(found)
-    named = _parse(description, location).settings if description is not None else {}
-    return named or workload.former
+        return None
+    text = _find_description(found)
+    unnamed = Description(workload=workload.name, model="", arguments={}, metadata={})
+    described = _parse(text, redact(location)) if text is not None else unnamed
+    if described.workload != workload.name:
+        raise DataError(
+            f"the checkpoint is of a run of {described.workload}, not of {workload.name}; give another --checkpoint"
+        )
+    return described if described.settings else msgspec.structs.replace(described, settings=dict(workload.former))
 
 
 def _find_description(checkpoint: Checkpoint) -> str | None:

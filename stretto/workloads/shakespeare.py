@@ -22,8 +22,10 @@ from torch.nn import functional
 from stretto.errors import DataError
 from stretto.workloads.base import Data, Examples, Row, Split, Workload
 from stretto.workloads.download import Remote, Source, locate
-from stretto.workloads.files import find_parts, read_text, subfolder
 from stretto.workloads.models import GPT
+from stretto.workloads.readers.choices import log_use
+from stretto.workloads.readers.files import read_text
+from stretto.workloads.readers.parts import TRAIN, find_files, subfolder
 
 CONTEXT = 64
 VOCABULARY = 65
@@ -44,7 +46,10 @@ def find(path: Path | None) -> Path:
     folder = subfolder(path, "shakespeare")
     if (folder / "input.txt").is_file():
         return folder / "input.txt"
-    return find_parts(folder, (".txt", ".md", ".text"))[0]
+    first, *others = find_files(folder, (".txt", ".md", ".text"), roles=(TRAIN,)).train
+    if others:
+        raise DataError(f"{first} and {others[0].name} are both for training; join them, or name one file")
+    return first
 
 
 def load(path: Path | None = None) -> Data:
@@ -62,6 +67,7 @@ def load(path: Path | None = None) -> Data:
     at = int(TRAINED_SHARE * len(content))
     if len(content) - at <= CONTEXT:
         raise DataError(f"{path} has {len(content)} characters; give a text of at least {10 * (CONTEXT + 2)}")
+    log_use(path, f"{len(content):,} characters, of which the last tenth is for testing")
     characters = "".join(map(chr, points.tolist()))
     return Data(
         windows(content[:at]),
@@ -95,7 +101,7 @@ CONTINUED: Final = 100
 def predict(model: nn.Module, path: Path, metadata: Mapping[str, Any]) -> Iterator[Row]:
     """Yields a continuation of each line of a text file, always the same.
 
-    Characters that were not trained are skipped.
+    Characters that were not trained are skipped. A line without other characters gets no prediction.
     """
     characters = metadata["characters"]
     number = {character: i for i, character in enumerate(characters)}
@@ -104,6 +110,8 @@ def predict(model: nn.Module, path: Path, metadata: Mapping[str, Any]) -> Iterat
         if given:
             tokens = continue_text(model, torch.tensor([given]))[0, len(given) :]
             yield {"text": line, "prediction": "".join(characters[i] for i in tokens.tolist())}
+        else:
+            yield {"text": line, "prediction": None}
 
 
 @torch.no_grad()

@@ -1,12 +1,12 @@
 """``text``: classification of texts, such as questions by intent, or reviews by sentiment.
 
-One's own file is CSV or JSON Lines with a column ``text`` and a column ``label``, or others of the usual names. A tenth
-of the rows is for testing, unless a folder with a training and a test file is given. The default data are 13,083
-questions of bank customers with 77 intents: I. Casanueva et al., "Efficient intent detection with dual sentence
-encoders", arXiv:2003.04807 (CC BY 4.0).
+One's own file is a table with a column ``text`` and a column ``label``, or others of the usual names. A tenth of the
+rows is for testing, unless there are data for testing. The default data are 13,083 questions of bank customers with 77
+intents: I. Casanueva et al., "Efficient intent detection with dual sentence encoders", arXiv:2003.04807 (CC BY 4.0).
 
-The default model reads the words of a text, their beginnings, and pairs of words, each hashed to a number. So it needs
-no vocabulary. ``--model`` also takes a pretrained model of Hugging Face, by name or path.
+The default model is that of :mod:`~stretto.workloads.ngrams`. The model ``words`` reads the words of a text, their
+beginnings, and pairs of words, each hashed to a number. ``--model`` also takes a pretrained model of Hugging Face, by
+name or path.
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ from __future__ import annotations
 import re
 import unicodedata
 import zlib
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, Final, TypeAlias
@@ -26,20 +27,18 @@ from torch.nn import functional
 
 from stretto.core.logging import logger
 from stretto.errors import DataError
+from stretto.workloads import baselines, ngrams
 from stretto.workloads.base import Data, Examples, Row, Workload
 from stretto.workloads.download import Remote, Source, locate
-from stretto.workloads.files import (
-    Table,
-    find_parts,
-    hold_out,
-    read_table,
-    read_text,
-    shorten,
-    subfolder,
-    warn_of_repeated,
-)
+from stretto.workloads.held_out import hold_out, warn_of_repeated
 from stretto.workloads.models import WordBag
-from stretto.workloads.predictions import most_likely, outputs
+from stretto.workloads.predictions import beside_rows, most_likely, outputs
+from stretto.workloads.readers import texts as reader
+from stretto.workloads.readers.choices import CHOSEN, NONE, Choices
+from stretto.workloads.readers.files import shorten
+from stretto.workloads.readers.parts import subfolder
+from stretto.workloads.result import Baseline
+from stretto.workloads.sequences import Sequences
 
 BANKING: Final = Source(
     "banking77",
@@ -49,44 +48,42 @@ BANKING: Final = Source(
     ),
     ("https://raw.githubusercontent.com/PolyAI-LDN/task-specific-datasets/master/banking_data/",),
 )
-SUFFIXES: Final = (".csv", ".tsv", ".jsonl", ".ndjson", ".json", ".txt")
-TEXTS: Final = (
-    *("text", "sentence", "question", "review", "comment", "message", "utterance", "content", "body", "tweet"),
-    *("query", "document", "description", "phrase", "input"),
-)
-"""Usual names of the column with the texts."""
-TITLES: Final = ("title", "headline")
-"""Names of a column that has the texts if no other one does."""
-NO_TEXTS: Final = ("id", "index", "number", "date", "time", "count", "length", "language", "author", "url", "link")
-"""Words in the names of other columns, such as ``document_id``."""
-LABELS: Final = (
-    *("label", "category", "class", "intent", "target", "sentiment", "topic", "tag", "type", "polarity"),
-    *("stars", "rating", "score", "overall", "output"),
-)
-"""Usual names of the column with the classes."""
 
 BUCKETS: Final = 1 << 14
-"""Number of different features of the default model."""
-MOST_FEATURES: Final = 1200
-"""Features of a text that are used: those of its first 400 words."""
+"""Number of different features of the model ``words``."""
+MOST_WORDS: Final = 400
+"""Words at the beginning of a text that are used."""
+MOST_CHARACTERS: Final = 4000
+"""Characters of these words that the default model uses."""
 
-Encode: TypeAlias = Callable[[Sequence[str]], Tensor]
+_BATCH_SIZE: Final = 250
+_BASELINE_CHARACTERS: Final = 4_000_000
+"""The baseline is fitted to texts of about this size at most, as it has only one core."""
+_BASELINE_WEIGHTS: Final = 1 << 24
+
+Encode: TypeAlias = Callable[[Sequence[str]], Sequences]
 """Returns the inputs of a model for texts."""
 _WORD: Final = re.compile(r"[\u3040-\u30ff\u3400-\u9fff]|\w+|[^\w\s]")
 """A word, a sign, or a character of Chinese or Japanese, which have no spaces."""
 
 
-def encode(texts: Sequence[str]) -> Tensor:
-    """Returns the hashed features of texts, int32 ``[n, length]``, with zeros at the end of shorter ones."""
-    found = [_features(text) for text in texts]
-    result = np.zeros((len(found), max(map(len, found), default=1)), np.int32)
-    for row, features in zip(result, found, strict=True):
-        row[: len(features)] = features
-    return torch.from_numpy(result)
+def encode(texts: Sequence[str]) -> Sequences:
+    """Returns the inputs of the default model: the code points of each text's words, with spaces around them."""
+    spaced = (f" {' '.join(_words(text))[:MOST_CHARACTERS]} ".encode("utf-32-le", "surrogatepass") for text in texts)
+    return Sequences.of((np.frombuffer(text, "<i4") for text in spaced), np.int32)
+
+
+def hash_words(texts: Sequence[str]) -> Sequences:
+    """Returns the inputs of the model ``words``: three hashed features for each word."""
+    return Sequences.of(map(_features, texts), np.int32)
+
+
+def _words(text: str) -> list[str]:
+    return _WORD.findall(unicodedata.normalize("NFKC", text).replace("\u2019", "'").casefold())[:MOST_WORDS]
 
 
 def _features(text: str) -> list[int]:
-    words = _WORD.findall(unicodedata.normalize("NFKC", text).replace("\u2019", "'").casefold())[: MOST_FEATURES // 3]
+    words = _words(text)
     pairs = zip(["", *words], words, strict=False)
     return [bucket for before, word in pairs for bucket in (*_hash_word(word), _hash(f"{before} {word}"))]
 
@@ -102,147 +99,136 @@ def _hash(feature: str) -> int:
 
 def find(path: Path | None) -> Path:
     """Returns the file or the folder of the texts; downloads the default data if ``path`` is None."""
-    if path is None:
-        return locate(BANKING)
-    found = subfolder(path, "text", BANKING.name)
-    find_parts(found, SUFFIXES)
-    return found
+    return locate(BANKING) if path is None else subfolder(path, "text", BANKING.name)
 
 
-def load(path: Path | None, encode: Encode = encode) -> Data:
+def load(path: Path | None, choices: Choices = NONE) -> Data:
+    """Returns the data of :func:`load_encoded` for the default model, with its vocabulary."""
+    data = load_encoded(path, encode, choices)
+    assert data.inputs is not None
+    vocabulary = ngrams.vocabulary(data.inputs.batches(_BATCH_SIZE, data.train[0]))
+    size = {"ngrams": len(vocabulary["hashes"])}
+    weights = {f"tf_idf.{name}": values for name, values in vocabulary.items()}
+    return replace(
+        data, model_arguments={**data.model_arguments, **size}, metadata={**data.metadata, **size}, weights=weights
+    )
+
+
+def load_encoded(path: Path | None, encode: Encode, choices: Choices = NONE) -> Data:
     """Returns the texts as inputs of a model; the targets are the classes in the order of their names.
 
     Raises:
         DataError: a file cannot be read, or it has no column with texts or classes.
     """
-    train, test = find_parts(find(path), SUFFIXES)
-    texts, labels, column = read(train)
-    tested = read(test) if test is not None else None
-    if tested is not None:
-        _check_labels(labels, tested[1], test)
-    classes = sorted(set(labels).union(tested[1] if tested else ()))
-    if not 1 < len(classes) <= max(2, len(labels) // 2):
+    train, test, choices = reader.read(find(path), _with_former_column(choices))
+    texts, labels = train.texts + (test.texts if test else []), train.labels + (test.labels if test else [])
+    if test is not None:
+        _check_labels(train, test)
+    classes = sorted(set(labels))
+    if not 1 < len(classes) <= max(2, len(train.labels) // 2):
         raise DataError(
-            f"{train}: {len(labels)} texts have {len(classes)} different labels, so there is nothing to learn; check "
-            "the column of the labels"
+            f"{train.name}: {len(train.labels)} texts have {len(classes)} different labels, so there is nothing to "
+            "learn; name the column of the labels with --use label=COLUMN"
         )
     number = {name: i for i, name in enumerate(classes)}
-    x, y = encode(texts), torch.tensor([number[name] for name in labels])
-    if tested is None:
-        training, testing = hold_out(len(y))
-        tested_texts, trained_texts = ([texts[i] for i in part.tolist()] for part in (testing, training))
-        data = (x[training], y[training]), (x[testing], y[testing])
-    else:
-        tested_texts, trained_texts = tested[0], texts
-        data = (x, y), (encode(tested[0]), torch.tensor([number[name] for name in tested[1]]))
-    warn_of_repeated(trained_texts, tested_texts, test or train, "texts")
-    return Data(*data, {"classes": len(classes)}, metadata={"classes": classes, "column": column})
+    y = torch.tensor([number[name] for name in labels])
+    training, testing = hold_out(len(y)) if test is None else torch.arange(len(y)).tensor_split([len(train.texts)])
+    if test is None:
+        logger.info("%s: a random tenth of the texts (%d) is for testing", train.name, len(testing))
+    trained, tested = ([texts[i] for i in part.tolist()] for part in (training, testing))
+    warn_of_repeated(trained, tested, (test or train).name, "texts")
+    return Data(
+        (training, y[training]),
+        (testing, y[testing]),
+        {"classes": len(classes)},
+        metadata={"classes": classes, CHOSEN: dict(choices.saved)},
+        inputs=encode(texts),
+        baseline=partial(_baseline, trained, y[training], tested, y[testing], len(classes)),
+    )
 
 
-def _check_labels(trained: Collection[str], tested: Sequence[str], path: Path | None) -> None:
+def _with_former_column(choices: Choices) -> Choices:
+    """Returns the choices with the column of the texts that an earlier version has saved."""
+    column = choices.trained.get("column")
+    return replace(choices, trained={**choices.trained, CHOSEN: {reader.TEXT.name: column}}) if column else choices
+
+
+def _check_labels(train: reader.LabeledTexts, test: reader.LabeledTexts) -> None:
     """Logs a warning if the training data lack labels of the test data.
 
     Raises:
         DataError: they lack all.
     """
-    known = set(trained)
-    unknown = [name for name in tested if name not in known]
-    if unknown and len(unknown) == len(tested):
+    known = set(train.labels)
+    unknown = [name for name in test.labels if name not in known]
+    if len(unknown) == len(test.labels):
         raise DataError(
-            f"{path}: the training data have none of its labels, such as {shorten(unknown[0])!r}, but "
-            f"{shorten(next(iter(trained), ''))!r}; write them alike"
+            f"{test.name}: the training data have none of its labels, such as {shorten(unknown[0])!r}, but "
+            f"{shorten(train.labels[0])!r}; write them alike, or name other data with --use test=NAME"
         )
     if unknown:
-        logger.warning(
-            "%s: the training data lack the labels of %d of %d texts, such as %r",
-            path,
-            len(unknown),
-            len(tested),
-            shorten(unknown[0]),
-        )
+        counts = len(unknown), len(test.labels), shorten(unknown[0])
+        logger.warning("%s: the training data lack the labels of %d of %d texts, such as %r", test.name, *counts)
 
 
-def read(path: Path) -> tuple[list[str], list[str], str]:
-    """Returns the texts and their labels, and the name of the column with the texts, which is empty without names.
-
-    Rows without a text or a label are left out, and a message says so.
-    """
-    table = read_table(path)
-    rows, text, label = _find_columns(table)
-    complete = [row for row in rows if row[text] and row[label]]
-    if len(complete) < len(rows):
-        logger.warning("%s: %d rows without a text or a label are left out", path, len(rows) - len(complete))
-    return (
-        [row[text] for row in complete],
-        [unicodedata.normalize("NFC", row[label]) for row in complete],
-        table.header[text] if len(rows) == len(table.rows) else "",
-    )
+def _baseline(texts: list[str], labels: Tensor, tested: list[str], truth: Tensor, classes: int) -> Baseline:
+    """Returns the accuracy of linear SVMs on the TF-IDF of words and characters."""
+    inputs = encode(texts)
+    order = torch.randperm(len(texts), generator=torch.Generator().manual_seed(0))
+    some = order[inputs.bounds.diff()[order].cumsum(0) <= _BASELINE_CHARACTERS]
+    vocabulary = ngrams.vocabulary(inputs.batches(_BATCH_SIZE, some), _BASELINE_WEIGHTS // classes)
+    tf_idf = ngrams.TfIdf(size := len(vocabulary["hashes"]))
+    tf_idf.load_state_dict(vocabulary)
+    weights = baselines.linear_svm(list(map(tf_idf, inputs.batches(_BATCH_SIZE, some))), labels[some], size, classes)
+    scores = torch.cat([baselines.linear_scores(tf_idf(x), weights) for x in encode(tested).batches(_BATCH_SIZE)])
+    part = f", fitted to {len(some):,} of the texts" if len(some) < len(texts) else ""
+    return Baseline(f"TF-IDF with a linear SVM{part}", "accuracy", float((scores.argmax(1) == truth).double().mean()))
 
 
-def _find_columns(table: Table) -> tuple[list[list[str]], int, int]:
-    """Returns the rows with data, and the indices of the columns with texts and labels.
+def predict(
+    model: nn.Module, path: Path, metadata: Mapping[str, Any], encode: Encode = encode, choices: Choices = NONE
+) -> Iterator[Row]:
+    """Yields each row of a table, or each line of a ``.txt`` file, with the class of its text."""
+    table, text = reader.read_unlabeled(path, _with_former_column(replace(choices, trained=metadata)))
 
-    If two columns have other names or none, the one with fewer different values has the labels.
-    """
-    label = table.find(LABELS)
-    candidates = [table.find(names, NO_TEXTS) for names in (TEXTS, TITLES)]
-    text = next((column for column in candidates if column not in (None, label)), None)
-    if text is not None and label is not None:
-        if len(table.header) > 2:
-            logger.info("%s: texts are in column %r, labels in %r", table.name, table.header[text], table.header[label])
-        return table.rows, text, label
-    if len(table.header) != 2:
-        if text is None:
-            table.column("text", ())
-        table.column("label", LABELS)
-    first, second = (len({row[i] for row in table.rows}) for i in range(2))
-    label = 0 if first < second else 1
-    unnamed = table.header[label] in {row[label] for row in table.rows}
-    logger.warning("%s: the labels are taken from column %d, the texts from the other one", table.name, label + 1)
-    return ([list(table.header)] if unnamed else []) + table.rows, 1 - label, label
+    def classify(samples: list[list[str]]) -> Iterator[Row]:
+        return most_likely(outputs(model, encode([text for (text,) in samples])), metadata["classes"])
 
-
-def predict(model: nn.Module, path: Path, metadata: Mapping[str, Any], encode: Encode = encode) -> Iterator[Row]:
-    """Yields the predicted class of each text in a table, or of each line of a ``.txt`` file."""
-    if path.suffix.lower() == ".txt":
-        texts = [line.strip() for line in read_text(path).splitlines() if line.strip()]
-    else:
-        table = read_table(path, needs_rows=False)
-        names = (metadata["column"], *TEXTS, *TITLES)
-        if len(table.header) > 1:
-            texts = table.column("text", names, NO_TEXTS)
-        else:  # a list of texts, perhaps below the name of the column
-            is_named = table.header[0].casefold() in map(str.casefold, names)
-            texts = [row[0] for row in (table.rows if is_named else table.all_rows())]
-    for begin in range(0, len(texts), _CHUNK):
-        some = texts[begin : begin + _CHUNK]
-        rows = most_likely(outputs(model, encode(some)), metadata["classes"])
-        yield from ({"text": text, **row} for text, row in zip(some, rows, strict=True))
-
-
-_CHUNK: Final = 10_000
-"""Texts that are encoded at once for predictions."""
+    return beside_rows(table, [text], ("prediction", "score"), classify)
 
 
 def pretrained(name: str) -> Workload:
     """Returns the workload for a pretrained model of Hugging Face. Training takes minutes to hours on a processor."""
     from stretto.workloads import pretrained_text  # noqa: PLC0415  imports transformers
 
-    return pretrained_text.adapt(WORKLOAD, name, load, predict)
+    return pretrained_text.adapt(WORKLOAD, name, load_encoded, predict)
 
 
 WORKLOAD: Final = Workload(
     name="text",
-    about="13,083 questions of bank customers with 77 intents, or your own CSV or JSON Lines with texts and labels",
+    about="13,083 questions of bank customers with 77 intents, or your own table with texts and labels",
     find=find,
     load=load,
-    models={"words": partial(WordBag, buckets=BUCKETS)},
-    default_model="words",
-    loss=functional.cross_entropy,
+    models={"ngrams": ngrams.NgramClassifier, "words": partial(WordBag, buckets=BUCKETS)},
+    default_model="ngrams",
+    loss=partial(functional.cross_entropy, label_smoothing=0.1),
     lr=1e-2,
     batch_size=128,
-    epochs=6,
-    examples=Examples("new.csv", "own.csv", "CSV or JSON Lines with the columns text and label"),
+    epochs=8,
+    fewest_steps=200,
+    decays=True,
+    examples=Examples("new.csv", "own.csv", "a table (CSV, JSON, xlsx, Parquet) with the columns text and label"),
     predict=predict,
     pretrained=pretrained,
+    variants={
+        "words": {
+            "load": partial(load_encoded, encode=hash_words),
+            "predict": partial(predict, encode=hash_words),
+            "loss": functional.cross_entropy,
+            "epochs": 6,
+            "fewest_steps": 0,
+            "decays": False,
+        }
+    },
+    roles=reader.ROLES,
 )

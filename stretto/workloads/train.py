@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from itertools import starmap
 from pathlib import Path
 from typing import Any
 
@@ -203,7 +204,7 @@ def train(
     loaded = workload.load(data)
     samples = len(loaded.train[1])
     requested, batch_size = batch_size, batch_size or workload.batch_size_for(agent.size)
-    epochs = epochs or _default_epochs(workload, seconds, target)
+    epochs = epochs or _default_epochs(workload.epochs_for(samples), seconds, target)
     tests_an_epoch = 0 if not tests else 1 if target is None else 4
 
     model = _create_model(workload, model_name, loaded, strategy, seed)
@@ -215,7 +216,14 @@ def train(
     agent.mean(0.0)  # waits for all agents, so that the clocks start together
     stats.start()
     evaluator = _Evaluator(
-        agent, stats, lambda split: evaluate(agent, workload, model, split), model, loaded, tests, target, seconds
+        agent,
+        stats,
+        lambda split: evaluate(agent, workload, model, split, loaded),
+        model,
+        loaded,
+        tests,
+        target,
+        seconds,
     )
     meet = samples // (tests_an_epoch or 4)
     shard = agent.shard(
@@ -228,7 +236,7 @@ def train(
         on_meet=evaluator.on_barrier,
     )
     last_progress, loss = -PROGRESS_INTERVAL, torch.tensor(0.0)
-    for x, y in shard:
+    for x, y in starmap(loaded.batch, shard):
         if evaluator.over:
             break
         loss = workload.loss(model(x), y)
@@ -344,13 +352,13 @@ class _Evaluator:
         return self._score
 
 
-def evaluate(agent: Agent, workload: Workload, model: nn.Module, split: Split) -> Score:
-    """Returns the score on the test data, which is equal on all agents. Each agent tests a part of the data.
+def evaluate(agent: Agent, workload: Workload, model: nn.Module, split: Split, data: Data) -> Score:
+    """Returns the score on a split of ``data``, which is equal on all agents. Each agent tests a part of the split.
 
     If an agent dies during the test, the result covers the parts of the others.
     """
     inputs, targets = (t.tensor_split(agent.size)[agent.rank] for t in split)
-    sums = sum_over_tests(workload, model, inputs, targets)
+    sums = sum_over_tests(workload, model, starmap(data.batch, _test_batches(inputs, targets)))
     correct, counted, loss, samples, *others = (agent.mean(x) for x in sums)
     others = [x * agent.size for x in others]  # the metrics take sums, not means
     return Score(correct / max(counted, 1e-9), loss / samples, workload.metrics(others) if others else {})
@@ -360,24 +368,27 @@ def count_correct(workload: Workload, model: nn.Module, inputs: Tensor, targets:
     """Returns the number of correct outputs, the sum of their losses, and their number. For text, each character
     counts.
     """
-    correct, counted, loss, samples = sum_over_tests(workload, model, inputs, targets)[:4]
+    correct, counted, loss, samples = sum_over_tests(workload, model, _test_batches(inputs, targets))[:4]
     return int(correct), loss / max(samples, 1) * counted, int(counted)
 
 
+def _test_batches(inputs: Tensor, targets: Tensor) -> Iterable[Split]:
+    return zip(inputs.split(TEST_BATCH_SIZE), targets.split(TEST_BATCH_SIZE), strict=True) if len(targets) else ()
+
+
 @torch.no_grad()
-def sum_over_tests(workload: Workload, model: nn.Module, inputs: Tensor, targets: Tensor) -> list[float]:
+def sum_over_tests(workload: Workload, model: nn.Module, batches: Iterable[Split]) -> list[float]:
     """Returns sums over test data: correct outputs, targets that count, the losses of the samples, the number of
     samples, and then the sums that the workload has for its own metrics.
     """
     total = [0.0] * (4 + workload.number_of_sums)
     model.eval()
-    for x, y in zip(inputs.split(TEST_BATCH_SIZE), targets.split(TEST_BATCH_SIZE), strict=True):
-        if len(y):
-            output, counts = model(x), y != IGNORED
-            correct = int((workload.is_correct(output, y) & counts).sum())
-            loss = float(workload.loss(output, y)) * len(y)
-            found = (correct, int(counts.sum()), loss, len(y), *workload.sums(output, y))
-            total = [a + float(b) for a, b in zip(total, found, strict=True)]
+    for x, y in batches:
+        output, counts = model(x), y != IGNORED
+        correct = int((workload.is_correct(output, y) & counts).sum())
+        loss = float(workload.loss(output, y)) * len(y)
+        found = (correct, int(counts.sum()), loss, len(y), *workload.sums(output, y))
+        total = [a + float(b) for a, b in zip(total, found, strict=True)]
     model.train()
     return total
 
@@ -395,7 +406,7 @@ def _steps_for(trained: int, samples: int, batch: int) -> int:
     return epochs * math.ceil(samples / batch) + math.ceil(rest / batch)
 
 
-def _default_epochs(workload: Workload, seconds: float | None, target: float | None) -> int:
+def _default_epochs(usual: int, seconds: float | None, target: float | None) -> int:
     if seconds is not None:
         return UNLIMITED_EPOCHS
-    return workload.epochs * (1 if target is None else MAX_EPOCHS_FACTOR)
+    return usual * (1 if target is None else MAX_EPOCHS_FACTOR)

@@ -16,12 +16,14 @@ from support.jobs import SingleAgent
 
 import stretto
 from stretto import workloads
-from stretto.cli import _event_logs
+from stretto.cli import _event_logs, _options
 from stretto.cli.predict import predict
-from stretto.errors import DataError
-from stretto.workloads import digits
+from stretto.errors import DataError, UsageError
+from stretto.workloads import digits, saved_model
 from stretto.workloads.models import WordBag
-from stretto.workloads.saved_model import settings_to_resume
+from stretto.workloads.ngrams import NgramClassifier
+from stretto.workloads.readers.choices import Choices
+from stretto.workloads.saved_model import Description, to_resume
 from stretto.workloads.train import train
 
 QUESTIONS = "text,label\n" + "where is my card,card\nwhat is the rate,rate\n" * 30
@@ -41,8 +43,8 @@ def rows(text: str) -> list[dict[str, str]]:
 def trained(tmp_path: Path) -> Callable[..., Path]:
     """Trains a workload for a moment; returns the file of the model."""
 
-    def run(name: str, data: str = "", file: str = "data.csv") -> Path:
-        workload, path = workloads.get(name), tmp_path / file
+    def run(name: str, data: str = "", file: str = "data.csv", **use: str) -> Path:
+        workload, path = workloads.get(name).using(Choices(use)), tmp_path / file
         if data:
             path.write_text(data)
         model = tmp_path / "model.safetensors"
@@ -64,7 +66,69 @@ def test_texts_get_predictions(trained: Callable[..., Path], tmp_path: Path) -> 
     (tmp_path / "new.txt").write_text("my card, where\n\na rate\n")
     ask(model, tmp_path / "new.txt", "--output", tmp_path / "found.jsonl")
     lines = [json.loads(line) for line in (tmp_path / "found.jsonl").read_text().splitlines()]
-    assert [line["prediction"] for line in lines] == ["card", "rate"] and lines[0]["score"] > 0.5
+    assert [line["prediction"] for line in lines] == ["card", None, "rate"] and lines[0]["score"] > 0.5
+
+
+def test_predictions_keep_rows_and_columns_and_formulas_stay_text(trained: Callable[..., Path], tmp_path: Path) -> None:
+    model = trained("text", QUESTIONS)
+    (tmp_path / "new.csv").write_text('@id,text,score\n-1,=1+1,5\n2,,4\n,,\n4,"card\r=2",3\n')
+    header, *found = csv.reader(io.StringIO(ask(model, tmp_path / "new.csv")))
+    assert header == ["'@id", "text", "score_2", "prediction", "score"]
+    assert [row[:3] for row in found] == [["-1", "'=1+1", "5"], ["2", "", "4"], ["", "", ""], ["4", "card\n=2", "3"]]
+    assert [bool(row[3]) for row in found] == [True, False, False, True]
+    (tmp_path / "new.jsonl").write_text('{"id": 7, "text": "=card", "tags": ["a"]}\n')
+    line = json.loads(ask(model, tmp_path / "new.jsonl", "--format", "jsonl"))
+    assert line | {"score": 1} == {"id": 7, "text": "=card", "tags": ["a"], "prediction": "card", "score": 1}
+
+
+@pytest.mark.parametrize(
+    ("file", "content", "use"),
+    [
+        ("data.txt", QUESTIONS.replace(",", "\t"), {}),
+        ("data.txt", QUESTIONS, {}),
+        ("data.tsv", "card\twhere is my card\nrate\twhat is the rate\n" * 30, {}),
+        (
+            "data.csv",
+            "text,a,b\n" + "x,where is my card,card\nx,what is the rate,rate\n" * 30,
+            {"text": "a", "label": "b"},
+        ),
+        ("data.csv", "x,where is my card,card\nx,what is the rate,rate\n" * 30, {"text": "2", "label": "3"}),
+    ],
+    ids=["tabs in txt", "commas in txt", "no names", "named", "named by numbers"],
+)
+def test_predictions_read_a_file_as_its_training_did(
+    trained: Callable[..., Path], tmp_path: Path, file: str, content: str, use: dict[str, str]
+) -> None:
+    found = rows(ask(trained("text", content, file, **use), tmp_path / file))
+    assert [row["prediction"] for row in found] == ["card", "rate"] * 30
+
+
+def test_a_label_that_is_a_usual_name_does_not_name_a_column(trained: Callable[..., Path], tmp_path: Path) -> None:
+    model = trained("text", "question,where is my card\nthanks,I got it\n" * 30)
+    assert [row["prediction"] for row in rows(ask(model, tmp_path / "data.csv"))] == ["question", "thanks"] * 30
+
+
+def test_texts_without_known_words_get_a_prediction(trained: Callable[..., Path], tmp_path: Path) -> None:
+    (tmp_path / "new.json").write_text('["\\u03a9", "\\u0000", "\\ud800", ""]')
+    found = rows(ask(trained("text", QUESTIONS), tmp_path / "new.json"))
+    assert [bool(row["prediction"]) for row in found] == [True, True, True, False]
+
+
+def test_another_column_can_be_named_for_predictions(trained: Callable[..., Path], tmp_path: Path) -> None:
+    model = trained("text", QUESTIONS)
+    (tmp_path / "new.csv").write_text("text,subject\nmy card,the rate\n")
+    assert rows(ask(model, tmp_path / "new.csv", "--use", "text=subject"))[0]["prediction"] == "rate"
+    for use, words in (("subject", "give each role once, with a name"), ("user=a", "its roles are text, label")):
+        with pytest.raises(UsageError, match=words):
+            ask(model, tmp_path / "new.csv", "--use", use)
+
+
+def test_a_model_of_an_earlier_version_reads_its_column(tmp_path: Path) -> None:
+    arguments, metadata = {"classes": 2}, {"classes": ["a", "b"], "column": "v2"}
+    about = Description(workload="text", model="words", arguments=arguments, metadata=metadata)
+    saved_model.write(tmp_path / "model", about, WordBag(classes=2, buckets=16384))
+    (tmp_path / "new.csv").write_text("text,v2\n,hello\n")
+    assert rows(ask(tmp_path / "model", tmp_path / "new.csv"))[0]["prediction"] in ("a", "b")
 
 
 def test_ratings_are_predicted_also_for_unknown_users(trained: Callable[..., Path], tmp_path: Path) -> None:
@@ -74,7 +138,20 @@ def test_ratings_are_predicted_also_for_unknown_users(trained: Callable[..., Pat
     found = rows(ask(model, tmp_path / "new.csv"))
     assert [(row["user"], row["item"]) for row in found] == [("3", "9"), ("3", "1"), ("new", "9")]
     high, low, unknown = (float(row["prediction"]) for row in found)
-    assert low < 3 < unknown and low < 3 < high
+    assert 1 <= low < 3 < unknown and 3 < high <= 5
+    (tmp_path / "new.csv").write_text("item,user\n")
+    with pytest.raises(DataError, match=r"new.csv has no samples to predict"):
+        ask(model, tmp_path / "new.csv")
+
+
+@pytest.mark.parametrize(("mean", "predicted"), [(9.0, "5.0"), (-9.0, "1.0")])
+def test_predicted_ratings_stay_within_the_scale(tmp_path: Path, mean: float, predicted: str) -> None:
+    (tmp_path / "data.csv").write_text("".join(f"{i},{i},{1 + i % 5}\n" for i in range(20)))
+    workload = workloads.get("recommender")
+    data = workload.load(tmp_path / "data.csv")
+    model = workload.model("factors", **{**data.model_arguments, "mean": mean})
+    saved_model.write(tmp_path / "model", saved_model.describe(workload, "factors", data), model)
+    assert {row["prediction"] for row in rows(ask(tmp_path / "model", tmp_path / "data.csv"))} == {predicted}
 
 
 def test_the_first_row_of_ratings_without_names_is_predicted(trained: Callable[..., Path], tmp_path: Path) -> None:
@@ -149,8 +226,11 @@ def test_a_checkpoint_has_all_that_predictions_need(tmp_path: Path, strategy: st
         )
     (tmp_path / "new.txt").write_text("card\nrate\n")
     assert [row["prediction"] for row in rows(ask(place, tmp_path / "new.txt"))] == ["card", "rate"]
-    workload = workloads.get("text")
-    assert settings_to_resume(replace(workload, lr=9.0, former={"lr": 8.0}), str(place)) == workload.settings
+    workload = workloads.get("text").with_model("words")
+    assert to_resume(replace(workload, lr=9.0, former={"lr": 8.0}), str(place)).settings == workload.settings
+    options = {"strategy": strategy, "model": None, "link": "auto", "batch_size": None, "checkpoint": str(place)}
+    limits = {"seed": 0, "epochs": None, "seconds": None, "target": None}
+    assert _options.build_job("text", 1, data=str(tmp_path / "data.csv"), **options, **limits).model == "words"
     (tmp_path / "data.csv").write_text(QUESTIONS.replace(",card", ",visa"))
     error = pytest.raises(DataError, match="it was trained on other data, whose classes or characters differ")
     with error, stretto.join(environ={"STRETTO_CHECKPOINT": str(place)}) as agent:
@@ -160,8 +240,8 @@ def test_a_checkpoint_has_all_that_predictions_need(tmp_path: Path, strategy: st
 @pytest.mark.slow
 def test_the_weights_load_in_plain_pytorch(trained: Callable[..., Path]) -> None:
     safetensors = pytest.importorskip("safetensors.torch")
-    model = WordBag(classes=2, buckets=16384)
-    model.load_state_dict(safetensors.load_file(trained("text", QUESTIONS)))
+    weights = safetensors.load_file(trained("text", QUESTIONS))
+    NgramClassifier(classes=2, ngrams=len(weights["tf_idf.hashes"])).load_state_dict(weights)
 
 
 def test_wrong_names_are_errors_that_say_what_to_give(tmp_path: Path) -> None:

@@ -4,14 +4,20 @@ from __future__ import annotations
 
 import codecs
 import gzip
+import json
+import sys
+from datetime import datetime
 from pathlib import Path
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from support.tables import parse_table, read_table
 
-from stretto.errors import DataError
-from stretto.workloads import files
+from stretto.errors import DataError, UsageError
+from stretto.workloads.held_out import hold_out
+from stretto.workloads.readers.choices import NONE, Choices, Role
+from stretto.workloads.readers.parts import Parts, find_files, find_tables
 
 ROWS = [["Where is my card?", "card"], ["Zwei Karten; eine fehlt, é", "karte"], ["said “yes”", "other"]]
 CSV = 'text,label\nWhere is my card?,card\n"Zwei Karten; eine fehlt, é",karte\nsaid “yes”,other\n'
@@ -35,6 +41,10 @@ CSV = 'text,label\nWhere is my card?,card\n"Zwei Karten; eine fehlt, é",karte\n
         "\n".join("\t".join(row) for row in [["text", "label"], *ROWS]).encode(),
         "\r".join(f'{{"text": "{a}", "label": "{b}"}}' for a, b in ROWS).encode(),
         ("[" + ",\n".join(f'{{"text": "{a}", "label": "{b}"}}' for a, b in ROWS) + "]").encode(),
+        json.dumps([["text", "label"], *ROWS]).encode(),
+        json.dumps({"version": 1, "data": [{"text": a, "label": b} for a, b in ROWS]}, indent=1).encode(),
+        json.dumps({"text": [a for a, _ in ROWS], "label": [b for _, b in ROWS]}).encode(),
+        json.dumps({"columns": ["text", "label"], "index": [0, 1, 2], "data": ROWS}).encode(),
     ],
     ids=[
         "plain",
@@ -52,11 +62,15 @@ CSV = 'text,label\nWhere is my card?,card\n"Zwei Karten; eine fehlt, é",karte\n
         "tabs",
         "jsonl",
         "json",
+        "json lists",
+        "json with a key",
+        "json columns",
+        "json of pandas",
     ],
 )
 def test_a_table_is_the_same_however_it_is_saved(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "x").write_bytes(content)
-    table = files.read_table(tmp_path / "x")
+    table = read_table(tmp_path / "x")
     assert table.header == ("text", "label") and table.rows == ROWS
 
 
@@ -64,18 +78,18 @@ def test_one_column_may_contain_separators_and_have_an_index() -> None:
     texts = ["text", "Hello; you", "one", "a, b; c", "two", "three"]
     rows = [[text] for text in texts[1:]]
     plain = "".join(f'"{text}"\n' if "," in text else f"{text}\n" for text in texts)
-    assert files.parse_table(plain, "x.csv").rows == rows
-    table = files.parse_table(",text\n0,Hello\n1,World\n", "x.csv")  # from pandas
+    assert parse_table(plain, "x.csv").rows == rows
+    table = parse_table(",text\n0,Hello\n1,World\n", "x.csv")  # from pandas
     assert table.header == ("", "text") and table.rows == [["0", "Hello"], ["1", "World"]]
 
 
 def test_quotation_marks_do_not_join_rows_with_tabs() -> None:
-    table = files.parse_table('text\tlabel\n"Great\t1\na screen of 5"\t0\n', "x.tsv")
+    table = parse_table('text\tlabel\n"Great\t1\na screen of 5"\t0\n', "x.tsv")
     assert table.rows == [['"Great', "1"], ['a screen of 5"', "0"]]
 
 
 def test_rows_know_their_lines() -> None:
-    table = files.parse_table('a,b\n\n"one\ntwo",x\n3,y\n', "x.csv")
+    table = parse_table('a,b\n\n"one\ntwo",x\n3,y\n', "x.csv")
     assert [table.where(i) for i in range(2)] == ["x.csv, line 3", "x.csv, line 5"]
     assert table.rows[0] == ["one\ntwo", "x"]
 
@@ -87,6 +101,8 @@ def test_rows_know_their_lines() -> None:
         (b"a,b\n1,2,3\n", r"line 2: expected 2 fields separated by commas, found 3; put texts"),
         (b'a,b\n1,2\n"open,2\n1,2\n', r"line 3: a quotation mark is not closed"),
         (b"\x89PNG\0\0\1", r"x.csv is not a text file"),
+        (b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1\0", r"x.csv is a workbook of the old format xls"),
+        (b"PK\x03\x04\0\0", r"x.csv cannot be read as a workbook"),
         (b"", r"x.csv is empty"),
         (b"a,b\n", r"x.csv has only one row"),
         (b'{"a": 1}\n{"a": \n', r"x.csv, line 2: not valid JSON"),
@@ -96,48 +112,117 @@ def test_rows_know_their_lines() -> None:
 def test_the_error_for_a_wrong_file_names_line_and_cause(tmp_path: Path, content: bytes, words: str) -> None:
     (tmp_path / "x.csv").write_bytes(content)
     with pytest.raises(DataError, match=words):
-        files.read_table(tmp_path / "x.csv")
+        read_table(tmp_path / "x.csv")
 
 
 @given(st.binary(max_size=99) | st.text(',;"\n\tab{[:]}', max_size=40).map(str.encode))
 def test_fuzz_tables_are_parsed_or_raise_an_error(content: bytes) -> None:
     try:
-        table = files.parse_table(files.decode(content, "x"), "x")
+        table = parse_table(content, "x")
     except DataError:
         return
     assert all(len(row) == len(table.header) for row in table.rows) and len(table.rows) == len(table.lines)
 
 
-def test_columns_are_found_by_usual_names() -> None:
-    table = files.parse_table("Movie_ID,User ID,rating\n1,2,3\n", "x")
-    assert [table.find([name]) for name in ("movie", "user", "rating", "time")] == [0, 1, 2, None]
-    with pytest.raises(DataError, match=r"x, line 1: no column is named 'time', found 'Movie_ID', 'User ID', 'rating'"):
-        table.column("time", ["time"])
+def test_a_workbook_is_read_with_its_types_and_sheets(tmp_path: Path) -> None:
+    book = pytest.importorskip("openpyxl").Workbook()
+    book.active.title = "Notes"
+    for title, rows in {
+        "Test": [["a"], [1]],
+        "Train": [["Load"], [], ["time", "n"], [datetime(2024, 1, 31, 13), 1.5]],
+    }.items():
+        sheet = book.create_sheet(title)
+        for row in rows:
+            sheet.append(row)
+    book.save(tmp_path / "x.xlsx")
+    parts = find_tables(tmp_path)
+    assert (parts.train[0].header, parts.train[0].rows) == (("time", "n"), [["2024-01-31 13:00:00", "1.5"]])
+    assert parts.train[0].where(0).endswith("x.xlsx (Train), line 4") and parts.test[0].rows == [["1"]]
+    assert find_tables(tmp_path / "x.xlsx", Choices({"train": "Test"})).train[0].rows == [["1"]]
+    assert find_tables(tmp_path, Choices({"train": "Test"})).train[0].rows == [["1"]]
 
 
-def test_names_are_compared_by_their_words() -> None:
-    table = files.parse_table("reviewerID,reviewText,What I think about this text\n1,2,3\n", "x")
-    assert [table.find([name]) for name in ("reviewer", "text", "think")] == [0, 1, None]
-    assert table.find(["review"], without=["id"]) == 1
+def test_parquet_is_read_with_missing_values_and_in_shards(tmp_path: Path) -> None:
+    arrow, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
+    for name in ("train-00000-of-00002", "train-00001-of-00002", "test-00000-of-00001"):
+        parquet.write_table(arrow.table({"text": ["a", None], "n": [float("nan"), 2.5]}), tmp_path / f"{name}.parquet")
+    parts = find_tables(tmp_path)
+    assert (len(parts.train), len(parts.test)) == (2, 1)
+    assert (parts.test[0].header, parts.test[0].rows) == (("text", "n"), [["a", ""], ["", "2.5"]])
+    (tmp_path / "cut").write_bytes((tmp_path / f"{name}.parquet").read_bytes()[:-9])
+    with pytest.raises(DataError, match="cut cannot be read as a Parquet file"):
+        read_table(tmp_path / "cut")
 
 
-def test_the_files_for_training_and_testing_are_found(tmp_path: Path) -> None:
-    with pytest.raises(DataError, match="found none"):
-        files.find_parts(tmp_path, [".csv"])
-    for name in ("notes.txt", "my_train.csv", ".train.csv"):
+def test_a_missing_package_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "pyarrow", None)
+    (tmp_path / "x").write_bytes(b"PAR1\x15\0")
+    with pytest.raises(UsageError, match="pip install pyarrow"):
+        read_table(tmp_path / "x")
+
+
+def test_json_can_have_the_parts_by_their_keys(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (tmp_path / "x.json").write_text(json.dumps({key: [{"a": key}] for key in ("oos_train", "val", "train", "test")}))
+    parts = find_tables(tmp_path / "x.json")
+    assert (parts.train[0].rows, parts.test[0].rows) == ([["train"]], [["test"]])
+    assert "x.json: not used: oos_train, val" in capsys.readouterr().err
+
+
+def test_columns_are_found_by_the_words_of_their_names() -> None:
+    table = parse_table("reviewerID,reviewText,What I think about this text,text_length\n1,2,3,4\n", "x")
+    assert [NONE.find(table, Role(name, (name,))) for name in ("reviewer", "text", "think")] == [0, 1, None]
+    assert NONE.find(table, Role("text", ("review",), without=("id",))) == 1
+    with pytest.raises(DataError, match=r"x, line 1: no column is named 'time', found 'reviewerID'.*--use time=COLUMN"):
+        NONE.require(table, Role("time", ("time",)))
+
+
+def test_the_user_decides_before_the_training_and_that_before_usual_names() -> None:
+    table, role = parse_table("label_a,label_b,label\n1,2,3\n", "x"), Role("label", ("label",))
+    trained = {"chosen": {"label": "Label B"}}
+    choices = NONE, Choices({}, trained), Choices({"label": "label_a"}, trained), Choices({"label": "2"})
+    assert [some.find(table, role) for some in choices] == [2, 1, 0, 1]
+    with pytest.raises(DataError, match="no column is named 'lable'"):
+        Choices({"label": "lable"}).find(table, role)
+    with pytest.raises(DataError, match=r"each of the columns 'label_a', 'label_b' may be the label; .* --use label="):
+        NONE.find(table, role, taken=[2])
+
+
+@pytest.mark.parametrize(
+    ("names", "train", "test"),
+    [
+        ("notes.txt my_train.csv .train.csv", "my_train.csv", ""),
+        ("my_train.csv dev.csv test.csv.gz", "my_train.csv", "test.csv.gz"),
+        ("train.csv latest.csv valid.csv", "train.csv", "valid.csv"),
+        ("mytrain.csv mytest.csv", "mytrain.csv", "mytest.csv"),
+        ("own.train own.test", "own.train", "own.test"),
+        ("training_set/a.csv training_set/b.csv test/c.csv", "training_set/a.csv training_set/b.csv", "test/c.csv"),
+    ],
+)
+def test_the_files_for_training_and_testing_are_found(tmp_path: Path, names: str, train: str, test: str) -> None:
+    for name in names.split():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).touch()
-    assert files.find_parts(tmp_path, [".csv"]) == (tmp_path / "my_train.csv", None)
-    (tmp_path / "dev.csv").touch()
-    (tmp_path / "test.csv.gz").touch()
-    assert files.find_parts(tmp_path, [".csv"]) == (tmp_path / "my_train.csv", tmp_path / "test.csv.gz")
-    assert files.find_parts(tmp_path / "dev.csv", [".csv"]) == (tmp_path / "dev.csv", None)
-    (tmp_path / "other_train.csv").touch()
-    with pytest.raises(DataError, match=r"found dev.csv, my_train.csv, other_train.csv, test.csv.gz; name the file"):
-        files.find_parts(tmp_path, [".csv"])
+    assert find_files(tmp_path, [".csv"]) == Parts(*([tmp_path / x for x in some.split()] for some in (train, test)))
+
+
+def test_files_that_are_not_used_are_logged_and_can_be_named(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(DataError, match="found none"):
+        find_files(tmp_path, [".csv"])
+    for name in ("a_train.csv", "b_train.csv", "later.csv", "test.dat"):
+        (tmp_path / name).touch()
+    with pytest.raises(DataError, match=r"found a_train.csv, b_train.csv, later.csv; name the file.*--use train="):
+        find_files(tmp_path, [".csv"])
+    named = Choices({"train": "b_train.csv", "test": "later.csv"})
+    assert find_files(tmp_path, [".csv"], named) == Parts([tmp_path / "b_train.csv"], [tmp_path / "later.csv"])
+    assert "not used: a_train.csv, test.dat" in capsys.readouterr().err
+    with pytest.raises(DataError, match=r"--use test=none.csv: there is no such file"):
+        find_files(tmp_path / "later.csv", [".csv"], Choices({"test": "none.csv"}))
 
 
 def test_a_tenth_of_the_samples_is_held_out() -> None:
-    train, test = files.hold_out(50)
+    train, test = hold_out(50)
     assert len(test) == 5 and sorted([*train.tolist(), *test.tolist()]) == list(range(50))
     with pytest.raises(DataError, match="too few"):
-        files.hold_out(1)
+        hold_out(1)

@@ -11,12 +11,13 @@ import numpy as np
 import pytest
 import torch
 from support.jobs import SingleAgent
+from support.tables import parse_table
 
 from stretto import workloads
 from stretto.errors import DataError
 from stretto.workloads import forecast
-from stretto.workloads.files import parse_table
-from stretto.workloads.series import hourly
+from stretto.workloads.readers.choices import NONE, Choices
+from stretto.workloads.readers.series import hourly
 from stretto.workloads.train import train
 
 BEGIN = datetime(2024, 1, 30, 5)
@@ -52,11 +53,17 @@ def decimal_commas(text: str) -> str:
         table(lambda t: f"7,{t}", "id,time,load"),
         decimal_commas(table(lambda t: f"{t:%d.%m.%Y};{t:%H:%M}", "Datum,Uhrzeit,load", ";")),
         table(str).replace("\n", ",\n"),
+        table(lambda t: f"{t.year},{t.month},{t.day},{t.hour}", "year,month,day,hour,load"),
+        table(lambda t: f"{t - timedelta(hours=1):%Y-%m-%d},{t.hour or 24}", "date,hour,load"),
+        table(lambda t: f"{t - timedelta(hours=1):%d.%m.%Y} {t.hour or 24}:00"),
+        table(lambda t: f"{t:%Y-%m-%d} 00:00:00,{t:%H:%M:%S}", "date,time,load"),
+        table(lambda t: f"{(t - datetime(1899, 12, 30)) / timedelta(days=1):.7f}"),
+        table(str) + table(str).partition("\n")[2],
     ],
 )  # fmt: skip
 def test_the_series_is_the_same_in_every_format_of_time(text: str) -> None:
     series = hourly(parse_table(text, "x.csv"))
-    assert (series.name, series.begin) == ("load", BEGIN)
+    assert (series.name, series.begin) == ("load", BEGIN.replace(tzinfo=series.begin.tzinfo and UTC))
     assert series.values.tolist() == [i / 2 for i in range(60)]
 
 
@@ -91,6 +98,22 @@ def test_whole_numbers_with_points_are_thousands_or_an_error() -> None:
         hourly(parse_table("\n".join(["time;load", *rows]), "x.csv"))
 
 
+def test_the_decimal_mark_follows_from_semicolons_from_the_training_or_from_the_user() -> None:
+    def first(separator: str, choices: Choices = NONE) -> float:
+        text = f"time{separator}kWh\n" + "".join(f'{t}{separator}"12,345"\n' for t in TIMES)
+        return hourly(parse_table(text, "x.csv"), choices).values[0]
+
+    assert first(";") == first(",", Choices({"decimal": "comma"})) == 12.345
+    assert first(";", NONE.after({"decimal": "point"})) == 12345
+
+
+def test_the_columns_are_logged_and_can_be_named(capsys: pytest.CaptureFixture[str]) -> None:
+    found = parse_table("a,b,load,weekend\n" + "".join(f"{t.date()},{t.hour},7,0\n" for t in TIMES), "x.csv")
+    assert hourly(found, Choices({"time": "a+b"})).name == "weekend"
+    assert "(time='a+b', value='weekend'); --use can name another column, such as 'load'" in capsys.readouterr().err
+    assert hourly(found, Choices({"time": "1+2", "value": "load"})).values.tolist() == [7] * 60
+
+
 def test_rows_can_be_in_any_order_and_hours_can_be_missing() -> None:
     header, *rows = table(str).splitlines()
     rows[7] = rows[7].rpartition(",")[0] + ",NA"
@@ -107,7 +130,8 @@ def test_rows_can_be_in_any_order_and_hours_can_be_missing() -> None:
         (table(str).replace("2024-01-31 05:00:00", "yesterday"), r"x.csv, line 26: expected a time in .*'yesterday'"),
         (table(str).replace(",12.0", ",12a"), r"x.csv, line 26: expected a number in column 'load', found '12a'"),
         (table(lambda t: BEGIN + (t - BEGIN) * 24), r"x.csv: most rows are 24 hours apart"),
-        (table(str) + table(str).partition("\n")[2], r"x.csv, line \d+: .* occurs again; give one series"),
+        (table(str) + table(str).partition("\n")[2].replace(".", "1."), r"line 63: .* occurs again with another value"),
+        (table(str).replace("07:00:00", "07:00:00Z"), r"x.csv, line 4: only some times have an offset"),
         (table(str).replace(".0\n", "a\n").replace(".5\n", "b\n"), r"x.csv: no column beside the time has numbers"),
         ("time,load\n" + "".join(f'{t},"1,234"\n' for t in TIMES), r"x.csv, line 2: 1,234 .* can mean two numbers"),
     ],
@@ -132,7 +156,7 @@ def daily(hour: int) -> float:
 def test_training_data_do_not_depend_on_the_time_of_the_test(tmp_path: Path) -> None:
     one = forecast.load(written(tmp_path, daily))
     other = forecast.load(written(tmp_path, lambda i: daily(i) if i < 1080 else 1e6))
-    assert one.metadata == other.metadata
+    assert one.metadata == other.metadata and torch.equal(one.weights["ridge.weight"], other.weights["ridge.weight"])
     assert all(torch.equal(a, b) for a, b in zip(one.train, other.train, strict=True))
     assert one.test[1].shape == (5, 24)
     assert not torch.equal(one.test[1], other.test[1])
@@ -159,6 +183,42 @@ def test_the_model_learns_more_than_the_naive_forecast(tmp_path: Path) -> None:
     assert outcome.accuracy > 0.7
 
 
+@pytest.mark.slow
+def test_the_default_model_begins_as_the_ridge_regression_and_then_beats_it(tmp_path: Path) -> None:
+    """Rare peaks mislead least squares, but not the absolute error."""
+    noise = np.random.default_rng(0).exponential(size=1200) ** 2
+    path = written(tmp_path, lambda i: 5 * math.sin(i / 24 * 2 * math.pi) + noise[i])
+    data, model = forecast.load(path), forecast.RidgeForecaster(forecast.load(path).metadata["scale"])
+    model.load_state_dict(data.weights, strict=False)
+    baseline, errors = data.baseline(), forecast.mean_errors(forecast.sum_errors(model(data.test[0]), data.test[1]))
+    assert baseline.method == "ridge regression" and errors["mean absolute error"] == pytest.approx(baseline.value)
+    outcome = train(SingleAgent(), workloads.get("forecast"), "ridge-mlp", data=path)
+    assert outcome.metrics["mean absolute error"] < 0.95 * baseline.value
+
+
+def test_the_baseline_is_the_best_of_the_simple_methods(tmp_path: Path) -> None:
+    baseline = forecast.load(written(tmp_path, lambda i: daily(i) if i < 1070 else 99.0)).baseline()
+    assert (baseline.method, baseline.value) == ("the last value", 0.0)
+
+
+def test_hours_without_values_at_the_end_are_not_tested(tmp_path: Path) -> None:
+    whole = forecast.load(written(tmp_path, daily, 1000))
+    path = written(tmp_path, lambda i: daily(i) if i < 1000 else math.nan)
+    assert torch.equal(forecast.load(path).test[1], whole.test[1])
+    first = next(forecast.predict(forecast.Forecaster(1.0), path, whole.metadata))
+    assert first["time"] == str(datetime(2024, 3, 1) + timedelta(hours=1000))
+
+
+def test_predicted_times_keep_their_offset(tmp_path: Path) -> None:
+    path = written(tmp_path, lambda i: 500.0 if i % 24 == 12 else 100.0)
+    without = forecast.load(path).metadata
+    path.write_text(path.read_text().replace(":00,", ":00+09:00,"))
+    rows = list(forecast.predict(forecast.Forecaster(1.0), path, forecast.load(path).metadata))
+    assert max(rows, key=lambda row: row["prediction"])["time"] == "2024-04-20T12:00:00+09:00"
+    with pytest.raises(DataError, match="the times have an offset from UTC, unlike those of the training"):
+        list(forecast.predict(forecast.Forecaster(1.0), path, without))
+
+
 def test_predictions_follow_the_end_of_the_file(tmp_path: Path) -> None:
     path = written(tmp_path, float)
     data = forecast.load(path)
@@ -176,7 +236,7 @@ def test_predictions_take_the_column_that_was_trained(tmp_path: Path) -> None:
     path.write_text("\n".join([f"{lines[0]},temperature", *(f"{line},{i % 9}" for i, line in enumerate(lines[1:]))]))
     assert list(forecast.predict(model, path, data.metadata)) == wanted
     path.write_text(path.read_text().replace("load", "pressure"))
-    with pytest.raises(DataError, match=r"own.csv, line 1: no column with numbers is named 'load'"):
+    with pytest.raises(DataError, match=r"own.csv, line 1: no column is named 'load'"):
         list(forecast.predict(model, path, data.metadata))
 
 

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from stretto import workloads
 from stretto.errors import DataError
-from stretto.workloads import ner
+from stretto.workloads import entities, ner
 from stretto.workloads.base import IGNORED
 from stretto.workloads.taggers import crf_loss, most_likely_tags, shape
 from stretto.workloads.train import train
@@ -42,13 +42,13 @@ def test_a_sentence_has_the_same_loss_and_tags_beside_longer_ones(model: str, tm
     data = ner.WORKLOAD.load(written(tmp_path, TEXT + "a O\n" * 9 + "\n" + TEXT))
     torch.manual_seed(0)
     tagger = ner.WORKLOAD.model(model, **data.model_arguments).eval()
-    x, y = data.train
+    x, y = data.batch(*data.train)
     alone, together = tagger(x[:1]), tagger(x)
     assert alone.shape[1] == 3 and together.shape[1] == 9
     torch.testing.assert_close(alone[0], together[0, :3])
     torch.testing.assert_close(crf_loss(tagger(x[:3]), y[:3]) * 3 + crf_loss(tagger(x[3:]), y[3:]) * (len(x) - 3),
                                crf_loss(together, y) * len(x))  # fmt: skip
-    assert ner.is_correct(together, y).shape == y.shape
+    assert entities.is_correct(together, y).shape == y.shape
 
 
 def written(folder: Path, text: str, name: str = "own.txt") -> Path:
@@ -61,8 +61,8 @@ def test_entities_count_only_with_the_right_words_and_type() -> None:
     truth = torch.tensor([[1, 2, 0, 3, 1, 2], [0, 1, 2, IGNORED, IGNORED, IGNORED]])
     found = torch.tensor([[1, 2, 0, 1, 1, 0], [0, 2, 2, 2, 2, 2]])
     potentials = torch.nn.functional.one_hot(found, 5).float().unsqueeze(2).expand(-1, -1, 5, -1)
-    assert ner.count_entities(potentials, truth) == (2, 4, 4)
-    assert ner.f1((2, 4, 8)) == {"F1": pytest.approx(1 / 3), "precision": 0.5, "recall": 0.25}
+    assert entities.count_entities(potentials, truth) == (2, 4, 4)
+    assert entities.f1((2, 4, 8)) == {"F1": pytest.approx(1 / 3), "precision": 0.5, "recall": 0.25}
 
 
 def test_a_folder_can_have_the_files_of_conll_2003(tmp_path: Path) -> None:
@@ -70,13 +70,36 @@ def test_a_folder_can_have_the_files_of_conll_2003(tmp_path: Path) -> None:
         written(tmp_path, text.replace(" ", " NNP I-NP "), name)
     data = ner.WORKLOAD.load(tmp_path)
     assert (len(data.train[1]), len(data.test[1])) == (6, 3)
-    assert data.metadata["types"] == ["LOC", "PER"] and data.development[1].tolist() == [[0]]
-    assert data.train[1][2].tolist() == [3, 4, 0]
+    assert data.metadata["types"] == ["LOC", "PER"] and data.batch(*data.development)[1].tolist() == [[0]]
+    assert data.batch(*data.train)[1][2].tolist() == [3, 4, 0]
+
+
+def test_types_that_only_the_test_data_have_are_named(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    written(tmp_path, TEXT, "own.train")
+    written(tmp_path, "Anna B-PER\nbuys O\nZorbex B-PRODUCT\n", "own.test")
+    data = ner.WORKLOAD.load(tmp_path)
+    assert (len(data.train[1]), len(data.test[1])) == (3, 1)
+    assert "own.test: only the test data have entities of the type PRODUCT" in capsys.readouterr().err
+    assert data.baseline().value == pytest.approx(2 / 3)  # Anna is found, and nothing else
+
+
+def test_a_long_sentence_does_not_pad_the_others(tmp_path: Path) -> None:
+    data = ner.WORKLOAD.load(written(tmp_path, "a O\n" * 100 + "\n" + TEXT))
+    assert len(data.inputs.values) == len(data.targets.values) == 109
+    assert data.batch(*data.test)[1].shape == (1, 3)
+
+
+def test_predictions_keep_the_columns_of_a_file_with_comments(tmp_path: Path) -> None:
+    path = written(tmp_path, "# id s1\n" + TEXT.replace(" ", " _ _ ").replace("\n\n", "\n\n# id s2\n", 1))
+    data = ner.WORKLOAD.load(path)
+    rows = list(ner.predict(ner.WORKLOAD.model("bilstm-crf", **data.model_arguments), path, data.metadata))
+    assert [row["sentence"] for row in rows] == [1, 1, 1, 2, 2, 2, 3, 3, 3]
+    assert list(rows[0].values())[:-1] == [1, "Anna", "_", "_", "B-PER"]
 
 
 def test_words_are_known_in_any_case_and_their_shapes_differ(tmp_path: Path) -> None:
     metadata = ner.WORKLOAD.load(written(tmp_path, TEXT)).metadata
-    known, upper, new = ner.encode_words([["Paris", "PARIS", "Rome"]], metadata)[0, :, :2].tolist()
+    known, upper, new = ner.encode_words([["Paris", "PARIS", "Rome"]], metadata).values[:, :2].tolist()
     assert known[0] == upper[0] != new[0] == 1
     assert known[1] == new[1] != upper[1]
     assert len({shape(word) for word in ("a", "A", "Ab", "AB", "a1", "12", "...")}) == 7
@@ -93,7 +116,7 @@ def test_a_model_that_was_saved_without_patterns_still_tags(tmp_path: Path) -> N
 
 def test_long_sentences_are_divided(tmp_path: Path) -> None:
     data = ner.WORKLOAD.load(written(tmp_path, "a O\n" * 300 + "\n" + TEXT))
-    lengths = [int(row.ne(IGNORED).sum()) for split in (data.train, data.test) for row in split[1]]
+    lengths = [int(row.ne(IGNORED).sum()) for split in (data.train, data.test) for row in data.batch(*split)[1]]
     assert sorted(lengths) == [3, 3, 3, 44, 128, 128]
 
 
@@ -147,12 +170,13 @@ def test_word_vectors_beside_the_training_file_are_the_initial_embedding(tmp_pat
 @pytest.mark.slow
 @pytest.mark.xdist_group("frameworks")  # (for its import of transformers)
 def test_a_pretrained_model_tags_words_of_several_tokens(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    pytest.importorskip("transformers")
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
     model = write_bert(tmp_path / "bert", ["anna", "par", "##is", "is", "large", "visits", "may"])
     path, trained = written(tmp_path, TEXT * 20), list[torch.nn.Module]()
     workload = replace(workloads.get("ner").with_model(model), lr=1e-2)
     data = workload.load(path)
-    x, _ = data.train
+    x, _ = data.batch(*data.train)
     assert x[1].tolist() == [[2, 1], [10, 2], [5, 1], [7, 2], [8, 2], [3, 1]]  # [CLS] par ##is is large [SEP]
     tagger = workload.model(model, **data.model_arguments).eval()
     torch.testing.assert_close(tagger(x[:1])[0], tagger(torch.cat([x[:1], x[-1:]]))[0])

@@ -10,6 +10,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 from support.jobs import SingleAgent, job
+from support.tables import parse_ratings
 
 from stretto import workloads
 from stretto.cli import _options
@@ -19,6 +20,7 @@ from stretto.strategies import allreduce
 from stretto.workloads import models, recommender
 from stretto.workloads import train as training
 from stretto.workloads.models import MatrixFactorization
+from stretto.workloads.readers.parts import find_tables
 from stretto.workloads.result import combine
 from stretto.workloads.train import train
 
@@ -26,7 +28,7 @@ WHOLE = b"196\t242\t3\t881250949\n186\t302\t3\t891717742\n196\t377\t1\t878887116
 
 
 def test_users_and_items_are_numbered_in_their_order() -> None:
-    found = recommender.parse(WHOLE, "u.data")
+    found = parse_ratings(WHOLE, "u.data")
     assert found.pairs.tolist() == [[1, 0], [0, 1], [1, 2]] and found.pairs.dtype == torch.int64
     assert found.stars.tolist() == [3.0, 3.0, 1.0] and found.stars.dtype == torch.float32
     assert (found.users, found.items) == (2, 3)
@@ -34,7 +36,7 @@ def test_users_and_items_are_numbered_in_their_order() -> None:
 
 @pytest.mark.parametrize("end", [b"", b"\n", b"\r\n"])
 def test_the_last_line_needs_no_newline(end: bytes) -> None:
-    assert recommender.parse(WHOLE.replace(b"\n", end or b"\n").removesuffix(b"\n"), "x").users == 2
+    assert parse_ratings(WHOLE.replace(b"\n", end or b"\n").removesuffix(b"\n"), "x").users == 2
 
 
 @pytest.mark.parametrize(
@@ -55,13 +57,13 @@ def test_the_error_for_a_damaged_line_names_it(line: bytes, words: str) -> None:
     lines = WHOLE.split(b"\n")
     lines[1] = line
     with pytest.raises(DataError, match="u.data, " + words):
-        recommender.parse(b"\n".join(lines), "u.data")
+        parse_ratings(b"\n".join(lines), "u.data")
 
 
 @given(st.binary(max_size=64) | st.text("0123456789\t\n.-e", max_size=64).map(str.encode))
 def test_fuzz_ratings_are_parsed_or_raise_an_error(content: bytes) -> None:
     try:
-        found = recommender.parse(content, "x")
+        found = parse_ratings(content, "x")
     except DataError:
         return
     assert len(found.stars) == len(found.pairs)
@@ -71,15 +73,15 @@ def test_fuzz_ratings_are_parsed_or_raise_an_error(content: bytes) -> None:
 
 def test_an_empty_large_or_missing_file_raises_an_error(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="x is empty"):
-        recommender.parse(b"", "x")
+        parse_ratings(b"", "x")
     with pytest.raises(DataError, match=r"too few for training and testing; give 10 or more"):
-        recommender.split(recommender.parse(WHOLE, "x"))
+        recommender.split(parse_ratings(WHOLE, "x"))
     path = tmp_path / "u.data"
     path.write_bytes(WHOLE)
     with pytest.raises(DataError, match="has more than 10 bytes"):
-        recommender.read(path, most=10)
-    with pytest.raises(DataError, match=r"cannot read .*none: No such file"):
-        recommender.read(tmp_path / "none")
+        find_tables(path, most=10)
+    with pytest.raises(DataError, match=r"none does not exist"):
+        recommender.load(tmp_path / "none")
 
 
 @pytest.mark.parametrize("inside", ["", "recommender", "ml-100k"])
@@ -90,8 +92,13 @@ def test_the_file_is_found_in_the_directory_or_its_subfolder(tmp_path: Path, ins
     assert recommender.find(tmp_path) == recommender.find(path) == path
     data = recommender.load(tmp_path)
     assert (len(data.train[1]), len(data.test[1]), data.floor) == (27, 3, None)
-    assert data.metadata == {"users": ["186", "196"], "items": ["242", "302", "377"]}
-    assert data.model_arguments == {"users": 2, "items": 3, "mean": pytest.approx(float(data.train[1].mean()))}
+    assert (data.metadata["users"], data.metadata["items"]) == (["186", "196"], ["242", "302", "377"])
+    assert data.model_arguments == {
+        "users": 2,
+        "items": 3,
+        "mean": pytest.approx(float(data.train[1].mean())),
+        "scale": [1, 3],
+    }
 
 
 def test_only_an_explicit_directory_must_contain_ratings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -120,7 +127,7 @@ def asked() -> object:
 def test_outside_of_a_command_the_directory_counts_as_explicit(tmp_path: Path) -> None:
     settings = {"strategy": "allreduce", "model": None, "link": "auto", "batch_size": None, "seed": 0}
     limits = {"epochs": None, "seconds": None, "target": None}
-    with pytest.raises(DataError, match=r"has no u.data or ratings.csv or ratings.dat; give a folder that has one"):
+    with pytest.raises(DataError, match=r"expected one file that ends with .* found none"):
         _options.build_job("recommender", 2, data=str(tmp_path), **settings, **limits)
 
 

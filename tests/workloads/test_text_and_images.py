@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 import sys
 from pathlib import Path
@@ -13,7 +14,9 @@ from support.small_bert import write_bert
 
 from stretto import workloads
 from stretto.errors import DataError, UnknownName
-from stretto.workloads import image_files, text
+from stretto.workloads import ngrams, prepared_data, text
+from stretto.workloads.readers import image_files, texts
+from stretto.workloads.readers.choices import Choices
 from stretto.workloads.train import train
 
 WORDS = {"card": "my card is lost stolen broken", "rate": "exchange rate of euro dollar pound"}
@@ -28,9 +31,10 @@ def write_texts(path: Path, count: int = 120, header: str = "text,label\n", form
 
 
 @pytest.mark.slow
-def test_texts_of_ones_own_are_learned(tmp_path: Path) -> None:
+@pytest.mark.parametrize("model", ["ngrams", "words"])
+def test_texts_of_ones_own_are_learned(tmp_path: Path, model: str) -> None:
     path = write_texts(tmp_path / "own.csv")
-    outcome = train(SingleAgent(), workloads.get("text"), "words", batch_size=16, epochs=3, data=path)
+    outcome = train(SingleAgent(), workloads.get("text"), model, batch_size=16, epochs=3, data=path)
     assert outcome.accuracy == 1.0
 
 
@@ -47,17 +51,66 @@ def test_texts_of_ones_own_are_learned(tmp_path: Path) -> None:
     ids=["usual names", "other names", "no names", "jsonl", "with a title", "only a title"],
 )
 def test_texts_and_labels_are_found_in_any_order(tmp_path: Path, name: str, header: str, form: str) -> None:
-    wanted = text.read(write_texts(tmp_path / "usual.csv"))
-    assert text.read(write_texts(tmp_path / name, header=header, form=form))[:2] == wanted[:2]
+    wanted = texts.read(write_texts(tmp_path / "usual.csv"))[0]
+    found = texts.read(write_texts(tmp_path / name, header=header, form=form))[0]
+    assert (found.texts, found.labels) == (wanted.texts, wanted.labels)
+
+
+def test_few_texts_get_more_epochs() -> None:
+    workload = workloads.get("text")
+    assert [workload.epochs_for(samples) for samples in (100, 1280, 10_000)] == [200, 20, 8]
+    assert workload.with_model("words").epochs_for(100) == 6
 
 
 def test_numbers_of_texts_are_not_taken_as_texts(tmp_path: Path) -> None:
     rows = "".join(f"{i},about {i},{i % 2}\n" for i in range(9))
     (tmp_path / "x.csv").write_text("document_id,my text,category\n" + rows)
-    assert text.read(tmp_path / "x.csv")[0][:2] == ["about 0", "about 1"]
+    assert texts.read(tmp_path / "x.csv")[0].texts[:2] == ["about 0", "about 1"]
     (tmp_path / "x.csv").write_text("document_id,abstract,category\n" + rows)
     with pytest.raises(DataError, match=r"no column is named 'text', found 'document_id', 'abstract', 'category'"):
-        text.read(tmp_path / "x.csv")
+        texts.read(tmp_path / "x.csv")
+    assert texts.read(tmp_path / "x.csv", Choices({"text": "abstract"}))[0].texts[0] == "about 0"
+
+
+def test_labels_that_differ_in_case_are_one_class(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (tmp_path / "x.csv").write_text("text,label\n" + "a,BAD\nb,bad\nc,bad\nd,Good\n" * 2)
+    assert text.load(tmp_path).metadata["classes"] == ["Good", "bad"]
+    assert "differ only in case count as one, such as 'BAD' as 'bad'" in capsys.readouterr().err
+    earlier = {"classes": ["BAD", "Good", "bad"], "column": "text"}
+    assert text.load(tmp_path, Choices(trained=earlier)).metadata["classes"] == earlier["classes"]
+
+
+def test_a_list_is_its_one_label(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    def read(*labels: list[str]) -> list[str]:
+        (tmp_path / "x.jsonl").write_text("\n".join(json.dumps({"text": "a", "label": x}) for x in labels))
+        return texts.read(tmp_path)[0].labels
+
+    assert read(["bad"], [], ["good"]) == ["bad", "good"]
+    assert "left out 1 row without a text or a label" in capsys.readouterr().err
+    with pytest.raises(DataError, match=r"x.jsonl, line 2: the text has several labels"):
+        read(["bad"], ["bad", "late"])
+
+
+def test_a_test_file_without_labels_is_not_used(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    write_texts(tmp_path / "train.csv")
+    (tmp_path / "test.csv").write_text("id,text\n1,the box was wet\n2,too small\n")
+    assert len(text.load(tmp_path).test[1]) == 12
+    assert "test.csv has no labels, so it is not used for testing" in capsys.readouterr().err
+    write_texts(tmp_path / "dev.csv", 4)
+    assert len(text.load(tmp_path).test[1]) == 4
+
+
+@pytest.mark.parametrize("model", ["ngrams", "words"])
+def test_a_long_text_adds_only_its_own_size(tmp_path: Path, model: str) -> None:
+    path, sizes = write_texts(tmp_path / "x.csv"), []
+    for more in ("", "word " * 400 + ",card\n"):
+        path.write_text(path.read_text() + more)
+        data = workloads.get("text").with_model(model).load(path)
+        prepared_data.write(tmp_path / "prepared", data)
+        sizes.append((tmp_path / "prepared").stat().st_size)
+    assert sizes[1] - sizes[0] < 10_000
+    shared = prepared_data.read(tmp_path / "prepared")
+    assert torch.equal(shared.batch(*shared.test)[0], data.batch(*data.test)[0])
 
 
 def test_labels_that_were_not_trained_are_named(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -81,10 +134,29 @@ def test_files_without_classes_are_errors_that_say_why(tmp_path: Path) -> None:
         text.load(tmp_path / "x.csv")
 
 
-def test_features_do_not_depend_on_case_or_how_accents_are_encoded() -> None:
-    one, other, longer = text.encode(["Café 中文", "cafe\u0301 中文", "a b c d"])
-    assert one.tolist() == other.tolist() and one[9:].tolist() == [0] * 3
-    assert longer.min() > 0 and one.dtype == torch.int32
+@pytest.mark.parametrize("encode", [text.encode, text.hash_words])
+def test_features_do_not_depend_on_case_or_how_accents_are_encoded(encode: text.Encode) -> None:
+    one, other, longer = next(encode(["Café 中文", "cafe\u0301 中文", "a b c d e f"]).batches(3))
+    assert one.tolist() == other.tolist() and one[-1] == 0 < longer.min()
+
+
+def test_the_ngrams_of_a_text_are_its_words_pairs_and_characters_whatever_its_batch() -> None:
+    inputs = text.encode(["ab ab ba", "other words", "ab"])
+    vocabulary = ngrams.vocabulary(inputs.batches(1, torch.tensor([0])))
+    characters = {" ab ab ba "[at : at + n] for n in range(2, 6) for at in range(11 - n)}
+    assert len(vocabulary["hashes"]) == len({"ab", "ba", "ab ab", "ab ba", "ba at the end"}) + len(characters)
+    tf_idf = ngrams.TfIdf(len(vocabulary["hashes"]))
+    tf_idf.load_state_dict(vocabulary)
+    together, alone = tf_idf(next(inputs.batches(3))), tf_idf(inputs.padded(torch.tensor([2])))
+    assert together.offsets[1] == together.offsets[2]  # the second text has no known n-gram
+    assert torch.equal(together.weights[together.offsets[2] :], alone.weights)
+    assert float(alone.weights.square().sum()) == pytest.approx(2)
+
+
+def test_the_baseline_learns_from_the_training_data_only(tmp_path: Path) -> None:
+    write_texts(tmp_path / "train.csv")
+    (tmp_path / "test.csv").write_text("text,label\nlost card,card\neuro,rate\npound,rate\ndollar,card\n")
+    assert text.load(tmp_path).baseline().value == 0.75
 
 
 def test_a_mistyped_model_is_not_looked_up(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -95,13 +167,15 @@ def test_a_mistyped_model_is_not_looked_up(monkeypatch: pytest.MonkeyPatch) -> N
 
 @pytest.mark.xdist_group("frameworks")  # (for its import of transformers)
 def test_a_pretrained_model_is_fine_tuned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    pytest.importorskip("transformers")
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
     model = write_bert(tmp_path / "bert", " ".join(WORDS.values()).split())
     workload, path = workloads.get("text"), write_texts(tmp_path / "own.csv")
     outcome = train(SingleAgent(), workload, model, batch_size=16, epochs=1, data=path)
     assert outcome.samples == 108
     data = workload.with_model(model).load(path)
-    assert data.train[0].shape == (108, 7) and data.train[0].max() < 20
+    tokens, _ = data.batch(*data.train)
+    assert tokens.shape == (108, 7) and tokens.max() < 20
 
 
 def write_photos(folder: Path, count: int = 12) -> Path:

@@ -319,7 +319,7 @@ def test_the_result_is_that_of_the_best_epoch_on_the_development_data(
     data = replace(digits.load(), development=(torch.zeros(1), torch.zeros(1)))
     scores, weights = iter([0.2, 0.5 + 0.1 * (best == 1), 0.55]), list[float]()
 
-    def evaluate(_agent: object, _workload: object, model: torch.nn.Module, split: Split) -> training.Score:
+    def evaluate(_agent: object, _workload: object, model: torch.nn.Module, split: Split, _: Data) -> training.Score:
         weight = float(next(model.parameters()).detach().sum())
         if split is data.test:
             return training.Score(weight, 1.0)

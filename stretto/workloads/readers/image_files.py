@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -13,7 +12,9 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from stretto.errors import DataError, UsageError
+from stretto.core.linux import usable_cores
+from stretto.core.optional_packages import needs_packages
+from stretto.errors import DataError
 
 if TYPE_CHECKING:
     from PIL.Image import Image
@@ -52,16 +53,14 @@ def read_images(paths: Sequence[Path], side: int, *, colours: bool = True) -> Te
         DataError: a file is no image, or damaged.
         UsageError: Pillow is not installed.
     """
-    try:
+    with needs_packages("reading image files", "pillow"):
         import PIL.Image  # noqa: F401, PLC0415  an optional package
-    except ImportError as e:
-        raise UsageError("image files need Pillow: pip install 'stretto[images]'") from e
     result = np.empty((len(paths), 3 if colours else 1, side, side), np.uint8)
 
     def read_into(index: int) -> None:
         result[index] = _read_image(paths[index], side, colours=colours)
 
-    with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
+    with ThreadPoolExecutor(usable_cores()) as pool:
         list(pool.map(read_into, range(len(paths))))
     return torch.from_numpy(result)
 

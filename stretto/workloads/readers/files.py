@@ -1,0 +1,119 @@
+"""Reads text as people save it.
+
+Text is UTF-8, or UTF-16 or UTF-32 with or without a byte order mark, and may be compressed with gzip. Another encoding
+cannot be recognized reliably, so it is an error that says how to convert the file.
+"""
+
+from __future__ import annotations
+
+import codecs
+import gzip
+import zlib
+from pathlib import Path
+from typing import Final
+
+from stretto.errors import DataError
+
+MOST_BYTES: Final = 1 << 29
+"""Largest content of a file, after decompression."""
+
+ZIP: Final = b"PK\x03\x04"
+PARQUET: Final = b"PAR1\x15"
+_FORMATS: Final = {
+    ZIP: "a zip archive or a workbook",
+    PARQUET: "a Parquet file",
+    b"\xd0\xcf\x11\xe0": "a workbook of the old format xls, or one with a password",
+    b"SQLite format 3": "a database of SQLite",
+    b"ARROW1": "a file of Arrow",
+    b"%PDF-": "a PDF document",
+}
+"""How files begin that are not text."""
+_BYTE_ORDER_MARKS: Final = (
+    (codecs.BOM_UTF8, "utf-8-sig"),
+    (codecs.BOM_UTF32_LE, "utf-32"),  # before UTF-16, whose mark is its beginning
+    (codecs.BOM_UTF32_BE, "utf-32"),
+    (codecs.BOM_UTF16_LE, "utf-16"),
+    (codecs.BOM_UTF16_BE, "utf-16"),
+)
+
+
+def read_bytes(path: Path, most: int = MOST_BYTES) -> bytes:
+    """Returns the content of a file, decompressed if it is compressed with gzip.
+
+    Raises:
+        DataError: the file cannot be read, is damaged, or has more than ``most`` bytes.
+    """
+    try:
+        with path.open("rb") as file:
+            compressed = file.read(2) == b"\x1f\x8b"
+            if not compressed:
+                check_size(path.stat().st_size, str(path), most)
+            file.seek(0)
+            content = gzip.GzipFile(fileobj=file).read(most + 1) if compressed else file.read(most + 1)
+    except (EOFError, zlib.error, gzip.BadGzipFile) as e:
+        raise DataError(f"{path} is truncated or damaged: {e}; get it again from where it came") from e
+    except OSError as e:
+        raise DataError(f"cannot read {path}: {e.strerror}") from e
+    check_size(len(content), str(path), most)
+    return content
+
+
+def check_size(size: int, name: str, most: int = MOST_BYTES) -> None:
+    """Raises DataError if the content of a file has more than ``most`` bytes."""
+    if size > most:
+        raise DataError(f"{name} has more than {most:,} bytes of data; give a part of it")
+
+
+def read_text(path: Path, most: int = MOST_BYTES) -> str:
+    """Returns the text in a file. For the errors see :func:`read_bytes` and :func:`decode`."""
+    return decode(read_bytes(path, most), str(path))
+
+
+def decode(content: bytes, name: str) -> str:
+    """Returns ``content`` as text. ``name`` is that of the file, for errors.
+
+    Raises:
+        DataError: it is neither UTF-8 nor UTF-16 nor UTF-32.
+    """
+    for begin, kind in _FORMATS.items():
+        if content.startswith(begin):
+            raise DataError(f"{name} is {kind}, not a text file; unpack or export the data as text, such as CSV")
+    encoding = next((encoding for mark, encoding in _BYTE_ORDER_MARKS if content.startswith(mark)), None)
+    encoding = encoding or _encoding_without_mark(content, name)
+    try:
+        return content.decode(encoding)
+    except UnicodeDecodeError as e:
+        if encoding != "utf-8":
+            raise DataError(f"{name} begins like {encoding.upper()} but is not valid: {e}; save it as UTF-8") from e
+        line = content.count(b"\n", 0, e.start) + 1
+        before = content[max(0, e.start - 15) : e.start].decode("utf-8", "ignore").rpartition("\n")[2]
+        raise DataError(
+            f"{name}, line {line}: the character after {before!r} is not UTF-8 (byte {content[e.start]:02x}); save the "
+            f"file as UTF-8, or convert it from its encoding, such as: iconv -f WINDOWS-1252 -t UTF-8 {name} > "
+            f"utf8{Path(name).suffix}"
+        ) from e
+
+
+def _encoding_without_mark(content: bytes, name: str) -> str:
+    """Returns UTF-8, or UTF-16 if every other byte of the beginning is mostly zero."""
+    begin = content[:4096]
+    if b"\0" not in begin:
+        return "utf-8"
+    even, odd = (begin[i::2].count(0) / max(1, len(begin) // 2) for i in (0, 1))
+    if max(even, odd) > 0.5 and min(even, odd) < 0.1:
+        return "utf-16-be" if even > odd else "utf-16-le"
+    raise DataError(f"{name} is not a text file: it contains zero bytes; export the data as text, such as CSV")
+
+
+def shorten(text: str, most: int = 40) -> str:
+    """Returns the beginning of a text, for error messages."""
+    return text if len(text) <= most else text[:most] + "…"
+
+
+def counted(number: int, noun: str) -> str:
+    """Returns a number of things, for messages.
+
+    >>> counted(1, "row"), counted(1200, "row")
+    ('1 row', '1,200 rows')
+    """
+    return f"{number:,} {noun}{'s' * (number != 1)}"
