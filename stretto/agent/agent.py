@@ -18,6 +18,7 @@ from stretto.agent.loaders import ShardOptions
 from stretto.agent.loop import Loop
 from stretto.agent.peers import Connected
 from stretto.agent.preparation import Preparation
+from stretto.agent.saving.stopping import Terminated, set_exit_code
 from stretto.agent.strategy_choice import StrategyChoice
 from stretto.checkpoint import Keep
 from stretto.checkpoint.saver import DEFAULT_INTERVAL, Saver
@@ -27,7 +28,7 @@ from stretto.core import Network, Strategy, World
 from stretto.core.logging import logger
 from stretto.data import LoaderSettings, ShardedLoader, describe_loader
 from stretto.data.messages import MessageLoader, MessageStream, Start
-from stretto.errors import UsageError
+from stretto.errors import DataError, UsageError
 from stretto.training.buckets.bucket import BufferRule
 from stretto.training.buckets.nonfinite import NonFiniteRule
 from stretto.training.model_state import model_tensors
@@ -558,6 +559,9 @@ class Agent:
         of agents the run continues exactly as if it had never stopped. With another number the remaining samples are
         distributed anew.
 
+        SIGTERM and SIGINT end the script after a checkpoint, unless it has handlers of its own. Another checkpoint is
+        written when the agent leaves; if that fails, the process ends with a ``DataError``.
+
         Example:
             ```python
             model, optimizer = agent.prepare(model, optimizer)
@@ -568,7 +572,8 @@ class Agent:
             ```
 
         Args:
-            place: A folder that all agents can reach, or a URL that fsspec supports.
+            place: A folder, or a URL that fsspec supports. If the hosts do not share the folder, each gets complete
+                checkpoints.
             every: Seconds between two checkpoints.
             keep: Which older checkpoints are kept. By default the last three.
 
@@ -740,16 +745,20 @@ class Agent:
 
     def _leave(self, error: BaseException | None, *, finished: bool = True) -> None:
         """Leave the run. See :meth:`AgentComponents.leave_others` for the arguments."""
-        failed, components = error is not None, self._components
+        components = self._components
         atexit.unregister(self._at_exit)
+        error = None if isinstance(error, Terminated) else error
+        failed, finished = error is not None, finished and not components.checkpointer.has_stopped
         if not failed and self.prints_summary and components.peers.is_connected and self.rank == 0:
             self._print_summary()
-        components.checkpointer.close(failed=failed)
-        self.event_log.event("leave", failed=failed, step=self.steps)
-        self.event_log.close()
-        if components.peers.is_connected:
-            components.leave_others(error, finished=finished)
-            self._on_leave()
+        with components.checkpointer.leaving(
+            failed=failed, finished=finished and components.step.end_of_run.has_finished
+        ):
+            self.event_log.event("leave", failed=failed, step=self.steps)
+            self.event_log.close()
+            if components.peers.is_connected:
+                components.leave_others(error, finished=finished)
+                self._on_leave()
 
     def _print_summary(self) -> None:
         ledger = self._position.data.ledger
@@ -759,9 +768,14 @@ class Agent:
     def _at_exit(self) -> None:
         """Leave the run at the end of the process."""
         error = getattr(sys, "last_value", None)
-        if error is None and self.rank == 0 and self.size > 1 and self._state.synchronizer.weights_differ:
+        has_ended = error is None and not self._components.checkpointer.has_stopped
+        if has_ended and self.rank == 0 and self.size > 1 and self._state.synchronizer.weights_differ:
             logger.warning(
                 "the agents end with different weights, because their last steps were not exchanged. If the script "
                 "leaves its loop early, call agent.synchronize() on all agents before it evaluates or saves the model"
             )
-        self._leave(error)
+        try:
+            self._leave(error)
+        except DataError as e:
+            logger.error(str(e))
+            set_exit_code(e.exit_code)

@@ -29,7 +29,7 @@ from stretto.core import Member, Network, World
 from stretto.core.event_log import EventLog
 from stretto.core.logging import logger
 from stretto.errors import Disagreement, Diverged, UsageError
-from stretto.training.buckets.bucket import BUCKET_BYTES
+from stretto.training.buckets.bucket import BUCKET_BYTES, Requests
 from stretto.training.peers import Peers
 from stretto.training.position import Position
 from stretto.training.prepared_models import PreparedModels
@@ -154,9 +154,8 @@ class AgentComponents:
     def saves_checkpoints(self) -> bool:
         return self.checkpointer.saves_checkpoints
 
-    @property
-    def checkpoint_is_due(self) -> bool:
-        return self.checkpointer.checkpoint_is_due
+    def checkpoint_requests(self) -> Requests:
+        return self.checkpointer.checkpoint_requests()
 
     def checkpoint_is_worthwhile(self) -> bool:
         return self.checkpointer.checkpoint_is_worthwhile()
@@ -164,8 +163,8 @@ class AgentComponents:
     def resume(self) -> bool:
         return self.checkpointer.resume()
 
-    def on_checkpoint_announced(self) -> None:
-        self.checkpointer.on_checkpoint_announced()
+    def on_checkpoint_requests(self, requests: Requests) -> None:
+        self.checkpointer.on_checkpoint_requests(requests)
 
     def save_if_due(self) -> None:
         self.checkpointer.save_if_due()

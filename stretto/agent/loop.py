@@ -109,7 +109,7 @@ class Loop:
     @property
     def has_requests(self) -> bool:
         """Whether this agent has something to tell the others that only travels with gradients or weights."""
-        return any(self._step.requests())
+        return self._step.requests().need_exchange
 
     def request_full_synchronization(self) -> None:
         """Let all agents take the mean of all weights soon, if the strategy does not do that by itself."""

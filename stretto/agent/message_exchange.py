@@ -8,6 +8,7 @@ from typing import Final
 import numpy as np
 import torch
 
+from stretto.training.buckets.bucket import Requests
 from stretto.training.peers import MAX_BYTES, Peers
 from stretto.training.position import Position
 from stretto.training.step import Step
@@ -37,7 +38,7 @@ class MessageExchange:
     def request_checkpoint(self) -> None:
         """Write a checkpoint before the next batch, with all that the agents have trained since their last exchange."""
         self._step.synchronize()
-        self._step.services.on_checkpoint_announced()
+        self._step.services.on_checkpoint_requests(Requests(checkpoint=True))
 
     def share(self, offer: Callable[[], bytes]) -> bytes | None:
         """Return on all agents what ``offer()`` returns on the first one, which may take as long as it likes.

@@ -121,8 +121,8 @@ class LocalFolder:
     def abort_uploads(self, is_abandoned: Callable[[str], bool]) -> None:
         """Unfinished files are in their folders, and are removed with these."""
 
-    def claim(self, path: str) -> tuple[str, bool]:
-        """Create a file with a random text, unless it exists. Return its text, and whether this call has created it.
+    def claim(self, path: str) -> str:
+        """Create a file with a random text, unless it exists. Return its text.
 
         Processes get the same text exactly if they share this folder. A listing would not tell: NFS may answer it from
         a cache, but creates files exclusively at the server.
@@ -133,13 +133,13 @@ class LocalFolder:
             with suppress(FileExistsError):
                 with target.open("x", encoding="ascii") as file:
                     file.write(text)
-                return text, True
+                return text
             for _ in range(100):
                 if found := target.read_text(encoding="ascii"):
-                    return found, False
+                    return found
                 time.sleep(0.02)  # (the other process has not written it yet)
             target.write_text(text, encoding="ascii")  # (it has died before)
-            return text, True
+            return text
 
     def _sync_folders(self, folder: Path) -> None:
         """Write the folders' entries to disk, up to that of the root. Some network file systems do not support it."""

@@ -1,8 +1,7 @@
-"""Checkpoints during training: when all agents save, what they save, and how a run resumes.
+"""Checkpoints during training, as one agent sees them: where a run resumes, and the writing of its parts.
 
-All agents must save the state of the same step. The clock of the first agent decides when: its request is sent along
-with the gradients, so all agents see it in the same exchange round. All save when the next batch is drawn, after the
-optimizer's and the scheduler's step. Each agent copies its part and continues, while a thread writes the copy.
+All agents save the state of the same step (:mod:`stretto.agent.saving.schedule`). Each agent copies its part and
+continues, while a thread writes the copy.
 """
 
 from __future__ import annotations
@@ -12,14 +11,17 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
+from functools import cached_property
 from typing import Any, Final
 
 from stretto import checkpoint
 from stretto.checkpoint.background_writer import BackgroundWriter
-from stretto.checkpoint.manifest import create_part
+from stretto.checkpoint.filesystem import LocalFolder
+from stretto.checkpoint.manifest import Part, create_part
 from stretto.checkpoint.naming import CheckpointName, Keep, is_run_name
-from stretto.checkpoint.retries import retried
-from stretto.checkpoint.state_tree import flatten
+from stretto.checkpoint.retries import StoreFailure, retried
+from stretto.checkpoint.run_records import FOLDER_FILE, has_origin
+from stretto.checkpoint.state_tree import FlatState, flatten
 from stretto.checkpoint.storage import CheckpointStorage
 from stretto.core import random_state
 from stretto.core.redaction import redact
@@ -41,9 +43,6 @@ class Saver:
         layout: how a model is distributed over the processes of an agent, such as ``"tensor=2"``; empty if the agent is
             one process. Each process saves its own checkpoints.
         process: the index of this process in its agent, and their number.
-
-    Attributes:
-        requested: whether a checkpoint was requested and is not saved yet.
     """
 
     def __init__(
@@ -64,7 +63,8 @@ class Saver:
         self._run = ""
         self._last_time = time.monotonic()
         self._last_step = -1
-        self.requested = False
+        self._last_parts: list[Part] = []
+        self._folder_id = ""
 
     def for_process(self, layout: str, process: tuple[int, int]) -> Saver:
         """Return a saver with the same options for one process of an agent."""
@@ -78,38 +78,64 @@ class Saver:
         """Whether this agent takes part in the run, and a tenth of the interval since the last checkpoint is over."""
         return bool(self._run) and time.monotonic() - self._last_time >= self._interval / 10
 
+    def restart_clock(self, *, least: float = 0.0) -> bool:
+        """Let the next interval begin now, and last at least so many seconds. Return whether that makes it longer."""
+        self._last_time = time.monotonic() + max(0.0, least - self._interval)
+        return least > self._interval
+
     def has_checkpoints(self) -> bool:
         """Whether any run has saved checkpoints at the location."""
         return bool(_existing_layouts(self._root))
+
+    @cached_property
+    def folder(self) -> LocalFolder | None:
+        """The location, if it is a folder. Other hosts may then have another one under the same name."""
+        file_system = CheckpointStorage(self._location).file_system
+        return file_system if isinstance(file_system, LocalFolder) else None
 
     def choose_checkpoint(self) -> str:
         """Choose the name of this run and the checkpoint to resume from. Return both as one text, for all agents.
 
         Raises:
-            DataError: there are checkpoints, but none can be read; or they belong to several trainings, or to agents
-                with another layout.
+            DataError: as :meth:`find_checkpoint`.
         """
-        storage = CheckpointStorage(self._location, warn=self._warn, other_locations=self._other_locations)
-        found, skipped = storage.search()
-        if found is None:
-            self._check_unreadable(storage, skipped)
-        else:
-            self._check_other_trainings(storage, found.name)
+        found, skipped = self._search()
         for name, reason in skipped.items():
             self._warn(f"the checkpoint of step {name.step} ({self._name}/{name}) is skipped: {reason}")
         if found is None and skipped:
             self._warn(f"no checkpoint at {self._name} was ever complete: training starts at step 0")
-        others = sorted(_existing_layouts(self._root) - {self._layout}) if found is None else []
-        if others:
+        continues = found.run if found is not None else ""
+        newest = max([continues, *(name.run for name in skipped)])
+        run = checkpoint.create_run_name(time.time(), secrets.randbits(32), after=newest, continues=continues)
+        return f"{run} {found or _NO_CHECKPOINT}"
+
+    def find_checkpoint(self) -> CheckpointName | None:
+        """Return the newest checkpoint that is complete and undamaged; None if none ever was.
+
+        Raises:
+            DataError: the location cannot be reached; or there are checkpoints, but none can be read; or they belong to
+                several trainings, or to agents with another layout.
+        """
+        return self._search()[0]
+
+    def _search(self) -> tuple[CheckpointName | None, dict[CheckpointName, str]]:
+        """Return the checkpoint to resume from, and why each newer one is skipped."""
+        storage = CheckpointStorage(self._location, warn=self._warn, other_locations=self._other_locations)
+        try:
+            found, skipped = storage.search()
+        except StoreFailure as e:
+            raise StoreFailure(f"{e}. No checkpoint is known to be damaged: start again when it can be read") from None
+        if found is not None:
+            self._check_other_trainings(storage, found.name)
+            return found.name, skipped
+        self._check_unreadable(storage, skipped)
+        if others := sorted(_existing_layouts(self._root) - {self._layout}):
             raise DataError(
                 f"{redact(self._root)} has checkpoints of agents with {_layout_name(others[0])}, and this one has "
                 f"{_layout_name(self._layout)}: choose another location, or convert the checkpoint with "
                 "stretto.parallel.save() and load()"
             )
-        newest = max((name.run for name in (*skipped, *([found.name] if found is not None else []))), default="")
-        continues = found.name.run if found is not None else ""
-        run = checkpoint.create_run_name(time.time(), secrets.randbits(32), after=newest, continues=continues)
-        return f"{run} {found.name if found is not None else _NO_CHECKPOINT}"
+        return None, skipped
 
     def _check_unreadable(self, storage: CheckpointStorage, skipped: Mapping[CheckpointName, str]) -> None:
         """Raise an error if unreadable checkpoints were complete once.
@@ -160,17 +186,38 @@ class Saver:
             CheckpointStorage(self._location, run=self._run).record_origin(before)
 
     def join_run(self, run: str, origin: CheckpointName | None = None) -> None:
-        """Save under the name that the other agents use."""
-        self._run = run
-        storage = CheckpointStorage(
-            self._location, run=run, keep=self._keep, warn=self._warn, other_locations=self._other_locations
-        )
-        self._writer = BackgroundWriter(storage, origin, self._interval)
+        """Save under the name that the other agents use. ``origin``: what the run continues from, if that is known."""
+        if run != self._run:  # (an agent that was cut off joins the same run again)
+            self._run, self._folder_id = run, ""
+            storage = CheckpointStorage(
+                self._location, run=run, keep=self._keep, warn=self._warn, other_locations=self._other_locations
+            )
+            self._writer = BackgroundWriter(storage, origin, self._interval)
+
+    def sees_run(self) -> bool:
+        """Whether this agent, which has joined, sees what the others have written. All see a store with a URL."""
+        with suppress(DataError):
+            return self.folder is None or has_origin(self.folder, self._run)
+        return False
+
+    def identify_folder(self) -> str:
+        """Return a text that is the same for all agents that share the location; "" if it cannot be written."""
+        if not self._folder_id:
+            try:
+                self._folder_id = self.folder.claim(f"{self._run}/{FOLDER_FILE}") if self.folder else self._name
+            except DataError as e:
+                self._warn(f"this host keeps no copy of the checkpoint: {e}")
+        return self._folder_id
 
     @property
-    def failed(self) -> int:
-        """The number of checkpoints of which this agent's part could not be written."""
-        return self._writer.failed if self._writer is not None else 0
+    def is_writing(self) -> bool:
+        """Whether this agent still writes its part of the previous checkpoint."""
+        return self._writer is not None and self._writer.busy
+
+    def warn_if_old(self) -> None:
+        """Warn if no checkpoint has become complete for several intervals."""
+        if self._writer is not None:
+            self._writer.warn_if_old()
 
     @property
     def run(self) -> str:
@@ -216,18 +263,37 @@ class Saver:
         day = "" if when.date() == now.date() else f"{when:%Y-%m-%d} "
         return f"of {day}{when:%H:%M}, {self._name}/{name}"
 
-    def save(self, step: int, part: int, parts: int, tree: Any, own: dict[str, Any]) -> None:
-        """Copy this agent's part of ``tree`` and its ``own`` state, and write them in the background."""
-        self.requested, self._last_time = False, time.monotonic()
-        if self._writer is not None and step > self._last_step:
-            own_state = flatten({"random": random_state.capture(), "saved": time.time(), **own})
-            self._writer.submit(create_part(step, part, parts, shared=flatten(tree), own=own_state))
-            self._last_step = step
+    def save(self, step: int, part: int, parts: int, tree: Any, own: dict[str, Any], *, last: bool = False) -> None:
+        """Copy this agent's part of ``tree`` and its ``own`` state, and write them in the background.
 
-    def skip(self, step: int, reason: str) -> None:
-        """Save nothing at this step, and warn."""
-        self.requested, self._last_time = False, time.monotonic()
-        self._warn(f"no checkpoint of step {step} is saved: {reason}")
+        Args:
+            last: leave the writing to :meth:`finish`.
+        """
+        self._save(step, tree, {part: flatten(with_process_state(own))}, parts, last=last)
+
+    def save_all_parts(self, step: int, tree: Any, own_states: Sequence[Any], *, last: bool = False) -> None:
+        """The same for a whole checkpoint. ``own_states``: what :func:`with_process_state` gave each agent."""
+        self._save(step, tree, dict(enumerate(map(flatten, own_states))), len(own_states), last=last)
+
+    def _save(self, step: int, tree: Any, own_states: Mapping[int, FlatState], count: int, *, last: bool) -> None:
+        if self._writer is None or step <= self._last_step:
+            return
+        shared, self._last_step = flatten(tree), step
+        parts = [create_part(step, part, count, shared=shared, own=own) for part, own in own_states.items()]
+        if last:
+            self._last_parts = [part.copy() for part in parts]
+        else:
+            self._writer.submit(*parts)
+
+    def finish(self) -> None:
+        """Write the last checkpoint of the run, or wait until it is written.
+
+        Raises:
+            DataError: it could not be written.
+        """
+        parts, self._last_parts = self._last_parts, []
+        if self._writer is not None:
+            self._writer.finish(*parts)
 
     def describe_last(self) -> str:
         """Finish writing, and describe the newest complete checkpoint in a message."""
@@ -245,6 +311,11 @@ class Saver:
         """Wait until the current checkpoint is written."""
         if self._writer is not None:
             self._writer.wait()
+
+
+def with_process_state(own: dict[str, Any]) -> dict[str, Any]:
+    """Return an agent's own state with the states of the random generators, and with the time."""
+    return {"random": random_state.capture(), "saved": time.time(), **own}
 
 
 @retried

@@ -322,7 +322,7 @@ class CheckpointStorage:
     @retried
     def has_all_parts(self, name: CheckpointName) -> bool:
         """Whether all agents have finished writing this checkpoint."""
-        return not self._is_incomplete(name)
+        return not any(storage._is_incomplete(name) for storage in self._storages)
 
     def _is_abandoned(self, path: str, runs: Container[str], names: Sequence[CheckpointName]) -> bool:
         """Whether a file belongs to a checkpoint of this training that is older than a finished one of ``names``."""

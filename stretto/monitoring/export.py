@@ -129,7 +129,7 @@ def _record_spans(snapshot: Snapshot) -> Sequence[Any]:
         strategy_span.end(at(span.end))
     run_span.end(at(snapshot.seconds))
     provider.shutdown()
-    return recorder.get_finished_spans()
+    return list(recorder.get_finished_spans())
 
 
 @contextmanager

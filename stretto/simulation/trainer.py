@@ -84,13 +84,13 @@ class SimulatedComponents(AgentComponents):
     def saves_checkpoints(self) -> bool:
         return self._checkpoint_after > 0
 
-    @property
-    def checkpoint_is_due(self) -> bool:
+    def checkpoint_requests(self) -> Requests:
         is_time = self.position.optimizer_steps >= self._steps_at_checkpoint + self._checkpoint_after
-        return self.saves_checkpoints and self.position.rank == 0 and is_time and not self._is_announced
+        is_due = self.saves_checkpoints and self.position.rank == 0 and is_time
+        return Requests(checkpoint=is_due and not self._is_announced)
 
-    def on_checkpoint_announced(self) -> None:
-        self._is_announced = True
+    def on_checkpoint_requests(self, requests: Requests) -> None:
+        self._is_announced |= requests.checkpoint
 
     def save_if_due(self) -> None:
         if self._is_announced:

@@ -64,11 +64,10 @@ class Services(Protocol):
 
     @property
     def saves_checkpoints(self) -> bool: ...
-    @property
-    def checkpoint_is_due(self) -> bool: ...
+    def checkpoint_requests(self) -> Requests: ...
     def checkpoint_is_worthwhile(self) -> bool: ...
     def resume(self) -> bool: ...
-    def on_checkpoint_announced(self) -> None: ...
+    def on_checkpoint_requests(self, requests: Requests) -> None: ...
     def save_if_due(self) -> None: ...
     def add_last_checkpoint(self, error: Diverged) -> Diverged: ...
     def switch_if_due(self) -> None: ...
@@ -371,8 +370,7 @@ class Step:
 
     def requests(self) -> Requests:
         """Return what this agent asks of the others in the next exchange."""
-        return Requests(
-            checkpoint=self.services.checkpoint_is_due,
+        return self.services.checkpoint_requests()._replace(
             join=self._peers.agent_waiting_to_join,
             switch=self._state.switch_request.needed or self._state.waits_for_new_layout,
             batch_skipped=self.skipped_batches.has_unreported,
@@ -380,8 +378,7 @@ class Step:
 
     def _record_requests(self, requests: Requests) -> None:
         """Record what any agent has asked for. All agents learn it in the same exchange."""
-        if requests.checkpoint:
-            self.services.on_checkpoint_announced()
+        self.services.on_checkpoint_requests(requests)
         if requests.switch:
             self._state.switch_request.announce()
         if requests.batch_skipped:

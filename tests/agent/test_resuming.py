@@ -282,7 +282,7 @@ def test_all_agents_get_the_error_if_resuming_fails(tmp_path: Path) -> None:
 
 
 def test_if_the_last_step_cannot_be_saved_the_last_good_checkpoint_is_named(
-    tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     script(tmp_path)
     put = stretto.checkpoint.filesystem.LocalFolder.write
@@ -293,9 +293,8 @@ def test_if_the_last_step_cannot_be_saved_the_last_good_checkpoint_is_named(
         return put(self, path, chunks)
 
     monkeypatch.setattr("stretto.checkpoint.filesystem.LocalFolder.write", full)
-    script(tmp_path)
-    said = capfd.readouterr().err
-    assert "the end of this run, step 4, is not saved: the last good checkpoint is of step 2" in said
+    with pytest.raises(DataError, match=r"step 4, is not saved: no space .* the last good checkpoint is of step 2"):
+        script(tmp_path)
 
 
 def train_with_strategy(agent: Agent, place: str, strategy: str) -> str:

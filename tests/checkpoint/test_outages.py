@@ -78,7 +78,7 @@ def test_whichever_request_fails_once_the_run_resumes_at_its_newest_checkpoint()
 def test_no_older_checkpoint_is_used_because_the_newest_cannot_be_reached(name: str, mode: str) -> None:
     start()
     Store.fails = lambda path, asked: path.endswith(name) and asked == mode
-    with pytest.raises(StoreFailure, match=rf"cannot read {PLACE}/.*{name}: .* \(tried 4 times\)$"):
+    with pytest.raises(StoreFailure, match=rf"cannot read {PLACE}/.*{name}: .* \(tried 4 times\)\. No check"):
         start()
 
 

@@ -1,35 +1,35 @@
 """Writes the checkpoints of a run, and resumes from them.
 
 At the start the first agent looks for the newest complete checkpoint, and all agents load it. During the training the
-first agent decides by its clock when the next one is due. That is announced with the next exchange, so all agents save
-their parts after the same step.
+agents decide together when to save (:mod:`~stretto.agent.saving.schedule`), also after a signal
+(:mod:`~stretto.agent.saving.stopping`). Each writes its part, unless the hosts have no folder in common
+(:mod:`~stretto.agent.saving.host_copies`).
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final, Protocol
 
 from stretto.agent.saving.compatibility import (
-    changed_settings,
-    check_compatible,
     describe_stateful,
-    first_samples_match,
     get_optimizer_settings,
     summarize_first_samples,
 )
-from stretto.agent.saving.former_defaults import restore_defaults
-from stretto.agent.saving.resized_runs import FormerAgent, merge_agents
+from stretto.agent.saving.host_copies import HostCopies
+from stretto.agent.saving.loading import CheckpointLoader
+from stretto.agent.saving.schedule import SavingSchedule
+from stretto.agent.saving.stopping import StopSignal
 from stretto.agent.switching.switcher import StrategySwitcher
-from stretto.checkpoint import CheckpointName, Keep
-from stretto.checkpoint.saver import Saver
-from stretto.core import World, random_state
+from stretto.checkpoint import Keep
+from stretto.checkpoint.saver import Saver, with_process_state
+from stretto.core import name_of
 from stretto.core.event_log import EventLog
-from stretto.data.base import commit_pending, parse_shard_state
-from stretto.errors import DataError, Disagreement, Diverged
+from stretto.errors import DataError, Diverged, StrettoError
 from stretto.training.blocking import run_blocking
-from stretto.training.local.synchronizer import LocalTrainingSynchronizer
+from stretto.training.buckets.bucket import NO_REQUESTS, Requests
 from stretto.training.peers import Peers
 from stretto.training.position import Position
 from stretto.training.state import TrainingState
@@ -38,6 +38,8 @@ _ERROR_PREFIX: Final = "! "
 """Marks a text that is an error message instead of the name of a checkpoint."""
 _MAX_LENGTH: Final = 1000
 """The length at which such a message is cut off."""
+_TRAINING_PER_EXCHANGE: Final = 10
+"""Without a shared folder the agents train at least so many times as long as they exchange their own states."""
 
 
 class ProcessGroupInfo(Protocol):
@@ -79,12 +81,19 @@ class RunCheckpointer:
         notify: Callable[[str], None],
     ) -> None:
         self._saver, self._position, self._state, self._peers = saver, position, state, peers
-        self._switcher, self._event_log, self._notify = switcher, event_log, notify
-        self._resume_tried = False
+        self._event_log, self._notify = event_log, notify
+        self._loader = CheckpointLoader(position, state, peers, switcher, event_log, notify)
+        self._name = name_of(event_log.agent)
+        self._schedule, self._signal = SavingSchedule(), StopSignal(self._name, notify)
+        self._copies = HostCopies(position, peers, event_log.agent, notify)
+        self._resume_tried = self._has_just_joined = self._has_told_of_pauses = False
+        self._last_join_step = position.last_join_step
         self._stateful_info: list[dict[str, Any]] = []
         self._first_samples: list[list[float]] | None = None
         self._process_group: ProcessGroupInfo | None = None
         self.last_saved_step = -1
+        self._good_step = 0
+        """The same, without checkpoints that were left out."""
 
     def set_process_group(self, process_group: ProcessGroupInfo) -> None:
         """Make this the checkpointer of one of several processes of an agent."""
@@ -108,66 +117,14 @@ class RunCheckpointer:
         choice = self._choose_checkpoint(saver)
         if choice is None:
             return False  # (this agent joins others, and gets their state and the name of their run)
-        world, rank = self._position.world, self._position.rank
+        rank = self._position.rank
         name = saver.start_run(choice, rank)
         if name is not None:
-            self._resume(saver, name, world, rank)
-            self.last_saved_step = name.step
+            self._loader.load(saver, name, self._stateful_info, tells=rank == 0 and self._is_first_process)
+            self.last_saved_step = self._good_step = name.step
         if rank == 0:
             saver.record_origin(name)
         return name is not None
-
-    def _resume(self, saver: Saver, name: CheckpointName, world: World, rank: int) -> None:
-        """Load this checkpoint.
-
-        Raises:
-            DataError: it is damaged, or does not fit the script. Then nothing was changed.
-        """
-        state, shards = self._state, self._position.data.shards
-        shared, own_states = state.retry_with_more_layers(
-            lambda: saver.load(name, rank, world.size, self.shared_state())
-        )
-        with self._explain_errors(name):
-            check_compatible(shared, self._stateful_info, state.models, state.stateful, shards)
-        state.restore_param_groups(shared)
-        ignored_settings, same_data = (
-            changed_settings(own_states, state.stateful),
-            rank != 0 or first_samples_match(own_states, shards),
-        )
-        same_size, scale = name.parts == world.size, world.size / name.parts
-        previous_strategy, strategy = shared["strategies"]
-        self._switcher.adopt(restore_defaults(shared, strategy))
-        if state.synchronizer.averages_with_peers_only and not same_size:
-            shared["steps"] += max((len(parse_shard_state(shard).pending) for shard in shared["shards"]), default=0)
-            shared["shards"] = [commit_pending(shard) for shard in shared["shards"]]
-        with self._explain_errors(name):
-            state.load_shared_state(shared, members=world.uids if same_size else None)
-        self._peers.set_network(state.network)
-        self._peers.load_codec_state([own_state["codecs"] for own_state in own_states], scale)
-        if same_size:
-            random_state.restore(own_states[0]["random"])
-        state.load_local_state([own_state["local"] for own_state in own_states], scale=scale)
-        if isinstance(state.synchronizer, LocalTrainingSynchronizer) and not same_size:
-            former = [
-                FormerAgent(own_state["local"]["loose"], own_state["codecs"]["mixings"]) for own_state in own_states
-            ]
-            merge_agents(state.synchronizer, former, self._peers)
-        run_blocking(state.synchronizer.after_resume())
-        self._switcher.after_resume([own_state["codecs"]["slots"] for own_state in own_states])
-        state.request_script_strategy(previous_strategy)
-        self._event_log.event("resume", step=self._position.steps, checkpoint=str(name), digest=state.digest())
-        if rank == 0 and self._is_first_process:
-            self._notify(f"{self._describe_progress()} (checkpoint {saver.describe(name, own_states)})")
-            if not same_data:
-                self._notify(
-                    "the first sample of the dataset differs from that of the checkpoint: the training continues with "
-                    "the dataset of this script"
-                )
-            if ignored_settings:
-                self._notify(
-                    "the optimizer settings of the checkpoint are used, and these of the script are ignored: "
-                    f"{', '.join(ignored_settings)}"
-                )
 
     def _choose_checkpoint(self, saver: Saver) -> str | None:
         """Return the checkpoint that the first agent has chosen, as text; None if this agent joins a running training.
@@ -175,12 +132,13 @@ class RunCheckpointer:
         Raises:
             DataError: there are checkpoints, and none of them can be used. All agents raise the same error.
         """
+        error = self._restore_copies(saver)
         agreed: str | None = ""
         while agreed == "":  # (it is empty if the first agent has died: then another one is the first, and chooses)
             choice = ""
             if self._position.rank == 0 and self._is_first_process:
                 try:
-                    choice = saver.choose_checkpoint()
+                    choice = f"{_ERROR_PREFIX}{error}" if error else saver.choose_checkpoint()
                 except DataError as e:
                     choice = f"{_ERROR_PREFIX}{e}"
             choice = self._broadcast_text(choice)
@@ -189,41 +147,30 @@ class RunCheckpointer:
             raise DataError(agreed.removeprefix(_ERROR_PREFIX))
         return agreed
 
-    @contextmanager
-    def _explain_errors(self, name: CheckpointName) -> Iterator[None]:
-        """Name the checkpoint in errors that are raised while it is loaded."""
+    def _restore_copies(self, saver: Saver) -> str:
+        """If the hosts have no folder in common, give each the newest checkpoint. Return why that is not possible."""
+        folder = saver.folder
+        if folder is None or self._peers.is_alone or not self._is_first_process:
+            return ""
+        self._copies.survey(folder)
+        if self._copies.is_needed and self._process_group is not None:
+            return (
+                f"the agents have no folder {folder} in common, which agents of several processes need for their "
+                "checkpoints: choose a folder that all hosts have mounted, or a URL such as s3://bucket/run"
+            )
         try:
-            yield
-        except (DataError, Disagreement) as e:
-            raise DataError(f"this script cannot resume from the checkpoint {name}: {e}") from None
-        except (LookupError, TypeError, ValueError, AttributeError, RuntimeError) as e:  # (from load_state_dict())
-            cause = f"{type(e).__name__}: {e}"
-            raise DataError(
-                f"this script cannot resume from the checkpoint {name}, which does not fit it: {cause}"
-            ) from e
-
-    def _describe_progress(self) -> str:
-        """Describe where the training continues, for the user."""
-        steps = self._steps
-        if not self._position.data.shards:
-            ledger = self._position.data.ledger
-            return f"resumes at step {steps:,}" + (f", in epoch {ledger.epoch + 1}" if ledger is not None else "")
-        shard_state = parse_shard_state(self._position.data.shards[0].state_dict())
-        epoch = shard_state.ledger.epoch
-        script_loops_over_epochs = (
-            shard_state.ledger.completed_epochs > shard_state.epochs or len(self._position.data.shards) > 1
-        )
-        if script_loops_over_epochs:
-            return f"resumes at step {steps:,}, in epoch {epoch + 1}"
-        if epoch >= shard_state.epochs and not shard_state.pending:
-            epochs = f"{epoch} epochs are" if epoch > 1 else "its epoch is"
-            return f"this run is finished: {epochs} trained, in {steps:,} steps; to continue, ask for more epochs"
-        return f"resumes at step {steps:,}, in epoch {epoch + 1} of {shard_state.epochs}"
+            if self._copies.is_needed:
+                self._copies.restore(saver, folder)
+        except DataError as e:
+            return str(e)
+        return ""
 
     def join_run(self, run: str) -> None:
         """This agent has joined others, whose checkpoints have this name."""
+        self._has_just_joined = True
         if self._saver is not None and run:
             self._saver.join_run(run)
+        self._copies.is_needed |= bool(run) and not (self._saver is not None and self._saver.sees_run())
 
     def shared_state(self, *, within: bool = False) -> dict[str, Any]:
         """Return the state that all agents have in common.
@@ -238,60 +185,113 @@ class RunCheckpointer:
         """Whether checkpoints are written."""
         return self._saver is not None
 
-    @property
-    def checkpoint_is_due(self) -> bool:
-        """Whether this agent should announce a checkpoint. Only the first agent does, by its clock."""
-        saver = self._saver
-        return (
-            saver is not None
-            and self._is_first_process
-            and self._position.rank == 0
-            and saver.is_due()
-            and not saver.requested
-        )
+    def checkpoint_requests(self) -> Requests:
+        """Return what this agent says about checkpoints in the next exchange."""
+        requests = NO_REQUESTS
+        if self._saver is not None and self._is_first_process:
+            if self._signal.is_pending and self._position.size > 1:
+                self._signal.wait_for_others()
+            has_clock = self._position.rank == 0
+            requests = self._schedule.requests(self._saver, has_clock=has_clock, is_urgent=self._signal.is_pending)
+        return requests._replace(separate_folder=True) if self._copies.is_needed else requests
+
+    def on_checkpoint_requests(self, requests: Requests) -> None:
+        """An exchange has ended, with what any agent has said about checkpoints."""
+        self._copies.is_needed |= requests.separate_folder
+        self._schedule.on_requests(requests)
 
     def checkpoint_is_worthwhile(self) -> bool:
         """Whether to save while there is nothing to train: something was trained since the last checkpoint."""
-        saver, steps = self._saver, max(self._steps, self._position.batches_drawn or 0)
-        return saver is not None and saver.can_save_early() and steps > self.last_saved_step
-
-    def on_checkpoint_announced(self) -> None:
-        """A checkpoint was announced: save one after this step."""
-        if self._saver is not None:
-            self._saver.requested = True
+        saver = self._saver
+        is_time = saver is not None and not saver.is_writing and (saver.can_save_early() or self._signal.is_pending)
+        return is_time and self._has_unsaved_steps
 
     def save_if_due(self) -> None:
-        """Save a checkpoint if one was announced. Called between two batches. An agent alone decides by its clock."""
+        """Save a checkpoint if the agents have decided so. Called between two batches.
+
+        Raises:
+            Terminated: this agent has got a signal, and all its steps are in a checkpoint.
+        """
         saver = self._saver
-        by_clock = self._peers.is_alone and not self._state.synchronizer.exchanges_between_steps
-        if saver is not None and (saver.requested or (by_clock and saver.is_due())):
-            self._save_together(saver, lambda: self._steps)
+        if saver is not None and self._process_group is None:  # (other processes would not learn that the first ends)
+            self._signal.on_batch()
+        if self._peers.is_alone and not self._state.synchronizer.exchanges_between_steps:
+            self._schedule.on_requests(self.checkpoint_requests())  # (no exchange does that)
+        is_stopping = self._signal.is_pending
+        has_saved = self._schedule.is_announced and self._save_together(lambda: self._steps)
+        self._has_just_joined, self._last_join_step = False, self._position.last_join_step
+        if is_stopping and (has_saved or not self._has_unsaved_steps):
+            self._signal.stop()
 
     def save_with_first_process(self, step: int) -> None:
         """Save if the first process of this agent has saved. ``step``: the step that it saved last."""
         if self._saver is not None and step != self.last_saved_step:
-            self._save_together(self._saver, lambda: step)
+            self._save_together(lambda: step)
 
     def add_last_checkpoint(self, error: Diverged) -> Diverged:
         """Return the error with the name of the last checkpoint in its message."""
         saver = self._saver
         return Diverged(f"{error}; {saver.describe_last() if saver is not None else 'the run writes no checkpoints'}")
 
-    def close(self, *, failed: bool) -> None:
-        """Save a last checkpoint, unless the training has failed."""
-        saver = self._saver
+    @property
+    def has_stopped(self) -> bool:
+        """Whether a signal has ended the training of this agent."""
+        return self._signal.has_stopped
+
+    @contextmanager
+    def leaving(self, *, failed: bool, finished: bool) -> Iterator[None]:
+        """Take a last checkpoint, unless the training has failed. The agent leaves the others inside the context.
+
+        The checkpoint is written afterward. So the agents leave together, however long each takes to write its part.
+
+        Args:
+            finished: whether the script has come to its end, so that all agents make this call.
+
+        Raises:
+            DataError: the last checkpoint could not be written.
+        """
         try:
-            if saver is not None and not failed:
-                saver.close()  # (wait for a checkpoint that is being written, or this one would be skipped)
-                failed_before = saver.failed
-                self._save(saver, lambda: int(self._broadcast_text(str(self._steps))))
-                saver.close()
-                if saver.failed > failed_before:
-                    self._notify(
-                        f"the end of this run, step {self.last_saved_step}, is not saved: {saver.describe_last()}"
-                    )
+            problem = "" if failed or self.has_stopped else self._take_last(finished=finished)
+            yield
+            if self._saver is not None and not failed:
+                self._finish(self._saver, problem)
         finally:
-            self._saver = None
+            self._saver, self._copies.is_needed = None, False
+            self._signal.close()
+
+    def _take_last(self, *, finished: bool) -> str:
+        """Copy the state for the last checkpoint. Return why it is not possible, if that is an error."""
+        if not self._copies.is_needed:
+            self._save(lambda: int(self._broadcast_text(str(self._steps))), last=True)
+        elif finished and self._state.synchronizer.is_consistent:
+            try:
+                if not any(self._save(lambda: self._steps, last=True) for _ in range(self._position.size)):
+                    return "agents were lost while they exchanged their parts"
+            except StrettoError as e:
+                return str(e)
+        elif self._has_unsaved_steps:
+            self._notify(
+                f"{self._name} leaves without a last checkpoint: without a shared folder, all agents must end together"
+            )
+        return ""
+
+    def _finish(self, saver: Saver, problem: str) -> None:
+        try:
+            saver.finish()
+        except DataError as e:
+            problem = str(e)
+        if problem:
+            raise DataError(
+                f"{self._name}: the end of this run, step {self._steps}, is not saved: {problem}. "
+                f"Note that {saver.describe_last()}"
+            )
+        if self.has_stopped:
+            saved = f"after the checkpoint of step {self._good_step:,}" if self._good_step else "without a checkpoint"
+            self._notify(f"{self._name} has stopped {saved}")
+
+    @property
+    def _has_unsaved_steps(self) -> bool:
+        return max(self._steps, self._position.batches_drawn or 0) > max(self.last_saved_step, 0)
 
     @property
     def _is_first_process(self) -> bool:
@@ -305,39 +305,90 @@ class RunCheckpointer:
         self._position.on_saving()
         return self._position.steps
 
-    def _save_together(self, saver: Saver, get_step: Callable[[], int]) -> None:
-        """Save at all agents after the same batch."""
+    def _save_together(self, get_step: Callable[[], int]) -> bool:
+        """Save at all agents after the same batch. See :meth:`_save`."""
         try:
             run_blocking(self._state.synchronizer.before_checkpoint())
         except Diverged as e:
             raise self.add_last_checkpoint(e) from None
-        self._save(saver, get_step)
+        is_done = self._save(get_step)
+        self._schedule.is_announced = False
+        return is_done
 
-    def _save(self, saver: Saver, get_step: Callable[[], int]) -> None:
-        """Save the present state. ``get_step`` returns the step to which it belongs."""
-        state = self._state
+    def _save(self, get_step: Callable[[], int], *, last: bool = False) -> bool:
+        """Save the present state. ``get_step`` returns the step to which it belongs.
+
+        Returns:
+            False if the agents must try again, because their members have changed.
+        """
+        saver, state = self._saver, self._state
+        if saver is None and not self._copies.is_needed:
+            return True
         if not (self._is_first_process or state.synchronizer.is_consistent):
             run_blocking(state.synchronizer.synchronize())  # (the first processes have just synchronized)
         local = state.local_state()  # (this may wait for an exchange)
-        self.last_saved_step = step = get_step()
-        if not (state.is_finite and state.synchronizer.is_consistent):
-            reason = (
-                "weights are not finite"
-                if state.synchronizer.is_consistent
-                else "this agent leaves, and the others continue without it"
+        step = get_step()
+        own_state = self._own_state(local) if self._can_save(step) else None
+        if self._copies.is_needed:
+            if not self._save_copies(step, own_state, last=last):
+                return False
+        elif saver is not None:
+            saver.restart_clock()
+            if own_state is not None:
+                saver.save(step, self._position.rank, self._position.size, self._saved_state(), own_state, last=last)
+        self.last_saved_step = step
+        if own_state is not None:
+            self._good_step = step
+            self._event_log.event("checkpoint", step=step, part=self._position.rank, parts=self._position.size)
+        return True
+
+    def _save_copies(self, step: int, own_state: dict[str, Any] | None, *, last: bool) -> bool:
+        """Write the whole checkpoint to the folder of each host."""
+        if not last and (self._has_just_joined or self._last_join_step != self._position.last_join_step):
+            return False  # (an agent that has just joined may not know that a checkpoint was announced)
+        saver, began = self._saver, time.monotonic()
+        folder_id = saver.identify_folder() if saver is not None else ""
+        exchanged = self._copies.exchange(folder_id, own_state and with_process_state(own_state))
+        if exchanged is None:
+            return False
+        if saver is not None:
+            self._space_out(saver, time.monotonic() - began, tells=not last and self._position.rank == 0)
+            if exchanged:
+                saver.save_all_parts(step, self._saved_state(), exchanged, last=last)
+        return True
+
+    def _space_out(self, saver: Saver, seconds: float, *, tells: bool) -> None:
+        """Begin the next interval. The agents have just needed so many seconds to exchange their own states."""
+        if saver.restart_clock(least=_TRAINING_PER_EXCHANGE * seconds) and tells and not self._has_told_of_pauses:
+            self._has_told_of_pauses = True
+            self._notify(
+                f"without a shared folder a checkpoint pauses the training for {seconds:.2g} s, so the agents "
+                f"save only after {_TRAINING_PER_EXCHANGE} times as long"
             )
-            saver.skip(step, reason)
-            return
-        codec_state = self._peers.codec_state()
-        world, rank = self._position.world, self._position.rank
-        shared = {**self.shared_state(), "parts": self._stateful_info}
-        own_state: dict[str, Any] = {
-            "codecs": codec_state,
-            "local": local,
-            "settings": get_optimizer_settings(state.stateful),
-        }
+
+    def _can_save(self, step: int) -> bool:
+        """Whether the state is worth saving. If it is not, say why."""
+        if not self._state.synchronizer.is_consistent:
+            self._notify(
+                f"no checkpoint of step {step} is saved: this agent leaves, and the others continue without it"
+            )
+        elif not self._state.is_finite:
+            self._notify(f"no checkpoint of step {step} is saved: weights are not finite")
+        else:
+            return True
+        return False
+
+    def _saved_state(self) -> dict[str, Any]:
+        return {**self.shared_state(), "parts": self._stateful_info}
+
+    def _own_state(self, local: Any) -> dict[str, Any]:
         if self._first_samples is None:
-            self._first_samples = summarize_first_samples(self._position.data.shards) if rank == 0 else []
-        own_state["looks"] = self._first_samples
-        saver.save(step, rank, world.size, shared, own_state)
-        self._event_log.event("checkpoint", step=step, part=rank, parts=world.size)
+            self._first_samples = (
+                summarize_first_samples(self._position.data.shards) if self._position.rank == 0 else []
+            )
+        return {
+            "codecs": self._peers.codec_state(),
+            "local": local,
+            "settings": get_optimizer_settings(self._state.stateful),
+            "looks": self._first_samples,
+        }

@@ -163,9 +163,9 @@ class FileLines(BlockSource):
 def _read_at(file: BufferedReader, offset: int, count: int) -> bytes:
     """Returns what the file has there now, and not what its buffer has. (Windows has no ``pread``.)"""
     before = file.raw.tell()
-    file.raw.seek(offset)
+    file.raw.seek(offset, os.SEEK_SET)
     data = file.raw.read(count)
-    file.raw.seek(before)
+    file.raw.seek(before, os.SEEK_SET)
     return data or b""
 
 

@@ -52,6 +52,8 @@ class Requests(NamedTuple):
         parameters_changed: lay the buckets out again, since other parameters are trained than are exchanged.
         batch_skipped: the script skipped a batch, so count its samples as not trained.
         weights_edited: the script changed weights between two steps, so average them without an outer step.
+        writing: the agent still writes the previous checkpoint, so begin no other.
+        separate_folder: not all agents see one folder for checkpoints, so write complete ones to each.
     """
 
     checkpoint: bool = False
@@ -60,6 +62,13 @@ class Requests(NamedTuple):
     parameters_changed: bool = False
     batch_skipped: bool = False
     weights_edited: bool = False
+    writing: bool = False
+    separate_folder: bool = False
+
+    @property
+    def need_exchange(self) -> bool:
+        """Whether any request is a reason for an exchange. The last two only matter in one that takes place anyway."""
+        return any(self._replace(writing=False, separate_folder=False))
 
 
 NO_REQUESTS: Final = Requests()

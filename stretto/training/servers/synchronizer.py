@@ -351,7 +351,7 @@ class ParameterServerSynchronizer(Synchronizer):
     def _request_samples(self, prefetch: bool = False) -> Awaitable[bool]:
         idle = self._current_lease is not None and not prefetch
         requests = self._progress.requests()._replace(batch_skipped=False)
-        must_synchronize = self._leaving or self._diverged or any(requests)
+        must_synchronize = self._leaving or self._diverged or requests.need_exchange
         skipped, self._skipped_leases = self._skipped_leases, []
         return self._servers.request_samples(
             self._batch_size,

@@ -1,0 +1,193 @@
+"""Checkpoints on hosts that have no folder in common: each folder gets complete ones.
+
+The shared state is the same on all agents, so it need not be sent. The agents exchange only their own states, and the
+first agent of each folder writes all parts. At a start, the newest checkpoint of any folder is sent to the folders that
+lack it. So a run resumes as long as one disk is left.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import astuple
+from typing import Any, Final, NamedTuple
+
+import torch
+
+from stretto.checkpoint import CheckpointName, packing
+from stretto.checkpoint.filesystem import LocalFolder
+from stretto.checkpoint.naming import training_of
+from stretto.checkpoint.saver import Saver
+from stretto.core import name_of
+from stretto.errors import DataError
+from stretto.training.peers import MAX_BYTES, Peers
+from stretto.training.position import Position
+
+_SEARCH: Final = "the search for a checkpoint"
+_SAVING: Final = "a checkpoint for hosts without a shared folder"
+
+
+class _Finding(NamedTuple):
+    """The newest checkpoint in a folder, as the first agent of this folder reports it."""
+
+    label: int
+    newest: CheckpointName | None
+    error: str
+
+
+class _MembersChanged(Exception):
+    """An agent was lost, so the search for a checkpoint begins again."""
+
+
+class HostCopies:
+    """One agent's part in it. All agents call :meth:`survey`, :meth:`restore` and :meth:`exchange` together.
+
+    Args:
+        label: the number that the launcher gave to this agent.
+        notify: shows a message to the user.
+
+    Attributes:
+        is_needed: whether any agent of the run lacks the folder of the others.
+    """
+
+    def __init__(self, position: Position, peers: Peers, label: int, notify: Callable[[str], None]) -> None:
+        self._position, self._peers, self._label, self._notify = position, peers, label, notify
+        self.is_needed = False
+        self._folder_id = ""
+        self._members = position.members
+        """The agents with which :meth:`restore` has begun."""
+
+    def survey(self, folder: LocalFolder) -> None:
+        """Find out whether all agents see the same folder. An agent that joins a running training learns nothing."""
+        probe = self._peers.choose_text(f".probe-{secrets.token_hex(8)}")
+        if probe is None:
+            return
+        with suppress(DataError):  # (check_writable() reports it)
+            self._folder_id = folder.claim(probe)
+        self.is_needed = len(set(filter(None, self._peers.gather(self._folder_id, _SEARCH)))) > 1
+        with suppress(DataError):
+            folder.remove(probe)
+
+    def restore(self, saver: Saver, folder: LocalFolder) -> None:
+        """Give each folder the newest checkpoint that any of them has.
+
+        Raises:
+            DataError: no checkpoint can be read, the folders have those of different trainings, or a folder cannot be
+                written. All agents raise the same error.
+        """
+        while self._peers.choose_text(_SEARCH) is not None:  # (None: this agent was cut off, and joins later)
+            self._members = self._position.members
+            with suppress(_MembersChanged):
+                self._restore(saver, folder)
+                return
+
+    def exchange(self, folder_id: str, own_state: dict[str, Any] | None) -> list[Any] | None:
+        """Return the own states that this agent writes: those of all agents by rank, or none.
+
+        Returns None if an agent was lost meanwhile.
+
+        Args:
+            folder_id: identifies the folder of this agent; "" if it has none.
+            own_state: None if this agent has nothing worth saving. Then no agent writes anything.
+        """
+        members = self._position.members
+        parts = self._peers.gather_bytes(packing.pack_new([folder_id, own_state]), _SAVING)
+        if parts is None or len(parts) != len(members) or self._position.members != members:
+            return None
+        folder_ids, own_states = zip(*map(packing.unpack, parts), strict=True)
+        keeps = bool(folder_id) and folder_ids.index(folder_id) == self._position.rank
+        return list(own_states) if keeps and None not in own_states else []
+
+    def _restore(self, saver: Saver, folder: LocalFolder) -> None:
+        folder_ids = self._gather(self._folder_id)
+        keeps = folder_ids.index(self._folder_id) == self._position.rank
+        findings = self._search(saver, keeps=keeps)
+        source = _choose_source(findings, folder)
+        if self._position.rank == 0:
+            self._notify(
+                f"the agents have no folder {folder} in common, so each of their {len(findings)} folders gets complete "
+                "checkpoints; the run can resume from any of them"
+            )
+        lacking = [finding.label for finding in findings if source is not None and finding.newest != source.newest]
+        if source is None or source.newest is None or not lacking:
+            return
+        if self._position.rank == 0:
+            receivers = ", ".join(map(name_of, lacking))
+            self._notify(f"{name_of(source.label)} sends the checkpoint of step {source.newest.step:,} to {receivers}")
+        error = self._send(folder, source.newest, sends=source.label == self._label, receives=self._label in lacking)
+        if error := next(filter(None, self._gather(error and f"{name_of(self._label)}: {error}")), ""):
+            raise DataError(f"the checkpoint of step {source.newest.step:,} could not be copied to all hosts. {error}")
+
+    def _search(self, saver: Saver, *, keeps: bool) -> list[_Finding]:
+        """Return what each folder has. ``keeps``: whether this agent is the first one of its folder."""
+        newest, errors = None, list[str]()
+        with _collect_error(errors):
+            newest = saver.find_checkpoint() if keeps else None
+        reports = self._gather([self._label, newest and list(astuple(newest)), "".join(errors)] if keeps else None)
+        return [_Finding(label, name and CheckpointName(*name), error) for label, name, error in filter(None, reports)]
+
+    def _send(self, folder: LocalFolder, name: CheckpointName, *, sends: bool, receives: bool) -> str:
+        """Copy the files of a checkpoint. Return why this agent could not; it takes part in all exchanges anyway."""
+        errors, sizes = list[str](), dict[str, int]()
+        with _collect_error(errors):
+            sizes = folder.list_folder(str(name)) if sends else {}
+        sizes = next(filter(None, self._gather(sizes)), {})
+        for kind in ("safetensors", "json"):  # (a manifest says that its part is complete)
+            for file in (f"part-{part}.{kind}" for part in range(name.parts)):
+                read = _read_pieces(folder, f"{name}/{file}", errors) if sends else iter(())
+                pieces = self._broadcast(read, sizes.get(file, 0))
+                if receives and not errors:
+                    with _collect_error(errors):
+                        folder.write(f"{name}/{file}", pieces)
+                for _ in pieces:
+                    pass
+                self._gather(None)  # (ends the copying if an agent was lost)
+        return errors[0] if errors else ""
+
+    def _broadcast(self, pieces: Iterator[bytes], nbytes: int) -> Iterator[bytes]:
+        """Yield on all agents the pieces that one of them has. End early if the members change."""
+        for start in range(0, nbytes, MAX_BYTES):
+            count = min(MAX_BYTES, nbytes - start)
+            own = torch.frombuffer(bytearray(next(pieces, b"")[:count].ljust(count, b"\0")), dtype=torch.uint8)
+            chosen = self._peers.choose_first(own, _SEARCH)
+            if chosen is None or self._position.members != self._members:
+                return
+            yield chosen.numpy().tobytes()
+
+    def _gather(self, value: Any) -> list[Any]:
+        values = self._peers.gather(value, _SEARCH)
+        if self._position.members != self._members or len(values) != len(self._members):
+            raise _MembersChanged
+        return values
+
+
+def _choose_source(findings: list[_Finding], folder: LocalFolder) -> _Finding | None:
+    """Return the finding with the newest checkpoint; None if the training begins."""
+    found = [(finding.newest, finding) for finding in findings if finding.newest is not None]
+    if len({training_of(name.run) for name, _ in found}) > 1:
+        raise DataError(
+            f"the hosts have checkpoints of different trainings in {folder}: "
+            f"{', '.join(f'{name.run} at {name_of(finding.label)}' for name, finding in found)}. Move those of all "
+            "but one training elsewhere, or choose another location"
+        )
+    if found:
+        return max(found, key=lambda pair: pair[0])[1]
+    for finding in findings:
+        if finding.error:
+            raise DataError(f"{name_of(finding.label)}: {finding.error}")
+    return None
+
+
+def _read_pieces(folder: LocalFolder, path: str, errors: list[str]) -> Iterator[bytes]:
+    with _collect_error(errors), folder.open(path) as file:
+        while piece := file.read(MAX_BYTES):
+            yield piece
+
+
+@contextmanager
+def _collect_error(errors: list[str]) -> Iterator[None]:
+    try:
+        yield
+    except DataError as e:
+        errors.append(str(e))

@@ -1,0 +1,137 @@
+"""Loads a checkpoint into the training, also with another number of agents or another strategy."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from stretto.agent.saving.compatibility import (
+    changed_settings,
+    check_compatible,
+    first_samples_match,
+)
+from stretto.agent.saving.former_defaults import restore_defaults
+from stretto.agent.saving.resized_runs import FormerAgent, merge_agents
+from stretto.agent.switching.switcher import StrategySwitcher
+from stretto.checkpoint import CheckpointName
+from stretto.checkpoint.saver import Saver
+from stretto.core import random_state
+from stretto.core.event_log import EventLog
+from stretto.data.base import commit_pending, parse_shard_state
+from stretto.errors import DataError, Disagreement
+from stretto.training.blocking import run_blocking
+from stretto.training.local.synchronizer import LocalTrainingSynchronizer
+from stretto.training.peers import Peers
+from stretto.training.position import Position
+from stretto.training.state import TrainingState
+
+
+class CheckpointLoader:
+    """One agent's part in it. All agents load the same checkpoint together.
+
+    Args:
+        notify: shows a message to the user.
+    """
+
+    def __init__(
+        self,
+        position: Position,
+        state: TrainingState,
+        peers: Peers,
+        switcher: StrategySwitcher,
+        event_log: EventLog,
+        notify: Callable[[str], None],
+    ) -> None:
+        self._position, self._state, self._peers = position, state, peers
+        self._switcher, self._event_log, self._notify = switcher, event_log, notify
+
+    def load(self, saver: Saver, name: CheckpointName, stateful_info: list[dict[str, Any]], *, tells: bool) -> None:
+        """Load this checkpoint.
+
+        Args:
+            stateful_info: describes the objects that the script has given to ``prepare()``.
+            tells: whether this process tells the user where the training continues.
+
+        Raises:
+            DataError: it is damaged, or does not fit the script. Then nothing was changed.
+        """
+        world, rank = self._position.world, self._position.rank
+        state, shards = self._state, self._position.data.shards
+        shared, own_states = state.retry_with_more_layers(
+            lambda: saver.load(name, rank, world.size, state.shared_state(saver.run, within=False))
+        )
+        with self._explain_errors(name):
+            check_compatible(shared, stateful_info, state.models, state.stateful, shards)
+        state.restore_param_groups(shared)
+        ignored_settings, same_data = (
+            changed_settings(own_states, state.stateful),
+            rank != 0 or first_samples_match(own_states, shards),
+        )
+        same_size, scale = name.parts == world.size, world.size / name.parts
+        previous_strategy, strategy = shared["strategies"]
+        self._switcher.adopt(restore_defaults(shared, strategy))
+        if state.synchronizer.averages_with_peers_only and not same_size:
+            shared["steps"] += max((len(parse_shard_state(shard).pending) for shard in shared["shards"]), default=0)
+            shared["shards"] = [commit_pending(shard) for shard in shared["shards"]]
+        with self._explain_errors(name):
+            state.load_shared_state(shared, members=world.uids if same_size else None)
+        self._peers.set_network(state.network)
+        self._peers.load_codec_state([own_state["codecs"] for own_state in own_states], scale)
+        if same_size:
+            random_state.restore(own_states[0]["random"])
+        state.load_local_state([own_state["local"] for own_state in own_states], scale=scale)
+        if isinstance(state.synchronizer, LocalTrainingSynchronizer) and not same_size:
+            former = [
+                FormerAgent(own_state["local"]["loose"], own_state["codecs"]["mixings"]) for own_state in own_states
+            ]
+            merge_agents(state.synchronizer, former, self._peers)
+        run_blocking(state.synchronizer.after_resume())
+        self._switcher.after_resume([own_state["codecs"]["slots"] for own_state in own_states])
+        state.request_script_strategy(previous_strategy)
+        self._event_log.event("resume", step=self._position.steps, checkpoint=str(name), digest=state.digest())
+        if tells:
+            self._notify(f"{self._describe_progress()} (checkpoint {saver.describe(name, own_states)})")
+            if not same_data:
+                self._notify(
+                    "the first sample of the dataset differs from that of the checkpoint: the training continues with "
+                    "the dataset of this script"
+                )
+            if ignored_settings:
+                self._notify(
+                    "the optimizer settings of the checkpoint are used, and these of the script are ignored: "
+                    f"{', '.join(ignored_settings)}"
+                )
+
+    @contextmanager
+    def _explain_errors(self, name: CheckpointName) -> Iterator[None]:
+        """Name the checkpoint in errors that are raised while it is loaded."""
+        try:
+            yield
+        except (DataError, Disagreement) as e:
+            raise DataError(f"this script cannot resume from the checkpoint {name}: {e}") from None
+        except (LookupError, TypeError, ValueError, AttributeError, RuntimeError) as e:  # (from load_state_dict())
+            cause = f"{type(e).__name__}: {e}"
+            raise DataError(
+                f"this script cannot resume from the checkpoint {name}, which does not fit it: {cause}"
+            ) from e
+
+    def _describe_progress(self) -> str:
+        """Describe where the training continues, for the user."""
+        self._position.on_saving()
+        steps = self._position.steps
+        if not self._position.data.shards:
+            ledger = self._position.data.ledger
+            return f"resumes at step {steps:,}" + (f", in epoch {ledger.epoch + 1}" if ledger is not None else "")
+        shard_state = parse_shard_state(self._position.data.shards[0].state_dict())
+        epoch = shard_state.ledger.epoch
+        script_loops_over_epochs = (
+            shard_state.ledger.completed_epochs > shard_state.epochs or len(self._position.data.shards) > 1
+        )
+        if script_loops_over_epochs:
+            return f"resumes at step {steps:,}, in epoch {epoch + 1}"
+        if epoch >= shard_state.epochs and not shard_state.pending:
+            epochs = f"{epoch} epochs are" if epoch > 1 else "its epoch is"
+            return f"this run is finished: {epochs} trained, in {steps:,} steps; to continue, ask for more epochs"
+        total = f" of {shard_state.epochs}" if shard_state.epochs > 1 else ""  # (else the script may loop over more)
+        return f"resumes at step {steps:,}, in epoch {epoch + 1}{total}"

@@ -1,0 +1,117 @@
+"""Without a shared folder each host keeps complete checkpoints. Here each agent's label names its "disk"."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+from support.processes import Died, agents, running
+from support.saved_trainings import train
+from test_stopping import saved_steps, train_until_signal
+
+from stretto import Agent
+from stretto.checkpoint import CheckpointStorage
+from stretto.errors import DataError
+
+pytestmark = pytest.mark.network
+PROOF = pytest.mark.proof
+
+
+@pytest.fixture(autouse=True)
+def _no_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("stretto.agent.saving.stopping._SPREAD", 0.0)
+    monkeypatch.setattr("stretto.agent.saving.checkpointing._TRAINING_PER_EXCHANGE", 0)
+
+
+@pytest.mark.parametrize(
+    ("strategy", "lost"),
+    [
+        ("allreduce", 0),
+        ("diloco(4, codec=int4)", 2),
+        *(pytest.param(name, 1, marks=PROOF) for name in ("delayed", "demo", "bsp", "streaming_diloco(4)")),
+    ],
+)
+def test_a_run_resumes_bit_for_bit_after_any_disk_is_gone(tmp_path: Path, strategy: str, lost: int) -> None:
+    place = f"{tmp_path}/{{label}}"
+    assert agents(3, train_until_signal, place, strategy, [0, 1, 2]) == [143] * 3
+    shutil.rmtree(tmp_path / str(lost))
+    resumed, whole = (agents(3, train, where, strategy) for where in (place, f"{tmp_path}/shared"))
+    step = resumed[0]["first_step"]
+    assert step > 0 and resumed == [result | {"first_step": step} for result in whole]
+    assert [saved_steps(tmp_path / str(label)) for label in range(3)] == [[16, step]] * 3
+
+
+def test_one_host_has_all_that_is_needed_and_old_copies_are_pruned(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("stretto.agent.saving.host_copies.MAX_BYTES", 1000)  # (files are sent in pieces)
+    place = f"{tmp_path}/{{label}}"
+    agents(3, train, place, "allreduce", 1e-9)
+    assert capfd.readouterr().err.count("in common, so each of their 3 folders gets complete checkpoints") == 1
+    for epochs, size in ((2, 2), (3, 3)):  # (the third host misses a whole run)
+        results = agents(size, train, place, "allreduce", 1e-9, epochs, lambda step: time.sleep(0.02))
+    assert results[2]["first_step"] == 16 + 24 and "each exactly once in each of 3 epochs" in results[2]["proof"]
+    for label in range(3):
+        assert len(saved_steps(tmp_path / str(label))) == 3 and len(os.listdir(tmp_path / str(label))) == 1
+    assert agents(1, train, f"{tmp_path}/2", "allreduce", 1e9, 3)[0]["digest"] == results[0]["digest"]
+
+
+def train_on_two_hosts(agent: Agent, folder: Path) -> Any:
+    return train(agent, str(folder / "ab"[agent.label // 2]))
+
+
+def test_agents_of_one_host_write_one_copy(tmp_path: Path) -> None:
+    agents(3, train_on_two_hosts, tmp_path)
+    for host in "ab":
+        newest = CheckpointStorage(tmp_path / host).latest()
+        assert newest is not None and (newest.step, newest.name.parts) == (16, 3)
+
+
+def test_hosts_with_checkpoints_of_different_trainings_are_refused(tmp_path: Path) -> None:
+    for label in range(2):
+        agents(1, train, str(tmp_path / str(label)))
+    for error in agents(2, train, f"{tmp_path}/{{label}}", keep_errors=True):
+        assert isinstance(error, DataError) and "checkpoints of different trainings" in str(error)
+
+
+def test_a_run_does_not_begin_anew_if_the_only_copy_is_damaged(tmp_path: Path) -> None:
+    agents(1, train, str(tmp_path / "1"))
+    next(tmp_path.glob("1/*/*/part-0.safetensors")).write_bytes(b"")
+    for error in agents(2, train, f"{tmp_path}/{{label}}", keep_errors=True):
+        assert isinstance(error, DataError) and "agent 1: no checkpoint at" in str(error)
+
+
+def train_and_move(agent: Agent, starts: int, folder: Path, place: str, strategy: str) -> Any:
+    """Agent 2 dies, and returns on a host with an empty disk. The others train slowly until it has joined."""
+
+    def after_step(step: int) -> None:
+        if agent.label == 2 and not starts and step == 5:
+            os.kill(os.getpid(), signal.SIGKILL)
+        if starts and not agent.is_waiting:
+            (folder / "joined").touch()
+        time.sleep(0.0 if step < 5 or (folder / "joined").exists() else 0.2)
+
+    return train(agent, f"{folder}/{'new' if starts else place}", strategy, 1e-9, 6, after_step)
+
+
+@pytest.mark.parametrize(
+    ("place", "strategy"),
+    [
+        ("shared", "allreduce"),
+        *(pytest.param("{label}", name, marks=PROOF) for name in ("allreduce", "delayed", "diloco(4)", "async_gossip")),
+    ],
+)
+def test_a_host_that_joins_without_the_folder_gets_copies(tmp_path: Path, place: str, strategy: str) -> None:
+    with running(3, train_and_move, tmp_path, place, strategy, folder=tmp_path) as run:
+        run.processes[0].wait("view", after=1)
+        run.start(2)
+        first, _, died, joined = run.results()
+    assert died == Died(signal.SIGKILL) and joined["digest"] == first["digest"]
+    for name in (place.format(label=0), "new"):
+        newest = CheckpointStorage(tmp_path / name).latest()
+        assert newest is not None and (newest.step, newest.name.parts) == (first["steps"], 3)

@@ -1,0 +1,102 @@
+"""SIGTERM and SIGINT end an agent after a checkpoint."""
+
+from __future__ import annotations
+
+import signal
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+from support.processes import Died, agents
+from support.saved_trainings import train
+
+import stretto
+from stretto import Agent
+from stretto.agent.saving import stopping
+from stretto.checkpoint import CheckpointStorage
+
+
+@pytest.fixture(autouse=True)
+def _no_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(stopping, "_SPREAD", 0.0)
+
+
+def train_until_signal(agent: Agent, place: str, strategy: str, labels: list[int], number: int = signal.SIGTERM) -> Any:
+    def after_step(step: int) -> None:
+        if step == 5 and agent.label in labels:
+            signal.raise_signal(number)
+            signal.raise_signal(number)  # (SLURM and the launcher)
+
+    try:
+        return train(agent, place, strategy, after_step=after_step)
+    except SystemExit as e:
+        return e.code
+
+
+def saved_steps(place: Path) -> list[int]:
+    storage = CheckpointStorage(place)
+    return [storage.open(name).step for name in storage.names()]
+
+
+@pytest.mark.network
+@pytest.mark.parametrize(
+    ("strategy", "step"),
+    [("allreduce", 6), ("diloco(4)", 8), pytest.param("delayed", 7, marks=pytest.mark.proof)],
+)
+def test_agents_save_at_the_next_exchange_and_resume_as_if_they_had_not_stopped(
+    tmp_path: Path, strategy: str, step: int, capfd: pytest.CaptureFixture[str]
+) -> None:
+    assert agents(2, train_until_signal, str(tmp_path / "stopped"), strategy, [0, 1]) == [143, 143]
+    assert saved_steps(tmp_path / "stopped") == [step]
+    said = capfd.readouterr().err
+    assert f"agent 1 has stopped after the checkpoint of step {step}" in said and "agent 1 got SIGTERM" in said
+    resumed, whole = (agents(2, train, str(tmp_path / name), strategy)[0] for name in ("stopped", "whole"))
+    assert resumed == whole | {"first_step": step}
+
+
+@pytest.mark.network
+def test_all_agents_save_if_one_gets_a_signal_and_the_others_train_on(tmp_path: Path) -> None:
+    first, second, stopped = agents(3, train_until_signal, str(tmp_path), "allreduce", [2])
+    assert stopped == 143 and first == second and "96 samples, each exactly once" in first["proof"]
+    assert saved_steps(tmp_path) == [first["steps"], 6]
+
+
+def test_ctrl_c_is_a_keyboard_interrupt_after_a_checkpoint_and_the_handler_is_given_back(tmp_path: Path) -> None:
+    with pytest.raises(KeyboardInterrupt), stretto.join() as agent:
+        train(agent, str(tmp_path), after_step=lambda step: step == 5 and signal.raise_signal(signal.SIGINT))
+    assert saved_steps(tmp_path) == [5] and signal.getsignal(signal.SIGINT) is signal.default_int_handler
+
+
+def test_a_handler_of_the_script_stays(tmp_path: Path) -> None:
+    received = list[int]()
+    before = signal.signal(signal.SIGTERM, lambda number, frame: received.append(number))
+    try:
+        with stretto.join() as agent:
+            assert train_until_signal(agent, str(tmp_path), "allreduce", [0])["steps"] == 48
+    finally:
+        signal.signal(signal.SIGTERM, before)
+    assert received == [signal.SIGTERM] * 2
+
+
+def train_and_get_stuck(agent: Agent, place: str) -> None:
+    def get_stuck(step: int) -> None:
+        signal.raise_signal(signal.SIGTERM)
+        time.sleep(60)
+
+    train(agent, place, after_step=get_stuck)
+
+
+@pytest.mark.network
+def test_a_second_signal_ends_the_agent_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(stopping, "_SAME_SIGNAL", 0.0)
+    assert agents(1, train_until_signal, str(tmp_path), "allreduce", [0], keep_errors=True) == [Died(signal.SIGTERM)]
+
+
+@pytest.mark.network
+def test_a_script_that_trains_no_further_batch_ends_all_the_same(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stopping, "_SAME_SIGNAL", 0.0)
+    monkeypatch.setattr(stopping, "_PATIENCE", 0.1)
+    assert agents(1, train_and_get_stuck, str(tmp_path), keep_errors=True) == [Died(signal.SIGTERM)]
