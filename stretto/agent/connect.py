@@ -12,6 +12,7 @@ from contextlib import suppress
 
 import torch
 
+import stretto.strategies  # noqa: F401  registers the names by which agents tell servers their strategy
 from stretto import communicator
 from stretto.communicator import CommunicatorOptions
 from stretto.communicator.session import world_of

@@ -52,6 +52,7 @@ from stretto.agent import connect
 from stretto.parameter_server import OptimizerSpec, ServedBucket, plan_partitions
 from stretto.parameter_server.optimizers import DENSE_OPTIMIZERS
 
+stretto.parse("asp", "strategy")
 (partition,) = plan_partitions([ServedBucket("float32", ((8, 0),))])
 for name in DENSE_OPTIMIZERS:
     optimizer = OptimizerSpec(name, {{}}, ("lr",), 1).create(partition, torch.zeros(8))
