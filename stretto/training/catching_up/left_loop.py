@@ -47,7 +47,8 @@ def draws_by_next() -> bool:
         if module in _FRAMEWORKS:
             return False
         frame = frame.f_back
-    return frame is not None and _current_operation(frame).startswith("CALL")
+    calls = ("CALL", "PRECALL")  # (Python 3.11 makes frequent calls in PRECALL)
+    return frame is not None and _current_operation(frame).startswith(calls)
 
 
 def _current_operation(frame: FrameType) -> str:
