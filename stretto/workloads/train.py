@@ -164,7 +164,7 @@ class TrainingStats:
             waiting=last.waiting,
             sent_training=last.bytes_sent - self._sent_before,
             codec_seconds=report.codec_cpu,
-            cpu_seconds=time.process_time() + report.courier_cpu,
+            cpu_seconds=time.process_time() + report.communicator_cpu,
             dense=report.dense,
             coded=report.coded,
             staleness=report.staleness,
@@ -263,7 +263,7 @@ def train(
         if seconds is not None and after > before and stats.mean_seconds() >= seconds:
             break
 
-    agent.synchronise()
+    agent.synchronize()
     report, last = agent.report(), stats.progress(shard, loss.item(), evaluator.accuracy)
     score = evaluator.final_result()
     if saved_model is not None and agent.rank == 0:
@@ -327,7 +327,7 @@ class _Evaluator:
         """
         with self._stats.paused():
             if self._development is not None and weights_differ:
-                self._agent.synchronise()
+                self._agent.synchronize()
             self._score = self._evaluate(self._development or self._test_data)
             if self._development is not None:
                 self._stats.best.record(self._score.main, self._model)

@@ -20,7 +20,7 @@ class SingleAgent:
     label, rank, size, steps = 0, 0, 1, 0
     network = Network()
 
-    def synchronise(self) -> None:
+    def synchronize(self) -> None:
         pass
 
     def observe(self, loss: Any) -> None:
@@ -75,7 +75,7 @@ class Counts:
     wire_sent: int = 0
     wire_received: int = 0
     waiting: float = 0.0
-    courier_cpu: float = 0.0
+    communicator_cpu: float = 0.0
     codec_cpu: float = 0.0
     dense: int = 0
     coded: int = 0

@@ -291,7 +291,7 @@ class LocalAgent(SingleAgent):
     def __init__(self) -> None:
         self.synchronized_at = set[int]()
 
-    def synchronise(self) -> None:
+    def synchronize(self) -> None:
         self.synchronized_at.add(self.steps)
 
     def shard(self, *args: Any, **options: Any) -> Any:

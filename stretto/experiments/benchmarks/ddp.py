@@ -89,7 +89,7 @@ class Ddp:
     def digest(self) -> str:
         return model_digest([self._own])
 
-    def synchronise(self) -> None:
+    def synchronize(self) -> None:
         """Does nothing: the weights are always synchronized."""
 
     def report(self) -> Report:
