@@ -1,4 +1,4 @@
-"""Runs that commit 33b5c93 saved (checkpoint format 1) continue as they did with that commit, to the bit."""
+"""Runs that commits 33b5c93 and 3efc9f3 saved (checkpoint format 1) continue as they did then, to the bit."""
 
 from __future__ import annotations
 
@@ -17,14 +17,16 @@ from stretto.cli import _options
 from stretto.workloads.train import TrainingStats
 
 SAVED = Path(__file__).parent / "format1"
-"""Checkpoints after 2 of 4 epochs. Each has another kind of state beside the model."""
+"""Checkpoints after about 2 of 4 epochs. Each has another kind of state beside the model."""
 CONTINUED = {
     "allreduce": ("allreduce(codec=feedback(topk(0.5)+int8))", "7c388149b4b8c80dbd995a0dc07313f9"),
     "delayed": ("delayed", "4c5aa3eb68d70c2d217321bb1542c30c"),
     "diloco": ("diloco(4, codec=int4)", "f7663ab09b7916ff51d6c576581e0520"),
     "bsp": ("bsp", "69396dca6af39b84ce9a0c8c2ec30101"),
+    "gossip": ("gossip_sgd", "57db50fafb1241f0d473f5e2f41fa184"),
+    "streaming": ("streaming_diloco(4, 2, 1, codec=int4)", "85c5b3dfd6dd57e3e81af3fb40801474"),
 }
-"""For each strategy, the checksum of the weights with which :func:`resume` ends in commit 33b5c93."""
+"""For each strategy, the checksum of the weights with which :func:`resume` ends in the commit that saved it."""
 
 
 def resume(agent: Agent, place: str, strategy: str) -> list[str]:
@@ -56,6 +58,17 @@ def test_an_old_checkpoint_continues_as_it_did(name: str, tmp_path: Path) -> Non
     for digest, proof in agents(2, resume, str(tmp_path), strategy, link="shm"):
         assert digest == checksum
         assert proof.startswith("64 samples, each exactly once in each of 4 epochs")
+
+
+@pytest.mark.network
+def test_an_old_checkpoint_of_agents_that_are_not_in_step_continues(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    """The order of their pushes is random, so the weights are not compared with those of that time."""
+    shutil.copytree(SAVED / "asp", tmp_path, dirs_exist_ok=True)
+    first, second = agents(2, resume, str(tmp_path), "asp", link="shm")
+    assert first == second and first[1].startswith("64 samples, each exactly once in each of 4 epochs")
+    assert "resumes at step 32, in epoch 3 of 4" in capfd.readouterr().err
 
 
 def test_ready_made_trainings_need_nothing_that_an_old_checkpoint_lacks() -> None:
