@@ -35,10 +35,12 @@ nav:
       - Parameter servers: server.md
       - Gradient compression: codecs.md
       - Emulated networks: laboratory.md
+      - Versions and systems: versions.md
   - Reference: reference.md
   - How it works:
       - Architecture: architecture.md
       - Design: design.md
+      - Hooks and patches: patches.md
       - Guarantees: promises.md
   - Measured:
       - Exchanges and training steps: results/core.md
@@ -77,7 +79,7 @@ plugins:
           options:
             show_source: false
             show_root_heading: true
-            heading_level: 2
+            heading_level: 3
             members_order: source
             inherited_members: true
             docstring_style: google
