@@ -22,13 +22,16 @@ _FOLDER: Final = Path(__file__).parent
 
 
 def find_benchmarks() -> dict[str, str]:
-    """Return what each benchmark measures, by name. They are not imported, since some need optional packages."""
+    """Return what each benchmark measures, by name.
+
+    A benchmark is a module whose docstring shows its command on a line of its own. The modules are not imported, since
+    some need optional packages.
+    """
     found = {}
     for path in sorted(_FOLDER.glob("**/[!_]*.py")):
-        source = path.read_text(encoding="utf-8")
-        if "pages.run(main)" in source:
-            name = ".".join(path.relative_to(_FOLDER).with_suffix("").parts)
-            about = (ast.get_docstring(ast.parse(source)) or "").replace("``", "")
+        name = ".".join(path.relative_to(_FOLDER).with_suffix("").parts)
+        about = (ast.get_docstring(ast.parse(path.read_bytes()), clean=False) or "").replace("``", "")
+        if f"\n    python -m benchmarks.{name}" in about:
             found[name] = about.partition("\n")[0] + (" (root)" if "root" in about else "")
     return found
 

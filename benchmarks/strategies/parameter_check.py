@@ -1,6 +1,8 @@
 """Measures the time to check whether the set of trainable parameters has changed.
 
-python -m benchmarks.strategies.parameter_check [--quick]
+    python -m benchmarks.strategies.parameter_check [--quick]
+
+Its figure is in docs/strategies.md.
 """
 
 from __future__ import annotations

@@ -40,7 +40,7 @@ def test_every_program_explains_its_options_and_has_a_quick_setting(
 def test_one_command_lists_all_programs(capsys: pytest.CaptureFixture[str]) -> None:
     assert command_line.main([]) == 0
     listed = re.findall(r"^(\w+\.\w+) +[A-Z]", capsys.readouterr().out, re.M)
-    assert [f"benchmarks.{name}" for name in listed] == PROGRAMS
+    assert {f"benchmarks.{name}" for name in listed} >= {*PROGRAMS, "benchmarks.launch.soak"}
     assert "did you mean faults.recovery" in command_line.main(["fault.recover"])
 
 
