@@ -185,7 +185,7 @@ def run_process(group: BenchmarkGroup, options: dict[str, Any]) -> None:
             recorder.record(step)
         if step == training.steps:
             break
-    trainer.agent.synchronise()
+    trainer.agent.synchronize()
     recorder.record(training.steps, end=True)
     trainer.agent.leave()
 

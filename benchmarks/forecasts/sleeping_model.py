@@ -80,7 +80,7 @@ def run_process(group: BenchmarkGroup, options: dict[str, Any]) -> None:
             marks.append((time.monotonic(), agent.report().bytes_sent))
         if step == given.steps:
             break
-    agent.synchronise()  # an agent that is done waits for the others, which may need its part of the parameters
+    agent.synchronize()  # an agent that is done waits for the others, which may need its part of the parameters
     (begin, before), (end, after) = marks
     count = given.steps - given.warm_up
     everyone = group.gather(((end - begin) / count, (after - before) / count))

@@ -40,7 +40,7 @@ for x in agent.shard(torch.randn(64, 8), batch_size=16):
     seconds = time.process_time()
     break
 with open(f"{sys.argv[1]}/{agent.rank}", "w") as file:
-    print(seconds, agent.report().courier_cpu, file=file)
+    print(seconds, agent.report().communicator_cpu, file=file)
 agent.leave()
 """
 

@@ -99,7 +99,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
 
     def follow_members(self) -> None:
         """Tell Accelerate the present rank and number of agents. An agent that waits to join is not the first."""
-        agent, world = self.agent, self.agent.epoch
+        agent, world = self.agent, self.agent.members
         rank, size = (world.size, world.size + 1) if agent.is_waiting else (agent.rank, world.size)
         local_rank = 1 if agent.is_waiting else world.hosts[:rank].count(world.hosts[rank])
         for state in self.state, PartialState():
@@ -160,7 +160,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
 
     def save_state(self, *args: Any, **kwargs: Any) -> Any:
         """Save everything on the first agent, with the samples that are trained."""
-        self.agent.synchronise()
+        self.agent.synchronize()
         place = super().save_state(*args, **kwargs)
         self.wait_for_everyone()
         return place
@@ -239,11 +239,11 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             self.wait_for_everyone()
 
     def _exchange(self, value: Any) -> list[Any]:
-        number = self.agent.epoch.number
+        number = self.agent.members.number
         values = self.agent.gather(value)
         self.follow_members()
         loader = self.gradient_state.active_dataloader
-        if self.agent.epoch.number != number and isinstance(loader, AgentLoader) and not loader.trains:
+        if self.agent.members.number != number and isinstance(loader, AgentLoader) and not loader.trains:
             if self.repeats_evaluation:
                 raise AgentLost()
             logger.warning(

@@ -96,12 +96,12 @@ class StrettoEnvironment(ClusterEnvironment):  # type: ignore[misc]
 
     def local_rank(self) -> int:
         """Return the rank among the agents of this machine."""
-        hosts, rank = self._agent.epoch.hosts, self.global_rank()
+        hosts, rank = self._agent.members.hosts, self.global_rank()
         return hosts[:rank].count(hosts[rank]) if rank < len(hosts) else self._agent.label
 
     def node_rank(self) -> int:
         """Return the number of this machine."""
-        hosts, rank = self._agent.epoch.hosts, self.global_rank()
+        hosts, rank = self._agent.members.hosts, self.global_rank()
         return sorted(set(hosts)).index(hosts[rank]) if rank < len(hosts) else 0
 
 
@@ -210,12 +210,12 @@ class StrettoStrategy(ParallelStrategy):  # type: ignore[misc]
 
     def on_train_end(self) -> None:
         """Give all agents the same weights, if the training ended early."""
-        self.agent.synchronise()
+        self.agent.synchronize()
 
     def on_validation_start(self) -> None:
         """Give all agents the same weights, so that they evaluate the same model."""
         if self._prepared is self.lightning_module:
-            self.agent.synchronise()
+            self.agent.synchronize()
         else:
             share_weights(self.agent, [self.lightning_module])
 
@@ -231,7 +231,7 @@ class StrettoStrategy(ParallelStrategy):  # type: ignore[misc]
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """Return the state of the model, which is equal on all agents."""
-        self.agent.synchronise()
+        self.agent.synchronize()
         state: dict[str, Any] = super().lightning_module_state_dict()
         return state
 
@@ -249,9 +249,9 @@ class StrettoStrategy(ParallelStrategy):  # type: ignore[misc]
 
     def _gather(self, value: Any) -> list[Any]:
         """Return the values of all agents, on this agent's device."""
-        number, trainer = self.agent.epoch.number, self.lightning_module and self.lightning_module.trainer
+        number, trainer = self.agent.members.number, self.lightning_module and self.lightning_module.trainer
         values = move_data_to_device(self.agent.gather(value), self.root_device)
-        if self.agent.epoch.number != number and trainer and trainer.evaluating:
+        if self.agent.members.number != number and trainer and trainer.evaluating:
             logger.warning("an agent was lost during an evaluation, and the results for its samples are missing")
         return list(values)
 
@@ -380,7 +380,7 @@ class AgentCallback(Callback):  # type: ignore[misc]
     """Tells the strategy where the training is. It comes before all other callbacks."""
 
     def __init__(self, strategy: StrettoStrategy) -> None:
-        self._strategy, self._members = strategy, strategy.agent.epoch
+        self._strategy, self._members = strategy, strategy.agent.members
 
     def on_train_start(self, trainer: Trainer, pl_module: Any) -> None:
         """Model, optimizers and schedulers are there, and loaded from a checkpoint."""
@@ -389,8 +389,8 @@ class AgentCallback(Callback):  # type: ignore[misc]
     def on_train_batch_end(self, trainer: Trainer, pl_module: Any, *args: Any) -> None:
         """A batch is trained."""
         self._take_over_logs(trainer)
-        if self._members != self._strategy.agent.epoch:
-            self._members = self._strategy.agent.epoch
+        if self._members != self._strategy.agent.members:
+            self._members = self._strategy.agent.members
             trainer.fit_loop.epoch_loop.val_loop._combined_loader = None  # (Lightning has counted its batches)
         if not pl_module.automatic_optimization and self._strategy._data is not None:
             self._strategy._data.after_batch()

@@ -173,7 +173,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
 
     def evaluation_loop(self, *args: Any, **kwargs: Any) -> Any:
         """Evaluate over all agents. If one is lost meanwhile, the others begin again."""
-        self.agent.synchronise()
+        self.agent.synchronize()
         while True:
             self.gather_function = partial(  # (Seq2SeqTrainer takes one that returns some samples twice)
                 self.accelerator.gather_for_metrics, use_gather_object=self.args.eval_use_gather_object
@@ -193,7 +193,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
     def save_model(self, output_dir: str | None = None, _internal_call: bool = False) -> None:
         """Save the model on the first agent."""
         if _internal_call:
-            self.agent.synchronise()
+            self.agent.synchronize()
         super().save_model(output_dir, _internal_call)
         if _internal_call:  # (the other agents look for the files)
             self.accelerator.wait_for_everyone()
@@ -299,7 +299,7 @@ class AgentCallback(transformers.TrainerCallback):  # type: ignore[misc]
 
     def on_epoch_end(self, *args: Any, **kwargs: Any) -> None:
         """An epoch or the training ends. Trainer may not have exhausted its data."""
-        self._trainer.agent.synchronise()
+        self._trainer.agent.synchronize()
 
     def on_save(self, *args: Any, **kwargs: Any) -> None:
         """Trainer has written a checkpoint."""

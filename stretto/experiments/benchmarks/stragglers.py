@@ -196,7 +196,7 @@ def together(group: BenchmarkGroup, options: dict[str, Any]) -> None:
             if len(copies) > MAX_COPIES:
                 copies, interval = copies[::2], 2 * interval
     end = time.monotonic()
-    agent.synchronise()
+    agent.synchronize()
     times = group.gather((begin, end, float(trained)))
     begins, ends, samples = (list(column) for column in zip(*times, strict=True))
     copies.append((end - begin, parameters_to_vector(model.parameters()).detach().clone()))
