@@ -24,7 +24,7 @@ ROOT = Path(__file__).resolve().parents[1]
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
 EXTRAS: dict[str, list[str]] = PYPROJECT["project"]["optional-dependencies"]
 TEST_TOOLS = ("hypothesis", "pyftpdlib", "pytest", "pytest-timeout", "pytest-xdist", "safetensors")
-BESIDE_THE_WHEEL = ("README.md", "benchmarks", "constraints.txt", "docs", "examples", "pyproject.toml", "tests")
+BESIDE_THE_WHEEL = (".ci", "README.md", "benchmarks", "constraints.txt", "docs", "examples", "pyproject.toml", "tests")
 """What the tests read. They run in a copy without the package, so that they import the installed wheel."""
 
 QUICK_TESTS = ("-m", "not proof and not slow and not network")
@@ -35,6 +35,8 @@ TESTS_OF_PYTORCH = (
     "tests/parallel/test_loss_scaling.py",
     "tests/parallel/test_parallel.py::test_a_layout_trains_as_one_process_does",
     "tests/rl/test_actors.py",
+    "tests/data/test_shard.py",
+    "tests/data/test_stream_batches.py",
     "tests/transport/test_handshake.py",
 )
 """Slower tests of what depends most on the versions of PyTorch, Python and cryptography."""
@@ -48,7 +50,8 @@ TESTS_OF_EXTRAS = {
     "parquet": "tests/workloads/test_files.py",
     "privacy": "tests/federated/test_aggregation.py tests/federated/test_secure_sum.py",
     "redis": "tests/data/test_message_servers.py",
-    "rl": "tests/rl/test_sb3_training.py tests/rl/test_worlds.py",
+    "rl": "tests/rl/test_worlds.py "
+    "tests/rl/test_sb3_training.py::test_two_agents_train_what_one_process_with_all_environments_trains",
     "transformers": f"tests/integrations/test_transformers.py::{_AS_ONE_PROCESS}",
     "xlsx": "tests/workloads/test_files.py",
     "zookeeper": "tests/membership/test_stores.py::test_a_watch_calls_back_after_each_change",
@@ -128,14 +131,14 @@ class Trial:
         self._step("demo", "stretto", "demo")
         self._step("rejoin", "stretto", "run", "--agents", "2", "--restarts", "1", ROOT / ".ci" / "rejoin.py")
         self._test("quick tests", *QUICK_TESTS)
-        self._test("backend, parallelism, actors, TLS", *TESTS_OF_PYTORCH)
+        self._test("backend, parallelism, workers, actors, TLS", *TESTS_OF_PYTORCH)
         if self._environment.extras:
             self._test_extras()
         shutil.rmtree(self._folder)
 
     def _test_extras(self) -> None:
         """Do this last: some optional packages need more than the lowest versions of Stretto's dependencies."""
-        self._install(sorted({one for extra in TESTS_OF_EXTRAS | PROOFS_OF_EXTRAS for one in EXTRAS[extra]}))
+        self._install(sorted({one for extra in TESTS_OF_EXTRAS | PROOFS_OF_EXTRAS for one in EXTRAS[extra]}), "peft")
         tests = sorted({one for names in TESTS_OF_EXTRAS.values() for one in names.split()})
         self._test("optional packages", "tests/integrations/test_framework_releases.py", *tests)
         self._test("MPI and Ray", "-m", "proof", *PROOFS_OF_EXTRAS.values(), wrapper=WITHOUT_NETWORK)

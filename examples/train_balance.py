@@ -1,6 +1,6 @@
 """Three actors learn to carry a package to its goal on a plank, without dropping it: ``balance`` of VMAS.
 
-    pip install stretto vmas
+    pip install vmas pettingzoo
     stretto run --agents 2 examples/train_balance.py
 
 VMAS computes many worlds at once. Each agent has a part of them, and all train one policy for the actors with PPO.
