@@ -84,7 +84,8 @@ class RunCheckpointer:
         self._event_log, self._notify = event_log, notify
         self._loader = CheckpointLoader(position, state, peers, switcher, event_log, notify)
         self._name = name_of(event_log.agent)
-        self._schedule, self._signal = SavingSchedule(), StopSignal(self._name, notify)
+        self._schedule = SavingSchedule()
+        self._signal = StopSignal(self._name, notify, lambda: not position.is_waiting)
         self._copies = HostCopies(position, peers, event_log.agent, notify)
         self._resume_tried = self._has_just_joined = self._has_told_of_pauses = False
         self._last_join_step = position.last_join_step
@@ -106,9 +107,16 @@ class RunCheckpointer:
         self._saver, self._resume_tried = Saver(place, every, keep, self._notify), False
         if self._process_group is not None:
             self.set_process_group(self._process_group)
-        return self.resume()
+        return self._resume_once()
 
     def resume(self) -> bool:
+        """A training loop begins. Returns whether a checkpoint was loaded for it."""
+        is_resumed = self._resume_once()
+        if self._saver is not None and self._process_group is None:  # (others would not learn that the first ends)
+            self._signal.listen()
+        return is_resumed
+
+    def _resume_once(self) -> bool:
         """Load the newest checkpoint, if there is one. Returns whether one was loaded. It is only tried once."""
         if self._saver is None or self._resume_tried:
             return False
@@ -212,9 +220,7 @@ class RunCheckpointer:
         Raises:
             Terminated: this agent has got a signal, and all its steps are in a checkpoint.
         """
-        saver = self._saver
-        if saver is not None and self._process_group is None:  # (other processes would not learn that the first ends)
-            self._signal.on_batch()
+        self._signal.on_batch()
         if self._peers.is_alone and not self._state.synchronizer.exchanges_between_steps:
             self._schedule.on_requests(self.checkpoint_requests())  # (no exchange does that)
         is_stopping = self._signal.is_pending

@@ -35,13 +35,14 @@ class StopSignal:
     Args:
         name: what messages call this agent.
         notify: shows a message to the user.
+        is_member: returns whether the agent takes part in the training. Before that it has nothing to save.
 
     Attributes:
         has_stopped: whether :meth:`stop` has ended the training.
     """
 
-    def __init__(self, name: str, notify: Callable[[str], None]) -> None:
-        self._name, self._notify, self._pid = name, notify, os.getpid()
+    def __init__(self, name: str, notify: Callable[[str], None], is_member: Callable[[], bool]) -> None:
+        self._name, self._notify, self._is_member, self._pid = name, notify, is_member, os.getpid()
         self._has_looked = self.has_stopped = False
         self._received: signal.Signals | None = None
         self._received_at = self._last_batch_at = 0.0
@@ -52,10 +53,13 @@ class StopSignal:
         return self._received is not None and not self.has_stopped
 
     def on_batch(self) -> None:
-        """The script is between two steps. The first time, take the signals for which it has no handler of its own."""
+        """The script is between two steps."""
         self._last_batch_at = time.monotonic()
         if self.has_stopped:  # (the script has caught the exception, and trains on)
             self._received, self.has_stopped = None, False
+
+    def listen(self) -> None:
+        """The training loop begins: take the signals for which the script has no handler of its own."""
         if not self._has_looked and _is_main_thread() and not hasattr(sys, "ps1"):  # (ps1: a prompt, or a notebook)
             self._has_looked = True
             for number, default in _DEFAULTS.items():
@@ -80,11 +84,12 @@ class StopSignal:
                 signal.signal(number, default)
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
-        now, is_agent = time.monotonic(), os.getpid() == self._pid  # (forked processes inherit the handler)
-        if is_agent and self._received is None:
+        now = time.monotonic()
+        can_save = os.getpid() == self._pid and self._is_member()  # (forked processes inherit the handler)
+        if can_save and self._received is None:
             self._received, self._received_at, self._last_batch_at = signal.Signals(number), now, now
             threading.Thread(target=self._watch, args=(self._received,), name="stretto signal", daemon=True).start()
-        elif not is_agent or now > self._received_at + _SAME_SIGNAL:
+        elif not can_save or now > self._received_at + _SAME_SIGNAL:
             self.close()
             signal.signal(number, _DEFAULTS[number])
             signal.raise_signal(number)
