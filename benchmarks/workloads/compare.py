@@ -46,8 +46,8 @@ SHORTER: Final = {
     "forecast": (None, 3),
 }
 """Samples and epochs of workloads whose default training takes longer. None means all samples."""
-MODELS: Final = {"text": "words", "forecast": "mlp"}
-"""Models that are trained instead of the default. They have no dropout, so all systems compute the same."""
+MODELS: Final = {"text": "words", "ner": "bilstm-crf", "wnut17": "bilstm-crf", "forecast": "mlp"}
+"""Models that are trained instead of the default, so that a row stays comparable when the default changes."""
 LOWER_IS_BETTER: Final = "RMSE", "mean absolute error"
 
 

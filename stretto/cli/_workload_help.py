@@ -61,12 +61,12 @@ def _write(workload: Workload, formatter: click.HelpFormatter) -> None:
         commands.append((f"stretto train {name} --data {examples.data}", examples.content))
     if workload.roles:
         roles = f"name a column or a file; the roles are {', '.join(workload.roles)}"
-        commands.append((f"stretto train {name} --data {examples.data} --use ROLE=NAME", roles))
-    others = [model for model in workload.models if model != workload.default_model]
-    pretrained = ["a pretrained model of Hugging Face, by name or path"] if workload.pretrained else []
-    if others or pretrained:
-        models = f"instead of {workload.default_model}: {', '.join([*others, *pretrained])}"
-        commands.append((f"stretto train {name} --model {others[0] if others else 'OWNER/NAME'}", models))
+        commands.append((f"stretto train {name} --use ROLE=NAME", roles))
+    for model in workload.models:
+        if model != workload.default_model:
+            commands.append((f"stretto train {name} --model {model}", f"instead of {workload.default_model}"))
+    if workload.pretrained:
+        commands.append((f"stretto train {name} --model OWNER/NAME", "a model of Hugging Face, by name or path"))
     commands.append((f"stretto predict {name} {examples.new}", "what the newest trained model says of new samples"))
     with formatter.section("Examples"):
         formatter.write_dl(commands, col_max=50)

@@ -35,6 +35,10 @@ _PATTERN_WIDTH: Final = 25
 _IMPOSSIBLE: Final = -1e4
 _RARE_DROPPED: Final = 0.5
 """Share of the words that occur once in the training data and are replaced by the unknown word in a step."""
+_CAPITALIZED: Final = (4, 6)
+"""The shapes of words that may be names."""
+_INVALID: Final = -30.0
+"""Score of an ``I`` tag that continues no entity. It is finite, as a divided sentence can begin with one."""
 
 
 class WordFeatures(nn.Module):
@@ -95,7 +99,11 @@ class Tagger(nn.Module):
         lengths = (x[..., 0] != 0).sum(1)
         x = x[:, : int(lengths.max())].long()
         encoded = self.encode(self.dropout(self.features(x)), lengths)
-        return potentials(self.scores(self.dropout(encoded)), self.transitions, lengths)
+        return potentials(self.scores(self.dropout(encoded)), self.transition_scores(), lengths)
+
+    def transition_scores(self) -> Tensor:
+        """Returns the score of each tag after each other one, ``[before, after]``."""
+        return self.transitions
 
 
 def potentials(scores: Tensor, transitions: Tensor, lengths: Tensor) -> Tensor:
@@ -142,6 +150,27 @@ class BiLSTM(Tagger):
         weights = [getattr(self.lstm, name + direction) for name in names]
         state = x.new_zeros(1, x.shape[0], self.lstm.hidden_size)
         return torch.lstm(x, (state, state), weights, True, 1, 0.0, self.training, False, True)[0]
+
+
+class StrictBiLSTM(BiLSTM):
+    """A :class:`BiLSTM` for text with many unseen names.
+
+    In training it does not know half of the capitalized words, so it learns to tag them by spelling and context. And it
+    allows only valid sequences of tags, which a CRF learns slowly from few sentences.
+    """
+
+    def forward(self, x: Tensor) -> Tensor:
+        if self.training:
+            x = x.clone()
+            is_name = torch.isin(x[..., 1], x.new_tensor(_CAPITALIZED)) & (x[..., 0] < self.features.rare)
+            # (the features drop the rare words)
+            x[..., 0].masked_fill_(is_name & (torch.rand(is_name.shape, device=x.device) < _RARE_DROPPED), UNKNOWN)
+        return super().forward(x)
+
+    def transition_scores(self) -> Tensor:
+        after = torch.arange(len(self.transitions), device=self.transitions.device)
+        before, is_inside = after.unsqueeze(1), (after > 0) & (after % 2 == 0)
+        return self.transitions + _INVALID * (is_inside & (before != after) & (before != after - 1))
 
 
 class Transformer(Tagger):

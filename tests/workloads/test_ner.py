@@ -37,7 +37,7 @@ def test_the_crf_agrees_with_the_enumeration_of_all_tags() -> None:
     torch.testing.assert_close(loss, scores.logsumexp(0) - scores[17])
 
 
-@pytest.mark.parametrize("model", ["bilstm-crf", "transformer"])
+@pytest.mark.parametrize("model", ["strict-bilstm-crf", "bilstm-crf", "transformer"])
 def test_a_sentence_has_the_same_loss_and_tags_beside_longer_ones(model: str, tmp_path: Path) -> None:
     data = ner.WORKLOAD.load(written(tmp_path, TEXT + "a O\n" * 9 + "\n" + TEXT))
     torch.manual_seed(0)
@@ -49,6 +49,24 @@ def test_a_sentence_has_the_same_loss_and_tags_beside_longer_ones(model: str, tm
     torch.testing.assert_close(crf_loss(tagger(x[:3]), y[:3]) * 3 + crf_loss(tagger(x[3:]), y[3:]) * (len(x) - 3),
                                crf_loss(together, y) * len(x))  # fmt: skip
     assert entities.is_correct(together, y).shape == y.shape
+
+
+def test_the_default_model_continues_only_entities_that_have_begun(tmp_path: Path) -> None:
+    data = ner.WORKLOAD.load(written(tmp_path, TEXT))
+    tagger = ner.WORKLOAD.model(ner.WORKLOAD.default_model, **data.model_arguments).eval()
+    tagger.scores.weight.data.zero_()
+    tagger.scores.bias.data = torch.tensor([0.0, 0.0, 0.0, 1.0, 5.0])  # each word alone would be I-PER
+    assert most_likely_tags(tagger(data.batch(*data.test)[0])).tolist() == [[3, 4, 4]]
+
+
+def test_the_default_model_hides_half_of_the_known_names_in_training(tmp_path: Path) -> None:
+    data = ner.WORKLOAD.load(written(tmp_path, TEXT * 3))
+    tagger, seen = ner.WORKLOAD.model(ner.WORKLOAD.default_model, **data.model_arguments), list[Tensor]()
+    tagger.features.words.register_forward_pre_hook(lambda _, inputs: seen.append(inputs[0] == 1))
+    x = data.batch(*data.train)[0][:1].repeat(400, 1, 1)
+    torch.manual_seed(0)
+    tagger(x), tagger.eval()(x)
+    assert seen[0].float().mean(0).tolist() == pytest.approx([0.5, 0, 0.5], abs=0.1) and not seen[1].any()
 
 
 def written(folder: Path, text: str, name: str = "own.txt") -> Path:
@@ -140,7 +158,7 @@ def recording(trained: list[torch.nn.Module]) -> SingleAgent:
 
 @pytest.mark.sampled(1)
 @pytest.mark.slow
-@pytest.mark.parametrize("model", ["bilstm-crf", "transformer"])
+@pytest.mark.parametrize("model", ["strict-bilstm-crf", "bilstm-crf", "transformer"])
 def test_entities_of_a_file_are_learned_and_predicted(model: str, tmp_path: Path) -> None:
     path, trained = written(tmp_path, TEXT * 20), list[torch.nn.Module]()
     outcome = train(recording(trained), workloads.get("ner"), model, data=path, epochs=12, batch_size=8)
