@@ -6,15 +6,18 @@ import os
 import shutil
 import signal
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 from support.processes import Died, agents, running
 from support.saved_trainings import train
 from test_stopping import saved_steps, train_until_signal
 
 from stretto import Agent
+from stretto.agent.saving.host_copies import HostCopies
 from stretto.checkpoint import CheckpointStorage
 from stretto.errors import DataError
 
@@ -72,6 +75,19 @@ def test_agents_of_one_host_write_one_copy(tmp_path: Path) -> None:
         assert newest is not None and (newest.step, newest.name.parts) == (16, 3)
 
 
+def train_and_leave(agent: Agent, place: str) -> Any:
+    result = train(agent, place)
+    agent.leave()
+    return result
+
+
+def test_agents_that_leave_by_themselves_say_that_their_end_is_not_saved(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    agents(2, train_and_leave, f"{tmp_path}/{{label}}")
+    assert capfd.readouterr().err.count("leaves without a last checkpoint") == 2
+
+
 def test_hosts_with_checkpoints_of_different_trainings_are_refused(tmp_path: Path) -> None:
     for label in range(2):
         agents(1, train, str(tmp_path / str(label)))
@@ -84,6 +100,49 @@ def test_a_run_does_not_begin_anew_if_the_only_copy_is_damaged(tmp_path: Path) -
     next(tmp_path.glob("1/*/*/part-0.safetensors")).write_bytes(b"")
     for error in agents(2, train, f"{tmp_path}/{{label}}", keep_errors=True):
         assert isinstance(error, DataError) and "agent 1: no checkpoint at" in str(error)
+
+
+def train_and_die_in(agent: Agent, method: str, place: str, every: float, epochs: int) -> Any:
+    if agent.label == 2:
+        setattr(HostCopies, method, lambda *_, **__: os.kill(os.getpid(), signal.SIGKILL))
+    return train(agent, place, "allreduce", every, epochs)
+
+
+@PROOF
+@pytest.mark.parametrize(("method", "every"), [("_send", 1e9), ("exchange", 1e-9), ("exchange", 1e9)])
+def test_the_others_go_on_if_an_agent_dies_while_checkpoints_are_copied(
+    tmp_path: Path, method: str, every: float
+) -> None:
+    """It dies at the start, at a regular checkpoint, or at the last one."""
+    agents(1, train, str(tmp_path / "1"))
+    first, second, died = agents(3, train_and_die_in, method, f"{tmp_path}/{{label}}", every, 2, keep_errors=True)
+    assert died == Died(signal.SIGKILL) and first == second and first["first_step"] == 48
+    assert [saved_steps(tmp_path / label)[0] for label in "01"] == [first["steps"]] * 2
+
+
+def train_on_stream(agent: Agent, folder: Path, stops: bool) -> Any:
+    model = torch.nn.Linear(1, 1)
+    model, optimizer = agent.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1), strategy="local_sgd(100)")
+    idle_timeout = None if stops else 0.5
+    stream = agent.stream(
+        folder / "lines", 2, parse=lambda line: torch.tensor([float(line)]), idle_timeout=idle_timeout
+    )
+    agent.checkpoint(str(folder / str(agent.label)), every=1e9)
+    with suppress(SystemExit):
+        for step, x in enumerate(stream, 1):
+            model(x).sum().backward()
+            optimizer.step()
+            if stops and step == 3:  # (no message follows)
+                signal.raise_signal(signal.SIGTERM)
+    return stream.ledger.trained
+
+
+@PROOF
+def test_agents_that_wait_for_messages_save_when_they_are_stopped(tmp_path: Path) -> None:
+    (tmp_path / "lines").write_text("1\n" * 12)
+    assert agents(2, train_on_stream, tmp_path, True) == [12, 12] and saved_steps(tmp_path / "1") == [3]
+    (tmp_path / "lines").write_text("1\n" * 20)
+    assert agents(2, train_on_stream, tmp_path, False) == [20, 20] and saved_steps(tmp_path / "1") == [5, 3]
 
 
 def train_and_move(agent: Agent, starts: int, folder: Path, place: str, strategy: str) -> Any:

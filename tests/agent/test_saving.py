@@ -128,7 +128,10 @@ def save_to_full_disk(agent: Agent, place: str) -> dict[str, Any]:
         raise DataError(f"{path}: no space left on device")
 
     stretto.checkpoint.filesystem.LocalFolder.write = full  # type: ignore[method-assign]
-    return train(agent, place, RING)
+    life = train(agent, place, RING)
+    with pytest.raises(DataError, match="the end of this run, step 24, is not saved"):
+        agent.leave()
+    return life
 
 
 def test_a_full_disk_is_reported_and_the_training_continues(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
