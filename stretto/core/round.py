@@ -44,6 +44,7 @@ class RoundResult:
             With ``not_in_world`` the others are still there, and have ended this loop over the data.
         strategy: the strategy of the other agents, if it differs from this agent's; the next full synchronization must
             use it.
+        has_newcomers: True if an agent has joined or returned in this round. All agents learn that, the newcomer too.
     """
 
     round: int
@@ -54,3 +55,4 @@ class RoundResult:
     not_in_world: bool = False
     others_finished: bool = False
     strategy: str = ""
+    has_newcomers: bool = False

@@ -43,7 +43,7 @@ class Recorder:
         self._ballast = torch.zeros(process.cluster.problem.ballast, dtype=torch.uint8)
         self._committed: tuple[RoundResult, tuple[Part, ...], bool] | None = None
         self._leases: list[Lease] = []
-        self.state_id = ""
+        self.state_id = self._loaded_id = ""
 
     # What is recorded
 
@@ -149,10 +149,11 @@ class Recorder:
         return {"state_id": self.state_id, "ballast": self._ballast}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.state_id, self._committed = state["state_id"], None
+        self._loaded_id = state["state_id"]  # (a script that passes through trained epochs also loads its own)
 
-    def check_received_state(self) -> None:
-        """Check that this agent has loaded the state whose id it was told."""
+    def on_state_received(self) -> None:
+        """This agent has loaded the state of another one. Check that it is the state whose id came with it."""
+        self.state_id, self._committed = self._loaded_id, None
         if self._history is None:
             self._record.check_received_state(self.state_id, self.shared_weights, self._shared_momentum)
 

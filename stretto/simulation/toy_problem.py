@@ -41,6 +41,7 @@ class ToyProblem:
         number_fraction: the fraction of steps before which agents average a number.
         draws_late: whether they draw the next batch after that instead of before.
         checkpoint_after: batches after which the first agent requests a checkpoint; 0: never.
+        loops_over_epochs: whether the script has a loop over epochs, with one pass over the loader in each.
     """
 
     coefficients: Tensor
@@ -53,6 +54,7 @@ class ToyProblem:
     number_fraction: float
     draws_late: bool
     checkpoint_after: int = 0
+    loops_over_epochs: bool = False
     _means: dict[tuple[int, ...], tuple[Tensor, Tensor]] = field(default_factory=dict, compare=False, repr=False)
 
     @property
@@ -101,6 +103,7 @@ def draw_problem(rng: random.Random, epochs: int = 2) -> ToyProblem:
         number_fraction=rng.random() / 2,
         draws_late=rng.random() < 0.7,
         checkpoint_after=int(torch.randint(6, (), generator=draw)),
+        loops_over_epochs=bool(torch.randint(2, (), generator=draw)),
     )
 
 

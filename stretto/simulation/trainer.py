@@ -162,8 +162,9 @@ class Trainer:
         agent.prepare(model, optimizer, recorder, strategy=strategy)
         if not (agent.is_waiting or self._process.excluded):
             recorder.on_prepared()
-        loader = agent.shard(torch.arange(problem.samples), problem.batch_size, problem.epochs, shuffle=False)
-        for batch in () if self.leaving else loader:
+        passes, epochs = (problem.epochs, 1) if problem.loops_over_epochs else (1, problem.epochs)
+        loader = agent.shard(torch.arange(problem.samples), problem.batch_size, epochs, shuffle=False)
+        for batch in (batch for _ in range(passes) if not self.leaving for batch in loader):
             if not problem.draws_late:
                 self._average_number(agent, loader, loader.batches_drawn - 1)
             if isinstance(loader.shard, LeasedShard):
@@ -214,4 +215,4 @@ class Trainer:
             case StartServing():
                 self._recorder.before_serving()
             case StateLoaded():
-                self._recorder.check_received_state()
+                self._recorder.on_state_received()

@@ -70,7 +70,7 @@ class Position:
 
     @property
     def last_join_step(self) -> int:
-        """The step after which an agent joined last; -1 if none has."""
+        """The step after which an agent has joined or returned last; -1 if none has."""
         return self._last_join_step
 
     # How far the training is
@@ -201,9 +201,9 @@ class Position:
         """The scripts have skipped so many of the samples that are trained according to the servers' ``ledger``."""
         self._data.set_ledger(ledger.add_skipped(samples))
 
-    def on_members_changed(self, world: World, rank: int) -> None:
+    def on_members_changed(self, world: World, rank: int, *, has_newcomers: bool) -> None:
         """Agents have joined or left. The remaining samples are divided equally among the new members."""
-        if set(world.uids) - set(self._world.uids):
+        if has_newcomers:
             self._last_join_step = self._steps
         self._world, self._rank = world, rank
         for shard in self._data.shards:

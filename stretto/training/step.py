@@ -425,7 +425,7 @@ class Step:
         while result is not None and result.world is not None:
             if result.others_finished:
                 self.on_others_finished()
-            self._position.on_members_changed(result.world, result.rank)
+            self._position.on_members_changed(result.world, result.rank, has_newcomers=result.has_newcomers)
             result = self._peers.enter_world()
 
     def on_others_finished(self) -> None:

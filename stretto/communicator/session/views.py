@@ -128,4 +128,5 @@ class BatchHolders:
             return RoundResult(r.number, contributors.uids, whole)
         world = world_of(new_views[-1]).agents
         self._next_holders = (world.uids,) if r.barrier else (*self._next_holders, world.uids)
-        return RoundResult(r.number, contributors.uids, whole, world, world.uids.index(self._uid))
+        rank, has_newcomers = world.uids.index(self._uid), contributors.size > len(contributors.uids)
+        return RoundResult(r.number, contributors.uids, whole, world, rank, has_newcomers=has_newcomers)
