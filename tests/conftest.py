@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import itertools
+import multiprocessing
 import os
 import signal
 
@@ -25,6 +26,8 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 if not torch.cuda.is_available():
     # Else each torch.manual_seed() keeps a stack trace in case a GPU is used later. That takes 2 ms.
     torch.cuda.manual_seed_all = torch.xpu.manual_seed_all = lambda seed: None
+# Since Python 3.14 each worker of a DataLoader would import PyTorch anew, and could not get a test's local classes.
+multiprocessing.set_start_method("fork", force=True)
 gc.disable()  # until all tests are collected: nothing is released before
 
 hypothesis.settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "quick"))

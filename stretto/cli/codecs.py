@@ -84,7 +84,7 @@ def _row(codec: Any) -> Row:
     ratio = 4 * info.numel / codec.size(info)
     return Row(
         codec=str(codec),
-        does=(type(codec).__doc__ or "").strip().split("\n\n")[0].replace("\n    ", " ").replace("``", "`"),
+        does=" ".join((type(codec).__doc__ or "").split("\n\n")[0].split()).replace("``", "`"),
         ratio=f"{'' if codec.exact else '≥ '}{ratio:.3g}",
         unbiased="yes" if codec.unbiased else "no",
         feedback=_error_feedback(codec),
