@@ -12,6 +12,7 @@ from typing import Any
 from torch.utils.data import Dataset, get_worker_info
 
 from stretto.data.own_random_state import seed_global_generators
+from stretto.data.worker_signals import outlive_sigterm_to_all
 
 
 class SeededDataset(Dataset[Any]):
@@ -42,6 +43,7 @@ class WorkerStart:
         self._worker_init_fn = worker_init_fn
 
     def __call__(self, worker: int) -> None:
+        outlive_sigterm_to_all()
         info: Any = get_worker_info()
         object.__setattr__(info, "dataset", info.dataset.dataset)  # (it cannot be assigned to)
         if self._worker_init_fn is not None:

@@ -18,6 +18,7 @@ from torch.utils.data import DataLoader, IterDataPipe, get_worker_info
 
 from stretto.core.torch_internals import tree_leaves
 from stretto.data.loader_options import CollateFunction, LoaderOptions
+from stretto.data.worker_signals import outlive_sigterm_to_all
 from stretto.errors import UsageError
 
 
@@ -88,6 +89,7 @@ class _WorkerStart:
         self._worker_init_fn = worker_init_fn
 
     def __call__(self, worker: int) -> None:
+        outlive_sigterm_to_all()
         info: Any = get_worker_info()
         _WorkerStart.knows_worker = isinstance(info.dataset, IterDataPipe)  # (PyTorch has told it)
 

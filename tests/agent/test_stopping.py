@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import time
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
+import torch
 from support.processes import Died, agents
 from support.saved_trainings import train
 
@@ -60,6 +63,25 @@ def test_all_agents_save_if_one_gets_a_signal_and_the_others_train_on(tmp_path: 
     first, second, stopped = agents(3, train_until_signal, str(tmp_path), "allreduce", [2])
     assert stopped == 143 and first == second and "96 samples, each exactly once" in first["proof"]
     assert saved_steps(tmp_path) == [first["steps"], 6]
+
+
+def train_with_workers(agent: Agent, place: str) -> Any:
+    model = agent.prepare(torch.nn.Linear(1, 1))
+    loader = agent.shard([torch.ones(1)] * 100, num_workers=1)
+    agent.checkpoint(place)
+    try:
+        for x in loader:
+            model(x).sum().backward()
+            if agent.steps == 3:  # (as SLURM does: from outside, to every process)
+                workers = [str(child.pid) for child in psutil.Process().children()]
+                os.system(f"kill -TERM {' '.join(workers)} {os.getpid()}; sleep 0.3")
+    except SystemExit as e:
+        return e.code
+
+
+@pytest.mark.network
+def test_workers_of_the_loader_outlive_a_signal_to_all_processes(tmp_path: Path) -> None:
+    assert agents(1, train_with_workers, str(tmp_path)) == [143] and saved_steps(tmp_path) == [3]
 
 
 def test_ctrl_c_is_a_keyboard_interrupt_after_a_checkpoint_and_the_handler_is_given_back(tmp_path: Path) -> None:
