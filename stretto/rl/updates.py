@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager
 from typing import Any
 
 import torch
@@ -147,6 +148,10 @@ class Updates:
         if self.are_synchronous:
             self._loop.begin_step()
             self._weigh()
+
+    def without_exchanges(self) -> AbstractContextManager[None]:
+        """All agents compute the same steps inside the context, and exchange no gradients."""
+        return self._loop.step_without_exchange()
 
     def add_steps(self, steps: int) -> None:
         """Count steps that another agent has made for this one."""

@@ -73,7 +73,7 @@ class JointRollout:
         rows = None if self._agent.is_waiting or self._agent.is_catching_up else self._exchange()
         if rows is None:
             return False
-        with self._agent.loop.step_without_exchange():
+        with updates.without_exchanges():
             if all(row.numbers[_TAKES_COPIES] for row in rows):
                 self._let_first_train(updates, lambda: self._train(rows, train))
             else:
