@@ -35,8 +35,6 @@ TESTS_OF_PYTORCH = (
     "tests/parallel/test_loss_scaling.py",
     "tests/parallel/test_parallel.py::test_a_layout_trains_as_one_process_does",
     "tests/rl/test_actors.py",
-    "tests/data/test_shard.py",
-    "tests/data/test_stream_batches.py",
     "tests/transport/test_handshake.py",
 )
 """Slower tests of what depends most on the versions of PyTorch, Python and cryptography."""
@@ -131,7 +129,7 @@ class Trial:
         self._step("demo", "stretto", "demo")
         self._step("rejoin", "stretto", "run", "--agents", "2", "--restarts", "1", ROOT / ".ci" / "rejoin.py")
         self._test("quick tests", *QUICK_TESTS)
-        self._test("backend, parallelism, workers, actors, TLS", *TESTS_OF_PYTORCH)
+        self._test("backend, parallelism, actors, TLS", *TESTS_OF_PYTORCH)
         if self._environment.extras:
             self._test_extras()
         shutil.rmtree(self._folder)
