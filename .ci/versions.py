@@ -38,6 +38,7 @@ TESTS_OF_PYTORCH = (
     "tests/transport/test_handshake.py",
 )
 """Slower tests of what depends most on the versions of PyTorch, Python and cryptography."""
+PROOF_OF_PIPELINES = "tests/parallel/test_parallel.py::test_batches_may_have_any_size[pipeline=2]"
 _AS_ONE_PROCESS = "test_two_agents_train_what_one_process_trains"
 TESTS_OF_EXTRAS = {
     "accelerate": f"tests/integrations/test_accelerate.py::{_AS_ONE_PROCESS}",
@@ -130,6 +131,7 @@ class Trial:
         self._step("rejoin", "stretto", "run", "--agents", "2", "--restarts", "1", ROOT / ".ci" / "rejoin.py")
         self._test("quick tests", *QUICK_TESTS)
         self._test("backend, parallelism, actors, TLS", *TESTS_OF_PYTORCH)
+        self._test("a pipeline", "-m", "proof", PROOF_OF_PIPELINES)
         if self._environment.extras:
             self._test_extras()
         shutil.rmtree(self._folder)

@@ -18,6 +18,9 @@ from torch import Tensor, nn
 from stretto.errors import UnknownName
 from stretto.parallel.process_group import ReplicaGroup
 
+_GPIPE_TAKES_FEW_MICROBATCHES: Final = torch.__version__ >= "2.13"
+"""PyTorch 2.8 and 2.10 refuse fewer microbatches than stages also with ``ScheduleGPipe``."""
+
 
 @dataclass(frozen=True)
 class PipelineSchedule:
@@ -57,14 +60,15 @@ class PipelineSchedule:
         >>> SCHEDULES["1f1b"].split_batch(12, 5, 2).microbatches, SCHEDULES["zbv"].split_batch(13, 5, 2).copies
         (4, 4)
         """
-        minimum = size * self.stages_per_process if self.needs_microbatch_per_stage else 1
+        is_limited = self.stages_per_process == 1 and not _GPIPE_TAKES_FEW_MICROBATCHES
+        minimum = size * self.stages_per_process if self.needs_microbatch_per_stage or is_limited else 1
         counts = [count for count in range(min(max(microbatches, minimum), samples), 0, -1) if samples % count == 0]
         for count in counts:
             if count >= minimum and (self.stages_per_process == 1 or count % max(1, count // size) == 0):
                 return BatchSplit(self.schedule_class, count)
         return (
             BatchSplit("ScheduleGPipe", counts[0])
-            if self.stages_per_process == 1
+            if self.stages_per_process == 1 and not is_limited
             else BatchSplit(self.schedule_class, minimum, copies=minimum)
         )
 

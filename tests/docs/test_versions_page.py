@@ -25,7 +25,7 @@ def test_every_extra_with_a_lower_bound_is_tested(versions: ModuleType) -> None:
 
 def test_the_tests_that_it_names_exist(versions: ModuleType) -> None:
     named = *versions.TESTS_OF_PYTORCH, *versions.TESTS_OF_EXTRAS.values(), *versions.PROOFS_OF_EXTRAS.values()
-    for name in " ".join(named).split():
+    for name in " ".join((*named, versions.PROOF_OF_PIPELINES.partition("[")[0])).split():
         path, _, test = name.partition("::")
         assert f"def {test}" in (ROOT / path).read_text(encoding="utf-8"), name
 
