@@ -35,7 +35,7 @@ from stretto.errors import DataError, NetworkError, ScriptFailed, TurnedAway
 from stretto.launch.agent_process import AgentProcess, Outcome, ProcessRun, RestartPolicy
 from stretto.launch.process_poller import LineHandler, ProcessPoller
 from stretto.membership.coordinator_process import CoordinatorHandle, CoordinatorOptions, with_import_path
-from stretto.membership.leader import CONTINUES_WITH, MODEL_LOST, WAITS_FOR
+from stretto.membership.leader import MODEL_LOST, WAITS_FOR
 from stretto.membership.next_view import describe_members
 from stretto.membership.standing import save_standing
 
@@ -50,7 +50,9 @@ _SAVE_SECONDS: Final = 300.0
 SAME_SIGNAL_SECONDS: Final = 1.0
 """Schedulers and ``timeout`` may send SIGTERM twice within this time, to the process and to its group."""
 _WAITING_NOTICE_SECONDS: Final = 3.0
-"""Delay of a line that says for whom the training waits. It is dropped if an error turns out to be the cause."""
+"""Delay of a line that says for whom the training waits. It is dropped if the training goes on meanwhile, or if an
+error turns out to be the cause.
+"""
 _HOLD_ELSEWHERE_SECONDS: Final = 8.0
 """Further time for an agent with a traceback to exit, if agents elsewhere may fail with the same one."""
 _IDLE_SERVER_SECONDS: Final = 15.0
@@ -101,7 +103,7 @@ class Supervisor:
         self.signal: int | None = None
         self._signaled_at = 0.0
         self._stop_notice = stop_notice
-        self._waiting_notices: list[tuple[float, str]] = []
+        self._waiting_notices: list[tuple[float, int, str]] = []
         self.unsaved: AgentProcess | None = None
         self._last_death: AgentProcess | None = None
         self._piped = piped
@@ -251,19 +253,22 @@ class Supervisor:
         if is_error and MODEL_LOST in line and (self._agents_elsewhere or self._last_death is not None):
             self.is_model_lost = True
             if self._agents_elsewhere:
-                self._waiting_notices.append((time.monotonic(), line))
+                self._waiting_notices.append((time.monotonic(), self._latest_view(), line))
         elif is_error and f"stretto: {WAITS_FOR} " in line:
-            self._waiting_notices.append((time.monotonic(), line))
+            self._waiting_notices.append((time.monotonic(), self._latest_view(), line))
         else:
-            if f"stretto: {CONTINUES_WITH} " in line:
-                self._waiting_notices.clear()
             self._show(line, is_error)
 
     def _show_waiting_notices(self, now: float) -> None:
         if any(agent.is_running and agent.run.held_traceback.held_since is not None for agent in self._agents):
             return
         while self._waiting_notices and now - self._waiting_notices[0][0] > _WAITING_NOTICE_SECONDS:
-            self._show(self._waiting_notices.pop(0)[1], True)
+            _, view, line = self._waiting_notices.pop(0)
+            if self._latest_view() <= view:
+                self._show(line, True)
+
+    def _latest_view(self) -> int:
+        return max((standing.view for agent in self._agents if (standing := agent.standing) is not None), default=0)
 
     def _on_exit_while_saving(self, run: ProcessRun) -> None:
         if run.outcome is Outcome.FAILED:

@@ -42,8 +42,6 @@ MODEL_LOST: Final = "training cannot continue: all agents that had the model hav
 """A launcher ends the run when it reads this text in the output of its processes."""
 WAITS_FOR: Final = "training waits for"
 """The beginning of messages about processes that are missing."""
-CONTINUES_WITH: Final = "training continues with"
-"""The beginning of the message that it waits for them no longer."""
 LEAVE_DELAY: Final = 1.0
 """Seconds that the leader waits after a member has left, since other agents may be about to leave too."""
 LABEL_DELAY: Final = 3.5
@@ -452,7 +450,7 @@ class Leader(Follower, ABC):
         if view is None:
             return False
         agents = f"{len(view.agents)} agent{'s' * (len(view.agents) > 1)}"
-        self._effects.append(Log(f"{CONTINUES_WITH} {agents} without a majority, {permission}"))
+        self._effects.append(Log(f"training continues with {agents} without a majority, {permission}"))
         self._decide(view)
         return True
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -130,6 +131,21 @@ def test_all_agents_resume_after_they_were_killed_and_after_a_power_cut(lab: Lab
     launcher = lab.start("attach")
     assert lab.wait_for_steps("bc") > 10
     lab.finish(launcher, "bc")
+
+
+def test_a_stopped_run_resumes_where_it_was_without_a_shared_folder_or_the_first_disk(lab: Lab) -> None:
+    options = ("--checkpoint", "checkpoints", "--checkpoint-every", "3600")
+    launcher = lab.run("a,b,c", *options)
+    step = lab.wait_for_steps("abc")
+    lab.ask("stop", on="b")
+    assert launcher.wait(PATIENCE) == 143
+    lab.check_nothing_runs("abc")
+    shutil.rmtree(lab.hosts.work("a") / "checkpoints")
+    launcher = lab.run("a,b,c", *options)
+    lab.wait_for_steps("abc")
+    wait_until(lambda: "resumes at step" in lab.output)
+    assert int(re.findall(r"resumes at step (\d+)", lab.output)[0]) >= step
+    lab.finish(launcher, "abc")
 
 
 def test_an_error_on_one_host_ends_all_and_is_shown_first_and_once(lab: Lab) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import subprocess
@@ -24,6 +25,8 @@ from support.launched_scripts import (
 
 from stretto.errors import DataError, ScriptFailed, UsageError
 from stretto.launch.local import LaunchOptions, run_agents
+from stretto.launch.supervisor import Supervisor
+from stretto.membership.standing import Standing, save_standing
 
 pytestmark = pytest.mark.slow
 
@@ -315,6 +318,17 @@ def test_that_the_training_waits_is_not_said_if_an_error_is_the_cause(tmp_path: 
     with pytest.raises(ScriptFailed):
         run_agents(script(RANK, act), 2, on_line=lines.append)
     assert lines[0] == "stretto: agent 1 failed: ValueError: the cause" and "waits" not in "".join(lines)
+
+
+@pytest.mark.parametrize("goes_on", [False, True])
+def test_that_the_training_waits_is_said_unless_it_has_gone_on(goes_on: bool) -> None:
+    lines: list[str] = []
+    with Supervisor(lambda line, _: lines.append(line), piped=True) as supervisor:
+        supervisor.start(0, script("pass"), {"STRETTO_STATE": str(supervisor.folder)})
+        supervisor._on_line("0| stretto: training waits for agent 1", True)
+        save_standing(supervisor.folder, 0, Standing("member", 2) if goes_on else None)
+        supervisor._show_waiting_notices(math.inf)
+    assert lines == ([] if goes_on else ["0| stretto: training waits for agent 1"])
 
 
 def test_an_agent_that_cannot_save_its_last_checkpoint_ends_no_other_one(tmp_path: Path) -> None:
