@@ -53,7 +53,7 @@ class Conversation:
         """
         try:
             self._greet()
-            introduction = self._connection.receive()
+            introduction = self._receive()
             layout = self._register(introduction)
             if self._wait_until_ready():
                 self._hub.update(lambda: self._enter(layout, has_lasting_name=bool(introduction.get("lasting"))))
@@ -72,19 +72,33 @@ class Conversation:
             self._connection.send({"kind": "refused", "reason": str(error), **causes})
         self._connection.finish()
 
+    def _receive(self) -> dict[str, Any]:
+        """Wait for a message. No message of a client is used once its key is revoked."""
+        self._wait_for_message(lambda: False)
+        message = self._connection.receive()
+        self._caller.check_key()
+        return message
+
+    def _wait_for_message(self, gives_up: Callable[[], bool]) -> bool:
+        """Return whether the client has sent something before the server gives up."""
+        while not self._connection.has_data(TICK_SECONDS):
+            self._caller.check_key()
+            if gives_up():
+                return False
+        return True
+
     # Joining
 
     def _greet(self) -> None:
         """Learn the client's name, and tell it the strategy. The name of a client with a key is that of the key."""
-        hello = self._connection.receive()
+        hello = self._receive()
         name = str(hello.get("name", ""))
         self._caller.name = self._name or name[:_MAX_NAME]
-        self._caller.check_key()
         if name != self._name:
             raise Disagreement(f"its name is not that of its key, or is longer than {_MAX_NAME} characters")
         self._connection.send({"kind": "welcome", "strategy": str(self._federation.strategy), "version": VERSION})
         if hello.get("version") != VERSION:
-            self._connection.receive()  # (former versions understand a refusal only after they have sent their model)
+            self._receive()  # (former versions understand a refusal only after they have sent their model)
             raise Disagreement("it has another version of Stretto than the server: install the same")
 
     def _register(self, introduction: dict[str, Any]) -> Layout:
@@ -106,7 +120,7 @@ class Conversation:
 
     def _ask_for_weights(self, layout: Layout) -> Tensor:
         self._connection.send({"kind": "send weights"})
-        weights = self._connection.receive().get("weights")
+        weights = self._receive().get("weights")
         if weights is None:
             raise Disagreement(
                 "the server has no initial weights, and this client keeps its own to itself, since it has a privacy "
@@ -120,7 +134,7 @@ class Conversation:
         """Wait until the client has begun its loop; until then it gets no tasks. Return False if the server ends."""
         hub = self._hub
         if self._wait_for_message(lambda: hub.leaves_now() if self._name in hub.broken else hub.stopped.is_set()):
-            self._connection.receive()
+            self._receive()
             return True
         self._end_without_weights()
         self._connection.finish()
@@ -163,8 +177,7 @@ class Conversation:
             if not self._wait_for_message(self._hub.leaves_now):
                 self._end_without_weights()  # (what is larger than the buffers of a busy client does not reach it)
                 return "the server has ended"
-            reply = self._connection.receive()
-            self._caller.check_key()
+            reply = self._receive()
             if reply["kind"] == "spent":
                 logger.info("client %r leaves: %s", self._name, _SPENT)
                 return _SPENT
@@ -185,7 +198,7 @@ class Conversation:
                 return self._hub.tasks[self._name].get(timeout=TICK_SECONDS)
             self._caller.check_key()
             if self._connection.has_data():
-                self._connection.receive()  # (raises PeerLost if the connection has ended)
+                self._receive()  # (raises PeerLost if the connection has ended)
                 raise ProtocolError(f"{self._connection.peer} sends something without a task")
         return None
 
@@ -207,17 +220,9 @@ class Conversation:
         reply = None
         try:
             self._connection.send(request.content)
-            reply = self._connection.receive()
+            reply = self._receive()
         finally:
             request.replies.put((self._name, reply if reply is not None and len(reply) > 1 else None))
-
-    def _wait_for_message(self, gives_up: Callable[[], bool]) -> bool:
-        """Return whether the client has sent something before the server gives up."""
-        while not self._connection.has_data(TICK_SECONDS):
-            self._caller.check_key()
-            if gives_up():
-                return False
-        return True
 
     # The end
 
@@ -229,7 +234,7 @@ class Conversation:
         self._connection.send({"kind": "over", "weights": self._federation.weights, "evaluate": evaluate})
         deadline = time.monotonic() + _EVALUATION_SECONDS
         if evaluate and self._wait_for_message(lambda: time.monotonic() > deadline):
-            self._hub.evaluations[self._name] = decode_evaluation(self._connection.receive())
+            self._hub.evaluations[self._name] = decode_evaluation(self._receive())
             self._hub.record("evaluated", client=self._name)
 
     def _end_without_weights(self) -> None:

@@ -134,3 +134,16 @@ def test_a_client_of_another_version_is_refused_before_it_is_asked_for_weights(m
             patch.setattr(joining, "hello", lambda name: {"kind": "hello", "name": name})
             train(connect(address))
         train(connect(address))
+
+
+def test_a_client_that_is_revoked_after_it_has_connected_gives_no_initial_weights(
+    keys: KeyFolder, tmp_path: Path
+) -> None:
+    north, audit = keys.issue("north"), tmp_path / "audit"
+    with server(strategy="fedavg(1)", rounds=1, secret=keys, audit=audit) as (address, _):
+        south = connect(address, key=keys.issue("south"))
+        keys.revoke("south")
+        with pytest.raises(Refused, match="the key of south is revoked"):
+            train(south)
+        train(connect(address, key=north))
+    assert [event["client"] for event in read_audit(audit, "model")] == ["north"]
