@@ -48,13 +48,19 @@ class Evaluation:
 def usual_direction(name: str) -> bool | None:
     """Return whether higher is better for a metric whose name ends in a well-known word; None for any other.
 
+    A name that points both ways, such as ``loss_iou`` or ``neg_mse``, gives None, too.
+
     >>> [usual_direction(name) for name in ("val_mse", "top5Accuracy", "recall_by_class[3]", "accuracy_drop")]
     [False, True, True, None]
     """
     words = re.findall("[a-z]+", re.sub("(?<=[a-z0-9])(?=[A-Z])", " ", name).lower())
     subject = re.split(r"\b(?:by|per|at)\b", " ".join(words))[0].split()
     last = next((word for word in reversed(subject) if word not in _FILLERS), "")
-    return False if _LOWER_IS_BETTER.fullmatch(last) else True if _HIGHER_IS_BETTER.fullmatch(last) else None
+    if "neg" in words:
+        return None
+    if _LOWER_IS_BETTER.fullmatch(last):
+        return False
+    return True if _HIGHER_IS_BETTER.fullmatch(last) and not any(map(_LOWER_IS_BETTER.fullmatch, words)) else None
 
 
 def _numbers(name: str, value: Any) -> Iterator[tuple[str, float]]:

@@ -148,8 +148,10 @@ def simulate(
             with bar:
                 for number in range(clients):
                     federation.add(str(number), layout, 0.0, channel.weights)
-                _run(federation, layout, pool)
+                num_unfinished = _run(federation, layout, pool)
             if final_evaluation:
+                for _ in range(num_unfinished):
+                    pool.wait()  # (their updates must not be taken for evaluations)
                 _evaluate(federation, clients, pool)
         finally:
             pool.close()
@@ -174,8 +176,8 @@ def _start_processes(runner: ClientRunner, count: int | None, on: str) -> Pool:
     return ClientProcesses(runner, count or usual)
 
 
-def _run(federation: Federation, layout: Layout, pool: Pool) -> None:
-    """Let clients train until all rounds are over.
+def _run(federation: Federation, layout: Layout, pool: Pool) -> int:
+    """Let clients train until all rounds are over. Return how many the pool still has to train, as with ``fedbuff``.
 
     Those with the most samples begin first, so that no process is left with a long one at the end. Updates count in the
     order of their tasks, so the result does not depend on which process is faster.
@@ -208,6 +210,7 @@ def _run(federation: Federation, layout: Layout, pool: Pool) -> None:
         samples[name] = update.samples
         federation.count_bytes(up=nbytes)
         reason = federation.receive(name, update, 0.0) or reason
+    return len(waiting) - len(finished)
 
 
 def _evaluate(federation: Federation, clients: int, pool: Pool) -> None:

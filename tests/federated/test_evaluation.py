@@ -61,3 +61,21 @@ def test_all_simulated_clients_evaluate_the_final_weights_of_a_training_that_is_
     ).history
     assert len(history) == 2 and history[-1].final_clients == 3
     assert (history[-1].final["gap[0]"].mean, history[-1].final["gap[0]"].worst_tenth) == (13, 14)
+
+
+@pytest.mark.parametrize("name", ["loss_iou", "loss[dice]", "neg_log_loss"])
+def test_a_name_that_points_both_ways_has_no_worst_end(name: str) -> None:
+    assert math.isnan(Spread.of(name, [2, 1, 3]).worst_tenth)
+
+
+def test_updates_that_fedbuff_no_longer_needs_are_not_taken_for_final_evaluations() -> None:
+    def train(client: Client, number: int) -> None:
+        model = nn.ParameterList([torch.zeros(1)])
+        _, optimizer = client.prepare(model, torch.optim.SGD(model.parameters(), 1.0))
+        for x in client.local(torch.ones(1), evaluate=lambda: {"weight": model[0].item()}):
+            model[0].grad = -x
+            optimizer.step()
+
+    result = simulate(train, 4, "fedbuff(4, size=1)", 2, processes=1, final_evaluation=True)
+    last = result.history[-1]
+    assert (last.final_clients, last.final["weight"].mean) == (4, result.weights["0"].item())
