@@ -27,7 +27,7 @@ from stretto.errors import UsageError
 )
 @click.option("--min-available", default=1, show_default=True, help="Begin a round when this many clients are there.")
 @click.option("--checkpoint", metavar="PATH", help="Save each round to this folder or URL, and continue from there.")
-@click.option("--out", metavar="FILE", help="Write the final weights there, for torch.load() and load_state_dict().")
+@click.option("--out", metavar="FILE", help="Write the final weights there, for torch.load() or as .safetensors.")
 @click.option(
     "--init", metavar="FILE", help="Initial weights: a saved state_dict() or a safetensors file. [default: a client's]"
 )

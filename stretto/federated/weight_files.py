@@ -10,7 +10,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from stretto.checkpoint.tensor_file import read_tensors
+from stretto.checkpoint.tensor_file import read_tensors, write_tensors
 from stretto.core.logging import logger
 from stretto.errors import DataError, Disagreement, UsageError
 from stretto.federated.hints import some
@@ -86,14 +86,17 @@ def check_writable(path: str) -> None:
 
 
 def write_weights(weights: Mapping[str, Tensor], path: str) -> None:
-    """Write the final weights, for ``torch.load()``.
+    """Write the final weights: a safetensors file if the path ends in that, and otherwise one for ``torch.load()``.
 
     Raises:
         DataError: the file cannot be written. The message names the temporary file that has the weights instead.
     """
     try:
-        with open(path, "wb") as file:
-            torch.save(weights, file)
+        if Path(path).suffix == ".safetensors":
+            write_tensors(Path(path), weights, {"format": "pt"})
+        else:
+            with open(path, "wb") as file:
+                torch.save(weights, file)
     except (OSError, RuntimeError) as e:
         with tempfile.NamedTemporaryFile(prefix="stretto-weights-", suffix=".pt", delete=False) as rescue:
             torch.save(weights, rescue.file)

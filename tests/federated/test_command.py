@@ -22,7 +22,7 @@ from stretto.cli.federate import federate
 from stretto.core.event_log import read_events
 from stretto.errors import DataError, UsageError
 from stretto.federated import join
-from stretto.federated.weight_files import write_weights
+from stretto.federated.weight_files import read_weights, write_weights
 from stretto.monitoring import Run
 
 
@@ -161,3 +161,9 @@ def test_a_server_and_a_client_that_are_killed_in_a_round_continue_with_it(tmp_p
     assert [(r["number"], r["clients"], r["population"]) for r in rounds] == [(i, 2, 2) for i in range(1, 6)]
     models = [torch.load(folder / "model.pt") for folder in folders]
     assert torch.equal(models[0]["0.weight"], models[1]["0.weight"])
+
+
+@pytest.mark.parametrize("name", ["model.pt", "model.safetensors"])
+def test_the_final_weights_can_be_the_initial_ones_of_another_training(tmp_path: Path, name: str) -> None:
+    write_weights({"w": torch.ones(1)}, str(tmp_path / name))
+    assert read_weights(tmp_path / name) == {"w": 1}
