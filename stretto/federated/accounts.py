@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import msgspec
@@ -126,21 +127,28 @@ class ClientAccount:
         ledger: the client's own record.
         budget: the largest epsilon; None for no limit.
         delta: the delta of this epsilon.
+        lock: keeps other processes with the same ledger from charging it.
 
     Raises:
         UsageError: a number is out of range.
     """
 
-    def __init__(self, ledger: Ledger, budget: float | None = None, delta: float = DELTA) -> None:
+    def __init__(
+        self,
+        ledger: Ledger,
+        budget: float | None = None,
+        delta: float = DELTA,
+        lock: Callable[[], AbstractContextManager[None]] = nullcontext,
+    ) -> None:
         check_delta(delta)
         if budget is not None and not 0 < budget < math.inf:
             raise UsageError(f"budget={budget:g}: give an epsilon above 0")
-        self._ledger, self.budget, self._delta = ledger, budget, delta
+        self._ledger, self.budget, self._delta, self._lock = ledger, budget, delta, lock
 
     @property
     def epsilon(self) -> float:
         """What was spent so far; infinity after an update without differential privacy."""
-        return epsilon_of(self._ledger.record.releases, self._delta)
+        return self._epsilon_with()
 
     def check(self, strategy: FederatedStrategy, *, is_named: bool) -> None:
         """Check that the budget allows one update with this strategy.
@@ -154,6 +162,7 @@ class ClientAccount:
         """
         if self.budget is None:
             return
+        self._ledger.refresh()
         mechanism = self._next(strategy, 0).mechanism
         if mechanism == "none":
             raise Disagreement(
@@ -191,12 +200,17 @@ class ClientAccount:
             Disagreement: the budget does not allow it.
             DataError: the record cannot be written.
         """
-        if not self.can_afford(strategy):
-            raise Disagreement(self.why_spent(strategy))
-        self._ledger.add(self._next(strategy, round_number), self._delta)
+        with self._lock():
+            if not self.can_afford(strategy):
+                raise Disagreement(self.why_spent(strategy))
+            self._ledger.add(self._next(strategy, round_number), self._delta)
 
     def _epsilon_after(self, strategy: FederatedStrategy) -> float:
-        return epsilon_of((*self._ledger.record.releases, self._next(strategy, 0)), self._delta)
+        return self._epsilon_with(self._next(strategy, 0))
+
+    def _epsilon_with(self, *further: Release) -> float:
+        self._ledger.refresh()
+        return epsilon_of((*self._ledger.record.releases, *further), self._delta)
 
     @staticmethod
     def _next(strategy: FederatedStrategy, round_number: int) -> Release:

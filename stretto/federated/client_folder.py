@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import fcntl
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +13,7 @@ import torch
 from stretto.checkpoint import packing
 from stretto.core.logging import logger
 from stretto.errors import DataError
+from stretto.federated.hints import warn_once
 
 
 class ClientFolder:
@@ -40,6 +44,17 @@ class ClientFolder:
                 self.unconfirmed = saved.get("unconfirmed", {})
             except (DataError, LookupError, ValueError, TypeError) as e:
                 raise DataError(f"{self._path} is damaged ({e}): remove it, and the client begins anew") from e
+
+    @contextmanager
+    def lock(self) -> Iterator[None]:
+        """Let other clients with this folder wait."""
+        path = self._path.with_suffix(".lock")
+        with ExitStack() as stack:
+            try:
+                fcntl.flock(stack.enter_context(path.open("a")), fcntl.LOCK_EX)
+            except OSError as e:
+                warn_once(f"cannot lock {path} ({e.strerror}): never run two clients with this folder at the same time")
+            yield
 
     def save(self, name: str, state: Any, codec_state: Any, unconfirmed: dict[str, Any] | None = None) -> None:
         """Write everything at once; a message says if it fails."""

@@ -7,7 +7,7 @@ import secrets
 import socket
 import time
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from math import inf
 from pathlib import Path
 from typing import Any, Final
@@ -93,7 +93,8 @@ def join(
         name = proof.name
     keep_freed_memory()
     folder = ClientFolder(Path(state)) if state is not None else None
-    account = ClientAccount(Ledger(None if state is None else open_file_system(Path(state))), budget, delta)
+    ledger = Ledger(None if state is None else open_file_system(Path(state)))
+    account = ClientAccount(ledger, budget, delta, nullcontext if folder is None else folder.lock)
     has_lasting_name = bool(name) or folder is not None
     name = name or (folder.name if folder is not None else "") or f"{socket.gethostname()}-{secrets.token_hex(4)}"
     if folder is not None and folder.name != name:

@@ -60,7 +60,13 @@ class Ledger:
     """
 
     def __init__(self, place: FileSystem | None = None) -> None:
-        self._place, self.record = place, Record() if place is None else _read(place)
+        self._place, self.record = place, Record()
+        self.refresh()
+
+    def refresh(self) -> None:
+        """Learn what another process has recorded meanwhile, such as a predecessor that was still running."""
+        if self._place is not None:
+            self.record = max(_read(self._place), self.record, key=lambda record: len(record.releases))
 
     @property
     def mechanisms(self) -> set[Mechanism]:
@@ -71,10 +77,11 @@ class Ledger:
         """Record a release. Call this first, and release nothing if it fails.
 
         Raises:
-            DataError: the file cannot be written.
+            DataError: the file cannot be read or written.
         """
         if release.mechanism == "none" and "none" in self.mechanisms:  # (one such release spends everything)
             return
+        self.refresh()
         record = Record((*self.record.releases, release), min(delta, self.record.delta))
         if self._place is not None:
             retried(self._place.write)(_FILE, [msgspec.json.encode(record)])

@@ -21,14 +21,20 @@ class Randomness:
     """Turns random bytes into numbers. By default every number comes from the system's secure generator.
 
     PyTorch's generator is of no use here: it keeps 32 bits of a seed, and its output reveals its state.
+
+    Attributes:
+        read_bytes: returns random bytes.
+        draws: each number of the noise is the scaled sum of so many Gaussian numbers, as in the secure mode of Opacus.
+            One alone never exceeds 8.2 deviations, and its possible values have gaps. Either could show the vector.
     """
 
     read_bytes: Callable[[int], bytes] = os.urandom
+    draws: int = 4
 
     @classmethod
     def seeded(cls, seed: int) -> Randomness:
         """Return numbers that anybody can repeat. These are for simulations, and give no privacy."""
-        return cls(np.random.default_rng(seed % 2**64).bytes)
+        return cls(np.random.default_rng(seed % 2**64).bytes, draws=1)
 
     def uniform(self, count: int) -> Tensor:
         """Return ``count`` float64 numbers above 0 and below 1."""
@@ -39,7 +45,8 @@ class Randomness:
         """Return ``vector`` plus Gaussian noise, in float64."""
         noisy = vector.to(torch.float64, copy=True)
         for part in noisy.split(_CHUNK):
-            part.add_(torch.special.ndtri(self.uniform(len(part))), alpha=deviation)
+            for _ in range(self.draws):
+                part.add_(torch.special.ndtri(self.uniform(len(part))), alpha=deviation / self.draws**0.5)
         return noisy
 
 

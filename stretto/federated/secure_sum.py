@@ -39,7 +39,7 @@ from stretto.errors import ProtocolError
 
 _STEPS: Final = ("keys", "shares", "masked", "unmask")
 _LEAST: Final = 3
-"""Clients never help to unmask a sum of fewer: one of two clients could subtract its own update."""
+"""Clients refuse a last step that names fewer: one of two clients could subtract its own update."""
 _SCALE: Final = 2.0**24
 _HALF: Final = 16
 """Shamir's scheme of PyCryptodome shares 16 bytes at a time."""

@@ -116,7 +116,7 @@ def test_nothing_is_published_that_the_ledger_cannot_record(tmp_path: Path) -> N
     server = start("fedavg(1, aggregation=private_mean)", 1, place=tmp_path / "run")
     shutil.rmtree(tmp_path / "run")
     (tmp_path / "run").touch()
-    with pytest.raises(DataError, match=r"privacy\.json"):
+    with pytest.raises(DataError, match="Not a directory"):
         finish(server)
     assert server.weights.item() == 0
 
@@ -165,3 +165,10 @@ def test_with_noise_on_the_clients_the_one_that_was_asked_most_often_counts() ->
     server = start("fedavg(2, noise=gaussian(4))", 12, 8)
     most = max(Counter(name for _, name in finish(server)).values())
     assert most < 12 and server.history[-1].epsilon == opacus_epsilon((2, 1, most))
+
+
+def test_a_server_does_not_overwrite_what_its_predecessor_has_spent_meanwhile(tmp_path: Path) -> None:
+    former, new = (start("fedavg(1, aggregation=private_mean(2))", rounds, place=tmp_path) for rounds in (3, 1))
+    finish(former)
+    finish(new)
+    assert new.history[-1].epsilon == opacus_epsilon((2, 1, 4))

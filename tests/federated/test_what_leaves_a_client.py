@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -165,3 +166,20 @@ def test_a_client_with_a_budget_takes_no_chances(tmp_path: Path) -> None:
         with pytest.raises(Disagreement, match="no budget holds against the server"):
             train(connect(address, budget=99, state=tmp_path / "a"))
         train(connect(address))
+
+
+def test_clients_that_have_one_folder_at_the_same_time_have_one_budget(tmp_path: Path) -> None:
+    """Two updates cost epsilon 1.5, and three cost 1.8."""
+    options = {"strategy": "fedavg(1, noise=gaussian(9))", "init": {"weight": torch.zeros(1, 2)}}
+    with server(rounds=1, **options) as (first, _), server(rounds=2, **options) as (second, result):
+        clients = [connect(address, state=tmp_path, budget=1.6) for address in (first, second)]
+        for client in clients:
+            train(client)
+        assert len(result.result(20)[1]) == 1
+    assert clients[1].is_spent and clients[0].epsilon == clients[1].epsilon > 1.3
+
+
+def test_the_noise_reaches_beyond_what_one_uniform_number_can_give() -> None:
+    """Otherwise an update could end where its neighbor never does, more often than delta allows."""
+    largest = replace(SECURE, read_bytes=lambda count: b"\xff" * count)
+    assert largest.add_gaussian(torch.zeros(1), 1.0).item() > 16
