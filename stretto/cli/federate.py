@@ -78,6 +78,8 @@ def federate(
     _output.check_json(json)
     if out is not None:
         weight_files.check_writable(out)
+    if audit is not None and Path(audit).resolve() in {Path(path).resolve() for path in (out, json) if path}:
+        raise UsageError(f"--out or --json would overwrite the audit log {audit}: give each a file of its own")
     secret: str | KeyFolder
     if keys is not None:
         secret, proof = KeyFolder(keys), " STRETTO_KEY=FILE"

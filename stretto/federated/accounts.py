@@ -65,8 +65,6 @@ class ServerAccount:
                     self._ledger.add(_release(self._mechanism, round_number), self._mechanism.delta)
                     self._most_turns += 1
                 self._turns[name] += 1
-        elif self._mechanism is None and self._ledger.record.releases:
-            self._ledger.add(_release(None, round_number))
 
     def before_publishing(self, round_number: int, rate: float) -> None:
         """The weights after a round are about to be computed. Each client was asked with the probability ``rate``."""
@@ -88,6 +86,12 @@ class ServerAccount:
 
     def _check_continuation(self) -> None:
         if self._mechanism is None:
+            if self._ledger.mechanisms and "none" not in self._ledger.mechanisms:
+                raise UsageError(
+                    f"earlier rounds of this checkpoint were trained with {self._ledger.mechanisms.pop()}, and one "
+                    "round without differential privacy would void their epsilon: continue with their strategy, or "
+                    "begin anew with another checkpoint"
+                )
             return
         if others := self._ledger.mechanisms - {_release(self._mechanism, 0).mechanism}:
             before = "without differential privacy" if "none" in others else f"with {others.pop()}"
@@ -97,7 +101,7 @@ class ServerAccount:
             )
         if self._mechanism.delta > self._ledger.record.delta:
             raise UsageError(
-                f"{self._mechanism}: a larger delta would make the rounds of this checkpoint look cheaper: give "
+                f"delta={self._mechanism.delta:g} would make the rounds of this checkpoint look cheaper: give "
                 f"delta={self._ledger.record.delta:g} or less"
             )
 

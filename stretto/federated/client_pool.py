@@ -144,11 +144,20 @@ class ClientPool:
         return {
             "clients": {name: (client.seconds, client.turns) for name, client in self._records.items()},
             "durations": self._durations,
+            "spent": [name for name, client in self._records.items() if client.is_spent],
         }
 
-    def load(self, state: Mapping[str, object]) -> None:
-        """Continue from a state of another server, to which no client is connected yet."""
+    def load(self, state: Mapping[str, object], *, keep_spent: bool) -> None:
+        """Continue from a state of another server, to which no client is connected yet.
+
+        Args:
+            state: from :meth:`state`.
+            keep_spent: whether clients whose budget was spent still count as spent.
+        """
         clients, durations = state["clients"], state["durations"]
-        assert isinstance(clients, dict) and isinstance(durations, list)
+        spent = state["spent"] if keep_spent else []
+        assert isinstance(clients, dict) and isinstance(durations, list) and isinstance(spent, list)
         self._records = {name: ClientRecord(seconds=seconds, turns=turns) for name, (seconds, turns) in clients.items()}
-        self._durations, self.num_present = list(durations), 0
+        for name in spent:
+            self._records[name].is_spent = True
+        self._durations, self.num_present, self.num_spent = list(durations), 0, len(spent)

@@ -32,7 +32,7 @@ def local_names(model: nn.Module, named: Mapping[str, Tensor], local: str) -> li
         found.update(_matches(pattern, layers, named))
     own = [name for name in named if name in found]
     if own:
-        inform_once(f"local={local!r} keeps these on each client: {', '.join(_by_layer(own, named))}")
+        inform_once(f"local={local!r} keeps these layers and tensors on each client: {_by_layer(own, named)}")
         _warn_of_leaks(local, layers, named, found)
     return own
 

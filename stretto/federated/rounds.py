@@ -113,7 +113,7 @@ class Federation:
         if rounds < 1 or not least <= self.min_clients <= strategy.clients:
             raise UsageError(
                 f"{rounds} rounds with at least {self.min_clients} of {strategy.clients} clients are not possible: "
-                f"give 1 or more rounds, and min_clients from {least} to the strategy's clients"
+                f"give 1 or more rounds. {strategy} needs min_clients from {least} to {strategy.clients}"
             )
         self.strategy, self.rounds, self.seed, self.min_available = strategy, rounds, seed, min_available
         self.history: list[Round] = []
@@ -178,8 +178,8 @@ class Federation:
             return ""
         needed, present = self._needed_clients, self._clients.num_present
         if present < needed:
-            return f"{present} are there, and {needed} are needed"
-        return f"{len(self._free_clients())} of {present} are free, and {self.strategy.clients} are wanted"
+            return f"it has {present}, and needs {needed}"
+        return f"it has {len(self._free_clients())} free of {present}, and wants {self.strategy.clients}"
 
     @property
     def _needed_clients(self) -> int:
@@ -484,6 +484,7 @@ class Federation:
             "strategy": str(self.strategy),
             "weights": self.weights,
             "server": self.model.memory,
+            "rounds": self.rounds,
             "stopped_of": self.rounds if self._is_stopped else 0,
             **self._clients.state(),
             **self._account.state(),
@@ -491,6 +492,8 @@ class Federation:
 
     def load(self, state: Mapping[str, Any], layout: Layout, history: list[Round], now: float) -> None:
         """Continue from a state of another server. A training that was stopped goes on only with other ``rounds``.
+
+        With other ``rounds`` the server also waits again for spent clients, which may have a larger budget now.
 
         Raises:
             UsageError: the strategy would report less privacy than was spent.
@@ -503,6 +506,6 @@ class Federation:
             )
         self._model, self.history = CommonModel(self.strategy, layout, state["weights"]), history
         self._model.resume(state["server"])
-        self._clients.load(state)
+        self._clients.load(state, keep_spent=state.get("rounds") == self.rounds)
         self._is_stopped = state.get("stopped_of") == self.rounds
         self._begin_anew(now)

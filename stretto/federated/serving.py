@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable
+from dataclasses import asdict
 from pathlib import Path
 
 from torch import Tensor
@@ -19,7 +20,7 @@ from stretto.federated.evaluation import Evaluation
 from stretto.federated.history import Round, with_final_evaluation
 from stretto.federated.hub import Hub
 from stretto.federated.keys import KeyFolder
-from stretto.federated.privacy import PrivateMean
+from stretto.federated.privacy import GaussianNoise, PrivateMean
 from stretto.federated.round_log import RoundLog
 from stretto.federated.rounds import Federation, Test
 from stretto.federated.server import FederatedServer
@@ -98,10 +99,12 @@ def serve(
     )
     if storage is not None:
         storage.load(federation, time.monotonic())
-    elif chosen.noise is not None or isinstance(chosen.aggregation, PrivateMean):
+    elif _privacy_of(chosen):
         logger.warning("without a checkpoint, epsilon counts only the rounds of this server, not those of earlier ones")
     has_keys = isinstance(secret, KeyFolder)
-    audit_log.write("start", strategy=str(chosen), round=federation.round, rounds=rounds, keys=has_keys)
+    audit_log.write(
+        "start", strategy=str(chosen), round=federation.round, rounds=rounds, keys=has_keys, privacy=_privacy_of(chosen)
+    )
     hub = Hub(federation, storage, audit_log, final_evaluation=final_evaluation)
     server = FederatedServer(hub, secret, host, port)
     log = RoundLog(event_log, str(chosen), sum(result.samples for result in federation.history))
@@ -135,9 +138,18 @@ def _check(strategy: FederatedStrategy, secret: str | KeyFolder, *, final_evalua
         )
     if final_evaluation:
         check_final_evaluation(strategy)
+    for arguments in _privacy_of(strategy).values():
+        if arguments["delta"] * strategy.clients > 0.01:
+            logger.warning("delta=%g promises little: keep it far below 1 / clients", arguments["delta"])
     if strategy.secure:
         with needs_packages("secure=true", "pycryptodome"):
             import stretto.federated.secure_sum  # noqa: F401, PLC0415
+
+
+def _privacy_of(strategy: FederatedStrategy) -> dict[str, dict[str, float]]:
+    """Return all arguments of each mechanism of differential privacy. The text of a strategy leaves defaults out."""
+    mechanisms = {"private_mean": strategy.aggregation, "gaussian": strategy.noise}
+    return {name: asdict(x) for name, x in mechanisms.items() if isinstance(x, PrivateMean | GaussianNoise)}
 
 
 def _report_final(last: Round, evaluations: dict[str, Evaluation]) -> Round:
@@ -145,7 +157,10 @@ def _report_final(last: Round, evaluations: dict[str, Evaluation]) -> Round:
     if result.final_clients:
         numbers = ", ".join(f"{name} {spread}" for name, spread in result.final.items())
         logger.info(
-            "the final weights on the data of %d of %d clients: %s", result.final_clients, last.population, numbers
+            "%d of the %d clients that have ever joined have evaluated the final weights: %s",
+            result.final_clients,
+            last.population,
+            numbers,
         )
     else:
         logger.warning("no client has evaluated the final weights: clients need client.local(..., evaluate=)")

@@ -58,6 +58,8 @@ class FederationStorage:
             federation.rounds,
             self._storage.file_system,
         )
+        if len(history) > federation.rounds:
+            logger.warning("the result has the weights of round %d, not of round %d", len(history), federation.rounds)
 
     def save(self, federation: Federation) -> None:
         """Save the present state. If that fails, training goes on, and a message says so."""

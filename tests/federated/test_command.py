@@ -167,3 +167,9 @@ def test_a_server_and_a_client_that_are_killed_in_a_round_continue_with_it(tmp_p
 def test_the_final_weights_can_be_the_initial_ones_of_another_training(tmp_path: Path, name: str) -> None:
     write_weights({"w": torch.ones(1)}, str(tmp_path / name))
     assert read_weights(tmp_path / name) == {"w": 1}
+
+
+def test_the_final_weights_do_not_overwrite_the_audit_log(tmp_path: Path) -> None:
+    arguments = ["--host", "127.0.0.1", "--out", f"{tmp_path}/same", "--audit", f"{tmp_path}/./same"]
+    with pytest.raises(UsageError, match="would overwrite the audit log"):
+        CliRunner().invoke(federate, arguments, catch_exceptions=False)

@@ -92,7 +92,7 @@ def test_local_layers_can_be_named_by_type_and_are_logged(capsys: pytest.Capture
     inform_once.cache_clear()
     layout = FlatModel(resnet(), "type:BatchNorm").layout
     assert {name.rpartition(".")[0] for name in layout.places()} == {"conv1", "layer2.0.downsample.0"}
-    assert "on each client: bn1, layer2.0.bn1, layer2.0.downsample.1\n" in capsys.readouterr().err
+    assert "on each client: ['bn1', 'layer2.0.bn1', 'layer2.0.downsample.1']\n" in capsys.readouterr().err
     with pytest.raises(UsageError, match="its layers have the types BatchNorm2d, Conv2d"):
         FlatModel(resnet(), "type:GroupNorm")
 

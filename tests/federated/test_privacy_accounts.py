@@ -124,19 +124,21 @@ def test_nothing_is_published_that_the_ledger_cannot_record(tmp_path: Path) -> N
 @pytest.mark.parametrize(
     ("before", "reason"),
     [
-        (["fedavg(1)"], "without differential privacy"),
-        (["fedavg(1, noise=gaussian)", "fedavg(1)"], "without differential privacy"),
-        (["fedavg(1, aggregation=private_mean)"], "with private_mean"),
-        (["fedavg(1, noise=gaussian(delta=1e-9))"], "give delta=1e-09 or less"),
+        ("fedavg(1)", "without differential privacy"),
+        ("fedavg(1, aggregation=private_mean)", "with private_mean"),
+        ("fedavg(1, noise=gaussian(delta=1e-9))", "give delta=1e-09 or less"),
     ],
 )
-def test_a_strategy_whose_epsilon_would_be_too_small_cannot_continue(
-    tmp_path: Path, before: list[str], reason: str
-) -> None:
-    for rounds, strategy in enumerate(before, 1):
-        finish(start(strategy, rounds, place=tmp_path))
+def test_a_strategy_whose_epsilon_would_be_too_small_cannot_continue(tmp_path: Path, before: str, reason: str) -> None:
+    finish(start(before, 1, place=tmp_path))
     with pytest.raises(UsageError, match=reason):
         start("fedavg(1, noise=gaussian)", 9, place=tmp_path)
+
+
+def test_a_private_training_cannot_continue_without_noise(tmp_path: Path) -> None:
+    finish(start("fedavg(1, noise=gaussian)", 1, place=tmp_path))
+    with pytest.raises(UsageError, match="would void their epsilon"):
+        start("fedavg(1)", 9, place=tmp_path)
 
 
 def test_rounds_of_a_version_without_a_ledger_get_no_credit_for_their_choice_of_clients() -> None:
@@ -172,3 +174,17 @@ def test_a_server_does_not_overwrite_what_its_predecessor_has_spent_meanwhile(tm
     finish(former)
     finish(new)
     assert new.history[-1].epsilon == opacus_epsilon((2, 1, 4))
+
+
+@pytest.mark.parametrize(("rounds", "ends"), [(9, True), (10, False)])
+def test_a_new_server_of_the_same_training_does_not_wait_for_spent_clients(
+    tmp_path: Path, rounds: int, ends: bool
+) -> None:
+    strategy = "fedavg(2, noise=gaussian(4))"
+    former = start(strategy, 9, 2, tmp_path, min_clients=1)
+    former.min_available = 1
+    former.remove("1", 0.0, is_spent=True)
+    former.receive("0", Update(round=1, change=torch.ones(1), samples=1), 0.0)
+    new = start(strategy, rounds, 1, tmp_path, min_clients=1)
+    new.remove("0", 0.0, is_spent=True)
+    assert (len(new.history), new.is_over) == (1, ends)

@@ -114,7 +114,7 @@ def test_if_all_updates_are_refused_the_clients_are_asked_again_later() -> None:
 
 def test_a_round_begins_with_fewer_clients_if_no_more_come() -> None:
     server = federation(FedAvg(4), clients=2)
-    assert not server.take_tasks() and server.waits_for() == "2 of 2 are free, and 4 are wanted"
+    assert not server.take_tasks() and server.waits_for() == "it has 2 free of 2, and wants 4"
     server.advance(11.0)
     for name, task in server.take_tasks():
         server.receive(name, update(task), 12.0)

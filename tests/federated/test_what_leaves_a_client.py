@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 import torch
-from support.federations import connect, server, train
+from support.federations import connect, read_audit, server, train
 from support.ports import free_port
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
@@ -133,12 +133,14 @@ def test_a_client_stops_when_its_budget_is_spent_also_across_restarts(
 ) -> None:
     """Two updates cost epsilon 1.5, and three cost 1.8."""
     options = {"strategy": "fedavg(1, noise=gaussian(9, delta=0.1))", "init": {"weight": torch.zeros(1, 2)}}
-    with server(rounds=9, **options) as (address, result):
+    with server(rounds=9, audit=tmp_path / "audit", **options) as (address, result):
         train(connect(address, state=tmp_path, name="a", budget=1.6), stop=lambda client: client.round == 2)
         client = connect(address, state=tmp_path, budget=1.6)
         model = train(client)
         weights, history = result.result(20)
     assert sum(message["kind"] == "update" for message in received) == len(history) == 2
+    (start,) = read_audit(tmp_path / "audit", "start")
+    assert start["privacy"] == {"gaussian": {"noise": 9, "clip": 1, "delta": 0.1}}
     assert client.is_spent and 1.3 < client.epsilon <= 1.6 and torch.equal(model.weight, weights["weight"])
     with server(rounds=1, **options) as (address, _):
         with pytest.raises(Disagreement, match=r"of its budget of 1\.6, and one more update"):

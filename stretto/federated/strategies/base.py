@@ -135,11 +135,13 @@ class FederatedStrategy:
 
     def _check_secure(self) -> None:
         """Check that the server needs no more than the sum of the updates."""
+        if self.clients < 3:
+            raise UsageError(f"{self}: a secure sum of fewer than 3 clients hides nothing: give clients=3 or more")
         needs_single = type(self).apply is not FederatedStrategy.apply or self.buffer is not None
-        if needs_single or self.aggregation != Mean() or self.codec != Identity() or self.clients < 3:
+        if needs_single or self.aggregation != Mean() or self.codec != Identity():
             raise UsageError(
-                f"{self}: with secure=true the server sees only sums, of 3 clients or more. So use fedavg, fedavgm, "
-                "fedprox, fedadam, fedyogi or fedadagrad, and leave aggregation and codec out"
+                f"{self}: with secure=true the server sees only sums. So use fedavg, fedavgm, fedprox, "
+                "fedadam, fedyogi or fedadagrad, and leave aggregation and codec out"
             )
 
     @property
