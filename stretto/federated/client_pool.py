@@ -35,6 +35,7 @@ class ClientRecord:
         turns: how many updates it has sent.
         has_lasting_name: whether it has the same name when it is started again.
         is_spent: whether it has left since its privacy budget is spent.
+        is_revoked: whether it was disconnected since its key is revoked.
     """
 
     present: bool = False
@@ -44,6 +45,7 @@ class ClientRecord:
     turns: int = 0
     has_lasting_name: bool = True
     is_spent: bool = False
+    is_revoked: bool = False
 
 
 class ClientPool:
@@ -68,21 +70,27 @@ class ClientPool:
     def check_absent(self, name: str) -> None:
         """Raise NameInUse if a client of this name is connected."""
         if name in self._records and self._records[name].present:
-            raise NameInUse(f"another client is here under the name {name!r}: give each client a name of its own")
+            raise NameInUse(f"another client is here under the name {name!r}: give each client its own name or key")
 
     def enter(self, name: str, *, has_lasting_name: bool = True) -> None:
         """A client has connected."""
         client = self._records.setdefault(name, ClientRecord())
         self.num_spent -= client.is_spent
-        client.present, client.has_lasting_name, client.is_spent = True, has_lasting_name, False
+        client.present, client.has_lasting_name = True, has_lasting_name
+        client.is_spent = client.is_revoked = False
         self.num_present += 1
 
-    def leave(self, name: str, *, is_spent: bool = False) -> None:
+    def leave(self, name: str, *, is_spent: bool = False, is_revoked: bool = False) -> None:
         """A client has gone."""
-        self._records[name].is_spent = is_spent
+        self._records[name].is_spent, self._records[name].is_revoked = is_spent, is_revoked
         self.num_spent += is_spent
         self._records[name].present, self._records[name].task = False, None
         self.num_present -= 1
+
+    @property
+    def num_remaining(self) -> int:
+        """How many are connected or may return."""
+        return sum(not client.is_spent and not client.is_revoked for client in self._records.values())
 
     @property
     def present(self) -> list[str]:

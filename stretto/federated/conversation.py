@@ -26,6 +26,7 @@ _EVALUATION_SECONDS: Final = 600.0
 """How long clients have to evaluate the final weights."""
 _MAX_NAME: Final = 256
 _SPENT: Final = "its privacy budget is spent"
+_REVOKED: Final = "its key is revoked"
 
 
 class Conversation:
@@ -155,6 +156,9 @@ class Conversation:
         try:
             reason = self._train()
             self._connection.finish()
+        except Revoked:
+            reason = _REVOKED
+            raise
         except PeerLost as e:
             reason = "the connection has ended"
             if isinstance(e.__cause__, OSError):  # (else the client has ended the connection itself)
@@ -163,7 +167,8 @@ class Conversation:
         finally:
             del self._hub.tasks[self._name]
             self._hub.record("left", client=self._name, reason=reason)
-            self._hub.update(lambda: self._federation.remove(self._name, time.monotonic(), is_spent=reason == _SPENT))
+            causes = {"is_spent": reason == _SPENT, "is_revoked": reason == _REVOKED}
+            self._hub.update(lambda: self._federation.remove(self._name, time.monotonic(), **causes))
 
     def _train(self) -> str:
         """Send tasks and receive updates. Return why that has ended."""

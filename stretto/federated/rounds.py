@@ -235,11 +235,11 @@ class Federation:
         self._account.enter(name)
         self.advance(now)
 
-    def remove(self, name: str, now: float, *, is_spent: bool = False) -> None:
-        """A client has gone. ``is_spent``: since its privacy budget is spent."""
+    def remove(self, name: str, now: float, *, is_spent: bool = False, is_revoked: bool = False) -> None:
+        """A client has gone, perhaps since its privacy budget is spent or its key is revoked."""
         self._totals.lost += name in self._expected
         self._expected.discard(name)
-        self._clients.leave(name, is_spent=is_spent)
+        self._clients.leave(name, is_spent=is_spent, is_revoked=is_revoked)
         self.advance(now)
 
     def take_tasks(self, now: float | None = None) -> list[tuple[str, Task]]:
@@ -322,7 +322,7 @@ class Federation:
         if not self._clients.num_spent or not self.history or self._expected:
             return False
         can_end = len(self._totals.updates) >= (self.strategy.buffer or self.min_clients)
-        return not can_end and self.population - self._clients.num_spent < self._needed_clients
+        return not can_end and self._clients.num_remaining < self._needed_clients
 
     def _free_clients(self) -> list[str]:
         """Return who can train now, without those whose update was used or refused in this round."""

@@ -163,5 +163,6 @@ def _report_final(last: Round, evaluations: dict[str, Evaluation]) -> Round:
             numbers,
         )
     else:
-        logger.warning("no client has evaluated the final weights: clients need client.local(..., evaluate=)")
+        reason = "clients need client.local(..., evaluate=)" if evaluations else "none was there to answer"
+        logger.warning("no client has evaluated the final weights: %s", reason)
     return result

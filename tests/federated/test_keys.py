@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+import torch
 from support.federations import connect, read_audit, server, train
 
 from stretto.errors import DataError, Disagreement, PeerLost, Refused, UsageError
@@ -91,6 +92,21 @@ def test_keys_are_revoked_and_issued_while_the_training_goes_on(keys: KeyFolder,
     rounds = [event["clients"] for event in read_audit(audit, "round")]
     assert rounds == [["north", "south"], ["north", "west"], ["north", "west"]]
     assert [event["client"] for event in read_audit(audit, "refused")] == ["south"] * 3
+
+
+@pytest.mark.xdist_group("privacy")  # (for its import of opacus)
+def test_a_server_whose_other_clients_are_spent_does_not_wait_for_a_revoked_one(
+    keys: KeyFolder, tmp_path: Path
+) -> None:
+    """Two updates cost epsilon 1.5, and three cost 1.8."""
+    pytest.importorskip("opacus", reason="pip install opacus")
+    options = {"strategy": "fedavg(2, noise=gaussian(9))", "init": {"weight": torch.zeros(1, 2)}, "secret": keys}
+    north, south = keys.issue("north"), keys.issue("south")
+    with server(rounds=9, gather_seconds=0, **options) as (address, result):
+        with pytest.raises(Refused, match="revoked"):
+            train(connect(address, key=south), stop=lambda client: client.batch == 2 and keys.revoke("south"))
+        train(connect(address, key=north, state=tmp_path / "north", budget=1.6))
+        assert len(result.result(20)[1]) == 2
 
 
 def test_key_files_are_private_and_names_cannot_leave_the_folder(keys: KeyFolder) -> None:
