@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
 from stretto.cli import _event_logs, _options, _output
+from stretto.core.logging import logger
 from stretto.errors import UsageError
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 
 @click.command()
@@ -88,12 +94,22 @@ def federate(
     else:
         secret = new_secret()
         proof = f" STRETTO_SECRET={secret}"
+        if checkpoint is not None:
+            logger.warning(
+                "this server has a new secret, and refuses the clients of an earlier one: to continue a training with "
+                "its clients, set STRETTO_SECRET to the secret that its first server has printed"
+            )
 
     def show_address(address: str) -> None:
         console.print(f"clients join with: STRETTO_FEDERATION={address}{proof}")
 
+    def write_out(weights: Mapping[str, Tensor]) -> None:
+        if out is not None:
+            weight_files.write_weights(weights, out)
+            console.print(f"written: {out}")
+
     event_log = (_event_logs.begin("federate") | os.environ).get("STRETTO_TRACE")
-    weights, history = serve(
+    _, history = serve(
         strategy,
         rounds,
         secret=secret,
@@ -108,8 +124,6 @@ def federate(
         init=init,
         audit=audit,
         final_evaluation=final_evaluation,
+        on_weights=write_out,
     )
-    if out is not None:
-        weight_files.write_weights(weights, out)
-        console.print(f"written: {out}")
     _output.write_json(json, {"strategy": strategy, "rounds": history})

@@ -35,7 +35,10 @@ class Evaluation:
             UsageError: a result is neither a number nor made of numbers.
         """
         if not isinstance(results, Mapping):
-            raise UsageError(f"an evaluation has returned a {type(results).__name__}: return a dict of numbers by name")
+            raise UsageError(
+                f"evaluate= or test= has returned a {type(results).__name__}: return a dict of numbers by name, or "
+                "Stop() from test="
+            )
         found, stated = cls(), higher_is_better or {}
         for name, value in results.items():
             numbers = dict(_numbers(str(name), value))

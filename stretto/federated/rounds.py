@@ -39,8 +39,8 @@ from stretto.federated.strategies.base import FederatedStrategy
 from stretto.federated.updates import Task, Update, reason_to_refuse, task_seed
 from stretto.federated.weight_files import to_vector
 
-Test = Callable[[dict[str, Tensor]], Mapping[str, float]]
-"""Evaluates a ``state_dict()``, and returns results by name. A :class:`Stop` ends the training."""
+Test = Callable[[dict[str, Tensor]], Mapping[str, float] | None]
+"""Evaluates a ``state_dict()``, and returns results by name, or None. A :class:`Stop` ends the training."""
 _RECENT_ROUNDS: Final = 10
 
 
@@ -450,8 +450,8 @@ class Federation:
             model.apply_privately(updates, totals.expected, self._randomness, self.round, self.population)
         model.check_memories(dict(arrived), self._clients.gone_for_good)
         model.forget_rounds(self._clients.tasks)
-        tested = self._test(model.layout.to_state_dict(model.weights)) if self._test is not None else {}
-        result = self._summarize(updates, Evaluation.of(tested).metrics, now)
+        tested = self._test(model.layout.to_state_dict(model.weights)) if self._test is not None else None
+        result = self._summarize(updates, Evaluation.of({} if tested is None else tested).metrics, now)
         self._audit.write("round", round=self.round, clients=[name for name, _ in arrived], epsilon=result.epsilon)
         self._begin_anew(now)
         self.history.append(result)

@@ -6,7 +6,7 @@ import queue
 import socket
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from typing import Any, Final
@@ -55,14 +55,16 @@ class FederatedServer:
         self._certificate = cache(tls.make_certificate)
         self._threads: set[threading.Thread] = set()
 
-    def run(self) -> None:
-        """Serve until the training is over.
+    def run(self, on_over: Callable[[], object] = lambda: None) -> None:
+        """Serve until the training is over. Then call ``on_over``, and give the clients the final weights.
 
         If an error ends it earlier, clients wait for another server.
         """
         threading.Thread(target=self._accept, name="federation", daemon=True).start()
         try:
             self._keep_time()
+            if self._hub.error is None:
+                on_over()
         except PeerLost:
             if self._hub.error is None:  # (else that is its cause, and is raised below)
                 raise

@@ -47,6 +47,7 @@ def serve(
     init: Weights | None = None,
     audit: str | os.PathLike[str] | None = None,
     final_evaluation: bool = False,
+    on_weights: Callable[[dict[str, Tensor]], object] = lambda weights: None,
 ) -> tuple[dict[str, Tensor], list[Round]]:
     """Run the server of a federated training until all rounds are over.
 
@@ -69,6 +70,7 @@ def serve(
             comes before both.
         audit: a file that gets who took part in which round, and who was refused and why.
         final_evaluation: let the clients evaluate the final weights; the results are in ``history[-1].final``.
+        on_weights: called with the final weights at once, before the server waits for its clients.
 
     Returns:
         The final weights, for ``model.load_state_dict()``, and the results of all rounds.
@@ -82,6 +84,11 @@ def serve(
     def on_round(result: Round) -> None:
         logger.info("%s", result)
         log.add(result)
+
+    def on_over() -> None:
+        on_weights(federation.model.layout.to_state_dict(federation.weights))
+        if final_evaluation:
+            logger.info("waits up to ten minutes for the clients' evaluations of the final weights")
 
     federation = Federation(
         chosen,
@@ -110,7 +117,7 @@ def serve(
     log = RoundLog(event_log, str(chosen), sum(result.samples for result in federation.history))
     try:
         on_start(server.address)
-        server.run()
+        server.run(on_over)
     finally:
         log.close(failed=not federation.is_over)
     history = federation.history

@@ -24,7 +24,7 @@ def read_weights(weights: Weights) -> dict[str, Tensor]:
     """Return a copy of a ``state_dict()``, or read one from a file of ``torch.save()`` or a safetensors file.
 
     Raises:
-        DataError: the file cannot be read, or holds something else.
+        DataError: the file cannot be read, holds something else, or has NaN.
     """
     source = "init=" if isinstance(weights, Mapping) else os.fspath(weights)
     found = weights if isinstance(weights, Mapping) else _load(Path(weights))
@@ -32,6 +32,8 @@ def read_weights(weights: Weights) -> dict[str, Tensor]:
     tensors = {str(name): x.detach().to("cpu", copy=True) for name, x in named if isinstance(x, Tensor)}
     if not tensors:
         raise DataError(f"{source} holds no tensors by name: save them with torch.save(model.state_dict(), path)")
+    if damaged := [name for name, x in tensors.items() if x.isnan().any()]:
+        raise DataError(f"{source} has NaN in {some(damaged)}: give other initial weights")
     return tensors
 
 

@@ -55,7 +55,7 @@ def test_all_simulated_clients_evaluate_the_final_weights_of_a_training_that_is_
         3,
         "fedavg(1)",
         init={"weight": torch.full((1, 1), 10.0)},
-        test=lambda weights: Stop() if weights["weight"] >= 12 else {},
+        test=lambda weights: Stop() if weights["weight"] >= 12 else None,
         final_evaluation=True,
         processes=processes,
     ).history

@@ -268,7 +268,9 @@ def test_initial_weights_come_from_the_server_and_decide_which_model_is_right(tm
 def test_a_file_without_weights_is_refused_before_clients_come(tmp_path: Path) -> None:
     (tmp_path / "text").write_text("no weights")
     torch.save({"epoch": 3}, tmp_path / "other")
-    for name, reason in (("text", "cannot read"), ("other", "holds no tensors"), ("missing", "are missing")):
+    torch.save({"w": torch.tensor(math.nan)}, tmp_path / "nan")
+    reasons = {"text": "cannot read", "other": "holds no tensors", "missing": "are missing", "nan": "has NaN in w"}
+    for name, reason in reasons.items():
         with pytest.raises(DataError, match=reason):
             serve(secret="unused", host="127.0.0.1", init=tmp_path / name)
 
@@ -280,9 +282,12 @@ def test_the_test_function_stops_the_training_and_clients_evaluate_the_final_wei
 
     init = {"weight": torch.tensor([[1.0, 0.0]])}
     options = {"strategy": "fedavg(2)", "rounds": 50, "test": stop_when_near, "checkpoint": str(tmp_path)}
+    early = list[dict[str, Tensor]]()
+    options["on_weights"] = early.append
     with server(init=init, final_evaluation=True, **options) as (address, result), ThreadPoolExecutor(2) as pool:
         models = list(pool.map(lambda _: train(connect(address)), range(2)))
         weights, history = result.result(20)
+    assert torch.equal(early[0]["weight"], weights["weight"])
     assert [r.test["distance"] for r in history] == [1 / 4, 1 / 16]
     assert (history[-1].final["distance"].mean, history[-1].final_clients) == (1 / 16, 2)
     assert all(torch.equal(model.weight, weights["weight"]) for model in models)
