@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 import pytest
 from click.testing import CliRunner
+from support.ports import free_port
 
 from stretto.cli.doctor import doctor
 from stretto.errors import UsageError
@@ -20,6 +21,7 @@ from stretto.monitoring.doctor import (
     Finding,
     LinkMeasurement,
     MachineInfo,
+    NetworkCheck,
     PeerReport,
     inspect_machine,
     machine_findings,
@@ -181,3 +183,11 @@ def test_a_firewall_is_distinguished_from_a_missing_machine(tmp_path: Path) -> N
     what = [one["what"] for one in json.loads((tmp_path / "0.json").read_text())["findings"] if one["level"] == "bad"]
     assert f"{hosts[1]} can reach this machine, but cannot be reached from it" in what
     assert f"{hosts[2]} does not answer" in what
+
+
+@pytest.mark.slow
+def test_a_machine_answers_the_questions_of_another() -> None:
+    """This machine asks itself, on loopback."""
+    with NetworkCheck(GOOD, ["127.0.0.1"], free_port(), {"STRETTO_SECRET": "a secret of the test"}) as check:
+        (report,) = check.check_peers(10.0, print)
+    assert report.facts == GOOD and report.secret and report.way is not None

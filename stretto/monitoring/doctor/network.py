@@ -16,6 +16,7 @@ import hmac
 import http.client
 import secrets
 import socket
+import sys
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -89,7 +90,9 @@ class _Server(ThreadingHTTPServer):
     daemon_threads = True
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """Errors are ignored: the client has gone."""
+        """Ignore a client that has gone, and show any other error."""
+        if not isinstance(sys.exception(), OSError):
+            super().handle_error(request, client_address)
 
 
 class NetworkCheck:
@@ -115,7 +118,7 @@ class NetworkCheck:
         self.done = False
         self.taking = threading.Lock()
         self._port, self._secret = port, _secret(environ)
-        handler: Callable[..., _Handler] = type("Handler", (_Handler,), {"visit": self})
+        handler: Callable[..., _Handler] = type("Handler", (_Handler,), {"check": self})
         try:
             self._server = _Server(("", port), handler)
         except OSError as e:
