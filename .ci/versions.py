@@ -140,8 +140,8 @@ class Trial:
         """Do this last: some optional packages need more than the lowest versions of Stretto's dependencies."""
         self._install(sorted({one for extra in TESTS_OF_EXTRAS | PROOFS_OF_EXTRAS for one in EXTRAS[extra]}), "peft")
         tests = sorted({one for names in TESTS_OF_EXTRAS.values() for one in names.split()})
-        self._test("optional packages", "tests/integrations/test_framework_releases.py", *tests)
-        self._test("MPI and Ray", "-m", "proof", *PROOFS_OF_EXTRAS.values(), wrapper=WITHOUT_NETWORK)
+        self._test("optional packages", "tests/integrations/test_framework_releases.py", *tests, complete=True)
+        self._test("MPI and Ray", "-m", "proof", *PROOFS_OF_EXTRAS.values(), wrapper=WITHOUT_NETWORK, complete=True)
 
     def _step(self, title: str, *command: str | Path) -> str:
         return run(title, command, self._copy, self._environ)
@@ -165,13 +165,19 @@ class Trial:
         script = "import sys; from importlib.metadata import version; print(*map(version, sys.argv[1:]))"
         return subprocess.check_output([self._python, "-I", "-c", script, *names], text=True).split()
 
-    def _test(self, title: str, *arguments: str, wrapper: Sequence[str] = ()) -> None:
-        """Run tests, and print how many have passed, and why any were skipped."""
+    def _test(self, title: str, *arguments: str, wrapper: Sequence[str] = (), complete: bool = False) -> None:
+        """Run tests, and print how many have passed, and why any were skipped.
+
+        Args:
+            complete: whether all packages are installed that these tests need, so that a missing one is a failure.
+        """
         workers = str(len(os.sched_getaffinity(0)) + 1)
         pytest = self._python, "-m", "pytest", "-n", workers, "--dist", "loadgroup"
         *lines, summary = self._step(title, *wrapper, *pytest, *arguments).splitlines()
         for line in (*(line for line in lines if line.startswith("SKIPPED")), summary):
             print("     ", line)
+        if complete and any("could not import" in line for line in lines):
+            raise Failed(f"{title}, since a package cannot be imported")
 
 
 def build_wheel(folder: Path, uv: str, environ: Mapping[str, str]) -> Path:
