@@ -136,4 +136,5 @@ class Loop:
 
     def keep(self, part: Stateful) -> None:
         """Save an object in all checkpoints whose state each agent has for itself."""
-        self._state.own_parts.append(part)
+        if all(part is not kept for kept in self._state.own_parts):
+            self._state.own_parts.append(part)

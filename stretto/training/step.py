@@ -6,9 +6,19 @@ The script owns the loop. Its loader, its backward pass and its optimizer call :
         loss(model(x), y).backward()     # send_bucket() for each bucket, on_gradients_averaged(), after_backward()
         optimizer.step()                 # before_optimizer_step(), after_optimizer_step()
 
-The strategy decides where the exchange is. ``allreduce`` averages gradients during the backward pass. ``delayed``
-starts its exchange at the end of the backward pass. Parameter servers get the gradients before the optimizer step.
-Strategies with local steps average weights after the optimizer step.
+The calls come from :mod:`stretto.agent.loaders`, from the hooks on the parameters through
+:mod:`stretto.training.exchanges`, and from :mod:`stretto.agent.prepare.optimizer_hooks`.
+
+The strategy decides where the exchange is, and which method of :class:`Step` its synchronizer calls at the end:
+
+* :mod:`stretto.training.gradients.allreduce` averages gradients during backward: ``on_gradients_averaged()``.
+* :mod:`stretto.training.gradients.delayed` starts its exchange at the end of backward: ``on_weights_exchanged()``.
+* :mod:`stretto.training.local.synchronizer` averages weights after the optimizer step: ``on_weights_exchanged()``.
+* :mod:`stretto.training.servers.synchronizer` pushes before or after the optimizer step. When all agents synchronize:
+  ``on_servers_stopped()``.
+
+The methods of ``Synchronizer`` and ``Peers`` are those of an agent that trains alone. The four modules above override
+the former, and :class:`stretto.agent.peers.Connected` overrides the latter.
 
 When an exchange has ended, all agents know whose batches it included. Each agent then commits these batches, and adopts
 the new members if agents have joined or left. Only the first exchange of a step is a *barrier*, where agents can join.
@@ -63,15 +73,32 @@ class Services(Protocol):
     """
 
     @property
-    def saves_checkpoints(self) -> bool: ...
-    def checkpoint_requests(self) -> Requests: ...
-    def checkpoint_is_worthwhile(self) -> bool: ...
-    def resume(self) -> bool: ...
-    def on_checkpoint_requests(self, requests: Requests) -> None: ...
-    def save_if_due(self) -> None: ...
-    def add_last_checkpoint(self, error: Diverged) -> Diverged: ...
-    def switch_if_due(self) -> None: ...
-    def exchange_new_parameters(self, prepared: PreparedModels) -> None: ...
+    def saves_checkpoints(self) -> bool:
+        """Whether this run writes checkpoints."""
+
+    def checkpoint_requests(self) -> Requests:
+        """Return what this agent tells the others about checkpoints in the next exchange."""
+
+    def on_checkpoint_requests(self, requests: Requests) -> None:
+        """An exchange has told all agents the same about checkpoints."""
+
+    def checkpoint_is_worthwhile(self) -> bool:
+        """Return whether to save while there is nothing to train."""
+
+    def resume(self) -> bool:
+        """Load the newest checkpoint, at the first call only. It waits for the other agents."""
+
+    def save_if_due(self) -> None:
+        """Save a checkpoint if the agents have agreed on one. It may wait for the other agents."""
+
+    def add_last_checkpoint(self, error: Diverged) -> Diverged:
+        """Return the error with the name of the last checkpoint in its message."""
+
+    def switch_if_due(self) -> None:
+        """Change the strategy if an agent has asked for that. It may wait for the other agents."""
+
+    def exchange_new_parameters(self, prepared: PreparedModels) -> None:
+        """Lay the buckets out anew, and exchange the parameters that have just got their first gradient."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +139,11 @@ class Step:
         self.meeting = Meeting()
         self._exchanged: list[int] = []
         """The ``prepare()`` calls whose gradients were exchanged since the batch was drawn, in this order."""
-        self._next_is_barrier, self._is_barrier = True, False
+        self._is_barrier = False
+        """Whether the present exchange of gradients is the first one of its step."""
+        self._next_is_barrier = True
+        """The same for the next one. With a loader, a step begins with each batch. Without one, each backward pass is a
+        step, except that all calls of an optimizer's closure are one step."""
         self._is_accumulating = self._has_accumulated = self._in_closure = self._has_new_parameters = False
         self._weighted_step = WeightedStep()
         self._hidden_gradients: list[tuple[Tensor, Tensor]] = []
@@ -140,8 +171,9 @@ class Step:
                 self.run(synchronizer.before_batch(end and shard is self._position.data.training_shard))
             self._between_steps()
         if end:
-            self.weight.end_pass()
-            self._position.on_pass_ended()
+            if shard.lockstep:
+                self.weight.end_pass()
+                self._position.on_pass_ended()
             self._state.recorded_means.on_epoch_end(f"{loader}.{shard.epochs_after_pass}")
 
     def _between_steps(self) -> None:

@@ -42,7 +42,7 @@ class TrainerPosition(msgspec.Struct, frozen=True, array_like=True):
 
 NOT_SYNCHRONIZED: Final = (
     "all agents must call it at the same step, but with this strategy each agent trains at its own pace: call it when "
-    "all batches are trained, or after synchronise()"
+    "all batches are trained, or after synchronize()"
 )
 _UNKNOWN: Final = TrainerPosition(-1, 0)
 _encode: Final = msgspec.msgpack.Encoder().encode
