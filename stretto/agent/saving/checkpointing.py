@@ -315,9 +315,9 @@ class RunCheckpointer:
         """Save at all agents after the same batch. See :meth:`_save`."""
         try:
             run_blocking(self._state.synchronizer.before_checkpoint())
+            is_done = self._save(get_step)
         except Diverged as e:
             raise self.add_last_checkpoint(e) from None
-        is_done = self._save(get_step)
         self._schedule.is_announced = False
         return is_done
 
