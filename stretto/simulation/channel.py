@@ -51,13 +51,14 @@ class SimulatedChannel:
         self._requests = SessionRequests(session, self.respond)
         self._responses: deque[Response] = deque()
         self._codec_state: SharedMemory | None = None
-        self._script_waits = False
+        self._script_waits = self._has_hung_up = False
 
     # The side of the script
 
     def send(self, request: Request) -> bool:
-        self._before_request(request)
-        self._process.schedule(TO_SESSION, partial(self._carry_out, request))
+        if not self._has_hung_up:
+            self._before_request(request)
+            self._process.schedule(TO_SESSION, partial(self._carry_out, request))
         return True
 
     def receive(self) -> Response:
@@ -82,7 +83,7 @@ class SimulatedChannel:
         raise AssertionError("a simulated session ends only together with its script")
 
     def hang_up(self) -> None:
-        """Nothing is left to do: a script that hangs up ends with an error, which ends the simulation."""
+        self._has_hung_up = True
 
     def close(self, leave: Leave | None) -> None:
         if leave is not None:

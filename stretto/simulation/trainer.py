@@ -149,6 +149,10 @@ class Trainer:
                     agent.leave()
         except StrettoError as e:
             raise InvariantError(f"the script of {self._process} has ended with {type(e).__name__}: {e}") from e
+        finally:
+            self.channel.hang_up()
+            for prepared in components.state.prepared:  # (hooks would keep the agent in memory)
+                components.synchronizers.stop(prepared)
         self.finished = True
 
     def _train(self, agent: Agent, components: SimulatedComponents) -> None:

@@ -97,7 +97,7 @@ class EndlessCluster(SimulatedCluster):
         super().__init__(0, strategy, size, (), task=problem)
         self.first_round = first_round
         self.record = EndlessRecord(problem)
-        self.step_seconds = 0.02
+        self.step_seconds = 0.1
         self.num_changes = 0
         self._changing = changing
         self.clock.at(SECONDS_BETWEEN_CHANGES, None, self._change_members)
@@ -169,7 +169,8 @@ class EndlessCluster(SimulatedCluster):
 
 def objects_held_by(cluster: EndlessCluster, holder: object) -> int:
     """Return how many objects a part of a process holds, without the simulation around it."""
-    surroundings = (cluster, cluster.clock, cluster.network, cluster.record, cluster.problem, *cluster.agents)
+    networks = (cluster.network, cluster.data_network)
+    surroundings = (cluster, cluster.clock, *networks, cluster.record, cluster.problem, *cluster.agents)
     seen = {id(one) for one in surroundings}
     waiting: list[Any] = [holder]
     count = 0

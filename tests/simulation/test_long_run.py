@@ -45,8 +45,8 @@ class Usage:
     def now(cls, cluster: EndlessCluster) -> Usage:
         agent = next(agent for agent in cluster.members if agent.label == 0)
         held_in_a_round = []
-        for _ in range(30):
-            cluster.run_for(0.003)
+        for _ in range(40):
+            cluster.run_for(0.025)
             held_in_a_round.append(objects_held_by(cluster, agent.session))
         gc.collect()
         kinds = Counter(map(type, gc.get_objects()))
@@ -77,7 +77,7 @@ def check_long_run(rounds: int) -> int:
             usages.append(Usage.now(cluster))
             resident.append(process.memory_info().rss)
     assert cluster.num_changes > rounds / 1000 and cluster.record.epochs > (rounds - 2 * KEPT_STEPS) / 60
-    early, late = medians(usages[1:5]), medians(usages[5:])
+    early, late = medians(usages[3:6]), medians(usages[6:])  # (at first the cluster keeps more and more dead agents)
     assert all(after <= 1.05 * before for before, after in zip(early, late, strict=True)), usages
     return resident[-1] - resident[1]
 

@@ -290,9 +290,9 @@ def test_weights_that_were_not_synchronized_are_detected(strategy: Strategy, mon
 
 def test_an_agent_has_the_model_if_its_source_dies_right_after_sending_it() -> None:
     """Just before, it had reported that it does not have the model."""
-    struck = [Fault(0.188, "fall", (0,), pieces=1), Fault(0.4, "restart", (0,)), Fault(0.7306, "kill", (1,))]
+    struck = [Fault(0.188, "fall", (0,), pieces=1), Fault(0.4, "restart", (0,)), Fault(0.5624, "kill", (1,))]
     lines: list[str] = []
-    assert run_one(36, parse("diloco(2)", "strategy"), 2, struck, lines.append).outcome == "ended"
+    assert run_one(15, parse("diloco(2)", "strategy"), 2, struck, lines.append).outcome == "ended"
     events = [line.partition("session: ")[2].split()[0] for line in lines if "agent 0 (104) session" in line]
     assert events[:3] == ["view", "frozen", "healed"]
 
