@@ -268,8 +268,9 @@ class Bucket:
 
     def copy_missing(self) -> None:
         """Copy the gradients that have not been copied yet. Those of a small model are copied together."""
-        gradients = [p.grad for p in self.parameters] if self.is_small and not any(self.arrived) else []
-        if gradients and all(g is not None and g.is_cpu and not g.is_sparse for g in gradients):
+        found = [p.grad for p in self.parameters] if self.is_small and not any(self.arrived) else []
+        gradients = [g for g in found if g is not None and g.is_cpu and not g.is_sparse]
+        if gradients and len(gradients) == len(found):
             flat = flatten(gradients)
             self._check_dtype(flat)
             self.local_elements.copy_(flat)
