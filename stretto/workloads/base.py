@@ -83,11 +83,38 @@ class Data:
     targets: Sequences | None = None
     baseline: Callable[[], Baseline] | None = None
 
-    def batch(self, x: Tensor, y: Tensor) -> Split:
-        """Returns the inputs and targets of some samples of a split, padded to the longest of these samples."""
-        return x if self.inputs is None else self.inputs.padded(x), y if self.targets is None else self.targets.padded(
-            y
-        )
+    def batch(self, x: Tensor, y: Tensor, length: int = 1) -> Split:
+        """Returns the inputs and targets of some samples of a split, padded to the longest of them or to ``length``."""
+        inputs = x if self.inputs is None else self.inputs.padded(x, length)
+        return inputs, y if self.targets is None else self.targets.padded(y, length)
+
+    def training_set(self) -> Split | PaddedSamples:
+        """Returns the dataset that the agents shard."""
+        if self.inputs is None:
+            return self.train
+        return PaddedSamples(self, self.inputs.longest(int(self.train[0].max()) + 1))
+
+
+@dataclass(frozen=True, slots=True)
+class PaddedSamples:
+    """Training samples of different lengths, as a dataset. A batch is padded to its longest sample.
+
+    A single sample is padded to ``length``, that of the longest one in the training files. Checkpoints describe the
+    first sample in that form, to notice other data.
+    """
+
+    data: Data
+    length: int
+
+    def __len__(self) -> int:
+        return len(self.data.train[0])
+
+    def __getitem__(self, index: int) -> Split:
+        return self.__getitems__([index], self.length)[0]
+
+    def __getitems__(self, indices: list[int], length: int = 1) -> list[Split]:
+        x, y = self.data.train
+        return list(zip(*self.data.batch(x[indices], y[indices], length), strict=True))
 
 
 def most_likely_class(scores: Tensor, targets: Tensor) -> Tensor:

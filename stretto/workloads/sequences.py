@@ -38,10 +38,14 @@ class Sequences:
     def __len__(self) -> int:
         return len(self.bounds) - 1
 
-    def padded(self, indices: Tensor) -> Tensor:
-        """Returns some sequences as ``[batch, length, ...]``, with the length of the longest of them, at least 1."""
+    def longest(self, count: int) -> int:
+        """Returns the greatest length among the first ``count`` sequences."""
+        return int(self.bounds[: count + 1].diff().max())
+
+    def padded(self, indices: Tensor, length: int = 1) -> Tensor:
+        """Returns some sequences as ``[batch, length, ...]``, with the length of the longest, at least ``length``."""
         begins, ends = self.bounds[indices], self.bounds[indices + 1]
-        places = begins.unsqueeze(1) + torch.arange(max(1, int((ends - begins).max())))
+        places = begins.unsqueeze(1) + torch.arange(max(1, length, int((ends - begins).max())))
         inside = places < ends.unsqueeze(1)
         batch = self.values.new_full((*places.shape, *self.values.shape[1:]), self.padding)
         batch[inside] = self.values[places[inside]]

@@ -227,7 +227,7 @@ def train(
     )
     meet = samples // (tests_an_epoch or 4)
     shard = agent.shard(
-        loaded.train,
+        loaded.training_set(),
         batch_size,
         epochs=epochs,
         seed=seed,
@@ -236,7 +236,7 @@ def train(
         on_meet=evaluator.on_barrier,
     )
     last_progress, loss = -PROGRESS_INTERVAL, torch.tensor(0.0)
-    for x, y in starmap(loaded.batch, shard):
+    for x, y in shard:
         if evaluator.over:
             break
         loss = workload.loss(model(x), y)
