@@ -125,7 +125,7 @@ def run_and_summarize(
     console: Console, job: Job, agents: int, launch_options: LaunchOptions = DEFAULT_OPTIONS, servers: int = 0
 ) -> Result:
     """Trains a job, shows its progress on the console, and prints a summary of the result."""
-    who = f"{agents} agents" + (f", {servers} server{'s' * (servers > 1)}" if servers else "")
+    who = f"{agents} agent{'s' * (agents > 1)}" + (f", {servers} server{'s' * (servers > 1)}" if servers else "")
     title = f"{job.workload}, {job.model}: {who}, {job.strategy}, link {job.link}"
     with progress_view(console, title, agents) as view:
         environ = _event_logs.begin(job.workload)

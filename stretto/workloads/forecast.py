@@ -33,7 +33,7 @@ from stretto.workloads import baselines
 from stretto.workloads.base import IGNORED, Data, Examples, Row, Split, Workload
 from stretto.workloads.download import Remote, Source, locate
 from stretto.workloads.readers.choices import CHOSEN, NONE, Choices
-from stretto.workloads.readers.parts import TRAIN, find_tables, subfolder, table_to_predict
+from stretto.workloads.readers.parts import TRAIN, find_tables, published_file, subfolder, table_to_predict
 from stretto.workloads.readers.series import ROLES, Series, hourly
 from stretto.workloads.result import Baseline
 
@@ -123,9 +123,8 @@ class RidgeForecaster(nn.Module):
 
 def find(path: Path | None) -> Path:
     """Returns the file or the folder with the series; downloads the default data if ``path`` is None."""
-    name = BIKE_SHARING.files[0].name
     folder = locate(BIKE_SHARING) if path is None else subfolder(path, "forecast", BIKE_SHARING.name)
-    return folder / name if (folder / name).is_file() else folder
+    return published_file([folder], [BIKE_SHARING.files[0].name]) or folder
 
 
 def load(path: Path | None, choices: Choices = NONE) -> Data:

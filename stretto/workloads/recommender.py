@@ -32,7 +32,7 @@ from stretto.workloads.models import MatrixFactorization
 from stretto.workloads.predictions import beside_rows, outputs
 from stretto.workloads.readers import ratings as reader
 from stretto.workloads.readers.choices import CHOSEN, NONE, Choices
-from stretto.workloads.readers.parts import TEST, TRAIN, find_tables, subfolder, table_to_predict
+from stretto.workloads.readers.parts import TEST, TRAIN, find_tables, published_file, subfolder, table_to_predict
 from stretto.workloads.readers.ratings import Ratings
 from stretto.workloads.readers.table_formats import SUFFIXES
 from stretto.workloads.result import Baseline
@@ -62,8 +62,7 @@ def find(directory: Path | None) -> Path | None:
     if directory is None:
         return None
     folders = directory / "recommender", directory / "ml-100k", directory
-    files = (folder / name for folder in folders for name in FILES)
-    return next(filter(Path.is_file, files), subfolder(directory, "recommender"))
+    return published_file(folders, FILES) or subfolder(directory, "recommender")
 
 
 def load(directory: Path | None = None, choices: Choices = NONE) -> Data:

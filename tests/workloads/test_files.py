@@ -7,17 +7,22 @@ import gzip
 import json
 import sys
 from datetime import datetime
+from functools import partial
 from pathlib import Path
+from types import ModuleType
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.tables import parse_table, read_table
+from torch.utils.data import DataLoader
 
 from stretto.errors import DataError, UsageError
+from stretto.workloads import forecast, recommender, text
+from stretto.workloads.base import PaddedSamples
 from stretto.workloads.held_out import hold_out
 from stretto.workloads.readers.choices import NONE, Choices, Role
-from stretto.workloads.readers.parts import Parts, find_files, find_tables
+from stretto.workloads.readers.parts import Parts, find_files, find_tables, published_file
 
 ROWS = [["Where is my card?", "card"], ["Zwei Karten; eine fehlt, é", "karte"], ["said “yes”", "other"]]
 CSV = 'text,label\nWhere is my card?,card\n"Zwei Karten; eine fehlt, é",karte\nsaid “yes”,other\n'
@@ -226,3 +231,51 @@ def test_a_tenth_of_the_samples_is_held_out() -> None:
     assert len(test) == 5 and sorted([*train.tolist(), *test.tolist()]) == list(range(50))
     with pytest.raises(DataError, match="too few"):
         hold_out(1)
+
+
+@pytest.mark.parametrize("data", ["train.csv", "."])
+def test_a_file_cannot_be_for_training_and_for_testing(tmp_path: Path, data: str) -> None:
+    for name in ("train.csv", "test.csv"):
+        (tmp_path / name).write_text(CSV)
+    for find in (find_tables, partial(find_files, suffixes=[".csv"])):
+        with pytest.raises(DataError, match="cannot be both train and test"):
+            find(tmp_path / data, choices=Choices({"train": "train.csv", "test": "./train.csv"}))
+
+
+@pytest.mark.parametrize("keys", [("test", "reviews"), ("reviews", "test"), ("dev", "reviews")])
+def test_a_table_for_testing_is_not_trained_because_it_comes_first(tmp_path: Path, keys: tuple[str, str]) -> None:
+    (tmp_path / "x.json").write_text(json.dumps({key: [{"text": key}] for key in keys}))
+    parts = find_tables(tmp_path / "x.json")
+    assert [table.rows[0][0] for table in parts.train + parts.test] == ["reviews", *(set(keys) - {"reviews"})]
+
+
+def test_tables_beside_a_published_file_are_logged(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    for name in ("ratings.csv", "test.csv"):
+        (tmp_path / name).touch()
+    assert published_file([tmp_path], ["u.data", "ratings.csv"]) == tmp_path / "ratings.csv"
+    assert "not used: test.csv" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("workload", "content"),
+    [
+        (forecast, "time,load\nUTC,m3/h\n2024-01-31 13:00,5\n"),
+        (recommender, "who,what,how\nuser,item,rating\nann,tea,5\n"),
+        (text, "input,output\ntext,label\nhello,greeting\n"),
+    ],
+    ids=["forecast", "recommender", "text"],
+)
+def test_units_or_a_second_row_of_names_are_named(tmp_path: Path, workload: ModuleType, content: str) -> None:
+    (tmp_path / "x.csv").write_text(content)
+    with pytest.raises(DataError, match=r"line 2: .* looks like units or a second row of names"):
+        workload.load(tmp_path / "x.csv")
+
+
+def test_checkpoints_see_the_first_text_itself_and_batches_are_padded_alone(tmp_path: Path) -> None:
+    (tmp_path / "train.csv").write_text("text,label\nhi,a\nho,b\nhi you there,a\nho,b\n")
+    (tmp_path / "test.csv").write_text("text,label\nthe longest text of them all,a\n")
+    dataset = text.load_encoded(tmp_path, text.hash_words).training_set()
+    assert isinstance(dataset, PaddedSamples)
+    first = text.hash_words(["hi"]).values.tolist()
+    assert dataset[0][0].tolist() == first + [0] * 6
+    assert next(iter(DataLoader(dataset, 2)))[0][0].tolist() == first

@@ -43,10 +43,15 @@ def parse_number(text: str, mark: str) -> float | None:
     return number if math.isfinite(number) else None
 
 
+def is_number(text: str) -> bool:
+    """Returns whether a text is a number, in any notation."""
+    return any(parse_number(text, mark) is not None for mark in _SIGNS)
+
+
 def has_numbers(table: Table, column: int) -> bool:
     """Returns whether most fields of a column are numbers, in any notation."""
     texts = table.column(column)
-    numbers = {text for text in set(texts) if any(parse_number(text, mark) is not None for mark in _SIGNS)}
+    numbers = set(filter(is_number, set(texts)))
     return 2 * sum(text in numbers for text in texts) > len(texts)
 
 

@@ -44,6 +44,15 @@ def subfolder(path: Path, *names: str) -> Path:
     return next((path / name for name in names if (path / name).is_dir()), path)
 
 
+def published_file(folders: Iterable[Path], names: Collection[str]) -> Path | None:
+    """Returns the first file that is named like that of a published data set, and logs the tables beside it."""
+    found = next((folder / name for folder in folders for name in names if (folder / name).is_file()), None)
+    if found is not None:
+        beside = {file.name for file in _files(found.parent, SUFFIXES)} | _named_like_parts(found.parent)
+        _log_unused(found.parent, sorted(beside - {found.name}))
+    return found
+
+
 def find_files(
     path: Path,
     suffixes: Collection[str],
@@ -67,7 +76,7 @@ def find_files(
     folder = path if path.is_dir() else path.parent
     named = {role: _named_files(folder, role, name, suffixes) for role in roles if (name := choices.get(role))}
     if not path.is_dir():
-        return Parts(**{TRAIN: [path]} | named)
+        return _separate({TRAIN: [path]} | named)
     found = _candidates(path, suffixes, ignored)
     free = {name: files for name, files in found.items() if files not in named.values()}
     parts = {role: free[name] for role, name in _assign(free, roles, named).items()} | named
@@ -80,6 +89,20 @@ def find_files(
     used = {file.relative_to(path).parts[0] for files in parts.values() for file in files if file.is_relative_to(path)}
     notable = {x.name for files in found.values() for x in files if x.parent == path} | _named_like_parts(path)
     _log_unused(path, sorted(notable - used))
+    return _separate(parts)
+
+
+def _separate(parts: Mapping[str, list[Path]]) -> Parts[Path]:
+    """Returns the files by their roles.
+
+    Raises:
+        DataError: a file has two roles, so the result would be too good.
+    """
+    roles = dict[Path, str]()
+    for role, files in parts.items():
+        for file in files:
+            if (other := roles.setdefault(file.resolve(), role)) != role:
+                raise DataError(f"{file} cannot be both {other} and {role}; name another file with --use {role}=NAME")
     return Parts(**parts)
 
 
@@ -118,16 +141,19 @@ def _tables_of_file(path: Path, tables: Tables, choices: Choices, roles: Collect
     named = {role: name for role in roles if (name := choices.get(role))}
     named = {role: name for role, name in named.items() if (role, name) != (TRAIN, path.name)}
     free = [name for name in tables if name not in named.values()]
-    names = {TRAIN: free[0]} if free else {}
-    names |= _assign(free, roles, named) | named
+    others = [name for name in free if not _named_like(TEST, [name]) and not _named_like(DEV, [name])]
+    first = next(iter(_named_like(TRAIN, others) or others or free), None)
+    names = _assign(free, roles, named) | named
+    if TRAIN not in names and first is not None:
+        names = _assign([name for name in free if name != first], roles, {TRAIN, *named}) | named | {TRAIN: first}
     if TRAIN not in names or len(set(names.values())) < len(names):
         raise DataError(f"{path}: no table is left for training; name one with --use train=NAME")
     _log_unused(path, [name for name in tables if name not in names.values()])
+    files = {role: _named_files(path.parent, role, x, SUFFIXES) for role, x in names.items() if x not in tables}
+    _separate({TRAIN: [path]} | files)
 
     def read(role: str, name: str) -> list[Table]:
-        if name in tables:
-            return [tables[name]()]
-        return [_one_table(file, role, most) for file in _named_files(path.parent, role, name, SUFFIXES)]
+        return [tables[name]()] if name in tables else [_one_table(file, role, most) for file in files[role]]
 
     return Parts(**{role: read(role, name) for role, name in names.items()})
 

@@ -20,6 +20,7 @@ from stretto.core.logging import logger
 from stretto.errors import DataError
 from stretto.workloads.readers.choices import NONE, Choices, Role, log_use
 from stretto.workloads.readers.files import counted, shorten
+from stretto.workloads.readers.numbers import is_number
 from stretto.workloads.readers.table import MISSING, Table, numbered
 
 MOST_STARS: Final = 1e6
@@ -126,6 +127,8 @@ def _read_table(
 ) -> tuple[dict[str, str], tuple[list[str], list[str], NDArray[np.float64]]]:
     """Returns the names of the columns by role, and the users, items and ratings."""
     roles = USER, ITEM, RATING
+    if not any(map(is_number, table.header)):  # (a row without a rating is data, and is left out later)
+        table.check_one_header(lambda row: any(is_number(field) or field.casefold() in MISSING for field in row))
     arranged, (user, item, rating) = _arrange(table, choices, roles)
     has_names = len(arranged.rows) == len(table.rows)
     table = arranged.with_data()

@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 from stretto.core.logging import logger
 from stretto.errors import DataError
 from stretto.workloads.readers.choices import NONE, Choices, log_use, named_column
-from stretto.workloads.readers.numbers import DECIMAL, has_numbers, read_numbers
+from stretto.workloads.readers.numbers import DECIMAL, has_numbers, is_number, read_numbers
 from stretto.workloads.readers.table import Table
 from stretto.workloads.readers.times import HOUR, TIME, is_time, read_times
 
@@ -65,6 +65,7 @@ def hourly(table: Table, choices: Choices = NONE) -> Series:
         DataError: the table has no times or numbers, an invalid one, or another interval than an hour.
     """
     table = (table.without_names() if any(map(is_time, table.header)) else table).with_data()
+    table.check_one_header(lambda row: any(is_number(field) or is_time(field) for field in row))
     time_columns, times = read_times(table, choices)
     candidates = [i for i in range(len(table.header)) if i not in time_columns and has_numbers(table, i)]
     column = _value_column(table, candidates, choices)

@@ -15,6 +15,7 @@ from stretto.workloads.readers.files import shorten
 
 MISSING: Final = frozenset(("", "na", "n/a", "#n/a", "nan", "null", "none", "-", "?"))
 """What tables have instead of a missing number, in lower case."""
+_MOST_HEADER_ROWS: Final = 4
 
 Record: TypeAlias = tuple[int, list[Any]]
 """The number of the line in which a row begins, and the values of its fields."""
@@ -72,6 +73,14 @@ class Table:
         if not table.rows:
             raise DataError(f"{self.name} has only one row: {shorten(str(list(self.header)))}")
         return table
+
+    def check_one_header(self, is_data: Callable[[list[str]], object]) -> None:
+        """Raises DataError if the data begin only after further rows of names or units."""
+        if self.rows and not is_data(self.rows[0]) and any(map(is_data, self.rows[1:_MOST_HEADER_ROWS])):
+            raise DataError(
+                f"{self.where(0)}: {shorten(', '.join(self.rows[0]))!r} looks like units or a second row of names; "
+                "keep only one row above the data, with the names of the columns"
+            )
 
     def named_rows(self, reserved: Sequence[str]) -> Iterator[dict[str, Any]]:
         """Yields each row by the names of the columns. A name that is repeated or ``reserved`` gets a number."""

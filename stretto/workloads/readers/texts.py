@@ -105,6 +105,7 @@ def _arrange(
 
     Two columns need no usual names if they have none at all, or if this ``is_first`` file of a training.
     """
+    table.check_one_header(lambda row: not _names_both(row))
     lacks_names = _lacks_names(table, choices)
     table = table.without_names() if lacks_names else table
     if len(table.header) == 1:
@@ -122,6 +123,12 @@ def _arrange(
     if text == label:
         raise DataError(f"{table.name}: {table.header[text]!r} cannot be the text and the label; name both with --use")
     return table, text, label
+
+
+def _names_both(row: Sequence[str]) -> bool:
+    """Returns whether a row has the word text, or another usual name, beside the word label."""
+    fields = set(map(simplify, row))
+    return LABEL.name in fields and not fields.isdisjoint(TEXT.usual)
 
 
 def _lacks_names(table: Table, choices: Choices) -> bool:
