@@ -83,8 +83,8 @@ def simulate(
 ) -> None:
     """Test strategies in simulated runs while agents are killed, stopped and cut off from the network.
 
-    Membership, exchanges and the record of trained samples run their real code. The network, the clock and the model
-    are simulated. If a run violates a guarantee, the command looks for the fewest faults that still cause it.
+    Each agent runs a small training script with Stretto's real code. The network and the clock are simulated. If a run
+    violates a guarantee, the command looks for the fewest faults that still cause it.
     """
     import stretto.strategies  # noqa: F401, PLC0415  registers the strategies
 
@@ -183,8 +183,8 @@ def show(console: Console, result: Result) -> None:
 
 
 ABOUT = """\
-Each run trains with up to five agents and their coordinator. Membership, sessions, exchanges and the record of trained
-samples run their real code; the network and the clock are simulated. Agents and the coordinator are killed (some while
+Each run trains with up to five agents and their coordinator. Each agent is a small training script that runs the real
+step, session and membership; the network and the clock are simulated. Agents and the coordinator are killed (some while
 they send their n-th message), restarted, cut off from the network, stopped, and wrongly reported as lost. Each run
 checks these guarantees:
 
