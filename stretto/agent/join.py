@@ -23,7 +23,7 @@ from stretto.membership import NOBODY_CAME, RUN_IS_OVER
 from stretto.membership.coordinator_process import CoordinatorHandle, start_coordinator
 from stretto.membership.join import COORDINATOR_TIMEOUT
 from stretto.transport import addresses as network_addresses
-from stretto.transport.grpc import check_unused
+from stretto.transport.grpc import check_usable
 
 _joined: dict[tuple[int, str, int | None], Agent] = {}
 """The agents of this process that have not left their runs, by process id, coordinator and rank."""
@@ -128,7 +128,7 @@ def _join_as_agent(identity: ProcessIdentity, link: str | None, *, only_at_start
             "everywhere; you may call its prepare() and shard() again for another model"
         )
     if link == "grpc":
-        check_unused()
+        check_usable()
     started: list[CoordinatorHandle] = []
     try:
         options = connect(

@@ -12,6 +12,7 @@ import threading
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from importlib.util import find_spec
 from typing import Any, Final
 
 from stretto.core import Member
@@ -55,15 +56,20 @@ def load() -> Any:
     return grpc
 
 
-def check_unused() -> None:
-    """Raise UsageError if this process uses gRPC already: then its forks, such as the communicator, cannot use it."""
+def check_usable() -> None:
+    """Check that a fork of this process, such as the communicator, can use gRPC. This does not import it.
+
+    Raises:
+        UsageError: it is not installed, or this process uses it already.
+    """
+    if find_spec("grpc") is None:
+        load()
     for thread in os.listdir("/proc/self/task"):
         with suppress(OSError), open(f"/proc/self/task/{thread}/comm", encoding="utf-8", errors="replace") as name:
             if name.read().strip() == _GRPC_THREAD:
                 raise UsageError(
                     "link grpc cannot be used in a process that uses gRPC already: create your own channels and "
-                    "servers "
-                    "after stretto.join(), or choose another link"
+                    "servers after stretto.join(), or choose another link"
                 )
 
 

@@ -5,13 +5,17 @@ from __future__ import annotations
 import errno
 import queue
 import socket
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
 import pytest
+from support.processes import identity
 from support.separate_process import run_in_fork
 
+import stretto
 from stretto.core import Member
+from stretto.errors import UsageError
 from stretto.transport import grpc
 from stretto.transport.sockets import reserve_tcp
 
@@ -77,3 +81,9 @@ def test_a_connection_is_made_where_python_cannot_create_ipv6_sockets(monkeypatc
 
     monkeypatch.setattr(socket.socket, "__init__", without_ipv6)
     assert run_in_fork(lambda: _write_and_close(10)) == 10
+
+
+def test_without_grpcio_an_agent_ends_before_it_joins(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "grpc", None)
+    with pytest.raises(UsageError, match="pip install grpcio"):
+        stretto.join(link="grpc", environ=identity("127.0.0.1:1", 1, 2))
