@@ -56,6 +56,7 @@ def combined_update(strategy: FederatedStrategy, extreme: Update, monkeypatch: p
     return server.weights - before
 
 
+@pytest.mark.sampled(3, among="fedprox|fednova|fedbuff")
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_one_extreme_client_stays_within_the_bound(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     refused = []

@@ -68,7 +68,7 @@ def audit_rounds(strategy: str) -> tuple[float, float]:
     return observed_epsilon(*map(steps_of, worlds)), worlds[0][0].epsilon
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.proof
 @pytest.mark.parametrize("strategy", NEIGHBORS)
 def test_a_round_shows_less_than_the_reported_epsilon(strategy: str) -> None:
     observed, reported = audit_rounds(strategy)

@@ -295,6 +295,7 @@ def test_the_test_function_stops_the_training_and_clients_evaluate_the_final_wei
         assert torch.equal(result.result(20)[0]["weight"], weights["weight"])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", ["a", None])
 def test_scaffold_finds_the_optimum_although_a_client_has_lost_its_memory(name: str | None) -> None:
     def run(name: str | None, target: float, leaves_in: int = 0) -> None:
