@@ -50,7 +50,7 @@ class LaunchOptions:
         """What the user is told when the run is stopped."""
         if self.checkpoint is None:
             return "stopping; the run has no --checkpoint, so only what the script saves itself is kept"
-        return "stopping; the agents save a checkpoint first (a second Ctrl-C ends them at once)"
+        return "stopping; the agents save a checkpoint first if they have begun to train (Ctrl-C again: end at once)"
 
     def environment(self) -> dict[str, str]:
         """Return the variables by which agents read these options."""
