@@ -165,6 +165,7 @@ def test_the_first_row_of_ratings_without_names_is_predicted(trained: Callable[.
         ask(model, tmp_path / "new.csv")
 
 
+@pytest.mark.proof
 @pytest.mark.slow
 def test_a_text_is_continued(trained: Callable[..., Path], tmp_path: Path) -> None:
     model = trained("shakespeare", "to be or not to be. " * 100, "own.txt")

@@ -184,6 +184,7 @@ def test_the_penalty_affects_only_rows_of_the_batch(sparse: bool) -> None:
         torch.testing.assert_close(mine, theirs.grad)
 
 
+@pytest.mark.proof
 @pytest.mark.slow
 def test_training_comes_within_two_percent_of_the_floor() -> None:
     outcome = train(SingleAgent(), workloads.get("recommender"), "factors", epochs=3)

@@ -31,7 +31,7 @@ def write_texts(path: Path, count: int = 120, header: str = "text,label\n", form
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("model", ["ngrams", "words"])
+@pytest.mark.parametrize("model", ["ngrams", pytest.param("words", marks=pytest.mark.proof)])
 def test_texts_of_ones_own_are_learned(tmp_path: Path, model: str) -> None:
     path = write_texts(tmp_path / "own.csv")
     outcome = train(SingleAgent(), workloads.get("text"), model, batch_size=16, epochs=3, data=path)
