@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import socket
 import ssl
 import time
@@ -214,6 +215,9 @@ class NodeContext:
         self.shared_tensors.clear()
         self._connector.set_members(world.members)
         self.mesh.enter_world(world, rank)
+        # Closed connections and canceled exchanges hold tensors in reference cycles, which Python collects only after
+        # many faults. This is quick, since the objects from before the start are frozen.
+        gc.collect()
 
     def disconnect_all(self) -> None:
         self.mesh.disconnect_all()

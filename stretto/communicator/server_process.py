@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import select
 import signal
@@ -29,6 +30,7 @@ def run_server(options: CommunicatorOptions) -> None:
         Refused: the run does not admit this server.
         NetworkError: no agent was there for a long time.
     """
+    gc.freeze()  # (so that the collection at each change of members is quick)
     server = _Server(options)
     with _signals_as_file(signal.SIGTERM, signal.SIGINT) as fd:
         server.run(fd)
