@@ -743,17 +743,19 @@ class Agent:
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
         self._leave(error)
 
-    def _leave(self, error: BaseException | None, *, finished: bool = True) -> None:
-        """Leave the run. See :meth:`AgentComponents.leave_others` for the arguments."""
+    def _leave(self, error: BaseException | None, *, finished: bool = True, with_others: bool = True) -> None:
+        """Leave the run. See :meth:`AgentComponents.leave_others` for the arguments.
+
+        Args:
+            with_others: whether the scripts of the other agents end at the same place.
+        """
         components = self._components
         atexit.unregister(self._at_exit)
         error = None if isinstance(error, Terminated) else error
         failed, finished = error is not None, finished and not components.checkpointer.has_stopped
         if not failed and self.prints_summary and components.peers.is_connected and self.rank == 0:
             self._print_summary()
-        with components.checkpointer.leaving(
-            failed=failed, finished=finished and components.step.end_of_run.has_finished
-        ):
+        with components.checkpointer.leaving(failed=failed, finished=finished and with_others):
             self.event_log.event("leave", failed=failed, step=self.steps)
             self.event_log.close()
             if components.peers.is_connected:
@@ -763,7 +765,8 @@ class Agent:
     def _print_summary(self) -> None:
         ledger = self._position.data.ledger
         if ledger is not None and ledger.trained:
-            logger.info("%s steps with %d agents: %s", f"{self.steps:,}", self.size, ledger.proof())
+            agents = "1 agent" if self.size == 1 else f"{self.size} agents"
+            logger.info("%s steps with %s: %s", f"{self.steps:,}", agents, ledger.proof())
 
     def _at_exit(self) -> None:
         """Leave the run at the end of the process."""
@@ -775,7 +778,7 @@ class Agent:
                 "leaves its loop early, call agent.synchronize() on all agents before it evaluates or saves the model"
             )
         try:
-            self._leave(error)
+            self._leave(error, with_others=self._components.step.end_of_run.has_come_to_end)
         except DataError as e:
             logger.error(str(e))
             set_exit_code(e.exit_code)

@@ -99,7 +99,7 @@ class Saver:
         Raises:
             DataError: as :meth:`find_checkpoint`.
         """
-        found, skipped = self._search()
+        found, skipped = self.find_checkpoint()
         for name, reason in skipped.items():
             self._warn(f"the checkpoint of step {name.step} ({self._name}/{name}) is skipped: {reason}")
         if found is None and skipped:
@@ -109,17 +109,14 @@ class Saver:
         run = checkpoint.create_run_name(time.time(), secrets.randbits(32), after=newest, continues=continues)
         return f"{run} {found or _NO_CHECKPOINT}"
 
-    def find_checkpoint(self) -> CheckpointName | None:
-        """Return the newest checkpoint that is complete and undamaged; None if none ever was.
+    def find_checkpoint(self) -> tuple[CheckpointName | None, dict[CheckpointName, str]]:
+        """Return the newest checkpoint that is complete and undamaged, if any ever was; and why newer ones are skipped.
 
         Raises:
-            DataError: the location cannot be reached; or there are checkpoints, but none can be read; or they belong to
-                several trainings, or to agents with another layout.
+            StoreFailure: the location cannot be read.
+            DataError: there are checkpoints, but all are damaged; or they belong to several trainings, or to agents
+                with another layout.
         """
-        return self._search()[0]
-
-    def _search(self) -> tuple[CheckpointName | None, dict[CheckpointName, str]]:
-        """Return the checkpoint to resume from, and why each newer one is skipped."""
         storage = CheckpointStorage(self._location, warn=self._warn, other_locations=self._other_locations)
         try:
             found, skipped = storage.search()

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
+from http.client import HTTPException
 from typing import Final
-from urllib.error import URLError
 from urllib.request import Request, urlopen
 
 import click
@@ -63,8 +63,9 @@ def _fetch(address: str) -> Snapshot:
     try:
         with urlopen(Request(url), timeout=10) as answer:
             return msgspec.json.decode(answer.read(), type=Snapshot)
-    except (URLError, OSError) as e:
-        raise NetworkError(f"cannot read {redact(address)} ({getattr(e, 'reason', e)}); the run may have ended") from e
+    except (OSError, HTTPException, ValueError) as e:
+        reason = redact(address, str(getattr(e, "reason", e)))
+        raise NetworkError(f"cannot read {redact(address)} ({reason}); the run may have ended") from None
     except msgspec.DecodeError as e:
         raise DataError(f"{redact(address)} is not a page of stretto; give the address that stretto printed") from e
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import signal
+import sys
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -19,7 +20,9 @@ from test_stopping import saved_steps, train_until_signal
 from stretto import Agent
 from stretto.agent.saving.host_copies import HostCopies
 from stretto.checkpoint import CheckpointStorage
+from stretto.checkpoint.retries import StoreFailure
 from stretto.errors import DataError
+from stretto.launch.local import run_agents
 
 pytestmark = pytest.mark.network
 PROOF = pytest.mark.proof
@@ -62,6 +65,57 @@ def test_one_host_has_all_that_is_needed_and_old_copies_are_pruned(
     for label in range(3):
         assert len(saved_steps(tmp_path / str(label))) == 3 and len(os.listdir(tmp_path / str(label))) == 1
     assert agents(1, train, f"{tmp_path}/2", "allreduce", 1e9, 3)[0]["digest"] == results[0]["digest"]
+
+
+def train_and_exit(agent: Agent, place: str) -> Any:
+    """Agent 2 calls sys.exit() in its loop, as a handler of SIGTERM does."""
+    try:
+        return train(agent, place, after_step=lambda step: agent.label == 2 and step == 5 and sys.exit())
+    except SystemExit:
+        agent._at_exit()
+
+
+def test_the_others_train_on_if_one_agent_exits_in_its_loop(tmp_path: Path) -> None:
+    first, second, _ = agents(3, train_and_exit, f"{tmp_path}/{{label}}")
+    assert first == second and saved_steps(tmp_path / "0") == [first["steps"]]
+
+
+WITHOUT_SHARD = """
+import sys, torch, stretto
+agent = stretto.join()
+model = agent.prepare(torch.nn.Linear(1, 1))
+agent.checkpoint(f"{sys.argv[1]}/{agent.label}")
+for _ in range(3):
+    model(torch.ones(1)).backward()
+"""
+
+
+@pytest.mark.slow
+def test_a_script_without_a_shard_saves_its_end_on_each_host(tmp_path: Path) -> None:
+    """Reinforcement learning has no shard either."""
+    assert run_agents([sys.executable, "-c", WITHOUT_SHARD, str(tmp_path)], 2, on_line=print) == 0
+    assert saved_steps(tmp_path / "0") == saved_steps(tmp_path / "1") == [3]
+
+
+def train_with_unreadable_folder(agent: Agent, place: str) -> Any:
+    def fail(*_: Any, **__: Any) -> None:
+        raise StoreFailure("cannot read it: Input/output error")
+
+    if agent.label == 1:
+        CheckpointStorage.search = fail  # type: ignore[method-assign,assignment]
+    return train(agent, place)
+
+
+def test_a_folder_that_cannot_be_read_stops_the_run_and_a_damaged_copy_is_named(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    place = f"{tmp_path}/{{label}}"
+    agents(2, train, place)
+    for error in agents(2, train_with_unreadable_folder, place, keep_errors=True):
+        assert isinstance(error, DataError) and "agent 1: cannot read it" in str(error)
+    next(tmp_path.glob("1/*/*/part-0.safetensors")).write_bytes(b"")
+    assert agents(2, train, place)[1]["first_step"] == 24
+    assert "agent 1: no checkpoint at" in capfd.readouterr().err
 
 
 def train_on_two_hosts(agent: Agent, folder: Path) -> Any:
@@ -165,12 +219,15 @@ def train_and_move(agent: Agent, starts: int, folder: Path, place: str, strategy
         *(pytest.param("{label}", name, marks=PROOF) for name in ("allreduce", "delayed", "diloco(4)", "async_gossip")),
     ],
 )
-def test_a_host_that_joins_without_the_folder_gets_copies(tmp_path: Path, place: str, strategy: str) -> None:
+def test_a_host_that_joins_without_the_folder_gets_copies(
+    tmp_path: Path, place: str, strategy: str, capfd: pytest.CaptureFixture[str]
+) -> None:
     with running(3, train_and_move, tmp_path, place, strategy, folder=tmp_path) as run:
         run.processes[0].wait("view", after=1)
         run.start(2)
         first, _, died, joined = run.results()
     assert died == Died(signal.SIGKILL) and joined["digest"] == first["digest"]
+    assert "agent 2 does not see the checkpoints of the other agents" in capfd.readouterr().err
     for name in (place.format(label=0), "new"):
         newest = CheckpointStorage(tmp_path / name).latest()
         assert newest is not None and (newest.step, newest.name.parts) == (first["steps"], 3)

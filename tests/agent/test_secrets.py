@@ -9,12 +9,14 @@ from pathlib import Path
 
 import pytest
 import torch
+from click.testing import CliRunner
 from support import stores
 from support.processes import agents
 
 import stretto
 from stretto import Agent
-from stretto.errors import StrettoError
+from stretto.cli.watch import watch
+from stretto.errors import NetworkError, StrettoError
 
 pytestmark = pytest.mark.network
 SECRET = "hunter2"
@@ -90,3 +92,9 @@ def test_errors_about_an_address_do_not_show_its_secret(
     with pytest.raises(StrettoError) as raised, stretto.join() as agent:
         train_on_stream(agent, source, place)
     assert SECRET not in "".join([*capfd.readouterr(), *traceback.format_exception(raised.value)])
+
+
+def test_stretto_watch_does_not_show_the_secret_of_its_address() -> None:
+    with pytest.raises(NetworkError) as raised:  # (urllib takes the password for a port, and connects to nobody)
+        CliRunner().invoke(watch, [f"http://me:{SECRET}@127.0.0.1/?token={SECRET}"], catch_exceptions=False)
+    assert SECRET not in "".join(traceback.format_exception(raised.value))

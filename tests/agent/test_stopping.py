@@ -18,6 +18,7 @@ import stretto
 from stretto import Agent
 from stretto.agent.saving import stopping
 from stretto.checkpoint import CheckpointStorage
+from stretto.checkpoint.saver import Saver
 
 
 @pytest.fixture(autouse=True)
@@ -122,3 +123,16 @@ def test_a_script_that_trains_no_further_batch_ends_all_the_same(
     monkeypatch.setattr(stopping, "_SAME_SIGNAL", 0.0)
     monkeypatch.setattr(stopping, "_PATIENCE", 0.1)
     assert agents(1, train_and_get_stuck, str(tmp_path), keep_errors=True) == [Died(signal.SIGTERM)]
+
+
+def train_and_save_slowly(agent: Agent, place: str) -> Any:
+    save = Saver.save
+    Saver.save = lambda *args, **options: time.sleep(1.5) or save(*args, **options)  # type: ignore[method-assign]
+    return train_until_signal(agent, place, "allreduce", [0])
+
+
+@pytest.mark.network
+def test_an_agent_that_saves_for_long_is_not_taken_for_stuck(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(stopping, "_SAME_SIGNAL", 0.7)
+    monkeypatch.setattr(stopping, "_PATIENCE", 0.8)
+    assert agents(1, train_and_save_slowly, str(tmp_path)) == [143] and saved_steps(tmp_path) == [5]

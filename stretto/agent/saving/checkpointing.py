@@ -178,7 +178,12 @@ class RunCheckpointer:
         self._has_just_joined = True
         if self._saver is not None and run:
             self._saver.join_run(run)
-        self._copies.is_needed |= bool(run) and not (self._saver is not None and self._saver.sees_run())
+        if run and not self._copies.is_needed and not (self._saver is not None and self._saver.sees_run()):
+            self._copies.is_needed = True
+            self._notify(
+                f"{self._name} does not see the checkpoints of the other agents, so from now on each folder gets "
+                "complete checkpoints"
+            )
 
     def shared_state(self, *, within: bool = False) -> dict[str, Any]:
         """Return the state that all agents have in common.
@@ -257,10 +262,11 @@ class RunCheckpointer:
             DataError: the last checkpoint could not be written.
         """
         try:
-            problem = "" if failed or self.has_stopped else self._take_last(finished=finished)
-            yield
-            if self._saver is not None and not failed:
-                self._finish(self._saver, problem)
+            with self._signal.saving():
+                problem = "" if failed or self.has_stopped else self._take_last(finished=finished)
+                yield
+                if self._saver is not None and not failed:
+                    self._finish(self._saver, problem)
         finally:
             self._saver, self._copies.is_needed = None, False
             self._signal.close()
@@ -314,8 +320,9 @@ class RunCheckpointer:
     def _save_together(self, get_step: Callable[[], int]) -> bool:
         """Save at all agents after the same batch. See :meth:`_save`."""
         try:
-            run_blocking(self._state.synchronizer.before_checkpoint())
-            is_done = self._save(get_step)
+            with self._signal.saving():
+                run_blocking(self._state.synchronizer.before_checkpoint())
+                is_done = self._save(get_step)
         except Diverged as e:
             raise self.add_last_checkpoint(e) from None
         self._schedule.is_announced = False

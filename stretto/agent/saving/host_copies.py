@@ -18,6 +18,7 @@ import torch
 from stretto.checkpoint import CheckpointName, packing
 from stretto.checkpoint.filesystem import LocalFolder
 from stretto.checkpoint.naming import training_of
+from stretto.checkpoint.retries import StoreFailure
 from stretto.checkpoint.saver import Saver
 from stretto.core import name_of
 from stretto.errors import DataError
@@ -34,6 +35,8 @@ class _Finding(NamedTuple):
     label: int
     newest: CheckpointName | None
     error: str
+    is_unknown: bool
+    """Whether the folder could not be read, so that it may have a newer checkpoint than all others."""
 
 
 class _MembersChanged(Exception):
@@ -105,6 +108,8 @@ class HostCopies:
         findings = self._search(saver, keeps=keeps)
         source = _choose_source(findings, folder)
         if self._position.rank == 0:
+            for error in filter(None, (finding.error for finding in findings)):
+                self._notify(f"{error}. The run resumes from the copy of another host")
             self._notify(
                 f"the agents have no folder {folder} in common, so each of their {len(findings)} folders gets complete "
                 "checkpoints; the run can resume from any of them"
@@ -121,11 +126,18 @@ class HostCopies:
 
     def _search(self, saver: Saver, *, keeps: bool) -> list[_Finding]:
         """Return what each folder has. ``keeps``: whether this agent is the first one of its folder."""
-        newest, errors = None, list[str]()
-        with _collect_error(errors):
-            newest = saver.find_checkpoint() if keeps else None
-        reports = self._gather([self._label, newest and list(astuple(newest)), "".join(errors)] if keeps else None)
-        return [_Finding(label, name and CheckpointName(*name), error) for label, name, error in filter(None, reports)]
+        reports = self._gather(self._report(saver) if keeps else None)
+        return [_Finding(label, name and CheckpointName(*name), *rest) for label, name, *rest in filter(None, reports)]
+
+    def _report(self, saver: Saver) -> list[Any]:
+        """Return the fields of this folder's :class:`_Finding`, as plain values."""
+        try:
+            newest, skipped = saver.find_checkpoint()
+        except DataError as e:
+            return [self._label, None, f"{name_of(self._label)}: {e}", isinstance(e, StoreFailure)]
+        for name, reason in skipped.items():
+            self._notify(f"{name_of(self._label)}: its copy of the checkpoint {name} is skipped: {reason}")
+        return [self._label, newest and list(astuple(newest)), "", False]
 
     def _send(self, folder: LocalFolder, name: CheckpointName, *, sends: bool, receives: bool) -> str:
         """Copy the files of a checkpoint. Return why this agent could not; it takes part in all exchanges anyway."""
@@ -164,6 +176,9 @@ class HostCopies:
 
 def _choose_source(findings: list[_Finding], folder: LocalFolder) -> _Finding | None:
     """Return the finding with the newest checkpoint; None if the training begins."""
+    for finding in findings:
+        if finding.is_unknown:
+            raise DataError(finding.error)
     found = [(finding.newest, finding) for finding in findings if finding.newest is not None]
     if len({training_of(name.run) for name, _ in found}) > 1:
         raise DataError(
@@ -175,7 +190,7 @@ def _choose_source(findings: list[_Finding], folder: LocalFolder) -> _Finding | 
         return max(found, key=lambda pair: pair[0])[1]
     for finding in findings:
         if finding.error:
-            raise DataError(f"{name_of(finding.label)}: {finding.error}")
+            raise DataError(finding.error)
     return None
 
 

@@ -8,7 +8,8 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from types import FrameType
 from typing import Any, Final
 
@@ -43,7 +44,7 @@ class StopSignal:
 
     def __init__(self, name: str, notify: Callable[[str], None], is_member: Callable[[], bool]) -> None:
         self._name, self._notify, self._is_member, self._pid = name, notify, is_member, os.getpid()
-        self._has_looked = self.has_stopped = False
+        self._has_looked = self._is_saving = self.has_stopped = False
         self._received: signal.Signals | None = None
         self._received_at = self._last_batch_at = 0.0
 
@@ -65,6 +66,15 @@ class StopSignal:
             for number, default in _DEFAULTS.items():
                 if signal.getsignal(number) == default:
                     signal.signal(number, self._handle)
+
+    @contextmanager
+    def saving(self) -> Iterator[None]:
+        """The agent saves inside the context. However long that takes, it is not stuck."""
+        self._is_saving = True
+        try:
+            yield
+        finally:
+            self._last_batch_at, self._is_saving = time.monotonic(), False
 
     def wait_for_others(self) -> None:
         """Wait until the same signal has reached the other agents, so that all stop at the same step."""
@@ -100,7 +110,7 @@ class StopSignal:
             f"{self._name} got {number.name}: it saves at the next exchange, and ends. Another signal ends it at once"
         )
         while self.is_pending:
-            if time.monotonic() > self._last_batch_at + _PATIENCE:
+            if not self._is_saving and time.monotonic() > self._last_batch_at + _PATIENCE:
                 self._notify(f"{self._name} has trained no batch for {_PATIENCE:.0f} s, and ends without a checkpoint")
                 os.kill(self._pid, number)
                 return

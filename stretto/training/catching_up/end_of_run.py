@@ -20,7 +20,7 @@ from stretto.checkpoint import packing
 from stretto.core.logging import logger
 from stretto.data.shard_tracker import AnyShard
 from stretto.errors import TurnedAway, UsageError
-from stretto.training.catching_up.left_loop import LeftLoop, draws_by_next
+from stretto.training.catching_up.left_loop import LeftLoop, RunningScript, draws_by_next
 from stretto.training.position import Position
 from stretto.training.state import TrainingState
 
@@ -36,6 +36,7 @@ class EndOfRun:
         self._position, self._state = position, state
         self._others_finished = self._has_ended = self._loop_ended = False
         self._left_loop: LeftLoop | None = None
+        self._script = RunningScript()
         self._final_state: Tensor | None = None
         self._counters: list[tuple[Tensor, Tensor]] = []
         self._empty_passes = 0
@@ -105,9 +106,19 @@ class EndOfRun:
         left_by_exception = self._left_loop is not None and self._left_loop.by_exception
         return self._position.data.training_shard is not None and not left_by_exception
 
+    @property
+    def has_come_to_end(self) -> bool:
+        """At the end of the process: whether the script has ended where those of the other agents end.
+
+        It has if it has run to its last line. ``sys.exit()`` may be that line, too, or end this agent alone: it counts
+        only after a loop over the data that has ended, or was left by ``break``.
+        """
+        shard = self._position.data.training_shard
+        return self._script.has_returned or (self.has_finished and shard is not None and not shard.in_progress)
+
     def on_loop_left(self, shard: AnyShard) -> None:
-        """The script has left its loop over this shard early. That matters only if agents have returned to the run."""
-        if shard is self._position.data.training_shard and self._position.last_join_step >= 0:
+        """The script has left its loop over this shard early."""
+        if shard is self._position.data.training_shard:
             self._left_loop = LeftLoop()
 
     def before_pass(self) -> None:

@@ -31,6 +31,20 @@ class LeftLoop:
         return not _current_operation(function).startswith("RETURN")  # (which drops an iterator in a local variable)
 
 
+class RunningScript:
+    """The outermost function of the present call, which is the script's module."""
+
+    def __init__(self) -> None:
+        self._frame = sys._getframe()
+        while self._frame.f_back is not None:
+            self._frame = self._frame.f_back
+
+    @property
+    def has_returned(self) -> bool:
+        """Whether the script has run to its last line. It has not after ``sys.exit()``."""
+        return _current_operation(self._frame).startswith("RETURN")
+
+
 def _find_function_with_loop() -> FrameType | None:
     """Return the innermost caller outside of the loop's iterators, which are generators."""
     frame: FrameType | None = sys._getframe()
