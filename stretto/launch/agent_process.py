@@ -153,6 +153,7 @@ class AgentProcess:
         restarts: its restart policy.
         restart_at: when it is to be restarted, if it is.
         joins_late: whether the others were training already when it was first started.
+        open_failure: how its script has failed after it had joined late, unless a later process of it has succeeded.
     """
 
     label: int
@@ -162,6 +163,7 @@ class AgentProcess:
     restarts: RestartPolicy
     restart_at: float | None = None
     joins_late: bool = False
+    open_failure: str = ""
 
     @property
     def is_latecomer(self) -> bool:
@@ -172,6 +174,12 @@ class AgentProcess:
     def standing(self) -> Standing | None:
         """What the membership of its current process has reported last."""
         return load_standing(Path(self.environ["STRETTO_STATE"]), self.label)
+
+    @property
+    def has_joined(self) -> bool:
+        """Whether its current process takes part in the training, or has done so until its end."""
+        standing = self.standing
+        return standing is not None and standing.state != "outside"
 
     @property
     def has_left(self) -> bool:

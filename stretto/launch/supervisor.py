@@ -4,12 +4,13 @@
 * So is an agent whose environment has failed in reinforcement learning (its error is an ``ActingFailed``).
 * So is an agent that lost the others (its error is a ``NetworkError``), unless within a moment another agent turns out
   to be the cause.
-* If all agents with the model die before a restarted one has joined them, the run ends.
+* If all agents with the model die, or leave on a signal, before a restarted one has joined them, the run ends.
 * An agent whose script failed ends the run, because the others would fail for the same reason. Its traceback is shown,
   those of the others are not. All process groups, with communicators and data loaders, get SIGTERM, and SIGKILL a
   moment later.
 * In a restarted agent such a failure may be due to the restart alone (for example because a file exists already): the
-  traceback is shown, and it counts as one more death.
+  traceback is shown, and it counts as one more death. If the agent had joined the training and never succeeds
+  afterward, the run fails at its end, since the script may have failed to save the model.
 * When an agent ends, its communicator has a moment to say goodbye to the others.
 * SIGINT or SIGTERM stops the run. Each training process gets SIGTERM, and time to save a checkpoint, for which it needs
   its communicator, its data loaders and the servers. A second signal kills all at once.
@@ -150,6 +151,11 @@ class Supervisor:
         return None if self._failed_agent is None else self._failure_error(self._failed_agent)
 
     @property
+    def open_failure(self) -> str:
+        """The failure of a script that fails the run when the other agents have finished; empty if there is none."""
+        return next((agent.open_failure for agent in self._agents if agent.open_failure), "")
+
+    @property
     def saving_error(self) -> DataError | None:
         """The error for :attr:`unsaved`."""
         return None if self.unsaved is None else DataError(f"{self.unsaved.name} could not save its last checkpoint")
@@ -227,6 +233,8 @@ class Supervisor:
             return 128 + self.signal
         if self.error is not None:
             raise self.error
+        if self.open_failure:
+            raise ScriptFailed(self.open_failure)
         return 0
 
     def _is_over(self) -> bool:
@@ -282,6 +290,8 @@ class Supervisor:
             return
         agent = next(agent for agent in self._agents if agent.run is run)
         match run.outcome:
+            case Outcome.SUCCEEDED:
+                agent.open_failure = ""
             case Outcome.KILLED:
                 run.group.send_signal(signal.SIGKILL)  # end its communicator and data loaders too
                 self._handle_death(agent)
@@ -293,7 +303,12 @@ class Supervisor:
                 self.unsaved = agent  # the others may still save the model
             case Outcome.FAILED if agent.is_latecomer and run.exit_code == TurnedAway.exit_code:
                 self._poller.show_traceback(run)
+                if self._no_agent_runs() and not self._others_have_finished() and self._last_death is not None:
+                    self._end_with_failure(self._last_death)  # the others have left, but none has finished
             case Outcome.FAILED if agent.is_latecomer or run.has_failed_to_act:
+                if agent.has_joined and not agent.is_server and not run.has_failed_to_act:
+                    error = run.held_traceback.last_error() or f"exit code {run.exit_code}"
+                    agent.open_failure = f"the others have finished, but the script of {agent.name} failed: {error}"
                 self._poller.show_traceback(run)
                 self._handle_death(agent)
             case Outcome.FAILED:
@@ -312,7 +327,7 @@ class Supervisor:
         event = f"{agent.name} {run.description}"
         if self._others_have_finished():
             self._print(f"{event}; it is not started again, for the others have finished")
-        elif self._no_agent_runs() and not agent.is_server:
+        elif not agent.is_server and (self._no_agent_runs() or self._was_last_to_leave(agent)):
             self._end_with_failure(agent)
         elif (refusal := agent.restarts.refusal) is not None:
             self._print(f"{event}; {refusal}, and the others go on without it")
@@ -326,6 +341,12 @@ class Supervisor:
     def _no_agent_runs(self) -> bool:
         """Whether no agent, here or elsewhere, can have the model."""
         return not self._agents_elsewhere and not any(agent.is_running for agent in self._training_agents)
+
+    def _was_last_to_leave(self, agent: AgentProcess) -> bool:
+        """Whether all agents have left without finishing. Those that were restarted meanwhile have nobody to join."""
+        if self._agents_elsewhere or not agent.has_left:
+            return False
+        return not any(one.has_succeeded or (one.is_running and one.has_joined) for one in self._training_agents)
 
     def _others_have_finished(self) -> bool:
         return self._no_agent_runs() and any(agent.has_succeeded for agent in self._training_agents)

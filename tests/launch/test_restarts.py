@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from support.launched_scripts import KILL, PEER_LOST, RANK, count_starts, script, wait_until
 
-from stretto.errors import ScriptFailed
+from stretto.errors import ScriptFailed, TurnedAway
 from stretto.launch.agent_process import RestartPolicy
 from stretto.launch.local import LaunchOptions, run_agents
 from stretto.membership.control_channel import process_state
@@ -213,6 +213,44 @@ def test_a_failure_of_a_restarted_agent_does_not_end_the_others(tmp_path: Path) 
         "stretto: agent 1 ended with exit code 1; started again in 1 s (2nd time)",
     ]
     assert sum("FileExistsError" in line for line in lines) == 1
+
+
+STAND = """
+def stand(state):
+    open(f"{os.environ['STRETTO_STATE']}/standing-{rank}", "w").write('{"state": "%s", "view": 1}' % state)
+"""
+
+
+@pytest.mark.parametrize("last_code", [0, TurnedAway.exit_code])
+def test_a_run_fails_if_a_restarted_agent_fails_after_it_has_trained_and_never_succeeds(
+    tmp_path: Path, last_code: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(RestartPolicy, "delay", 0.0)
+    act = f"""
+if rank == 0 and life == 1: kill()
+if rank == 0 and life == 2: stand("member"); raise OSError("the disk is full")
+if rank == 0: os._exit({last_code})
+wait(0, 3)
+"""
+    command = script(RANK, KILL, STAND, count_starts(tmp_path), act)
+    if last_code:
+        with pytest.raises(ScriptFailed, match="the script of agent 0 failed: OSError: the disk is full"):
+            run_agents(command, 2, on_line=print)
+    else:
+        assert run_agents(command, 2, on_line=print) == 0
+
+
+@pytest.mark.parametrize(
+    "act",
+    [
+        "if life == 1: stand('left'); wait(0, 1 + rank); os._exit(143)\ntime.sleep(600)",
+        "if life == 1: wait(0, 1 + rank); kill()\nwait(1, 2); os._exit(8)",
+    ],
+    ids=["they leave on a signal", "they are turned away"],
+)
+def test_a_run_fails_if_its_agents_end_one_after_the_other_and_none_has_finished(tmp_path: Path, act: str) -> None:
+    with pytest.raises(ScriptFailed, match=r"agent 1 was .* no other agent is left that has the model"):
+        run_agents(script(RANK, KILL, STAND, count_starts(tmp_path), act), 2, on_line=print)
 
 
 def test_an_agent_whose_script_fails_again_and_again_is_given_up_however_long_it_has_run() -> None:

@@ -53,7 +53,7 @@ def check_hosts(
         UsageError: some hosts cannot take part. The message has the cause and the remedy for each.
     """
     if copies:
-        _for_all(lambda host: ssh.copy_folder(command, host, job.options.checkpoint), hosts)
+        _for_all(lambda host: _copy(host, job, command), hosts)
     with contextlib.ExitStack() as stack:
         checked = _for_all(lambda host: _check(host, stack.enter_context(Session(command, host)), job, command), hosts)
         source, files = _reference(checked, job, run)
@@ -79,6 +79,23 @@ def _for_all(function: Callable[[_Item], _Result], items: Iterable[_Item]) -> li
     return [future.result() for future in futures]
 
 
+def _copy(host: Host, job: Job, command: str) -> None:
+    """Copy the working folder, unless the job is running there: its restarted agents would run the new files."""
+    if job.options.checkpoint is not None:
+        facts = None
+        with contextlib.suppress(HostError), Session(command, host) as session:  # the folder may not exist yet
+            facts = session.ask(Check(job, 0, ""), Facts)
+        if facts is not None:
+            _check_is_idle(host, facts, job)
+    ssh.copy_folder(command, host, job.options.checkpoint)
+
+
+def _check_is_idle(host: Host, facts: Facts, job: Job) -> None:
+    if facts.running:
+        reason = f"the run {facts.running} is running there, and saves to {redact(job.options.checkpoint or '')} too"
+        raise HostError(host.name, reason, "see stretto attach and stretto stop")
+
+
 def _check(host: Host, session: Session, job: Job, command: str) -> _Checked:
     token = secrets.token_hex(8)
     facts = session.ask(Check(job, host.agents, token), Facts)
@@ -100,9 +117,7 @@ def _compare(checked: _Checked, job: Job, source: str, files: Mapping[str, str])
     if facts.stretto != version("stretto"):
         reason = f"it has Stretto {facts.stretto}, and this machine {version('stretto')}"
         raise HostError(host.name, reason, "install the same version")
-    if facts.running:
-        reason = f"the run {facts.running} is running there, and saves to {redact(job.options.checkpoint or '')} too"
-        raise HostError(host.name, reason, "see stretto attach and stretto stop")
+    _check_is_idle(host, facts, job)
     if not host.agents:
         return
     if not facts.torch:

@@ -74,6 +74,7 @@ class HostAgents:
             agents=tuple(self._agent_status(agent) for agent in self.supervisor.agents),
             coordinates=self.supervisor.has_coordinator,
             is_model_lost=self.supervisor.is_model_lost,
+            open_failure=self.supervisor.open_failure,
         )
 
     def failure(self, host: str) -> Outcome | None:

@@ -178,6 +178,7 @@ class HostStatus(Struct, frozen=True, kw_only=True):
         attempt: the key of the attempt that the other fields are about.
         coordinates: whether the coordinator runs there.
         is_model_lost: whether the leader there has reported that all agents with the model have died.
+        open_failure: see :class:`~stretto.launch.agent_process.AgentProcess`. The run fails if it finishes with one.
     """
 
     beat: tuple[int, int] = (0, 0)
@@ -185,6 +186,7 @@ class HostStatus(Struct, frozen=True, kw_only=True):
     agents: tuple[AgentStatus, ...] = ()
     coordinates: bool = False
     is_model_lost: bool = False
+    open_failure: str = ""
 
 
 class Message(Struct, frozen=True, tag=True):

@@ -11,6 +11,7 @@ import shutil
 import socket
 import subprocess
 import tempfile
+import time
 from pathlib import Path
 from typing import Final, Self, TypeVar
 
@@ -27,6 +28,8 @@ _ANSWER_SECONDS: Final = 60.0
 """Python may start from a slow network disk, and names may take long to resolve."""
 _UPDATE_SECONDS: Final = 10.0
 """A host that is being followed counts as unreachable after this time."""
+_REPLACED: Final = ".stretto-replaced"
+"""The folder on a host that keeps the files which a copy has replaced. They may be the results of a run."""
 _NO_FOLDER: Final = 91
 _NO_PYTHON: Final = 92
 _SSH_FAILED: Final = 255
@@ -198,7 +201,9 @@ def resolve_alias(ssh: str, name: str) -> str:
 
 
 def copy_folder(ssh: str, host: Host, checkpoint: str | None) -> None:
-    """Copy the working folder to a host, without what ``.gitignore`` names. Nothing is deleted there.
+    """Copy the working folder to a host, without what ``.gitignore`` names.
+
+    Nothing is lost there: replaced files are kept, and so are links to folders and the permissions of what exists.
 
     Args:
         checkpoint: the place of the checkpoints, which is not copied.
@@ -217,9 +222,12 @@ def copy_folder(ssh: str, host: Host, checkpoint: str | None) -> None:
     skipped = f"{os.path.relpath(checkpoint)}/" if checkpoint and "://" not in checkpoint else ".git/"
     selection = ["--filter=:- .gitignore"]
     if files:
-        files = [name for name in files if os.path.lexists(name) and not name.startswith(os.fsencode(skipped))]
+        left_out = os.fsencode(skipped), os.fsencode(f"{_REPLACED}/")
+        files = [name for name in files if os.path.lexists(name) and not name.startswith(left_out)]
         selection = ["--files-from=-", "--from0"]
-    options = ["-rlpt", "--protect-args", "--exclude=.git", f"--exclude=/{skipped}", "-e", shlex.join(_ssh(ssh))]
+    options = ["-rlt", "--executability", "--keep-dirlinks", "--protect-args", "-e", shlex.join(_ssh(ssh))]
+    options += ["--backup", f"--backup-dir={_REPLACED}/{time.strftime('%Y%m%d-%H%M%S')}"]
+    options += ["--exclude=.git", f"--exclude={_REPLACED}", f"--exclude=/{skipped}"]
     ended = subprocess.run(
         ["rsync", *options, *selection, "./", f"{host.name}:{folder}/"],
         input=b"\0".join(files),

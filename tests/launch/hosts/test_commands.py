@@ -89,6 +89,18 @@ def test_a_detached_run_is_stopped_with_time_to_save_and_keeps_its_output(projec
     assert sorted(lines[:2]) == ["127.0.0.1 0| begins", "localhost 1| begins"]
 
 
+@pytest.mark.proof
+def test_nothing_is_copied_over_a_running_run(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+    copies = []
+    monkeypatch.setattr("stretto.launch.hosts.ssh.copy_folder", lambda *arguments: copies.append(arguments))
+    arguments = (*project.run, "--copy", "--detach", "--checkpoint", "runs/1", "train.py")
+    assert project.stretto(*arguments)[0] == 0 and len(copies) == 2
+    project.wait_for_agents()
+    code, output = project.stretto(*arguments)
+    assert code == 2 and "is running there" in output and len(copies) == 2
+    assert project.stretto("stop", "--now")[0] == 0
+
+
 def test_an_error_on_all_hosts_is_shown_first_and_once(project: Project) -> None:
     (project.folder / "end").write_text("badly")
     code, output = project.stretto(*project.run, "train.py")

@@ -187,6 +187,14 @@ def test_a_run_that_cannot_resume_fails(options: dict[str, object], words: str, 
     assert words in decide(situation(run, "dead", "joining"), clock)[1].outcome.reason
 
 
+def test_a_run_does_not_finish_well_if_the_script_of_a_restarted_agent_has_failed(clock: Clock) -> None:
+    seen = situation(planned(1, 1), "finished", "joining")
+    assert decide(seen, clock)[1].outcome.exit_code == 0
+    statuses = {**seen.statuses, 1: replace(seen.statuses[1], open_failure="the disk is full")}
+    outcome = decide(Situation(seen.run, statuses), clock)[1].outcome
+    assert (outcome.exit_code, outcome.reason) == (6, "the disk is full (on b)")
+
+
 def test_a_minority_never_resumes_and_gives_up_after_a_day_unless_it_trains(clock: Clock) -> None:
     run = planned(1, 1, 1, checkpoint="runs/1")
     seconds, after = decide(situation(run, "joining", None, None), clock)

@@ -106,6 +106,22 @@ def test_a_copy_has_neither_ignored_files_nor_checkpoints(tmp_path: Path, is_rep
     assert copied == {".gitignore", "a b/train.py"}
 
 
+@pytest.mark.skipif(not shutil.which("rsync") or not shutil.which("git"), reason="needs rsync and git")
+@pytest.mark.parametrize("is_repository", [False, True])
+def test_a_copy_keeps_replaced_files_links_and_permissions(tmp_path: Path, is_repository: bool) -> None:
+    write(Path(), {"model.pt": "old", "data/list": ""})
+    if is_repository:
+        subprocess.run(["git", "init", "-q"], check=True)
+    target = tmp_path / "on the host"
+    write(target, {"model.pt": "trained all night", "disk/images": ""})
+    (target / "data").symlink_to("disk")
+    target.chmod(0o710)
+    ssh.copy_folder(local_shell(tmp_path), launcher.parse_hosts("a", (), [str(target)])[0], None)
+    assert [path.read_text() for path in target.glob(".stretto-replaced/*/model.pt")] == ["trained all night"]
+    assert (target / "model.pt").read_text() == "old" and (target / "data/images").exists()
+    assert target.stat().st_mode & 0o777 == 0o710
+
+
 @pytest.mark.skipif(not shutil.which("rsync"), reason="needs rsync")
 def test_the_home_folder_is_not_copied(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(Path.cwd()))
