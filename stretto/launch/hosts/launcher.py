@@ -38,16 +38,18 @@ def parse_hosts(text: str, pythons: Sequence[str] = (), folders: Sequence[str] =
 
     >>> [(host.name, host.agents, host.folder) for host in parse_hosts("gpu1:2, me@lab", (), ["/a", "me@lab=~/b"])]
     [('gpu1', 2, '/a'), ('me@lab', 1, '~/b')]
+    >>> [(host.name, host.agents) for host in parse_hosts("a,b,a", (), ())]
+    [('a', 2), ('b', 1)]
 
     Raises:
-        UsageError: a host has no name, is named twice, or is unknown.
+        UsageError: a host has no name, or is unknown.
     """
     counts: dict[str, int] = {}
     for part in text.split(","):
         found = re.fullmatch(r"([^\s:=-][^\s:=]*)(?::([0-9]{1,4}))?", part.strip())
-        if found is None or found[1] in counts:
-            raise UsageError(f"--hosts {text}: write each host once, with its agents, between commas: a:2,b:2")
-        counts[found[1]] = int(found[2] or 1)
+        if found is None:
+            raise UsageError(f"--hosts {text}: write hosts between commas, each with its agents, such as a:2,b:2")
+        counts[found[1]] = counts.get(found[1], 0) + int(found[2] or 1)
     python = _by_host("--python", pythons, list(counts), sys.executable)
     folder = _by_host("--folder", folders, list(counts), os.getcwd())
     return tuple(Host(name=name, agents=counts[name], python=python[name], folder=folder[name]) for name in counts)

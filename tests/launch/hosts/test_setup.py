@@ -42,9 +42,9 @@ def local_shell(folder: Path) -> str:
     return f"sh {folder}/shell"
 
 
-@pytest.mark.parametrize("text", ["a,,b", "a:x", "a,a", "-oProxyCommand=x", "a:-1", "a b"])
+@pytest.mark.parametrize("text", ["a,,b", "a:x", "-oProxyCommand=x", "a:-1", "a b"])
 def test_invalid_hosts_are_refused(text: str) -> None:
-    with pytest.raises(UsageError, match="write each host once"):
+    with pytest.raises(UsageError, match="write hosts between commas"):
         launcher.parse_hosts(text)
 
 
