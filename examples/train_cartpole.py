@@ -36,7 +36,7 @@ class Policy(nn.Module):
 
 
 def advantages_of(rewards: Tensor, ends: Tensor, values: Tensor) -> Tensor:
-    """Return generalised advantages [steps, environments]; ``values`` has one step more."""
+    """Return generalized advantages [steps, environments]; ``values`` has one step more."""
     advantages, last = torch.zeros_like(rewards), torch.zeros(rewards.shape[1])
     for t in reversed(range(len(rewards))):
         error = rewards[t] + GAMMA * values[t + 1] * (1 - ends[t]) - values[t]

@@ -40,7 +40,7 @@ def policy_of(actor: str) -> str:
 
 
 def advantages(rewards: Tensor, values: Tensor) -> Tensor:
-    """Generalised advantage estimation; ``values`` has one more element, since time limits end the episodes."""
+    """Generalized advantage estimation; ``values`` has one more element, since time limits end the episodes."""
     result = rewards + GAMMA * values[1:] - values[:-1]
     for t in reversed(range(len(result) - 1)):
         result[t] += GAMMA * LAMBDA * result[t + 1]

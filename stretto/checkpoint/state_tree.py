@@ -230,7 +230,7 @@ class _Flattener:
             raise UsageError(
                 f"{path or 'the state'} is a tensor that is {what}; a checkpoint can contain only dense tensors"
             )
-        # state_dict() creates a new tensor for each parameter. Tied parameters are recognised by their memory.
+        # state_dict() creates a new tensor for each parameter. Tied parameters are recognized by their memory.
         location = (x.untyped_storage().data_ptr(), x.storage_offset(), x.shape, x.stride(), x.dtype, x.device)
         key = (*location, x.is_conj(), x.is_neg()) if x.numel() else id(x)
         if key not in self._known:

@@ -20,7 +20,7 @@ def console(json: str | None) -> Console:
     """Returns a console on standard output, or on standard error if the JSON object goes to standard output.
 
     It prints text as it is. Rich's markup is off, because names may contain brackets and colons. Rich itself turns off
-    colours if the output is no terminal, or if ``NO_COLOR`` is set.
+    colors if the output is no terminal, or if ``NO_COLOR`` is set.
     """
     found = Console(stderr=json == "-", highlight=False, soft_wrap=True, markup=False, emoji=False)
     if not found.is_terminal:

@@ -157,7 +157,7 @@ def _table(agents: list[AgentSnapshot], width: int) -> Table:
 def _bar(agent: AgentSnapshot, columns: int) -> Text:
     """Returns a bar whose parts are as long as the agent spent on each activity.
 
-    Each cell also has the first letter of the activity (W for waiting), so that the bar can be read without colours.
+    Each cell also has the first letter of the activity (W for waiting), so that the bar can be read without colors.
     """
     total, bar = sum(agent.lately.values()) or 1.0, Text()
     for name, cells in _cells(agent, total, columns):

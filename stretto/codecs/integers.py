@@ -5,7 +5,7 @@ An element x is encoded as floor(levels · x / scale + offset + u). With u = ½ 
 
 Packing. With b bits per code, n codes are divided into 8 / b *planes* of equal length (the last may be shorter), and
 byte i holds the i-th code of each plane. This way all operations run on whole contiguous vectors, which would not be
-possible if neighbours shared a byte.
+possible if neighbors shared a byte.
 
 Codes are unpacked into the *highest* bits of a signed byte, where a two's complement code c of b bits has the value c ·
 2^(8−b).

@@ -1,4 +1,4 @@
-"""Orthonormalisation and matrix product that give the same bits on every processor.
+"""Orthonormalization and matrix product that give the same bits on every processor.
 
 Element-wise operations are rounded identically everywhere (IEEE 754). But the order in which a matrix product or a sum
 adds, and whether it rounds in between, depends on the processor. So here products are rounded before they are added one
@@ -41,7 +41,7 @@ def orthonormalise(matrix: Tensor) -> None:
 
 
 def _orthogonalise_row(row: Rows, others: Rows) -> bool:
-    """Subtract from ``row`` its projections on ``others``, and normalise it. Return False if almost nothing is left.
+    """Subtract from ``row`` its projections on ``others``, and normalize it. Return False if almost nothing is left.
 
     This is repeated until a pass removes little, because after one pass the small rest of a long vector is not
     orthogonal yet (Parlett: The symmetric eigenvalue problem, 1980, section 6.9).

@@ -5,7 +5,7 @@ dimensions is a matrix M of n rows and m columns: its first dimension, and the p
 the same m x r basis Q.
 
 1. The first pass averages P = M Q over agents.
-2. Each agent orthonormalises the columns of that mean, and the second pass averages Mᵀ P.
+2. Each agent orthonormalizes the columns of that mean, and the second pass averages Mᵀ P.
 3. The mean of all M is approximated by P (mean of Mᵀ P)ᵀ. This projects the mean on r directions, which one step of
    power iteration has turned towards the largest singular vectors.
 
@@ -169,7 +169,7 @@ class LowRank(BaseCodec):
         return (out,), {**state, "tensor": flat}
 
     def next_pass(self, mean: Payload, like: TensorInfo, state: CodecState) -> tuple[Payload, CodecState]:
-        """Orthonormalise the mean of all P, and return the transposed products with it.
+        """Orthonormalize the mean of all P, and return the transposed products with it.
 
         Raises:
             DamagedPayload: the payload has another shape or dtype.
@@ -213,7 +213,7 @@ class LowRank(BaseCodec):
         return float(torch.linalg.vector_norm(x, dtype=torch.float64))
 
     def _basis(self, q: Tensor, layout: FactorLayout, before: Tensor | None = None) -> Tensor:
-        """Normalise all Q. Vectors that cannot be normalised keep their value from ``before``."""
+        """Normalize all Q. Vectors that cannot be normalized keep their value from ``before``."""
         out = torch.zeros(layout.q_numel) if before is None else before.clone()
         for m in layout.matrices:
             vectors = self._q(q, m).double()

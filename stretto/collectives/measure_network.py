@@ -1,6 +1,6 @@
 """Measures the network between the agents: the longest delay and the lowest rate.
 
-Each agent times some small messages to its right neighbour and back, then larger and larger ones, while the next is
+Each agent times some small messages to its right neighbor and back, then larger and larger ones, while the next is
 expected to take little time. All agents do so at once, as in an all-reduce. (Small messages mostly measure how TCP
 increases its sending rate, so the fastest one counts.) The worst values are collected up a binary tree and sent back
 down, so that every agent uses the same numbers.
@@ -25,7 +25,7 @@ _PING, _PONG, _UP, _DOWN = range(4)
 
 
 async def measure(link: Link) -> Network:
-    """Return the one-way delay (s) and rate (bytes/s) of the slowest pair of neighbours.
+    """Return the one-way delay (s) and rate (bytes/s) of the slowest pair of neighbors.
 
     All agents get the same result.
 
@@ -46,7 +46,7 @@ def round_network(network: Network) -> Network:
 
 
 async def _measure_neighbour(link: Link) -> tuple[float, float]:
-    """Return the one-way delay and the rate to the right neighbour."""
+    """Return the one-way delay and the rate to the right neighbor."""
     right = (link.rank + 1) % link.size
     round_trip, rate, steady = float("inf"), 1.0, 1.0
     for nbytes in (*(1,) * _PINGS, *_BURSTS):
@@ -65,7 +65,7 @@ async def _measure_neighbour(link: Link) -> tuple[float, float]:
 
 
 async def _answer_pings(link: Link) -> None:
-    """Answer the messages of the left neighbour until an empty one arrives."""
+    """Answer the messages of the left neighbor until an empty one arrives."""
     left = (link.rank - 1) % link.size
     while (await link.recv(left, _PING)).payload[0].numel():
         link.send(left, (torch.zeros(1, dtype=torch.uint8),), _PONG)

@@ -32,7 +32,7 @@ If one direction then stopped the other, TCP would take the pause for a slow net
 
 
 class Edges(NamedTuple):
-    """An agent's neighbours in a tree. The root is its own ``parent``."""
+    """An agent's neighbors in a tree. The root is its own ``parent``."""
 
     parent: int
     children: tuple[int, ...]
@@ -45,7 +45,7 @@ class PipelinePlan:
     Attributes:
         sizes: elements of each piece of the flat tensor.
         up: the pieces in the order in which they are reduced.
-        up_edges: the neighbours for each of them.
+        up_edges: the neighbors for each of them.
         down, down_edges: the same for the way down.
         ahead: number of receives that are started in advance on the way up.
         single_children: this agent has at most one child in each tree.

@@ -1,6 +1,6 @@
 """Copies tensors between the model's device and CPU memory, where all exchanges happen.
 
-Weights and the last synchronised weights stay on the device. Only what is sent is copied to the CPU, and the result is
+Weights and the last synchronized weights stay on the device. Only what is sent is copied to the CPU, and the result is
 copied back.
 """
 

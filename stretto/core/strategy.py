@@ -105,7 +105,7 @@ class Strategy:
     """A synchronization strategy. Immutable, hashable, and equal if its parts are equal.
 
     Attributes:
-        signal: what is exchanged: gradients, or pseudo-gradients (last synchronised weights minus own
+        signal: what is exchanged: gradients, or pseudo-gradients (last synchronized weights minus own
             weights).
         schedule: when.
         exchange: the collective that averages.

@@ -1,4 +1,4 @@
-"""The table of launchers: by which environment variables each of them is recognised, and what they say.
+"""The table of launchers: by which environment variables each of them is recognized, and what they say.
 
 Launchers can be nested: ``mpirun`` in a job of SLURM, or ``torchrun`` in a step of ``srun``. Then a process has the
 variables of all of them. The innermost launcher has started it and knows its rank, so :data:`LAUNCHERS` lists the inner

@@ -89,7 +89,7 @@ class ConnectTo:
 
 @dataclass(frozen=True, slots=True)
 class StartTimer:
-    """Call ``on_timer(name)`` once after ``seconds``. Timers are not cancelled."""
+    """Call ``on_timer(name)`` once after ``seconds``. Timers are not canceled."""
 
     name: str
     seconds: float

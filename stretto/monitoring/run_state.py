@@ -1,7 +1,7 @@
 """The state of a run, built from its events one after another; :meth:`Run.snapshot` returns what is shown.
 
 Agents that synchronize wait for each other, so waiting times do not show which agent is slow, and in a ring an agent
-sees only its neighbour. What does show it is how long the work of each agent takes. An agent that works for 10 ms in
+sees only its neighbor. What does show it is how long the work of each agent takes. An agent that works for 10 ms in
 each step, next to one that works for 40 ms, waits 30 ms for that one. The rest of its waiting time is the exchange
 itself: compression and the network.
 """

@@ -33,7 +33,7 @@ from stretto.transport.c10d import GLOO_TIMEOUT
 
 KINDS: Final = ("pipeline", "sharded", "tensor")
 """What is split: the sequence of layers; parameters, optimizer state and batch; single layers. The last dimension of
-the mesh communicates most, so its processes are neighbours."""
+the mesh communicates most, so its processes are neighbors."""
 
 
 @dataclass(frozen=True)

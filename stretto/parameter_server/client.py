@@ -1,7 +1,7 @@
 """The agent's side of the parameter server: it pushes gradients to all partitions and receives the new values.
 
 Requests that were not answered are sent again when the members of the run change, since partitions may have moved. The
-servers recognise a repeated push by its clock. An encoded gradient is kept until it is answered, since encoding it
+servers recognize a repeated push by its clock. An encoded gradient is kept until it is answered, since encoding it
 changes the codec's state.
 
 An agent's *clock* counts its pushes. Other agents do not wait for an agent that has just joined or has nothing to

@@ -5,7 +5,7 @@ all replicas reach the same state.
 
 There are two counters. An agent's *clock* counts its pushes. A partition's *version* counts the pushes that were
 applied, or, with staleness 0, the steps that all agents took together. Each push contains its agent's clock, by which a
-repeated push is recognised, and the version of the values that its gradient was computed with.
+repeated push is recognized, and the version of the values that its gradient was computed with.
 
 With staleness 0, pushes of one clock wait for each other:
 

@@ -104,7 +104,7 @@ class TorchOptimizer:
 
     @property
     def legacy_ranges(self) -> list[tuple[int, int]]:
-        """The ranges in states of older versions, which span neighbouring parameters of one group."""
+        """The ranges in states of older versions, which span neighboring parameters of one group."""
         length = self.partition.elements if self.partition.width else _RANGE_BYTES // self.params[0].element_size()
         ranges: list[tuple[int, int]] = []
         for group in self._groups:

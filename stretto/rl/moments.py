@@ -51,5 +51,5 @@ def mean_and_deviation(total: Tensor) -> tuple[float, float]:
 
 
 def apply(x: Tensor, mean: float, deviation: float) -> Tensor:
-    """Return the normalised ``x``."""
+    """Return the normalized ``x``."""
     return (x - mean) / (deviation + _EPSILON)

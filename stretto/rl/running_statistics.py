@@ -1,4 +1,4 @@
-"""Running means and variances that all agents share, for the normalisation of observations and rewards."""
+"""Running means and variances that all agents share, for the normalization of observations and rewards."""
 
 from __future__ import annotations
 
@@ -83,6 +83,6 @@ class RunningStatistics(nn.Module):
         self.squares.copy_((variance + mean.square()) * count)
 
     def forward(self, samples: Tensor) -> Tensor:
-        """Return normalised samples, with mean 0 and variance 1."""
+        """Return normalized samples, with mean 0 and variance 1."""
         normalised = (samples - self.mean) / (self.variance + 1e-8).sqrt()
         return normalised.clamp(-self._clip, self._clip).to(samples.dtype)

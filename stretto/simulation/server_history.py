@@ -1,9 +1,9 @@
-"""Records what a simulated parameter server does, and checks that it is linearisable and respects the staleness limit.
+"""Records what a simulated parameter server does, and checks that it is linearizable and respects the staleness limit.
 
 The states of a partition form a tree: each applied push (with staleness 0: each step of all agents) leads from one
 state to the next. Replicas that applied the same pushes are in the same state. A state that only a lost replica had
 reached is a branch that does not continue. The final state of each partition has one path from the first state: the
-*history*. It is linearisable (Herlihy and Wing, TOPLAS 1990) if each push takes effect once, before it is answered, and
+*history*. It is linearizable (Herlihy and Wing, TOPLAS 1990) if each push takes effect once, before it is answered, and
 everything that is read is a state of the history, no earlier than what the same agent read before.
 
 With staleness k, the answer to push c of an agent, given in state S of a partition, requires:

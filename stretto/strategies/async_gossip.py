@@ -1,7 +1,7 @@
 """Asynchronous gossip (AD-PSGD): each agent averages with a random peer, which does not interrupt its training.
 
 In the paper (Lian, Zhang, Zhang, Liu: Asynchronous decentralized parallel stochastic gradient descent, ICML 2018, arXiv
-1710.06952, algorithm 1), an agent and a neighbour replace both of their weights by the average at the same time. This
+1710.06952, algorithm 1), an agent and a neighbor replace both of their weights by the average at the same time. This
 needs a lock, and a bipartite graph to prevent deadlocks. Here, averaging consists of two additions that cancel out:
 
     d = (q_j - q_i) / 2        P_i += d  at the agent that sends the request        P_j -= d  at the agent that answers
@@ -137,14 +137,14 @@ def _add(state: dict[str, Any], change: Tensor) -> None:
 def async_gossip(every: int = 1, *, settle: int = 16, codec: Codec | str = Identity()) -> Strategy:  # noqa: B008
     """Every `every` batches, each agent averages its weights with one random other agent.
 
-    An agent sends the difference to the last synchronised weights, once with its own request and once in answers to
+    An agent sends the difference to the last synchronized weights, once with its own request and once in answers to
     others. The peer answers at once while it trains, with the weights of its own last averaging, which may be up to
     ``every`` of its batches old. Averaging never changes the mean over all agents, with any codec. All agents take this
     mean before a checkpoint, when an agent joins, on request, and at the end. Every ``settle`` batches, agents
-    synchronise the record of trained samples, so no agent can be more than that ahead of another.
+    synchronize the record of trained samples, so no agent can be more than that ahead of another.
 
     If an agent dies, the updates that it had not yet averaged with others are lost. Other agents train the samples that
-    it trained since the last synchronization of records. Averaging fails until the survivors have resynchronised; then
+    it trained since the last synchronization of records. Averaging fails until the survivors have resynchronized; then
     they continue with the mean of their weights, which joining agents also get.
 
     Bytes: 2 * S / every

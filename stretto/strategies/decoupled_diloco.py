@@ -3,12 +3,12 @@ next.
 
 In the paper (Douillard et al.: Decoupled DiLoCo for resilient distributed pre-training, 2026, arXiv 2604.21428),
 learners train independently and send their updates to a synchronizer. It merges them when a minimum quorum has arrived
-and a grace period is over, weighted by tokens. Here the shared centre is divided into shards, and rank r is the
+and a grace period is over, weighted by tokens. Here the shared center is divided into shards, and rank r is the
 synchronizer of shard r, so that all agents carry a part of the traffic. The definition of the grace period and the
 treatment of late agents are our own.
 
 Rounds. The k-th call of an agent belongs to round k. It sends each owner its pseudo-gradient for that shard, d = x -
-base, where base is the centre c as the agent last received it, and waits for all answers. An owner finishes round k
+base, where base is the center c as the agent last received it, and waits for all answers. An owner finishes round k
 when all agents have arrived, or when a quorum has arrived and a grace period has
 passed (in the first round, the time since the first arrival). Then it computes
 
@@ -21,7 +21,7 @@ Late agents. An agent that arrives after its round has finished gets the current
 used in the next round. As every agent makes every call, all arrive at each round sooner or later, and every waiting
 agent gets an answer. So there is no deadlock, whatever the quorum.
 
-Full synchronization. It discards the centre, so ``take_pending`` is called before. Owners add late pseudo-gradients
+Full synchronization. It discards the center, so ``take_pending`` is called before. Owners add late pseudo-gradients
 that are not merged yet to their own x. Agents that arrive later are told to keep their pseudo-gradient, and continue
 from c + d. So the mean over all x contains each pseudo-gradient exactly once.
 
@@ -30,7 +30,7 @@ each agent. So errors of one answer are corrected by the next (as in EF21, Richt
 base is the same at both ends. Each answer is encoded with a new codec state, because a residual in the codec would be
 sent twice.
 
-All tensors are relative to the last synchronised weights, so the centre starts at zero.
+All tensors are relative to the last synchronized weights, so the center starts at zero.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ _BACKOFF: Final = 1.1
 class Quorum:
     """Nesterov steps with the mean pseudo-gradient of at least the fraction ``quorum`` of the agents.
 
-    An agent sends (n-1)/n of its tensor in each call, and the same amount in answers. It stores two tensors: the centre
+    An agent sends (n-1)/n of its tensor in each call, and the same amount in answers. It stores two tensors: the center
     as it knows it, and for its own shard what every agent knows of it.
     """
 
@@ -90,7 +90,7 @@ class Quorum:
         Nesterov(self.outer_lr, self.outer_momentum)
 
     async def mix(self, link: Link, x: Tensor, codec: Codec, codec_slot: CodecSlot, clock: int) -> Tensor:
-        """Return the centre after this agent's round, or the current one if that round has finished already.
+        """Return the center after this agent's round, or the current one if that round has finished already.
 
         Raises:
             PeerLost: the owner of a shard is gone.
@@ -142,7 +142,7 @@ class Quorum:
         out[mine] = 0
 
     async def serve(self, link: Link, codec: Codec, codec_slot: CodecSlot) -> None:
-        """Receive pseudo-gradients for this agent's shard of the centre, and answer with the centre.
+        """Receive pseudo-gradients for this agent's shard of the center, and answer with the center.
 
         Each agent has at most one open request, so one coroutine per agent ensures that none waits for another's grace
         period.
@@ -227,7 +227,7 @@ def _shards(link: Link, codec_slot: CodecSlot) -> tuple[OwnedShard, ...]:
 
 
 def _own_shard_info(link: Link, codec_slot: CodecSlot) -> TensorInfo:
-    """Describe this agent's shard of the centre, in the same way as the agents that send pseudo-gradients for it."""
+    """Describe this agent's shard of the center, in the same way as the agents that send pseudo-gradients for it."""
     number, shard = next((i, p) for i, p in enumerate(_shards(link, codec_slot)) if p.owner == link.rank)
     return codec_slot.like.part(shard.start, shard.stop, number)
 
@@ -235,7 +235,7 @@ def _own_shard_info(link: Link, codec_slot: CodecSlot) -> TensorInfo:
 def _send_centre(
     link: Link, rank: int, number: int, codec: Codec, codec_slot: CodecSlot, *, keep: bool = False
 ) -> None:
-    """Answer a request with the difference between the centre and what ``rank`` knows of it.
+    """Answer a request with the difference between the center and what ``rank`` knows of it.
 
     Args:
         keep: tells the agent that its pseudo-gradient was not used.
@@ -285,19 +285,19 @@ def decoupled_diloco(
     """Like `diloco`, but the outer step does not wait for all agents, only for the fraction `quorum`.
 
     When the quorum has arrived, a round stays open for a grace period, but it ends at once when all agents have
-    arrived. Agents that arrive later continue with the current centre, and their pseudo-gradient is used in the next
+    arrived. Agents that arrive later continue with the current center, and their pseudo-gradient is used in the next
     round. With ``quorum=1``, this is ``diloco``.
 
-    An agent sends its pseudo-gradient relative to the centre that it knows, one shard to each other agent, and receives
-    the changes of the centre: (n-1)/n of the model in each direction. The centre may be as many rounds old as the agent
+    An agent sends its pseudo-gradient relative to the center that it knows, one shard to each other agent, and receives
+    the changes of the centre: (n-1)/n of the model in each direction. The center may be as many rounds old as the agent
     is late.
 
-    Every ``settle`` batches (default: 2 ``every``), agents synchronise the record of trained samples, so no agent can
+    Every ``settle`` batches (default: 2 ``every``), agents synchronize the record of trained samples, so no agent can
     be much more than that ahead of another. So a temporarily slow agent delays nobody, but a permanently slow one
     delays all, because all train the same number of batches. Before a checkpoint, when an agent joins, on request, and
-    at the end, all agents take the mean of their weights, and the centre and the outer momentum are reset.
+    at the end, all agents take the mean of their weights, and the center and the outer momentum are reset.
 
-    If an agent dies, its updates that the centre had not merged are lost, and so are late updates that others had sent
+    If an agent dies, its updates that the center had not merged are lost, and so are late updates that others had sent
     to it. Rounds fail until the survivors have resynchronised: until then each keeps its own weights, then they
     continue with the mean, which joining agents also get. Other agents train the samples that the dead one trained
     since the last synchronization of records.

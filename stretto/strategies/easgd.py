@@ -1,8 +1,8 @@
-"""Elastic averaging SGD (EASGD): agents keep their own weights, and are pulled towards a shared centre, and it to them.
+"""Elastic averaging SGD (EASGD): agents keep their own weights, and are pulled towards a shared center, and it to them.
 
 ``easgd`` is synchronous and uses an all-reduce. ``async_easgd`` works as follows (Zhang, Choromanska, LeCun: Deep
 learning with Elastic Averaging SGD, NeurIPS 2015, arXiv 1412.6651, algorithm 1). Every few steps, an agent computes e =
-alpha (x - c) from its own x and the current centre c, and then
+alpha (x - c) from its own x and the current center c, and then
 
     x -= e        c += e
 
@@ -11,9 +11,9 @@ of the traffic, and no agent is more important than others. An agent sends each 
 owner computes e, adds it to its shard and answers with e. It never waits for another agent, so there is no deadlock.
 
 With a lossy codec, e is computed from the decoded x, and both sides apply what the payload of e decodes to. So the sum
-over agents and centre does not change, whatever is lost and in whatever order requests arrive.
+over agents and center does not change, whatever is lost and in whatever order requests arrive.
 
-All tensors are relative to the last synchronised weights, so the centre starts at zero. It is discarded when the world
+All tensors are relative to the last synchronized weights, so the center starts at zero. It is discarded when the world
 changes.
 """
 
@@ -51,7 +51,7 @@ _SEED_OF_ANSWERS: Final = 1
 @register("elastic", kind="mixing")
 @dataclass(frozen=True)
 class Elastic:
-    """Pull this agent and the centre towards each other, by the fraction ``alpha`` of their difference.
+    """Pull this agent and the center towards each other, by the fraction ``alpha`` of their difference.
 
     An agent sends (n-1)/n of its tensor in each call, and the same amount in answers to others.
     """
@@ -64,7 +64,7 @@ class Elastic:
             raise UsageError(f"alpha={self.alpha} must be above 0 and below 1; 0.9 / number of agents is usual")
 
     async def mix(self, link: Link, x: Tensor, codec: Codec, codec_slot: CodecSlot, clock: int) -> Tensor:
-        """Return ``x``, moved towards the centre.
+        """Return ``x``, moved towards the center.
 
         Raises:
             PeerLost: the owner of a shard is gone.
@@ -102,7 +102,7 @@ class Elastic:
         x.sub_(force)
 
     async def serve(self, link: Link, codec: Codec, codec_slot: CodecSlot) -> None:
-        """Answer requests for this agent's shard of the centre, and move the shard by the opposite amount.
+        """Answer requests for this agent's shard of the center, and move the shard by the opposite amount.
 
         Raises:
             PeerLost: no other agent is left.
@@ -135,7 +135,7 @@ def _shards(link: Link, codec_slot: CodecSlot) -> tuple[OwnedShard, ...]:
 
 
 def _state(link: Link, codec: Codec, codec_slot: CodecSlot) -> dict[str, Any]:
-    """Return the state that ``mix`` and ``serve`` share: this agent's shard of the centre, codec states, and request
+    """Return the state that ``mix`` and ``serve`` share: this agent's shard of the center, codec states, and request
     counts.
     """
     if codec_slot.state is None:
@@ -156,21 +156,21 @@ def easgd(
     topology: Topology | str = Auto(),  # noqa: B008
     codec: Codec | str = Identity(),  # noqa: B008
 ) -> Strategy:
-    """Every `every` batches, agents move the fraction `alpha` towards a centre, and it moves `beta` towards their mean.
+    """Every `every` batches, agents move the fraction `alpha` towards a center, and it moves `beta` towards their mean.
 
     Both movements start from the previous positions. The rho of the paper is alpha / lr. But a strategy does not know
     the learning rate, which may change at every step and has another meaning in Adam. So the product is the parameter,
     as it is what the paper tunes: beta = 0.9, and alpha = beta / number of agents. With alpha = beta = 1, both exchange
-    places: the centre becomes the mean of all agents, and each agent continues from the previous centre.
+    places: the center becomes the mean of all agents, and each agent continues from the previous center.
 
-    Agents exchange their difference to the centre by an all-reduce, and wait for each other.
+    Agents exchange their difference to the center by an all-reduce, and wait for each other.
 
-    If an agent dies, its updates that had not moved the centre yet are lost. Other agents train its samples; the
-    survivors keep their weights and the centre. A joining agent starts at the centre.
+    If an agent dies, its updates that had not moved the center yet are lost. Other agents train its samples; the
+    survivors keep their weights and the center. A joining agent starts at the center.
 
     Bytes: 2 * (n - 1) / n * S / every
 
-    When: agents should explore different weights around a common centre
+    When: agents should explore different weights around a common center
 
     Zhang, Choromanska, LeCun: Deep learning with Elastic Averaging SGD, NeurIPS 2015 (arXiv 1412.6651), equations 5, 6.
 
@@ -206,18 +206,18 @@ def async_easgd(
     settle: int = 16,
     codec: Codec | str = Identity(),  # noqa: B008
 ) -> Strategy:
-    """Every `every` batches, an agent and a shared centre are pulled towards each other; no agent waits for another.
+    """Every `every` batches, an agent and a shared center are pulled towards each other; no agent waits for another.
 
-    An agent sends its difference to the last synchronised weights, one shard to each other agent, which holds that
-    shard of the centre and answers with the change: (n-1)/n of the model in each direction. The centre may have changed
+    An agent sends its difference to the last synchronized weights, one shard to each other agent, which holds that
+    shard of the center and answers with the change: (n-1)/n of the model in each direction. The center may have changed
     by other agents since this agent's last call. In the paper, alpha is 0.9 / number of agents.
 
     Before a checkpoint, when an agent joins, on request, and at the end, all agents take the mean of their weights, and
-    the centre is reset to it. Every ``settle`` batches, agents synchronise the record of trained samples, so no agent
+    the center is reset to it. Every ``settle`` batches, agents synchronize the record of trained samples, so no agent
     can be more than that ahead of another.
 
-    If an agent dies, its updates that had not moved the centre yet are lost. Averaging fails until the survivors have
-    resynchronised: until then each keeps its own weights, then they continue with the mean, and the centre, of which a
+    If an agent dies, its updates that had not moved the center yet are lost. Averaging fails until the survivors have
+    resynchronised: until then each keeps its own weights, then they continue with the mean, and the center, of which a
     shard is lost, is reset to it. Other agents train the samples that the dead one trained since the last
     synchronization of records.
 

@@ -1,4 +1,4 @@
-"""Decentralised SGD (gossip): each agent averages its weights with its neighbours on a graph.
+"""Decentralized SGD (gossip): each agent averages its weights with its neighbors on a graph.
 
 With W the mixing matrix of the graph, and q_j what the payload of x_j decodes to, one step changes x_i to
 
@@ -6,7 +6,7 @@ With W the mixing matrix of the graph, and q_j what the payload of x_j decodes t
 
 Without compression, q = x and the result is W x: D-PSGD, Lian et al. 2017 (arXiv 1705.09056), algorithm 1. With a lossy
 codec, this is CHOCO-Gossip, Koloskova et al. 2019 (arXiv 1902.00340), algorithm 1, without its memory of what
-neighbours know; with a codec in ``feedback``, it is DeepSqueeze, Tang et al. 2019 (arXiv 1907.07346), algorithm 1.
+neighbors know; with a codec in ``feedback``, it is DeepSqueeze, Tang et al. 2019 (arXiv 1907.07346), algorithm 1.
 
 The columns of W sum to one, so the sum over agents does not change, whatever a codec loses. However, codec errors make
 agents differ, in proportion to their tensors and not to their differences. A lower ``rate`` reduces this effect.
@@ -67,10 +67,10 @@ class Gossip:
         """Return the new tensor in new memory.
 
         Raises:
-            PeerLost: a neighbour is gone.
+            PeerLost: a neighbor is gone.
             UsageError: the codec needs the mean of all agents.
             NonFinite: ``x`` holds NaN or infinity, which the codec cannot send.
-            DamagedPayload: a neighbour sent a payload that cannot be decoded.
+            DamagedPayload: a neighbor sent a payload that cannot be decoded.
         """
         row = self.graph.row(link.rank, link.size, clock // self.every, codec_slot.like.seed)
         return await weighted_average(link, row.relaxed(self.rate), x, codec, codec_slot)
@@ -148,16 +148,16 @@ def gossip_sgd(
     settle: int = 16,
     codec: Codec | str = Identity(),  # noqa: B008
 ) -> Strategy:
-    """Every `every` batches, each agent takes a weighted mean of its own and its neighbours' weights on `graph`.
+    """Every `every` batches, each agent takes a weighted mean of its own and its neighbors' weights on `graph`.
 
-    An agent only waits for its neighbours. All agents take the mean of all weights only when an agent joins, on
-    request, and at the end. Every ``settle`` batches, they synchronise the record of trained samples while they train.
-    Agents send the difference to the last synchronised weights. It grows with time, and codec errors grow with it:
+    An agent only waits for its neighbors. All agents take the mean of all weights only when an agent joins, on
+    request, and at the end. Every ``settle`` batches, they synchronize the record of trained samples while they train.
+    Agents send the difference to the last synchronized weights. It grows with time, and codec errors grow with it:
     ``int8`` and ``randomk(0.1, scaled=false)`` are precise enough, codecs of few bits are not.
 
-    If an agent dies, averaging pauses until the survivors have resynchronised, and each keeps its weights; then they
+    If an agent dies, averaging pauses until the survivors have resynchronized, and each keeps its weights; then they
     continue with the mean of their weights. Other agents train the samples that the dead one trained since the last
-    synchronization of records. What neighbours received of the dead agent's updates remains in their weights, and what
+    synchronization of records. What neighbors received of the dead agent's updates remains in their weights, and what
     it had received from them is lost, so the mean changes by that amount.
 
     Bytes: k * S / every

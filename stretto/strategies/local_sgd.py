@@ -16,11 +16,11 @@ from stretto.strategies.weight_updates import Replace
 def local_sgd(every: int = 16, *, topology: Topology | str = Auto(), codec: Codec | str = Identity()) -> Strategy:  # noqa: B008
     """Each agent trains `every` batches with its own optimizer, then all agents take the mean of their weights.
 
-    They exchange the difference to the last synchronised weights. With plain SGD and ``every=1``, this is
+    They exchange the difference to the last synchronized weights. With plain SGD and ``every=1``, this is
     ``allreduce``. Momentum and other optimizer state is not averaged.
 
     If an agent dies, its updates since the last exchange are lost, and other agents train these samples. The survivors
-    lose nothing. A joining agent starts with the last synchronised weights and a new optimizer.
+    lose nothing. A joining agent starts with the last synchronized weights and a new optimizer.
 
     Bytes: 2 * (n - 1) / n * S / every
 

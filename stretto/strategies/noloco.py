@@ -6,7 +6,7 @@ momentum delta. After training up to the weights theta, it exchanges with a peer
 
     delta = momentum delta + lr mean(theta - phi) - gamma (phi - mean(phi))        phi += delta        theta = phi
 
-so gamma pulls the slow weights of both together. Here, all tensors are relative to the last synchronised weights: x is
+so gamma pulls the slow weights of both together. Here, all tensors are relative to the last synchronized weights: x is
 theta, and ``slow`` is phi and starts at zero. The formula is linear, so it does not change. Both x and slow are sent.
 
 Choice of gamma. With independent random pairs of many agents and without gradients, the moments E u², E u delta and E
@@ -122,13 +122,13 @@ def noloco(
     """Each agent trains `every` batches with its own optimizer, then takes an outer step that is averaged with one
     random peer.
 
-    An agent sends its update and its slow weights (both relative to the last synchronised weights) to one peer: two
+    An agent sends its update and its slow weights (both relative to the last synchronized weights) to one peer: two
     tensors, however many agents there are. It only waits for this peer. ``gamma`` pulls the slow weights of both
     together. All agents take the mean of their weights only when an agent joins, on request, and at the end. Every
-    ``settle`` batches, they synchronise the record of trained samples while they train.
+    ``settle`` batches, they synchronize the record of trained samples while they train.
 
     If an agent dies, its updates that its peers did not receive are lost, and its current peer keeps its own weights.
-    Averaging pauses until the survivors have resynchronised; then they continue with the mean of their weights, and all
+    Averaging pauses until the survivors have resynchronized; then they continue with the mean of their weights, and all
     outer momenta start at zero. Other agents train the samples that the dead one trained since the last synchronization
     of records.
 

@@ -109,7 +109,7 @@ def encode_decode(x: Tensor, codec: Codec, like: TensorInfo, state: CodecState) 
 
 
 def record_samples_only(settle: int, codec: Codec, beside: PeerAveragingPlan, text: str) -> Strategy:
-    """Return a strategy with peer averaging in which all agents regularly synchronise only the record of trained
+    """Return a strategy with peer averaging in which all agents regularly synchronize only the record of trained
     samples.
 
     They do so every ``settle`` batches while they train, and wait for the result half as many batches later. They take

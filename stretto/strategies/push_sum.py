@@ -1,4 +1,4 @@
-"""Stochastic gradient push: decentralised SGD on directed graphs, where received weights need not sum to one.
+"""Stochastic gradient push: decentralized SGD on directed graphs, where received weights need not sum to one.
 
 If only the columns of the mixing matrix W sum to one, averaging preserves the sum over agents, but gives more weight to
 agents that receive more. To correct this, a number w, which starts at 1, is averaged together with the tensor x, and
@@ -84,7 +84,7 @@ def push_sum(
     settle: int = 16,
     codec: Codec | str = Identity(),  # noqa: B008
 ) -> Strategy:
-    """Like `gossip_sgd`, but on any `graph`, also a directed one: weights are normalised by how much an agent receives.
+    """Like `gossip_sgd`, but on any `graph`, also a directed one: weights are normalized by how much an agent receives.
 
     Besides its weights, an agent sends one number to each receiver. The cheapest graph is ``random_push``: one message
     per agent, to a random receiver.

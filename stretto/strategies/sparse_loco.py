@@ -36,7 +36,7 @@ def sparse_loco(
     others, which takes more bytes.
 
     If an agent dies, its updates since the last exchange and its residual are lost, and other agents train these
-    samples. The survivors lose nothing. A joining agent starts with the last synchronised weights, without a residual,
+    samples. The survivors lose nothing. A joining agent starts with the last synchronized weights, without a residual,
     and with a new inner optimizer.
 
     Bytes: 2 * (n - 1) / n * S / every

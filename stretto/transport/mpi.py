@@ -34,7 +34,7 @@ class _Stream(NamedTuple):
 
 
 def load() -> Any:
-    """Import and return MPI, initialised.
+    """Import and return MPI, initialized.
 
     Raises:
         UsageError: mpi4py or MPI is not installed, or Open MPI's ``mpirun`` did not start this process. (MPICH's

@@ -134,7 +134,7 @@ def _from_digits() -> Data:
 
 
 def _enlarge(split: Split) -> Split:
-    """Returns grey images of 8 x 8 pixels as coloured ones of 64 x 64."""
+    """Returns grey images of 8 x 8 pixels as colored ones of 64 x 64."""
     images, labels = split
     grey = functional.interpolate(images * 255, size=SIDE).to(torch.uint8)
     return grey.expand(-1, 3, -1, -1).contiguous(), labels

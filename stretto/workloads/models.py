@@ -180,7 +180,7 @@ class RowLSTM(nn.Module):
 
 
 class ColourCNN(nn.Module):
-    """A CNN for coloured images of any size, uint8 ``[batch, 3, height, width]``; returns scores of the classes.
+    """A CNN for colored images of any size, uint8 ``[batch, 3, height, width]``; returns scores of the classes.
 
     Four 3x3 convolutions, the first with stride 2, each with group norm and pooling, and the mean over all places.
     Y. Wu, K. He, "Group normalization", arXiv:1803.08494: it does not depend on the batch, so agents compute what one

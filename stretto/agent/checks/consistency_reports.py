@@ -51,7 +51,7 @@ class ConsistencyReporter:
         self._last_learning_rates: tuple[float, ...] = ()
         self._weight_checksums: dict[str, int] = {}
         """Computed right after the last step. Before the next ``backward()`` a script may change weights temporarily,
-        differently on each agent: sharpness-aware minimisation does that."""
+        differently on each agent: sharpness-aware minimization does that."""
 
     def add_optimizers(self, optimizers: Sequence[Optimizer]) -> None:
         """Count the steps of these optimizers."""

@@ -150,7 +150,7 @@ def _parameter_offsets(bucket: ServerBucket) -> Iterator[tuple[nn.Parameter, int
 def _is_per_element(key: str, x: Any, p: nn.Parameter) -> bool:
     """Whether a tensor of an optimizer state has one value per element of the parameter.
 
-    For a parameter without dimensions the shape does not tell, so counts are recognised by their names.
+    For a parameter without dimensions the shape does not tell, so counts are recognized by their names.
     """
     return isinstance(x, Tensor) and key not in _PER_PARAMETER and x.shape == p.shape
 

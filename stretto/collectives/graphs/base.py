@@ -115,7 +115,7 @@ def ranks_at(rank: int, size: int, *offsets: int) -> tuple[int, ...]:
 def reachable(start: int, edges: Sequence[Collection[int]]) -> set[int]:
     """Return all ranks that can be reached from ``start``, itself included.
 
-    ``edges[rank]`` are the neighbours of a rank.
+    ``edges[rank]`` are the neighbors of a rank.
     """
     found, ahead = {start}, [start]
     while ahead:

@@ -103,7 +103,7 @@ _EDGE = re.compile(r"\s*(\d{1,3})\s*-\s*(\d{1,3})\s*")
 class EdgeListGraph:
     """A graph given by its edges, pairs of ranks that average with each other: ``given('0-1, 1-2, 2-0')``.
 
-    An edge has the weight 1/(1 + d), where d is the larger number of neighbours of both ends, so the mean over agents
+    An edge has the weight 1/(1 + d), where d is the larger number of neighbors of both ends, so the mean over agents
     does not change (Metropolis-Hastings weights; Xiao, Boyd and Kim: Distributed average consensus with
     least-mean-square deviation, 2007, section 3).
 

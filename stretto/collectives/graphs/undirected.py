@@ -72,10 +72,10 @@ def _offset(size: int, clock: int) -> int:
 @register("torus", kind="graph")
 @dataclass(frozen=True)
 class Torus(UniformGraph):
-    """Each agent averages with its four neighbours on a grid whose opposite edges are connected, with weight 1/5.
+    """Each agent averages with its four neighbors on a grid whose opposite edges are connected, with weight 1/5.
 
     The number of rows is the largest divisor of n up to √n, so for a prime n the graph is a ring. With more than two
-    rows and columns, the spectral gap is 1 - (3 + 2 cos(2π/columns))/5. With two rows, the neighbours above and below
+    rows and columns, the spectral gap is 1 - (3 + 2 cos(2π/columns))/5. With two rows, the neighbors above and below
     are the same agent, and weights are 1/4.
     """
 

@@ -3,7 +3,7 @@
 All agents draw the same batches, so their loops end together. But the script of an agent that died and returned may
 count its steps itself. Its counter began anew, and its loop would go on when the others have finished and left.
 
-An agent whose loop has ended tells those of its neighbours that joined late, before it leaves, and they pass it on. If
+An agent whose loop has ended tells those of its neighbors that joined late, before it leaves, and they pass it on. If
 only such agents are left then, they learn that with the result of their next round. Agents that were killed, or whose
 script has called ``agent.leave()``, have not finished: then the last agents train on.
 """

@@ -3,8 +3,8 @@
 Usually all agents meet in the next round, and compare there what they do
 (:mod:`stretto.communicator.session.step_comparison`). But with peer averaging or parameter servers, one agent may wait
 in ``agent.mean()`` while the others wait for its part of an exchange between peers, so that nobody comes to the next
-round. Therefore an agent that begins such a call tells its neighbours how many exchanges it has done since the last
-round. A neighbour that has done more, and is not in the round yet, has missed the call.
+round. Therefore an agent that begins such a call tells its neighbors how many exchanges it has done since the last
+round. A neighbor that has done more, and is not in the round yet, has missed the call.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ class MissedCalls:
             self._check_neighbour(rank)
 
     def enter_world(self) -> None:
-        """Tell the new neighbours where this agent is."""
+        """Tell the new neighbors where this agent is."""
         if self._position is not _UNKNOWN:
             self._start()
 
@@ -106,7 +106,7 @@ class MissedCalls:
         self._check_neighbour(rank)
 
     def _check_neighbour(self, rank: int) -> None:
-        """Report an error if this agent has missed the call in which that neighbour waits."""
+        """Report an error if this agent has missed the call in which that neighbor waits."""
         waiting, own = self._waiting_neighbours[rank], self._position
         if not own.call and waiting.round == own.round and own.peer_exchanges > waiting.peer_exchanges:
             waiting_name = self._step_comparison.agent_name(rank)

@@ -27,7 +27,7 @@ class RoundExchanges:
 
     Args:
         on_result: called with the round, the bucket and the result of each exchange.
-        on_compared: called when the neighbours have confirmed that they do the same.
+        on_compared: called when the neighbors have confirmed that they do the same.
         on_left_behind: called with a round in which this agent trains, and the others have ended their loops.
         fail: called with an error after which no request can be carried out.
     """
@@ -99,14 +99,14 @@ class RoundExchanges:
         self._spawn(r, _CONFIRMATION, AllReduce(topology).reduce(link, torch.zeros(1)), finished)
 
     def _spawn(self, r: Round, key: int, work: Coroutine[Any, Any, Any], on_done: OnDone) -> None:
-        """Run ``work`` as a part of round ``r``; it is cancelled when the round is."""
+        """Run ``work`` as a part of round ``r``; it is canceled when the round is."""
         r.running[key] = lambda: None
         cancel = self._context.spawn(work, on_done)
         if key in r.running:
             r.running[key] = cancel
 
     def _compare_step_reports(self, r: Round, step_report: bytes) -> None:
-        """Check that the neighbours do the same in this round."""
+        """Check that the neighbors do the same in this round."""
         r.comparing = True
 
         def on_done(_: Any, error: BaseException | None) -> None:

@@ -149,7 +149,7 @@ class Round:
         in_shared_memory: the training process began the round itself, in shared memory.
         disagreement: an error that says how agents differ; some may not have received it yet.
         left_behind: the others have ended their loops over the data, and do not take part.
-        comparing: the neighbours have not confirmed yet that they do the same.
+        comparing: the neighbors have not confirmed yet that they do the same.
         waits_for_others: whether this agent waits until all agents have all results, since it holds no copy that it
             could send to one that lacks them; None until its own results are here.
     """
@@ -229,7 +229,7 @@ def shutdown_number() -> int:
 
 
 def comparison_number() -> int:
-    """Neighbours exchange their step reports here."""
+    """Neighbors exchange their step reports here."""
     return _LAST - 1
 
 
@@ -239,7 +239,7 @@ def disagreement_number() -> int:
 
 
 def missed_calls_number() -> int:
-    """An agent that waits for all others tells its neighbours here."""
+    """An agent that waits for all others tells its neighbors here."""
     return _LAST - 3
 
 

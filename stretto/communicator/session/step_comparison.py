@@ -1,10 +1,10 @@
 """Checks in each round that all agents do the same.
 
 A script may call ``agent.mean()`` on one agent only, while the others exchange gradients. Both are the same round, and
-would be added up. So when a round begins, each agent sends its :class:`StepReport` to its neighbours on a binary tree
-of all agents, and no round ends before their reports have arrived. If all neighbours do the same, all agents do.
+would be added up. So when a round begins, each agent sends its :class:`StepReport` to its neighbors on a binary tree
+of all agents, and no round ends before their reports have arrived. If all neighbors do the same, all agents do.
 
-An agent that sees a difference tells its neighbours, who pass it on. Then all agents agree on one error message (that
+An agent that sees a difference tells its neighbors, who pass it on. Then all agents agree on one error message (that
 of the first agent that has one), so that no script ends before all agents know. From then on all requests fail with
 this error.
 
@@ -178,20 +178,20 @@ class StepComparison:
         return self._names[rank]
 
     def listen(self) -> None:
-        """Receive messages about a disagreement from the neighbours from now on."""
+        """Receive messages about a disagreement from the neighbors from now on."""
         if not self._running:
             link = self._context.link(comparison_number())
             self._running = [self._context.spawn(_receive_text(link, rank), self._on_text) for rank in neighbours(link)]
 
     async def compare(self, number: int, step_report: bytes) -> None:
-        """Return when the neighbours are known to do the same in round ``number``.
+        """Return when the neighbors are known to do the same in round ``number``.
 
         An agent whose report is empty is not compared.
 
         Raises:
-            Disagreement: a neighbour does something else. The other agents may not know it yet.
-            LeftBehind: a neighbour has ended its loop over the data, and this agent trains on.
-            PeerLost: a neighbour is lost.
+            Disagreement: a neighbor does something else. The other agents may not know it yet.
+            LeftBehind: a neighbor has ended its loop over the data, and this agent trains on.
+            PeerLost: a neighbor is lost.
         """
         link = self._context.link(comparison_number())
         neighbour_ranks = neighbours(link)
@@ -257,7 +257,7 @@ async def _receive_text(link: Link, rank: int) -> str:
 
 
 def neighbours(link: Link) -> list[int]:
-    """Return the neighbours of this agent on a binary tree.
+    """Return the neighbors of this agent on a binary tree.
 
     :func:`~stretto.collectives.check_equal` uses the same tree, so connections to them exist.
     """

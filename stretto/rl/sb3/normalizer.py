@@ -38,13 +38,13 @@ class NormalizerStatistics(nn.Module):
             part.set(torch.as_tensor(own.mean), torch.as_tensor(own.var), own.count)
 
     def write(self) -> None:
-        """Normalise with the statistics of all agents from now on."""
+        """Normalize with the statistics of all agents from now on."""
         for part, own in zip(self.parts, self._own, strict=True):
             own.mean, own.var, own.count = part.mean.numpy(), part.variance.numpy(), float(part.count)
 
 
 def _statistics_of(env: VecNormalize) -> list[RunningMeanStd]:
-    """Return the statistics in an environment; there are none of observations that are not normalised."""
+    """Return the statistics in an environment; there are none of observations that are not normalized."""
     observed = getattr(env, "obs_rms", None)
     several = [observed[key] for key in sorted(observed)] if isinstance(observed, dict) else [observed]
     return [one for one in (*several, env.ret_rms) if one is not None]

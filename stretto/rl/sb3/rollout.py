@@ -1,6 +1,6 @@
 """Lets the agents train on their rollouts as one process would on all of them.
 
-PPO and A2C normalise the advantages of each minibatch, and PPO ends an update when the policy has changed too much.
+PPO and A2C normalize the advantages of each minibatch, and PPO ends an update when the policy has changed too much.
 Both depend on the whole minibatch, of which each agent has a part.
 """
 
@@ -21,14 +21,14 @@ from stretto.rl.updates import Updates
 
 
 class SharedRollout:
-    """Yields the minibatches of a rollout buffer, with advantages that are normalised over all agents.
+    """Yields the minibatches of a rollout buffer, with advantages that are normalized over all agents.
 
     It takes the place of the buffer during an update. The order of the samples is chosen for all epochs at once, so
     that the agents exchange moments only once in an update.
 
     Args:
         epochs: How often the rollout is trained.
-        normalizes: Whether to normalise advantages.
+        normalizes: Whether to normalize advantages.
     """
 
     def __init__(

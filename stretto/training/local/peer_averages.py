@@ -59,7 +59,7 @@ class PeerAverages:
 
         Args:
             edited: whether the script has changed weights by hand. If averaging is asynchronous, these wait for the
-                full synchronization that follows: the centre of asynchronous EASGD does not know of the change.
+                full synchronization that follows: the center of asynchronous EASGD does not know of the change.
         """
         assert self._peers is not None
         if edited and isinstance(self._peers.mixing, HasOuterSteps):
