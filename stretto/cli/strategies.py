@@ -123,7 +123,7 @@ def describe(name: str, agents: int, parameters: int, *, simulated: bool = True)
         when=_when(strategy),
         whom=_receivers(strategy),
         formula=_paragraph("Bytes: ", paragraphs),
-        sent_bytes=count_bytes(along_ring(strategy), agents, parameters),
+        sent_bytes=count_bytes(along_ring(name), agents, parameters),
         stale=_staleness(strategy),
         death=_paragraph("If an agent dies, ", paragraphs),
         paper=next((p for p in paragraphs if "arXiv" in p and not p.startswith("If an agent dies")), ""),
@@ -158,19 +158,19 @@ def _paragraph(beginning: str, paragraphs: Sequence[str]) -> str:
     return next((p.removeprefix(beginning) for p in paragraphs if p.startswith(beginning)), "")
 
 
-def along_ring(strategy: Strategy) -> Strategy:
-    """Returns the strategy with the ring topology if it uses all-reduce.
+def along_ring(name: str) -> Strategy:
+    """Returns the strategy of this name, with the ring topology if it has a choice.
 
     The default topology, ``auto``, sends small tensors in one piece to save latency. That would apply to the small
     simulated model, and the bytes would not match the formula.
     """
-    from stretto.collectives import AllReduce  # noqa: PLC0415
-    from stretto.collectives.topologies import Ring  # noqa: PLC0415
+    import stretto.strategies  # noqa: PLC0415
+    from stretto.core.registry import parse  # noqa: PLC0415
 
-    exchange = strategy.exchange
-    if not isinstance(exchange, AllReduce):
-        return strategy
-    return dataclasses.replace(strategy, exchange=dataclasses.replace(exchange, topology=Ring()))
+    arguments = inspect.signature(vars(stretto.strategies)[name]).parameters
+    ring = "topology=ring" if "topology" in arguments else "allreduce(topology=ring)" if "strategy" in arguments else ""
+    strategy: Strategy = parse(f"{name}({ring})", "strategy")
+    return strategy
 
 
 def _when(strategy: Strategy) -> str:

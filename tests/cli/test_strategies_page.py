@@ -81,7 +81,7 @@ def test_formula_and_forecast_give_the_bytes_of_a_simulated_run(name: str) -> No
     arguments = {p.name: p.default for p in inspect.signature(function).parameters.values()}
     assert found.sent_bytes == pytest.approx(eval(found.formula, {}, arguments | variables(strategy)), rel=TOLERANCE)
     factor = 2 if name == "async_gossip" else 1  # requests cross more often between agents that run in step
-    forecast = forecast_bytes(along_ring(strategy), AGENTS, PARAMETERS)
+    forecast = forecast_bytes(along_ring(name), AGENTS, PARAMETERS)
     assert forecast == pytest.approx(found.sent_bytes, rel=factor * TOLERANCE)
 
 
