@@ -187,8 +187,10 @@ class Trainer:
                 agent.switch(self._random.choice(cluster.changes))
         if components.saves_checkpoints:
             components.save()
+        if self.leaving:  # (to save, it has waited for an exchange that the others record only when they apply it)
+            return
         recorder.record_changes()
-        if not self.leaving and not torch.equal(recorder.weights, recorder.shared_weights):
+        if not torch.equal(recorder.weights, recorder.shared_weights):
             raise InvariantError("an agent's weights differ from the shared ones after the last synchronization")
 
     def _create_model(self) -> nn.ParameterList:
