@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -48,6 +47,8 @@ class ClientFolder:
     @contextmanager
     def lock(self) -> Iterator[None]:
         """Let other clients with this folder wait."""
+        import fcntl  # noqa: PLC0415  (Windows has none, and must be able to import the package)
+
         path = self._path.with_suffix(".lock")
         with ExitStack() as stack:
             try:
