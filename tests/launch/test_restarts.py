@@ -243,7 +243,9 @@ wait(0, 3)
 @pytest.mark.parametrize(
     "act",
     [
-        "if life == 1: stand('left'); wait(0, 1 + rank); os._exit(143)\ntime.sleep(600)",
+        "if life > 1: time.sleep(600)\n"
+        "stand('member'); open(f'{folder}/life-{rank}-joined', 'w').close(); wait(1, 'joined')\n"
+        "wait(0, 1 + rank); stand('left'); os._exit(143)",
         "if life == 1: wait(0, 1 + rank); kill()\nwait(1, 2); os._exit(8)",
     ],
     ids=["they leave on a signal", "they are turned away"],
