@@ -23,7 +23,7 @@ model(torch.tensor([1.0 + 2 * agent.rank])).sum().backward()
 print(f"mean of {agent.size}: {model.weight.grad.item()}")
 """
 _RIGHT_RESULT: Final = "mean of 2: 2.0"
-_TODO: Final = "for the whole output, run: stretto demo"
+_ADVICE: Final = "for the whole output, run: stretto demo"
 
 
 def try_two_agents(link: str, environ: Mapping[str, str]) -> Finding:
@@ -31,10 +31,10 @@ def try_two_agents(link: str, environ: Mapping[str, str]) -> Finding:
     try:
         code, output = _run(link, environ)
     except subprocess.TimeoutExpired:
-        return Finding("bad", f"two agents have not exchanged a tensor within {_TIMEOUT:.0f} s", _TODO)
+        return Finding("bad", f"two agents have not exchanged a tensor within {_TIMEOUT:.0f} s", _ADVICE)
     if code == 0 and output.count(_RIGHT_RESULT) == 2:
         return Finding("ok", f"two agents have started on this machine and exchanged a tensor (--link {link})")
-    return Finding("bad", f"two agents cannot exchange a tensor on this machine ({_find_cause(output, code)})", _TODO)
+    return Finding("bad", f"two agents cannot exchange a tensor on this machine ({_find_cause(output, code)})", _ADVICE)
 
 
 def _run(link: str, environ: Mapping[str, str]) -> tuple[int, str]:
