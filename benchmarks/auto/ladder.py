@@ -123,14 +123,15 @@ def simulate(mix: Sequence[str], worth: Mapping[str, float], fixed: str = "", po
             review = review_seconds(rung.strategy, _situation(network))
             averages_moments = rung.interval and not rung_of(decision.strategy).interval
             now += review + (2 * exchange_seconds(RUNGS[0], network) if averages_moments else 0.0)
-            meter, reviewed, reviewed_step = PaceMeter(policy.waiting, decision.pause, review), now, step
+            meter = PaceMeter(policy.allowed(rung_of(decision.strategy).interval), decision.pause, review)
+            reviewed, reviewed_step = now, step
             used.append(decision.strategy)
     return Outcome(now, (used[0], *(after for before, after in pairwise(used) if after != before)))
 
 
 def _metrics(strategy: str, network: str, step: int, steps: int, seconds: float) -> ClusterMetrics:
     link = LinkMetrics(NETWORKS[network].delay, NETWORKS[network].rate)
-    exchanges = steps * rung_of(strategy).exchanges_per_step(1.0) * rung_of(strategy).compresses
+    exchanges = steps * rung_of(strategy).exchanges_per_step() * rung_of(strategy).compresses
     coding = exchanges * 2 * _COSTS.codec * model_bytes(PARAMETERS)  # (each byte is encoded, and decoded twice)
     row = AgentMetrics(steps=steps, seconds=seconds, computing=steps * STEP, coding=coding, links=(link,) * AGENTS)
     return ClusterMetrics(step, step, strategy, (row,) * AGENTS)

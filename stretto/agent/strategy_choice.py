@@ -98,6 +98,8 @@ class StrategyChoice:
             components.peers,
             components.event_log,
             logger.info,
+            step=components.step,
+            processes=components.team.layout.size if components.team is not None else 1,
         )
         strategy: Strategy = parse(auto_strategy.choose_first(models, components.link), "strategy")
         if optimizers:

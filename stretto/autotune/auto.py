@@ -44,7 +44,7 @@ class Auto:
 
     By default it takes the most exact strategy that fits into memory, and with which agents wait for the network at
     most a tenth of the time: ``allreduce``, then ``allreduce(codec=int8)``, then ``diloco(16, outer=adaptive,
-    codec=int4)`` with ever longer intervals, up to 512.
+    codec=int4)``. A longer interval, up to 512, learns less: agents take it only if they wait a third of the time.
 
     Args:
         policy: how to choose, a policy or its text: ``ladder(0.05)`` allows less waiting. ``bandit`` and ``greedy``

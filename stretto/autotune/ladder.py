@@ -2,7 +2,7 @@
 
 The strategies are the *rungs* of a ladder. The top rung is ``allreduce``, and each rung below it sends fewer bytes. At
 each review the agents know how long their latest exchanges took. An exchange of another rung takes as long, except that
-the time on the wire follows its bytes. The policy never estimates what a strategy learns.
+the time on the wire follows its bytes. The policy never looks at the loss: see :meth:`Ladder.allowed`.
 
 All agents have the same measurements, so they make the same decision. This module has no clock and no network.
 """
@@ -36,6 +36,11 @@ RUNGS: Final = (
 
 _FIRST_WAIT: Final = 1.0
 """Before a step is measured, agents take the most exact rung that makes a step wait at most so many seconds."""
+_LONG_INTERVAL: Final = 16
+"""From this interval on, doubling it costs about a fifth more steps to the same loss, in the benchmarks."""
+_LONG_FACTOR: Final = 4.5
+"""With a long interval, agents may wait so many times as long for each second of work: a third of the time in place of
+a tenth. Doubling the interval saves half of the waiting, and half of a third makes up for a fifth more steps."""
 _MARGIN: Final = 0.7
 """Agents climb to a rung only if they expect this part of the allowed waiting there, so that they do not alternate."""
 _PATIENCE: Final = 100.0
@@ -59,7 +64,8 @@ class Ladder:
     """Takes the most exact strategy that fits into memory, and with which agents wait little for the network.
 
     Args:
-        waiting: the share of the time that agents may wait for exchanges.
+        waiting: the share of the time that agents may wait with ``allreduce``. With local steps they may wait up to 4.5
+            times as long, because a longer interval learns less.
 
     Raises:
         UsageError: ``waiting`` is not between 0 and 1.
@@ -71,6 +77,15 @@ class Ladder:
     def __post_init__(self) -> None:
         if not 0 < self.waiting < 1:
             raise UsageError(f"{self}: waiting is a share of the time, above 0 and below 1; 0.1 is usual")
+
+    def allowed(self, interval: int) -> float:
+        """Return the share of the time that agents may wait if they exchange after so many local steps; 0 for none.
+
+        >>> [round(Ladder().allowed(interval), 2) for interval in (0, 4, 16, 512)]
+        [0.1, 0.17, 0.33, 0.33]
+        """
+        waiting = self.waiting * (1 + (_LONG_FACTOR - 1) * min(1.0, interval / _LONG_INTERVAL))
+        return waiting / (waiting + (1 - self.waiting))
 
 
 class Rung(NamedTuple):
@@ -106,14 +121,19 @@ class Rung(NamedTuple):
         traits = parsed.codec != Identity(), averages_in_backward(parsed), bool(parsed.landing.behind)
         return cls(strategy, interval, sent, memory, *traits)
 
-    def exchanges_per_step(self, batches: float) -> float:
-        """Return how many exchanges it makes in a step of so many batches."""
-        return batches / self.interval if self.interval else 1.0
+    def exchanges_per_step(self, batches: float = 1.0, passes: float = 1.0) -> float:
+        """Return how many exchanges it makes in a step. The arguments are those of :class:`Pace`."""
+        return batches / self.interval if self.interval else passes
 
 
 def model_bytes(parameters: Sequence[ParameterInfo]) -> int:
     """Return the bytes of these parameters in float32."""
     return 4 * sum(parameter.numel for parameter in parameters)
+
+
+def fits_at_start(rung: Rung, rungs: Sequence[Rung], free: float, nbytes: int) -> bool:
+    """Whether a rung fits into the memory that is free before the first step, or takes no more than the top rung."""
+    return rung.memory <= max(_USABLE_MEMORY * (free - _TRAINING_COPIES * nbytes), _in_order(rungs)[0].memory)
 
 
 @dataclass(slots=True)
@@ -136,7 +156,7 @@ class LadderTuner:
     """Decides by the policy :class:`Ladder`. It is in the same state on all agents."""
 
     def __init__(self, policy: Ladder, *, balance: bool = True) -> None:
-        self._allowed, self._balance, self._state = policy.waiting, balance, _State()
+        self._policy, self._balance, self._state = policy, balance, _State()
         self.is_stuck = False
         """Whether agents wait too long at the last review, and memory or the script allow no better rung."""
 
@@ -150,12 +170,12 @@ class LadderTuner:
         top, *lower = _in_order(rungs)
 
         def wait(rung: Rung) -> float:
-            return (2 * network.delay + rung.sent / network.rate) * rung.exchanges_per_step(1.0)
+            return (2 * network.delay + rung.sent / network.rate) * rung.exchanges_per_step()
 
         if network.rate <= 0 or wait(top) <= _FIRST_WAIT:
             return top.strategy
-        room = _USABLE_MEMORY * (free() - _TRAINING_COPIES * nbytes)
-        fitting = [top, *(rung for rung in lower if rung.memory <= max(room, top.memory))]
+        least = free()
+        fitting = [top, *(rung for rung in lower if fits_at_start(rung, rungs, least, nbytes))]
         return min(fitting, key=lambda rung: max(wait(rung), _FIRST_WAIT)).strategy
 
     def decide(self, metrics: ClusterMetrics, paces: Sequence[Pace], rungs: Sequence[Rung], current: Rung) -> Decision:
@@ -170,9 +190,8 @@ class LadderTuner:
             state.climbs_from = state.elapsed + _PATIENCE * metrics.seconds * measured.share(current)
         state.has_climbed = _height(chosen) > _height(current)
         state.pause = min(2 * state.pause, _MAX_PAUSE) if chosen == current else _MIN_PAUSE
-        self.is_stuck = (
-            chosen == current and measured.share(current) > self._allowed and (wanted != chosen or len(rungs) < 2)
-        )
+        waits_too_long = measured.share(current) > self._policy.allowed(current.interval)
+        self.is_stuck = chosen == current and waits_too_long and (wanted != chosen or len(rungs) < 2)
         return Decision(
             step=metrics.step,
             review=state.reviews,
@@ -192,7 +211,7 @@ class LadderTuner:
         """Return the most exact rung at which agents wait little enough, or else the one at which they wait least."""
         may_climb, height = self._state.elapsed >= self._state.climbs_from, _height(measured.rung)
         for rung in _in_order(rungs):
-            allowed = self._allowed * (1.0 if _height(rung) <= height else _MARGIN * may_climb)
+            allowed = self._policy.allowed(rung.interval) * (1.0 if _height(rung) <= height else _MARGIN * may_climb)
             if measured.share(rung) <= allowed:
                 return rung
         return min(_in_order(rungs), key=measured.share)
@@ -215,6 +234,7 @@ class _Exchange:
         latency, coding: the parts of it that do not depend on the bytes that are sent. Only a codec has the second.
         hidden: further time on the wire, in which agents train on. Other rungs would wait for it.
         work: of a step of the slowest agent, without the exchange.
+        batches, passes: as in :class:`Pace`.
     """
 
     rung: Rung
@@ -224,13 +244,14 @@ class _Exchange:
     hidden: float
     work: float
     batches: float
+    passes: float
 
     @classmethod
     def of(cls, metrics: ClusterMetrics, paces: Sequence[Pace], rung: Rung) -> _Exchange:
         """The agent that arrives last waits only for the network. No rung shortens the waiting for a slow agent."""
         least = [min(waits) for waits in zip(*(pace.waits for pace in paces), strict=False)]
-        batches = max(pace.batches for pace in paces)
-        per_step, links = rung.exchanges_per_step(batches), metrics.links().values()
+        batches, passes = max(pace.batches for pace in paces), max(pace.passes for pace in paces)
+        per_step, links = rung.exchanges_per_step(batches, passes), metrics.links().values()
         seconds = median_low(least or [0.0]) / max(1.0, per_step)
         delay = max((link.delay for agent in metrics.agents for link in agent.links), default=0.0)
         latency = min(seconds, _REQUEST + 2 * delay)
@@ -238,13 +259,15 @@ class _Exchange:
         on_wire = rung.sent / min((link.rate for link in links), default=math.inf)
         coding = max(0.0, min(_CODING_FACTOR * coding, seconds - latency - on_wire))
         hidden = max(0.0, on_wire - seconds) * rung.overlaps
-        return cls(rung, seconds, latency, coding, hidden, max(1e-6, *(pace.work for pace in paces)), batches)
+        work = max(1e-6, *(pace.work for pace in paces))
+        return cls(rung, seconds, latency, coding, hidden, work, batches, passes)
 
     def wait(self, rung: Rung) -> float:
         """Return how long a step waits with this rung, on average."""
         measured = self.seconds - self.latency - self.coding + self.hidden * (rung != self.rung)
         on_wire = measured * rung.sent / max(1.0, self.rung.sent)
-        return (self.latency + self.coding * rung.compresses + on_wire) * rung.exchanges_per_step(self.batches)
+        exchange = self.latency + self.coding * rung.compresses + on_wire
+        return exchange * rung.exchanges_per_step(self.batches, self.passes)
 
     def share(self, rung: Rung) -> float:
         """Return the share of the time that agents wait with this rung."""
@@ -253,7 +276,7 @@ class _Exchange:
 
 def _height(rung: Rung) -> tuple[bool, float]:
     """Plain all-reduce is the top rung. Of the others, those that send more bytes for a batch count as more exact."""
-    return rung.is_synchronous and not rung.compresses, rung.sent * rung.exchanges_per_step(1.0)
+    return rung.is_synchronous and not rung.compresses, rung.sent * rung.exchanges_per_step()
 
 
 def _in_order(rungs: Sequence[Rung]) -> list[Rung]:

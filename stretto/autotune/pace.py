@@ -14,6 +14,8 @@ _SECONDS_PER_REVIEW_SECOND: Final = 100.0
 """The time between two regular reviews, at least, as a multiple of the time that a review takes."""
 _WAITING_PER_REVIEW_SECOND: Final = 10.0
 """A review comes early once the waiting beyond the allowed share is this multiple of the time that a review takes."""
+_MIN_TOLERATED: Final = 0.3
+"""That waiting must also be at least so many seconds."""
 _ROUNDING: Final = 1e-7
 
 
@@ -25,12 +27,14 @@ class Pace(NamedTuple):
         batches: batches in a step; above 1 if gradients are accumulated.
         free: bytes of memory that another strategy can take; negative if there are too few for a switch.
         waits: seconds that it waited in the latest steps that had an exchange, the last one first.
+        passes: backward passes in a step outside ``agent.accumulate()``. With ``allreduce``, each has an exchange.
     """
 
     work: float
     batches: float
     free: float
     waits: tuple[float, ...]
+    passes: float = 1.0
 
 
 class PaceMeter:
@@ -45,16 +49,20 @@ class PaceMeter:
     >>> for step in range(1, 4):
     ...     meter.on_step(now=step * 0.5, waited=step * 0.125, batches=step)
     >>> meter.pace(waited=0.375, free=0.0), meter.is_review_due
-    (Pace(work=0.375, batches=1.0, free=0.0, waits=(0.125, 0.125)), False)
+    (Pace(work=0.375, batches=1.0, free=0.0, waits=(0.125, 0.125), passes=1.0), False)
     """
 
     def __init__(self, allowed: float, pause: float, review_seconds: float) -> None:
         self._allowed = allowed
         self._pause = max(pause, _SECONDS_PER_REVIEW_SECOND * review_seconds)
-        self._tolerated = max(1.0, _WAITING_PER_REVIEW_SECOND * review_seconds)
+        self._tolerated = max(_MIN_TOLERATED, _WAITING_PER_REVIEW_SECOND * review_seconds)
         self._waits, self._work = deque[float](maxlen=WAITS), deque[float](maxlen=_STEPS)
         self._last: tuple[float, float, int] | None = None
-        self._steps, self._batches, self._seconds, self._excess = 0, 0, 0.0, 0.0
+        self._steps, self._batches, self._passes, self._seconds, self._excess = 0, 0, 0, 0.0, 0.0
+
+    def on_backward(self) -> None:
+        """The script has made a backward pass outside ``agent.accumulate()``."""
+        self._passes += self._last is not None
 
     def on_step(self, now: float, waited: float, batches: int) -> None:
         """An optimizer has made a step.
@@ -84,4 +92,5 @@ class PaceMeter:
         """Return what was measured. Weights are exchanged after the step, so ``waited`` may have one more exchange."""
         wait = waited - self._last[1] if self._last is not None else 0.0
         waits = (wait, *self._waits) if wait > _ROUNDING else tuple(self._waits)
-        return Pace(median_low(self._work or [0.0]), max(1.0, self._batches / max(1, self._steps)), free, waits[:WAITS])
+        batches, passes = (max(1.0, count / max(1, self._steps)) for count in (self._batches, self._passes))
+        return Pace(median_low(self._work or [0.0]), batches, free, waits[:WAITS], passes)

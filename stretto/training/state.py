@@ -310,12 +310,16 @@ class TrainingState:
     def request_script_strategy(self, previous: str) -> None:
         """Change to the strategy of the script if it is another one than before the run was resumed.
 
+        With ``strategy="auto"``, change only if the strategy of the checkpoint cannot be kept.
+
         Args:
             previous: the strategy that the script passed to ``prepare()`` before.
         """
         request = self.switch_request
-        if request.chooser is None and self.requested_strategy not in (previous, request.strategy):
-            request.request(self.requested_strategy)
+        of_script = self.requested_strategy if self.requested_strategy != previous else ""
+        wanted = of_script if request.chooser is None else request.chooser.after_resume()
+        if wanted not in ("", request.strategy):
+            request.request(wanted)
             request.announce()
 
     # The state of this agent alone

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 import time
+from contextlib import nullcontext
 from itertools import groupby
 from pathlib import Path
 from typing import Any
@@ -177,7 +178,7 @@ def test_an_agent_with_another_decision_is_named(tmp_path: Path) -> None:
     assert said[1].startswith("agent 1 decided for local_sgd(4)") and "agent 0 for local_sgd(4)" in said[1]
 
 
-def climb(agent: Agent, free: float, place: str = "", strategy: str = "auto") -> dict[str, Any]:
+def climb(agent: Agent, free: float, place: str = "", strategy: str = "auto", last: int = 90) -> dict[str, Any]:
     """Trains with reviews as often as possible. Exchanges seem to be slow from step 8 to step 39."""
     drawn, measure = [0], pace.PaceMeter.pace
 
@@ -199,7 +200,7 @@ def climb(agent: Agent, free: float, place: str = "", strategy: str = "auto") ->
         functional.cross_entropy(net(x), y).backward()
         optimizer.step()
         optimizer.zero_grad()
-        if shard.batches_drawn >= 90:
+        if shard.batches_drawn >= last:
             break
     agent.synchronize()
     return {"digest": agent.digest(), "used": [text for text, _ in groupby(used)]}
@@ -212,9 +213,58 @@ def test_the_ladder_leaves_allreduce_while_exchanges_are_slow_if_all_agents_have
 
 
 @pytest.mark.proof
+def test_a_resumed_run_leaves_the_rung_of_the_checkpoint_only_if_that_no_longer_fits(tmp_path: Path) -> None:
+    used = []
+    for free in (1e12, 0.0):
+        place = str(tmp_path / str(free))
+        agents(2, climb, 1e12, place, "auto", 20, link="tcp")
+        first, second = agents(2, climb, free, place, "auto", 24, link="tcp")
+        assert first == second
+        used.append(first["used"][-1])
+    assert used == [RUNGS[2], "allreduce"]
+
+
+def accumulate(agent: Agent, declares: bool) -> list[list[float]]:
+    """Makes a step of three batches. Returns the passes that reviews measured, and the batches with an exchange."""
+    passes, exchanged, measure = set(), [], pace.PaceMeter.pace
+
+    def record(meter: pace.PaceMeter, waited: float, free: float) -> pace.Pace:
+        found = measure(meter, waited, free)
+        passes.add(found.passes)
+        return found
+
+    pace.PaceMeter.pace = record
+    pace.PaceMeter.is_review_due = property(lambda meter: meter._steps > 0)
+    net = model()
+    net, optimizer = agent.prepare(net, torch.optim.SGD(net.parameters(), lr=0.1), strategy="auto(among='diloco(10)')")
+    shard = agent.shard(data(), BATCH, epochs=1000, seed=3)
+    for x, y, _ in shard:
+        exchanged.append(agent._components.position.steps)
+        ends_step = shard.batches_drawn % 3 == 0
+        with agent.accumulate() if declares and not ends_step else nullcontext():
+            functional.cross_entropy(net(x), y).backward()
+        if ends_step:
+            optimizer.step()
+            optimizer.zero_grad()
+        if shard.batches_drawn >= 15:
+            break
+    return [sorted(passes), sorted(set(exchanged) - {0})]
+
+
+def test_a_review_waits_for_the_end_of_an_accumulated_step() -> None:
+    assert agents(2, accumulate, True) == [[[1.0], [10, 12]]] * 2
+
+
+@pytest.mark.proof
+def test_the_ladder_counts_backward_passes_outside_accumulate() -> None:
+    for (passes,), _ in agents(2, accumulate, False):
+        assert round(passes) in (3, 4), "the review comes after the first batch of a step"
+
+
+@pytest.mark.proof
 def test_the_ladder_resumes_a_run_of_another_policy_from_a_strategy_that_is_no_rung(tmp_path: Path) -> None:
     place = str(tmp_path / "saved")
-    agents(2, train, "auto(greedy, among='streaming_diloco(4, 2)')", 44, place)
+    agents(2, train, "auto(fixed, among='streaming_diloco(4, 2)')", 44, place)
     first, second = agents(2, climb, 1e12, place)
     assert first == second and first["used"] == ["streaming_diloco(4, 2)", "allreduce"]
 

@@ -29,19 +29,26 @@ def decide(
     tuner: LadderTuner | None = None,
     free: float = math.inf,
     batches: float = 1.0,
+    passes: float = 1.0,
     coding: float = 0.0,
     link: LinkMetrics = LinkMetrics(),  # noqa: B008
 ) -> Decision:
     """Decides after 32 steps of one second. Each agent has its latest ``waits``; only the last has little memory."""
-    paces = [Pace(1.0, batches, free if rank == len(waits) - 1 else math.inf, own) for rank, own in enumerate(waits)]
+    paces = [Pace(1.0, batches, math.inf, own, passes) for own in waits[:-1]]
+    paces.append(Pace(1.0, batches, free, waits[-1], passes))
     row = AgentMetrics(steps=32, seconds=32.0, computing=32.0, coding=coding, links=(link,) * len(waits))
     metrics = ClusterMetrics(32, 32, current.strategy, (row,) * len(waits))
     return (tuner or LadderTuner(Ladder())).decide(metrics, paces, [LONG, EXACT, SHORT, INT8], current)
 
 
-@pytest.mark.parametrize(("wait", "rung"), [(0.1, EXACT), (0.4, INT8), (10.0, SHORT), (20.0, LONG), (1000.0, LONG)])
+@pytest.mark.parametrize(("wait", "rung"), [(0.1, EXACT), (0.4, INT8), (10.0, SHORT), (80.0, LONG), (1000.0, LONG)])
 def test_agents_take_the_most_exact_rung_at_which_they_wait_little(wait: float, rung: Rung) -> None:
     assert decide(EXACT, (wait,), (wait,)).strategy == rung.strategy
+
+
+def test_agents_rather_wait_a_quarter_of_the_time_than_take_a_longer_interval() -> None:
+    assert [decide(SHORT, (wait,), (wait,)).strategy for wait in (5.3, 9.0)] == [SHORT.strategy, LONG.strategy]
+    assert decide(LONG, (4.0,), (4.0,)).strategy == SHORT.strategy
 
 
 def test_waiting_for_a_slow_agent_or_one_slow_exchange_changes_nothing() -> None:
@@ -74,7 +81,13 @@ def test_the_time_of_a_codec_does_not_keep_agents_from_allreduce_unless_the_link
 
 
 def test_with_accumulation_an_interval_has_fewer_steps() -> None:
-    assert decide(EXACT, (6.0,), (6.0,), batches=4.0).strategy == LONG.strategy
+    assert decide(EXACT, (24.0,), (24.0,), batches=4.0).strategy == LONG.strategy
+
+
+def test_allreduce_exchanges_in_each_backward_pass_that_is_not_declared_as_accumulation() -> None:
+    assert decide(EXACT, (24.0,), (24.0,), batches=4.0, passes=4.0).strategy == SHORT.strategy
+    chosen = [decide(SHORT, (0.006,), (0.006,), batches=4.0, passes=passes).strategy for passes in (1.0, 8.0)]
+    assert chosen == ["allreduce", SHORT.strategy]
 
 
 def test_agents_know_when_only_memory_keeps_them_waiting() -> None:

@@ -8,8 +8,16 @@ from typing import Any
 
 import pytest
 import torch
-from support.dying_agents import BATCH, data, model
-from support.processes import agents
+from support.dying_agents import (
+    BATCH,
+    KILLED,
+    data,
+    kill_this_agent,
+    model,
+    wait_for_batches,
+    wait_for_members,
+)
+from support.processes import agents, running
 from torch import Tensor
 from torch.nn import functional
 
@@ -80,6 +88,38 @@ def test_a_resumed_run_has_the_state_of_an_uninterrupted_one_on_all_agents(tmp_p
     agents(2, train, 10, str(tmp_path))
     resumed, whole = agents(2, train, 20, str(tmp_path)), agents(2, train, 20)
     assert resumed == whole == [whole[0]] * 2 and whole[0]["exchanges"] == 10
+
+
+def train_and_die(agent: Agent, life: int, stop: str) -> dict[str, Any]:
+    """Trains until the file ``stop`` exists. Agent 1 dies once, after five exchanges."""
+    net = model()
+    strategy = "diloco(2, outer=adaptive, codec=int4)"
+    net, optimizer = agent.prepare(net, torch.optim.Adam(net.parameters(), 0.01), strategy=strategy)
+    shard = agent.shard(data(), BATCH, epochs=100_000, seed=3)
+    for x, y, _ in shard:
+        if (agent.label, life, shard.batches_drawn) == (1, 0, 11):
+            kill_this_agent()
+        functional.cross_entropy(net(x), y).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        agent.event_log.event("stepped")
+        if agent.mean(float(Path(stop).exists())) > 0:
+            break
+    agent.synchronize()
+    state = agent.state_dict()["outers"][2]
+    return {"digest": agent.digest(), **state, "velocity": state["velocity"].tolist()}
+
+
+@pytest.mark.network
+def test_an_agent_that_rejoins_gets_the_velocity_and_makes_the_same_outer_steps(tmp_path: Path) -> None:
+    stop = tmp_path / "stop"
+    with running(2, train_and_die, str(stop), folder=tmp_path) as run:
+        wait_for_members(run, 0)
+        run.start(1).wait("healed")
+        wait_for_batches(run, 2, 8)
+        stop.touch()
+        stayed, killed, returned = run.results()
+    assert killed == KILLED and returned == stayed and stayed["exchanges"] >= 9
 
 
 @pytest.mark.network

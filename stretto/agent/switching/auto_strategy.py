@@ -41,6 +41,7 @@ from stretto.monitoring.metrics import AgentMetrics, ClusterMetrics
 from stretto.parameter_server import ServerOptions
 from stretto.training.position import Position
 from stretto.training.state import TrainingState
+from stretto.training.step import Step
 
 _MAX_AGENTS_WITH_LINKS: Final = 128
 """With more agents the links between them are not exchanged."""
@@ -53,6 +54,10 @@ class Reviews(Protocol):
 
     def choose_first(self, models: Sequence[nn.Module], link: str, possible: Callable[[str], bool]) -> str:
         """Return the strategy to start with. ``possible`` says whether a strategy can train these models here."""
+        ...
+
+    def after_resume(self) -> str:
+        """Return the strategy that must replace the one of the checkpoint, or "". All agents call this together."""
         ...
 
     def on_step(self) -> None:
@@ -80,6 +85,7 @@ class AutoStrategy:
 
     Args:
         notify: shows a message to the user.
+        processes: the number of processes of this agent.
 
     Attributes:
         reviews: decides, and learns from the results.
@@ -94,12 +100,15 @@ class AutoStrategy:
         peers: Connected,
         event_log: EventLog,
         notify: Callable[[str], None],
+        *,
+        step: Step,
+        processes: int,
     ) -> None:
         self._position, self._state, self._peers = position, state, peers
         self._event_log, self._notify = event_log, notify
         self.meter = StepMeter()
         self.reviews: Reviews = (
-            LadderReviews(auto, position, state, peers)
+            LadderReviews(auto, position, state, peers, step, processes)
             if isinstance(auto.policy, Ladder) and not auto.recorded
             else ForecastReviews(auto, position, state, peers, self.meter)
         )
@@ -141,6 +150,10 @@ class AutoStrategy:
         self.reviews.load(state)
         self._samples_before = self._position.samples
         self.meter.restart(self._peers.waiting_seconds)
+
+    def after_resume(self) -> str:
+        """Return the strategy that must replace the one of the checkpoint, or "". All agents call this together."""
+        return self.reviews.after_resume()
 
     def on_step(self, *_: Any) -> None:
         """Runs after each optimizer step."""

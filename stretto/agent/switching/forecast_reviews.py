@@ -53,6 +53,9 @@ class ForecastReviews:
         self._review_seconds = self._forecasts.initial_review_seconds(strategy, hosts, network)
         return strategy
 
+    def after_resume(self) -> str:
+        return ""
+
     def on_step(self) -> None:
         """The meter has all that these policies need."""
 

@@ -7,19 +7,21 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
-from torch import nn
+from torch import Tensor, nn
 
 from stretto.agent.peers import Connected
 from stretto.autotune import Auto, Decision
 from stretto.autotune.forecast import shapes_of
-from stretto.autotune.ladder import LadderTuner, Rung, model_bytes
+from stretto.autotune.ladder import LadderTuner, Rung, fits_at_start, model_bytes
 from stretto.autotune.pace import WAITS, Pace, PaceMeter
+from stretto.autotune.progress_model import local_steps
 from stretto.core.linux import free_memory
 from stretto.core.logging import logger
 from stretto.errors import UsageError
 from stretto.monitoring.metrics import ClusterMetrics
 from stretto.training.position import Position
 from stretto.training.state import TrainingState
+from stretto.training.step import Step
 
 FIRST_PAUSE: Final = 1.0
 """Seconds until the first review."""
@@ -28,10 +30,14 @@ _SWITCH_COPIES: Final = 2
 
 
 class LadderReviews:
-    """Implements :class:`stretto.agent.switching.auto_strategy.Reviews`."""
+    """Implements :class:`stretto.agent.switching.auto_strategy.Reviews`. This agent has so many ``processes``."""
 
-    def __init__(self, auto: Auto, position: Position, state: TrainingState, peers: Connected) -> None:
+    def __init__(
+        self, auto: Auto, position: Position, state: TrainingState, peers: Connected, step: Step, processes: int
+    ) -> None:
         self._auto, self._position, self._state, self._peers = auto, position, state, peers
+        self._step, self._processes = step, processes
+        self._free_at_start = self._free_memory()
         self._tuner = LadderTuner(auto.policy, balance=auto.balance)
         self._meter = PaceMeter(auto.policy.waiting, FIRST_PAUSE, 0.0)
         self._models: Sequence[nn.Module] = ()
@@ -43,8 +49,36 @@ class LadderReviews:
         rungs = self._rungs()
         if not rungs:
             raise UsageError(f"{self._auto}: none of these can be used here: {', '.join(self._auto.strategies)}")
-        nbytes = model_bytes(shapes_of(*models)[0])
-        return self._tuner.choose_first(rungs, self._state.network, self._gather_free_memory, nbytes)
+        self._count_backward_passes()
+        return self._tuner.choose_first(rungs, self._state.network, lambda: self._least_free() or 0.0, self._nbytes)
+
+    def after_resume(self) -> str:
+        """Return another rung if that of the checkpoint does not fit: the hosts may be smaller than before."""
+        rungs, free = self._rungs(), self._least_free()
+        current = Rung.of(self._state.switch_request.strategy, *shapes_of(*self._models), self._position.size)
+        if free is None or not rungs or fits_at_start(current, rungs, free, self._nbytes):
+            return ""
+        chosen = self._tuner.choose_first(rungs, self._state.network, lambda: free, self._nbytes)
+        if self._position.rank == 0:
+            logger.warning(
+                f"auto: too little memory is free for the checkpoint's {current.strategy}, which holds "
+                f"{current.memory / 1e6:,.0f} MB; changing to {chosen}"
+            )
+        return chosen
+
+    def _count_backward_passes(self) -> None:
+        """Count the passes that reach the largest parameter. With local steps, no exchange would show them."""
+        trained = [p for model in self._models for p in model.parameters() if p.requires_grad and p.is_leaf]
+        if trained:
+            max(trained, key=Tensor.numel).register_post_accumulate_grad_hook(self._on_gradient)
+
+    def _on_gradient(self, _: Tensor) -> None:
+        if not self._step.is_accumulating:
+            self._meter.on_backward()
+
+    @property
+    def _nbytes(self) -> int:
+        return model_bytes(shapes_of(*self._models)[0])
 
     def _rungs(self) -> list[Rung]:
         """Return the strategies that can be used, for the parameters that train now. Their forecasts are cached."""
@@ -55,13 +89,14 @@ class LadderReviews:
         return rungs
 
     def _free_memory(self) -> float:
-        """Return this agent's part of the free memory of its host."""
+        """Return this process's part of the free memory of its host."""
         hosts = self._position.world.hosts
-        return free_memory() / hosts.count(hosts[self._position.rank])
+        return free_memory() / (hosts.count(hosts[self._position.rank]) * self._processes)
 
-    def _gather_free_memory(self) -> float:
-        rows = self._peers.gather_numbers([self._free_memory()], "prepare()")
-        return min(free for (free,) in rows) if rows is not None else 0.0
+    def _least_free(self) -> float | None:
+        """Return the least memory that was free for any agent in ``prepare()``; None if agents joined or left."""
+        rows = self._peers.gather_numbers([self._free_at_start], "the choice of the first strategy")
+        return min(free for (free,) in rows) if rows is not None else None
 
     def on_step(self) -> None:
         self._meter.on_step(time.monotonic(), self._peers.strategy_seconds, self._position.batches_drawn or 0)
@@ -70,12 +105,15 @@ class LadderReviews:
         return self._meter.is_review_due
 
     def own_numbers(self) -> list[float]:
-        room = self._free_memory() - _SWITCH_COPIES * model_bytes(shapes_of(*self._models)[0])
-        work, batches, free, waits = self._meter.pace(self._peers.strategy_seconds, room)
-        return [work, batches, free, *waits, *[0.0] * (WAITS - len(waits))]
+        room = self._free_memory() - _SWITCH_COPIES * self._nbytes
+        work, batches, free, waits, passes = self._meter.pace(self._peers.strategy_seconds, room)
+        return [work, batches, free, passes, *waits, *[0.0] * (WAITS - len(waits))]
 
     def decide(self, metrics: ClusterMetrics, numbers: Sequence[Sequence[float]], seconds: float) -> Decision:
-        paces = [Pace(work, batches, free, tuple(filter(None, waits))) for work, batches, free, *waits in numbers]
+        paces = [
+            Pace(work, batches, free, tuple(filter(None, waits)), passes)
+            for work, batches, free, passes, *waits in numbers
+        ]
         current = Rung.of(metrics.strategy, *shapes_of(*self._models), self._position.size)
         rungs = self._rungs()
         decision = self._tuner.decide(metrics, paces, rungs, current)
@@ -88,7 +126,7 @@ class LadderReviews:
             self._has_warned = True
             remedy = "free some memory" if len(rungs) > 1 else "give one call of prepare() all models"
             logger.warning(f"auto: {decision.why}; {remedy}")
-        self._meter = PaceMeter(self._auto.policy.waiting, decision.pause, seconds)
+        self._meter = PaceMeter(self._auto.policy.allowed(local_steps(decision.strategy)), decision.pause, seconds)
         return decision
 
     def state(self) -> Any:
