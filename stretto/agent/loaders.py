@@ -207,7 +207,7 @@ class Loaders:
             return []
         self._looks += 1
         seed = derive_seed(shard.loader_options.seed, self._position.rank, self._looks) % (1 << 31)
-        return list(islice(Shard(shard.loader_options, seed=seed), 1))
+        return list(islice(shard.around_reading(iter(Shard(shard.loader_options, seed=seed))), 1))
 
     def _on_batch_drawn(self, shard: Shard | LeasedShard, share: float) -> None:
         self._step.on_batch_drawn(shard, share)

@@ -46,9 +46,13 @@ class JointStep:
             self._last_together = self.shards
         self._batches.clear()
 
-    def add(self, shard: Shard, share: float) -> float:
-        """Adds the batch that ``shard`` has just handed out, and returns the weight of the step."""
-        self._batches.append(_Batch(shard, share, None))
+    def add(self, shard: Shard, share: float, *, leads: bool) -> float:
+        """Adds the batch that ``shard`` has just handed out, and returns the weight of the step.
+
+        Args:
+            leads: The shard counts as the first loader, even if the script has drawn from another one before.
+        """
+        self._batches.insert(0 if leads else len(self._batches), _Batch(shard, share, None))
         if len(self._batches) > 1:
             self._batches = [batch._replace(shares=batch.shard.latest_shares) for batch in self._batches]
         return self._leader.share

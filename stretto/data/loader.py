@@ -74,11 +74,13 @@ class ShardedLoader:
         return self.transform(self._batches())
 
     def _batches(self) -> Iterator[Any]:
-        if torch.is_grad_enabled():
+        if not torch.is_grad_enabled():
+            yield from self._evaluation_batches()
+        elif looked_at := self.shard.look_aside():
+            yield from looked_at
+        else:
             with closing(self._training_batches()) as batches:
                 yield from self.around_training(batches)
-        else:
-            yield from self._evaluation_batches()
 
     def _training_batches(self) -> Generator[Any, None, None]:
         if self._handle.loader not in (None, self) or not self.shard.has_length_of(self._options):

@@ -42,7 +42,7 @@ class ShardTracker:
         self._last_drawn: AnyShard | None = None
         self._unused: set[int] = set()
         self._trained_alone: set[int] = set()
-        """Ids of other shards from which a batch was drawn when the one before was trained."""
+        """Ids of other shards that have trained a batch in a step of their own."""
         self._used_in_between: set[int] = set()
         """Ids of other shards that trained a batch since the last one of the training shard."""
         self._earlier_totals = (0, 0)
@@ -128,20 +128,28 @@ class ShardTracker:
         self._last_drawn = shard if self._last_drawn is before else self._last_drawn
         self._unused |= {id(shard)} if id(before) in self._unused else set()
 
-    def continues_step(self, shard: AnyShard, *, end: bool) -> bool:
+    def continues_step(self, shard: AnyShard) -> bool:
         """Whether the next batch of ``shard`` is trained together with the latest one, as with ``zip(loader, other)``.
 
         That is so if the latest one comes from another shard, and was not used yet. But if the script also trains
         batches of ``shard`` alone, it has skipped the latest one.
-
-        Args:
-            end: ``shard`` has no next batch in this pass.
         """
         if shard is self._training or self._training is None:
             return False
-        if self._last_drawn is None and not end:
-            self._trained_alone.add(id(shard))
         return self._last_drawn not in (None, shard) and id(shard) not in self._trained_alone
+
+    def _joins_step(self, shard: AnyShard) -> bool:
+        """Whether the batch that ``shard`` has just handed out is weighted together with the latest one.
+
+        Unlike in :meth:`continues_step`, the training shard may come second, as in ``zip(other, loader)`` after epochs
+        over ``loader`` alone. The loop over the other shard is then in progress, which it is not after a look.
+        """
+        other = self._last_drawn
+        if other is None or shard in self.joint_step.shards:
+            return False
+        if shard is self._training:
+            return other is not shard and other.in_progress and id(other) not in self._trained_alone
+        return self.continues_step(shard)
 
     def is_unused(self, shard: AnyShard) -> bool:
         """Whether the script has trained nothing since it drew the latest batch of this shard."""
@@ -165,9 +173,9 @@ class ShardTracker:
 
     def on_batch_drawn(self, shard: AnyShard, share: float) -> float:
         """Is called when a shard has handed out a batch with this weight. Returns the weight of the step."""
-        if shard in self.joint_step.shards or not self.continues_step(shard, end=True):
+        if not self._joins_step(shard):
             self.joint_step.begin()
-        weight = self.joint_step.add(shard, share) if isinstance(shard, Shard) else share
+        weight = self.joint_step.add(shard, share, leads=shard is self._training) if isinstance(shard, Shard) else share
         self._last_drawn, self.repeats_samples = shard, not (weight if shard.lockstep else shard.batch_samples)
         self._unused.add(id(shard))
         if self._training is None:
@@ -205,6 +213,8 @@ class ShardTracker:
         self._before_first_batch = None
         if shard is None or self._training is None or shard is self._training:
             return
+        if self.joint_step.shards == [shard]:
+            self._trained_alone.add(id(shard))
         if not self._training.in_progress:
             self.set_training_shard(shard, shard.batches_in_pass)
         elif id(shard) in self._used_in_between:
@@ -222,6 +232,7 @@ class ShardTracker:
             earlier_samples + samples - new_samples,
         )
         self._training, self._future_training = shard, None
+        self._trained_alone.discard(id(shard))
         self._used_in_between.clear()
 
     def state_dict(self) -> dict[str, Any]:

@@ -195,8 +195,8 @@ class Position:
         if epoch is not None:
             self._epochs.on_pass_begun(shard, epoch)
 
-    def on_batch_requested(self, shard: AnyShard, *, end: bool) -> bool:
-        """The script asks a shard for its next batch. ``end``: the shard has none.
+    def on_batch_requested(self, shard: AnyShard) -> bool:
+        """The script asks a shard for its next batch, of which there may be none.
 
         Returns:
             Whether a new step begins. It does not if the batch is trained together with the last one, as with ``zip``.
@@ -205,7 +205,7 @@ class Position:
         warnings += [ENDED_EARLY.format(number=index + 1) for index in self._data.find_ended_early()]
         for warning in warnings if self._rank == 0 and not self.is_waiting else ():
             logger.warning(warning)
-        return not (shard.lockstep and self._data.continues_step(shard, end=end))
+        return not (shard.lockstep and self._data.continues_step(shard))
 
     def on_first_look_over(self) -> None:
         """The script has only looked at its first batch, and begins to train with another loader."""

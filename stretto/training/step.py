@@ -193,7 +193,7 @@ class Step:
     def before_batch(self, shard: AnyShard, loader: int, *, end: bool) -> None:
         """The script asks for the next batch of the loader with this index. ``end``: there is none."""
         self.skipped_epochs.end()
-        if self._position.on_batch_requested(shard, end=end):
+        if self._position.on_batch_requested(shard):
             synchronizer = self._state.synchronizer
             is_step_due = not (self._exchanges_count_steps or self._has_accumulated)
             self._position.on_batch_finished(self._run_steps_per_batch, is_step_due=is_step_due)

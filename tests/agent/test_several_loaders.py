@@ -205,3 +205,64 @@ def train_after_a_look(agent: Agent, strategy: str, looking: list[int]) -> Any:
 def test_a_look_at_the_second_loader_changes_nothing(strategy: str) -> None:
     plain, *others = (agents(2, train_after_a_look, strategy, looking) for looking in ([], [0], [0, 1]))
     assert others == [plain, plain]
+
+
+def train_and_look(agent: Agent, strategy: str, when: str, which: int, looking: list[int]) -> Any:
+    torch.manual_seed(0)
+    # (As with a DataLoader, a loader that is not in use changes the random numbers when it begins.)
+    net = nn.Sequential(nn.Dropout() if which < 2 else nn.Identity(), nn.Linear(4, 1))
+    net, optimizer = agent.prepare(net, torch.optim.SGD(net.parameters(), lr=0.1), strategy=strategy)
+    first, second, _ = loaders = [agent.shard(torch.randn(size, 4), 4) for size in (22, 19, 9)]
+
+    def look(now):
+        if now == when and agent.rank in looking:
+            next(iter(loaders[which]))
+
+    for _ in range(2):
+        for x, u in zip(first, second, strict=True):
+            look("before backward")
+            (net(x).square().mean() + second.loss_weight * net(u).square().mean()).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            look("after a step")
+        look("after an epoch")
+    agent.synchronize()
+    return agent.digest(), agent.steps, first.ledger.checksum
+
+
+@pytest.mark.sampled(3)
+@pytest.mark.parametrize("strategy", ["allreduce", "diloco(2)"])
+@pytest.mark.parametrize("which", [0, 1, 2])
+@pytest.mark.parametrize("when", ["before backward", "after a step", "after an epoch"])
+def test_a_look_during_the_training_changes_nothing(strategy: str, when: str, which: int) -> None:
+    plain, *others = (agents(2, train_and_look, strategy, when, which, looking) for looking in ([], [0], [0, 1]))
+    assert others == [plain, plain]
+
+
+def count_in_phases(agent: Agent, strategy: str, phases: list[list[int]]) -> Any:
+    """Each phase trains the loaders with these indices together. Return the error of each weight, and the steps."""
+    sizes = (22, 19)
+    net = nn.ParameterList([torch.zeros(size) for size in sizes])
+    net, optimizer = agent.prepare(net, torch.optim.SGD(net.parameters(), lr=1.0), strategy=strategy)
+    loaders, seen = [agent.shard(torch.arange(size), 4) for size in sizes], []
+    for phase in phases:
+        for batches in zip(*(loaders[i] for i in phase), strict=True):
+            seen.append(dict(zip(phase, batches, strict=True)))
+            optimizer.zero_grad()
+            sum(-net[i][rows].mean() * loaders[i].loss_weight for i, rows in seen[-1].items()).backward()
+            optimizer.step()
+    agent.synchronize()
+    expected = [torch.zeros(size) for size in sizes]
+    for step in zip(*agent.gather(seen), strict=True):
+        for i in step[0]:
+            rows = torch.cat([part[i] for part in step])
+            expected[i][rows] += 1 / len(rows)
+    return (torch.cat(list(net)) - torch.cat(expected)).abs().max().item(), agent.steps
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("strategy", ["allreduce", "local_sgd(1)"])
+@pytest.mark.parametrize("phases", [[[1], [0, 1]], [[0], [1], [0], [0, 1]], [[0, 1], [1], [1, 0], [0, 1], [0]]])
+def test_loaders_can_be_trained_alone_in_some_epochs_and_together_in_others(strategy, phases, capfd) -> None:
+    assert agents(2, count_in_phases, strategy, phases) == [[approx(0, abs=1e-6), 3 * len(phases)]] * 2
+    assert "loader" not in capfd.readouterr().err
