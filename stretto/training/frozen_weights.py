@@ -40,6 +40,8 @@ class FrozenWeights:
 
 
 def checksum(x: Tensor) -> int:
-    """Return the sum of the bits of all elements."""
+    """Return a sum of the bits of all elements. It reads them once, so it costs less than a forward pass."""
     real = torch.view_as_real(x) if x.is_complex() else x.detach()
-    return int(real.view(_INTEGER_DTYPES[real.dtype.itemsize]).sum())
+    bits = real.view(_INTEGER_DTYPES[real.dtype.itemsize])
+    rows = bits.sum(-1, dtype=bits.dtype) if bits.ndim > 1 else bits  # (a wider dtype would copy the tensor)
+    return int(rows.sum())
