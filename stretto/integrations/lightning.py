@@ -15,6 +15,7 @@ from lightning.fabric.plugins.environments import ClusterEnvironment
 from lightning.fabric.utilities import move_data_to_device
 from lightning.fabric.utilities.rank_zero import rank_zero_only
 from lightning.pytorch import Callback, Trainer
+from lightning.pytorch.overrides import distributed
 from lightning.pytorch.strategies import ParallelStrategy, SingleDeviceStrategy
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
@@ -45,6 +46,7 @@ check_framework(
             process_dataloader reduce reduce_boolean_decision root_device save_checkpoint setup _layer_sync""",
         Callback: "on_train_batch_end on_train_epoch_end on_train_start on_validation_epoch_end",
         Trainer: "_accelerator_connector _logger_connector",
+        "lightning.pytorch.overrides.distributed:_IndexBatchSamplerWrapper": "seen_batch_indices",
         "lightning.pytorch.trainer.connectors.accelerator_connector:_AcceleratorConnector": "use_distributed_sampler",
         "lightning.pytorch.loops.fetchers:_DataFetcher": "done fetched length",
         "lightning.pytorch.loops:_EvaluationLoop": "_combined_loader",
@@ -346,17 +348,22 @@ class EvaluationData:
 
     All agents get the same number of batches, so they can exchange values in each, except of an iterable dataset.
     ``agent.shard()`` would count these loaders among those that train.
+
+    Attributes:
+        batch_sampler: where Lightning finds the ``batch_indices`` for a ``BasePredictionWriter``.
     """
 
     def __init__(self, agent: Agent, loader: DataLoader[Any]) -> None:
         self._agent, self._loader = agent, loader
+        self.batch_sampler = distributed._IndexBatchSamplerWrapper(loader.batch_sampler) if self._has_order else None
 
     def __len__(self) -> int:
         return len(self._own_batches() if self._has_order else self._shard())
 
     def __iter__(self) -> Iterator[Any]:
-        if self._has_order:
-            return iter(read_batches(self._loader, self._own_batches()))
+        if self.batch_sampler is not None:
+            self.batch_sampler.seen_batch_indices = batches = self._own_batches()
+            return iter(read_batches(self._loader, batches))
         shares: list[float] = []
         return (batch for batch in self._shard(shares.append) if shares[-1])
 

@@ -207,3 +207,32 @@ def train_contrastively(folder: Path, agent: Agent | None = None) -> list[float]
 def test_sync_batchnorm_and_gathered_gradients_train_as_in_one_process(tmp_path: Path) -> None:
     alone = train_contrastively(tmp_path)
     assert agents(2, lambda agent: train_contrastively(tmp_path, agent)) == [pytest.approx(alone, rel=1e-4)] * 2
+
+
+def predict(agent: Agent, samples: int, gathers: bool) -> Any:
+    """Each sample is its own prediction. Return the predictions, and the indices that a writer is told."""
+    import lightning
+    from lightning.pytorch.callbacks import BasePredictionWriter
+
+    from stretto.integrations.lightning import StrettoStrategy
+
+    class Identity(lightning.LightningModule):
+        def predict_step(self, batch):
+            return torch.cat(self.trainer.strategy.agent.gather(batch)) if gathers else batch
+
+    class Writer(BasePredictionWriter):
+        def write_on_epoch_end(self, trainer, module, predictions, batch_indices):
+            self.indices = [index for batch in batch_indices[0] for index in batch]
+
+    writer, strategy = Writer("epoch"), StrettoStrategy("allreduce", agent)
+    trainer = lightning.Trainer(
+        strategy=strategy, callbacks=[writer], accelerator="cpu", devices=1, logger=False, enable_progress_bar=False
+    )
+    found = trainer.predict(Identity(), torch.utils.data.DataLoader(range(samples), 2))
+    return torch.cat(found).tolist(), writer.indices
+
+
+def test_predictions_can_be_put_into_the_order_of_the_dataset() -> None:
+    (first, first_indices), (second, second_indices) = agents(2, predict, 11, False)
+    assert (first, second) == (first_indices, second_indices) and sorted(first + second) == list(range(11))
+    assert [found for found, _ in agents(2, predict, 9, True)] == [list(range(9))] * 2
