@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, Final
 
 from stretto.core.logging import logger
 from stretto.core.round import IN_EXTRA_BATCH
@@ -12,6 +12,9 @@ from stretto.data.evaluation import EvaluationBatch, evaluation_batches
 from stretto.data.shard_tracker import AnyShard
 from stretto.training.position import Position
 from stretto.training.state import TrainingState
+
+_BATCHES_FOR_TRAINING: Final = 2
+"""An evaluation seems to be a training if an optimizer step follows each of so many batches in a row."""
 
 
 class Evaluations:
@@ -24,23 +27,37 @@ class Evaluations:
         self._whole_loops: set[object] = set()
         self._members: set[int] = set()
         self._began_at = -1
-        self._has_told_of_order = self._has_told_of_gradients = False
+        self._has_told_of_order = self._has_told_of_gradients = self._has_told_of_training = False
         self._latest_pass: tuple[AnyShard, int] | None = None
         """The shard of the latest loop with gradients, and the optimizer steps before it."""
 
     def iterate(self, options: LoaderOptions, epochs: int, *, whole: bool) -> Iterator[Any]:
         """Yield this agent's batches, or those of the ``whole`` dataset."""
-        position, loop = self._position, object()
+        position, loop, trained = self._position, object(), 0
         rank, size = (0, 1) if whole else (position.rank, position.size)
         self._members, self._began_at = set() if whole else set(position.members), position.optimizer_steps
         if whole:
             self._whole_loops.add(loop)
         try:
             for self._batches[loop], batch in evaluation_batches(options, epochs, rank, size, for_training=whole):
+                steps_before = position.optimizer_steps
                 yield batch
+                was_trained = 0 < position.optimizer_steps - steps_before <= len(self._state.optimizers)
+                trained = trained + 1 if was_trained else 0
+                if trained == _BATCHES_FOR_TRAINING:
+                    self._tell_of_training()
         finally:
             self._batches.pop(loop, None)
             self._whole_loops.discard(loop)
+
+    def _tell_of_training(self) -> None:
+        if not self._has_told_of_training and self._position.rank == 0:
+            self._has_told_of_training = True
+            logger.warning(
+                "a loop over agent.shard() began under torch.no_grad(), so it is an evaluation, but an optimizer step "
+                "follows each of its batches. If they are trained, draw them outside of torch.no_grad(): otherwise "
+                "they are not shuffled, weighted, or resumed"
+            )
 
     @property
     def has_whole_dataset(self) -> bool:

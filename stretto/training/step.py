@@ -390,6 +390,7 @@ class Step:
     ) -> Closure | None:
         """An optimizer is about to make a step. Returns the closure that it is to call in place of ``closure``."""
         if closure is None:
+            self.skipped_batches.before_optimizer_step()
             self._exchange_own_gradients(prepared, optimizer)
         else:
             closure = with_first_evaluation(optimizer, self._with_mean_loss(prepared, closure))

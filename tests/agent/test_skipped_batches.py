@@ -258,3 +258,47 @@ def pretend_replica_group(agent: Agent) -> None:
 def test_agents_of_several_processes_cannot_skip_a_batch() -> None:
     ends = agents(2, pretend_replica_group, keep_errors=True)
     assert any(isinstance(end, UsageError) and "must train every batch" in str(end) for end in ends), ends
+
+
+def prefetched(loader):
+    batches = iter(loader)
+    ahead = next(batches, None)
+    while ahead is not None:
+        batch, ahead = ahead, next(batches, None)
+        yield batch
+
+
+def without_first(loader):
+    return (batch for number, batch in enumerate(loader) if number)
+
+
+def drawn_without_gradients(loader):
+    batches = iter(loader)
+    while (batch := torch.no_grad()(next)(batches, None)) is not None:
+        yield batch
+
+
+def train_wrapped(agent: Agent, strategy: str, wrap: Any) -> None:
+    net = nn.Linear(1, 1)
+    net, optimizer = agent.prepare(net, torch.optim.SGD(net.parameters(), lr=0.01), strategy=strategy)
+    loader = agent.shard(torch.ones(16, 1), 2)
+    for _ in range(2):
+        for x in wrap(loader):
+            net(x).mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        with torch.no_grad():
+            list(loader)
+
+
+@pytest.mark.network
+@pytest.mark.sampled(4)
+@pytest.mark.parametrize("strategy", ["allreduce", "diloco(2)"])
+@pytest.mark.parametrize(
+    ("wrap", "warnings"),
+    [(prefetched, [1, 0]), (list, [1, 0]), (drawn_without_gradients, [0, 1]), (without_first, [0, 0]), (iter, [0, 0])],
+)
+def test_batches_that_are_drawn_ahead_or_without_gradients_get_one_warning(strategy, wrap, warnings, capfd) -> None:
+    agents(2, train_wrapped, strategy, wrap)
+    said = capfd.readouterr().err
+    assert [said.count("draw batches ahead"), said.count("began under torch.no_grad()")] == warnings

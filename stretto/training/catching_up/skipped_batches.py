@@ -23,7 +23,9 @@ import torch
 
 from stretto.checkpoint import packing
 from stretto.checkpoint.state_dict import load_local_state_dict
+from stretto.core.logging import logger
 from stretto.data import Ledger
+from stretto.data.shard_tracker import AnyShard
 from stretto.errors import UsageError
 from stretto.training.buckets.exchanged_models import unfrozen
 from stretto.training.peers import MAX_BYTES, Peers
@@ -52,7 +54,9 @@ class SkippedBatches:
         self._batches_since_exchange = 0
         self._batches_per_exchange, self._exchanged_indices = 1, [0]
         """How many batches lie between two exchanges, and the indices of the ``prepare()`` calls exchanged then."""
-        self._has_accumulated = self._missed_step = False
+        self._has_accumulated = self._missed_step = self._has_told_of_drawing_ahead = False
+        self._skipped_first: tuple[AnyShard, int] | None = None
+        """The latest pass whose first batch was skipped: its shard, and the epochs at its end."""
 
     @property
     def has_unreported(self) -> bool:
@@ -136,7 +140,24 @@ class SkippedBatches:
     def _count_batch(self) -> None:
         """Add the samples of the batch to those that are to be reported."""
         shard = self._position.data.training_shard
-        self._samples += shard.batch_samples if shard is not None else 0
+        if shard is not None:
+            self._samples += shard.batch_samples
+            if shard.batches_in_pass == 1:
+                self._skipped_first = shard, shard.epochs_after_pass
+
+    def before_optimizer_step(self) -> None:
+        """Warn if the script has only seemed to skip the first batch of a pass, and trains a batch after its end."""
+        if self._skipped_first is None or self._has_told_of_drawing_ahead or self._position.rank:
+            return
+        shard, epochs = self._skipped_first
+        has_ended = epochs == shard.epochs_after_pass and shard.is_last_batch and not shard.in_progress
+        if has_ended and self.has_seen_backward and shard is self._position.data.training_shard:
+            self._has_told_of_drawing_ahead = True
+            logger.warning(
+                "the script seems to draw batches ahead, as a prefetcher or list(loader) does. Gradients then get the "
+                "weight of another batch, and the proof and checkpoints count the wrong samples. Train each batch "
+                "before drawing the next; to load ahead, give agent.shard() num_workers and pin_memory"
+            )
 
     def _check_batch(self, exchanged: Sequence[int]) -> None:
         """Check the last batch, and join the exchange of the others if it was skipped."""
