@@ -19,6 +19,7 @@ from stretto import workloads
 from stretto.codecs import Identity
 from stretto.core import Codec, Strategy, TensorInfo
 from stretto.errors import DataError
+from stretto.strategies.adaptive_outer import update_for
 from stretto.workloads import shakespeare
 from stretto.workloads.base import Split
 from stretto.workloads.models import Block
@@ -69,7 +70,7 @@ def train(task: Task, strategy: Strategy, agents: int, seed: int, data: Path | N
         if is_local and (strategy.schedule.due(step - 1) or step == task.steps):
             change = average([shared - parameters_to_vector(parameters).detach() for parameters in trained])
             if strategy.schedule.due(step - 1):
-                change, outer_state = strategy.outer.update(change, outer_state)
+                change, outer_state = update_for(agents, strategy.outer, change, outer_state)
             shared = shared - change
             _assign(trained, shared)
     with torch.no_grad():

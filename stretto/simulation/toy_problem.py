@@ -19,6 +19,7 @@ from stretto.data import Ranges
 from stretto.parameter_server.options import ServerOptions
 from stretto.simulation.checks import InvariantError
 from stretto.simulation.server_history import History
+from stretto.strategies.adaptive_outer import update_for
 from stretto.strategies.weight_updates import Replace
 
 RATE = 0.1
@@ -236,7 +237,7 @@ class TrainingRecord:
             mean = torch.stack(drifts).mean(0) if drifts else torch.zeros_like(weights)
             move = mean
             if step.scheduled:
-                move, outer = strategy.outer.update(mean, outer)
+                move, outer = update_for(len(drifts), strategy.outer, mean, outer)
             weights = weights - move
         return weights
 

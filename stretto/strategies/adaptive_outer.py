@@ -10,12 +10,14 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from stretto.core import CodecState
+from stretto.core import CodecState, OuterOptimizer
 from stretto.core.registry import register
 
 _MOMENTUM: Final = 0.9
 _GAIN: Final = 0.35
-"""The largest part of the velocity that is added to the mean."""
+"""The largest part of the velocity that is added to the mean of two agents."""
+_MAX_SCALE: Final = 2.0
+"""More agents add up to so many times as much. With 16 agents a higher limit gained little."""
 _AGREED: Final = 0.4
 """At this running mean of the cosine between the mean and the velocity, or above, nothing is added."""
 _SMOOTHING: Final = 0.25
@@ -35,8 +37,9 @@ class Adaptive:
 
     Where noise dominates, averaging makes the steps of an optimizer like Adam shorter than those of all-reduce, and
     momentum makes up for that. Elsewhere it overshoots. Each bucket has a velocity ``v ← 0.9 trust v + mean``, and its
-    step is ``mean + 0.35 trust need v``. The added part is never longer than the mean.
+    step is ``mean + 0.35 scale trust need v``. The added part is never longer than ``scale`` times the mean.
 
+    * ``scale`` is ``sqrt(agents / 2)``, from 1 to 2, because the mean of n agents' noise shrinks with ``sqrt(n)``.
     * ``need`` falls to 0 as the running mean of the cosine between ``mean`` and ``v`` rises to 0.4. So where successive
       pseudo-gradients agree, as early in a training and in reinforcement learning, the step is that of ``local_sgd``.
     * ``trust`` is ``1 - 1 / t`` at exchange t, so the large first changes fade quickly. A negative cosine means that
@@ -57,7 +60,8 @@ class Adaptive:
     def init(self, like: Tensor) -> CodecState:
         return None
 
-    def update(self, mean: Tensor, state: CodecState, part: float = 1.0) -> tuple[Tensor, CodecState]:
+    def update(self, mean: Tensor, state: CodecState, part: float = 1.0, agents: int = 2) -> tuple[Tensor, CodecState]:
+        """Return the step and the new state. ``mean`` is that of so many ``agents``."""
         if part != 1:
             mean = mean * part
         if state is None:
@@ -70,7 +74,8 @@ class Adaptive:
         # (no add_(alpha=): only some processors round its product, and all agents must get the same bits)
         velocity = (state["velocity"] * (_MOMENTUM * trust)).add_(mean)
         now = _sample(velocity)
-        gain = need * min(_GAIN * trust, math.sqrt(_ratio(_dot(new, new), _dot(now, now))))
+        scale = min(_MAX_SCALE, math.sqrt(max(1.0, agents / 2)))
+        gain = scale * need * min(_GAIN * trust, math.sqrt(_ratio(_dot(new, new), _dot(now, now))))
         return (velocity * gain).add_(mean), {"exchanges": exchanges, "agreement": agreement, "velocity": velocity}
 
     def momentum_of(self, state: CodecState) -> Tensor | None:
@@ -78,6 +83,11 @@ class Adaptive:
 
     def state_from_momentum(self, velocity: Tensor) -> CodecState:
         return {"exchanges": _EXCHANGES_OF_HANDOVER, "agreement": None, "velocity": velocity.clone()}
+
+
+def update_for(agents: int, outer: OuterOptimizer, mean: Tensor, state: CodecState) -> tuple[Tensor, CodecState]:
+    """Return ``outer.update()`` for the mean of so many agents. Only :class:`Adaptive` takes their number."""
+    return outer.update(mean, state, agents=agents) if type(outer) is Adaptive else outer.update(mean, state)
 
 
 def _sample(x: Tensor) -> NDArray[np.float64]:

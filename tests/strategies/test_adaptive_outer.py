@@ -29,10 +29,10 @@ from stretto.strategies.adaptive_outer import Adaptive
 NOISE = torch.randn(40, 50_000, generator=torch.Generator().manual_seed(0))
 
 
-def steps(means: Iterable[Tensor]) -> Tensor:
+def steps(means: Iterable[Tensor], agents: int = 2) -> Tensor:
     state, found = None, []
     for mean in means:
-        step, state = Adaptive().update(mean, state)
+        step, state = Adaptive().update(mean, state, agents=agents)
         found.append(step)
     return torch.stack(found)
 
@@ -45,6 +45,12 @@ def test_pseudo_gradients_that_agree_or_alternate_are_applied_as_they_are(sign: 
 
 def test_a_weak_direction_under_noise_is_followed_faster() -> None:
     assert 2.5 < steps(0.1 + NOISE)[-10:].mean() / 0.1 < 4.5
+
+
+def test_more_agents_add_more_momentum_up_to_twice_as_much() -> None:
+    one, two, eight, many = (steps(NOISE[:6], agents) - NOISE[:6] for agents in (1, 2, 8, 100))
+    assert two.any() and torch.equal(one, two) and torch.equal(eight, many)
+    torch.testing.assert_close(eight, 2 * two)
 
 
 def test_the_step_follows_a_falling_learning_rate_at_once() -> None:
@@ -90,6 +96,23 @@ def test_a_resumed_run_has_the_state_of_an_uninterrupted_one_on_all_agents(tmp_p
     assert resumed == whole == [whole[0]] * 2 and whole[0]["exchanges"] == 10
 
 
+def move(agent: Agent) -> list[float]:
+    """All agents have the same two pseudo-gradients, at a right angle. Returns the weights."""
+    net = torch.nn.Linear(2, 1, bias=False)
+    torch.nn.init.zeros_(net.weight)
+    net, optimizer = agent.prepare(net, torch.optim.SGD(net.parameters(), 1.0), strategy="diloco(1, outer=adaptive)")
+    for x in torch.eye(2):
+        net(x).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    return net.weight[0].tolist()
+
+
+@pytest.mark.network
+def test_the_outer_step_knows_the_number_of_agents() -> None:
+    assert agents(3, move) == [pytest.approx((-steps(torch.eye(2), 3).sum(0)).tolist())] * 3
+
+
 def train_and_die(agent: Agent, life: int, stop: str) -> dict[str, Any]:
     """Trains until the file ``stop`` exists. Agent 1 dies once, after five exchanges."""
     net = model()
@@ -113,13 +136,13 @@ def train_and_die(agent: Agent, life: int, stop: str) -> dict[str, Any]:
 @pytest.mark.network
 def test_an_agent_that_rejoins_gets_the_velocity_and_makes_the_same_outer_steps(tmp_path: Path) -> None:
     stop = tmp_path / "stop"
-    with running(2, train_and_die, str(stop), folder=tmp_path) as run:
-        wait_for_members(run, 0)
+    with running(3, train_and_die, str(stop), folder=tmp_path) as run:  # (two agents add less momentum than three)
+        wait_for_members(run, 0, 2)
         run.start(1).wait("healed")
-        wait_for_batches(run, 2, 8)
+        wait_for_batches(run, 3, 8)
         stop.touch()
-        stayed, killed, returned = run.results()
-    assert killed == KILLED and returned == stayed and stayed["exchanges"] >= 9
+        stayed, killed, other, returned = run.results()
+    assert killed == KILLED and returned == stayed == other and stayed["exchanges"] >= 9
 
 
 @pytest.mark.network

@@ -37,7 +37,7 @@ from stretto.core.devices import all_finite, copy_each, each_to_cpu, to_devices
 from stretto.core.round import RoundResult
 from stretto.core.torch_internals import tree_map
 from stretto.errors import Diverged, UsageError
-from stretto.strategies.adaptive_outer import Adaptive
+from stretto.strategies.adaptive_outer import Adaptive, update_for
 from stretto.strategies.outer_optimizers import rates_of
 from stretto.strategies.weight_updates import Interpolate, KeepLocalProgress, Replace, RestartFromShared
 from stretto.training.buckets.bucket import BUCKET_BYTES, BucketOptions, exchanged_parameters
@@ -100,6 +100,8 @@ class PseudoGradients:
             for index, bucket in enumerate(self.buckets)
         ]
         """For each bucket the state of the outer optimizer, or a list of states: :meth:`_has_states_by_piece`."""
+        self._contributors = 0
+        """The number of agents in the mean that is being applied."""
         self._hooks = [p.register_hook(self._weighted) for bucket in self.buckets for p in bucket.parameters]
 
     def close(self) -> None:
@@ -143,7 +145,7 @@ class PseudoGradients:
         Raises:
             Diverged: the mean is not finite.
         """
-        bucket = self.buckets[index]
+        bucket, self._contributors = self.buckets[index], len(result.contributors)
         buffers, _ = bucket.finish(result)
         for piece in self.transfers.pieces[index]:
             mean = bucket.mean_elements[piece.start : piece.stop]
@@ -169,6 +171,7 @@ class PseudoGradients:
         self, transfers: Sequence[Transfer], result: RoundResult, step: int, *, replace: bool, outer_step: bool
     ) -> None:
         """Do what :meth:`apply_mean` does."""
+        self._contributors = len(result.contributors)
         for transfer in transfers:
             buffers, _ = transfer.memory.finish(result)
             update = _REPLACE if replace else self._weight_update
@@ -204,6 +207,7 @@ class PseudoGradients:
         self._subtract(index, pseudo_gradient, weights)
         if result is not None:
             buffers, _ = bucket.finish(result)
+            self._contributors = len(result.contributors)
             (whole,) = self.transfers.pieces[index]
             self._step_shared(whole, bucket.mean_elements, step, outer_step=outer_step)
             self.model_buffers.copy_out(buffers)
@@ -373,7 +377,7 @@ class PseudoGradients:
             states, at = self._outer_states, index
             if self._has_states_by_piece(index):
                 states, at = states[index], self.transfers.pieces[index].index(piece)
-            mean, states[at] = self._outer_optimizer.update(mean, states[at])
+            mean, states[at] = update_for(self._contributors, self._outer_optimizer, mean, states[at])
         velocity = self._velocity(index)[piece.start : piece.stop] if momentum else None
         shared = piece.select(self._shared_weights[index])
         if not (finite and kernels.outer_step(mean, shared, copies, lr=lr, momentum=momentum, velocity=velocity)):
