@@ -20,7 +20,7 @@ from msgspec import structs
 from benchmarks import pages
 from benchmarks.finished_runs import FinishedRuns
 from benchmarks.headline import losses, page
-from benchmarks.headline.contenders import ALONE, AUTO, DDP, POWERSGD, POWERSGD_START, TORCHFT, Plan, Run, run
+from benchmarks.headline.contenders import AUTO, DDP, POWERSGD, POWERSGD_START, TORCHFT, Plan, Run, run
 from benchmarks.headline.tasks import AGENTS, INTERVAL, TASKS, Task
 from stretto.experiments.benchmarks.tables import machine
 from stretto.lab import Laboratory
@@ -41,7 +41,7 @@ def measure_losses(task: Task, data: Path | None, done: set[tuple[str, int, str]
 
 def measure_steps(task: Task, data: Path | None, done: set[tuple[str, int, str]]) -> Iterator[Run]:
     """Measures steps of these contenders on each network, after some steps that warm them up."""
-    for contender, warm_up in ((ALONE, 2), (DDP, 2), (POWERSGD, POWERSGD_START + 2), (TORCHFT, 2)):
+    for contender, warm_up in ((DDP, 2), (POWERSGD, POWERSGD_START + 2), (TORCHFT, 2)):
         if (contender, 0, [*page.RATES][-1]) in done:
             continue
         sends_all = contender in (DDP, TORCHFT)  # (then a step takes many seconds, nearly all of them on the wire)

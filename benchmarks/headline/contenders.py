@@ -21,13 +21,13 @@ from msgspec import Struct
 from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
-from torch.nn.utils import parameters_to_vector, vector_to_parameters
+from torch.nn.utils import parameters_to_vector
 
 from benchmarks.headline.tasks import AGENTS, Task, loss_of, outer_optimizer
 from stretto.experiments.benchmarks.processes import BenchmarkGroup, run_group
 from stretto.lab import Laboratory
 
-ALONE, DDP, POWERSGD, TORCHFT, AUTO = "alone", "DDP", "DDP with PowerSGD", "torchft's DiLoCo", "auto"
+DDP, POWERSGD, TORCHFT, AUTO = "DDP", "DDP with PowerSGD", "torchft's DiLoCo", "auto"
 POWERSGD_RANK, POWERSGD_START = 4, 2
 """PyTorch's PowerSGD sends whole gradients in its first steps, and these cannot be fewer than two."""
 _RUN: Final = "training"
@@ -44,6 +44,7 @@ class Run(Struct, frozen=True, kw_only=True, omit_defaults=True):
         interval: steps between two exchanges of torchft's DiLoCo.
         rate: of the network; empty if only the losses count.
         seconds: of each step of the first agent.
+        plain: seconds of steps without Stretto or an exchange, which were made at each test.
         losses: the test loss after some steps, by their number.
         strategies: the strategies of ``auto``, by the number of their first step.
         machine: on which it was measured.
@@ -54,6 +55,7 @@ class Run(Struct, frozen=True, kw_only=True, omit_defaults=True):
     interval: int = 0
     rate: str = ""
     seconds: list[float] = []
+    plain: list[float] = []
     losses: dict[int, float] = {}
     strategies: dict[int, str] = {}
     machine: str = ""
@@ -83,7 +85,7 @@ def run(plan: Plan, data: Path | None, lab: Laboratory) -> Run:
     with TemporaryDirectory(prefix="stretto-headline-") as folder:
 
         def work(group: BenchmarkGroup, _: dict[str, Any]) -> None:
-            tester = _Tester(group, copy.deepcopy(model), test, weights) if plan.tests else None
+            tester = _Tester(plan.task, group, copy.deepcopy(model), test, weights) if plan.tests else None
             optimizer = torch.optim.AdamW(model.parameters(), plan.task.lr, fused=True)
             with _joined(plan, group, model, optimizer, addresses, folder) as (wrapped, strategy):
                 group.report(_train(plan, group, wrapped, optimizer, batches, tester, strategy))
@@ -122,30 +124,50 @@ def _train(
             group.barrier()
             seconds[-1] += time.perf_counter() - waited
             losses[step] = tester.loss(model)
+            tester.time_plain_steps(batches[:, group.rank])
     rounded = [round(one, 4) for one in seconds]
     return Run(
         task=plan.task.name,
         contender=plan.contender,
         seconds=rounded,
+        plain=tester.plain if tester is not None else [],
         losses=losses,
         strategies=strategies,
     )
 
 
 class _Tester:
-    """Tests the mean of the agents' weights. It goes through shared memory, so the network is not used."""
+    """Tests the mean of the agents' weights. It goes through shared memory, so the network is not used.
 
-    def __init__(self, group: BenchmarkGroup, model: nn.Module, windows: Tensor, weights: Tensor) -> None:
-        self._group, self._model, self._weights = group, model, weights
+    Attributes:
+        plain: seconds of steps with the tester's own model, which Stretto does not know.
+    """
+
+    def __init__(self, task: Task, group: BenchmarkGroup, model: nn.Module, windows: Tensor, weights: Tensor) -> None:
+        self._task, self._group, self._model, self._weights = task, group, model, weights
+        self._optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+        self.plain: list[float] = []
         self._windows = windows.chunk(AGENTS)[group.rank]
 
     @torch.no_grad()
     def loss(self, model: nn.Module) -> float:
         self._weights[self._group.rank] = parameters_to_vector(model.parameters())
         self._group.barrier()
-        vector_to_parameters(self._weights.mean(0), self._model.parameters())
+        parameters = list(self._model.parameters())
+        for p, values in zip(parameters, self._weights.split([p.numel() for p in parameters], 1), strict=True):
+            p.copy_(values.mean(0).view_as(p))
         parts = self._group.gather([float(loss_of(self._model, self._windows))])
         return round(sum(loss for (loss,) in parts) / AGENTS, 4)
+
+    def time_plain_steps(self, batches: Tensor) -> None:
+        """The speed of the machine drifts by a tenth. So the steps to compare with are spread over the same run."""
+        self._task.train_step(1, self._model, self._optimizer, batches[0])  # (it warms up)
+        self._group.barrier()
+        begin, count = time.perf_counter(), self._task.plain_steps
+        for windows in batches[1 : 1 + count]:
+            self._task.train_step(1, self._model, self._optimizer, windows)
+        self._group.barrier()
+        self.plain.append(round((time.perf_counter() - begin) / count, 4))
 
 
 @contextmanager
@@ -170,8 +192,6 @@ def _joined(
     elif plan.contender == TORCHFT:
         with _torchft(group, model, optimizer, addresses):
             yield model, str
-    elif plan.contender == ALONE:
-        yield model, str
     else:
         dist.init_process_group("gloo", f"file://{folder}/store", _PATIENCE, AGENTS, group.rank)
         yield in_ddp(plan.contender, model), str

@@ -6,10 +6,10 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-from statistics import median
+from statistics import fmean, median
 from typing import Final, TypeAlias
 
-from benchmarks.headline.contenders import ALONE, AUTO, DDP, POWERSGD, POWERSGD_RANK, POWERSGD_START, TORCHFT, Run
+from benchmarks.headline.contenders import AUTO, DDP, POWERSGD, POWERSGD_RANK, POWERSGD_START, TORCHFT, Run
 from benchmarks.headline.tasks import CONTEXT, INTERVAL, Task
 from stretto.autotune.progress_model import local_steps
 from stretto.experiments.benchmarks.tables import Section
@@ -54,12 +54,15 @@ class Results:
 
     def step_seconds(self, contender: str, rate: str) -> float:
         """Returns the median step. Each measured step of torchft has an exchange."""
-        rates = RATES if contender == ALONE else [rate]
-        return median(seconds for one in rates for seconds in self.find(contender, one).seconds)
+        return median(self.find(contender, rate).seconds)
+
+    def plain_seconds(self, rate: str) -> float:
+        """Returns the mean step without an exchange, while ``auto`` ran on this network."""
+        return fmean(self.find(AUTO, rate).plain)
 
     def curves(self, rate: str) -> dict[str, Curve]:
         """Returns the loss over time of each contender."""
-        alone, ddp, powersgd = (self.step_seconds(one, rate) for one in (ALONE, DDP, POWERSGD))
+        alone, ddp, powersgd = self.plain_seconds(rate), self.step_seconds(DDP, rate), self.step_seconds(POWERSGD, rate)
         exchange = self.step_seconds(TORCHFT, rate) - alone
         diloco = self.find(TORCHFT, "", INTERVAL).losses
         start = POWERSGD_START * (ddp - powersgd)
@@ -73,14 +76,22 @@ class Results:
 
     def _auto(self, rate: str) -> Curve:
         """A test between two exchanges is charged with the exchange that would give the agents the tested weights."""
-        run, alone = self.find(AUTO, rate), self.step_seconds(ALONE, rate)
-        steps = range(1, len(run.seconds) + 1)
-        interval = {n: local_steps(run.strategies[max(first for first in run.strategies if first <= n)]) for n in steps}
-        exchanges = [run.seconds[n - 1] - alone for n in steps if interval[n] and n % interval[n] == 0]
-        return [
-            (sum(run.seconds[:n]) + (median(exchanges or [math.inf]) if interval[n] else 0), x)
-            for n, x in run.losses.items()
-        ]
+        seconds, losses = self.find(AUTO, rate).seconds, self.find(AUTO, rate).losses
+        intervals, exchange = self._intervals(rate), self.exchange_seconds(rate)
+        return [(sum(seconds[:n]) + (exchange if intervals[n - 1] else 0), loss) for n, loss in losses.items()]
+
+    def _intervals(self, rate: str) -> list[int]:
+        """Returns the interval of ``auto`` in each step."""
+        run = self.find(AUTO, rate)
+        firsts = (max(first for first in run.strategies if first <= n) for n in range(1, len(run.seconds) + 1))
+        return [local_steps(run.strategies[first]) for first in firsts]
+
+    def exchange_seconds(self, rate: str) -> float:
+        """Returns what an exchange of weights usually adds to a step of ``auto``. Only local steps count for it."""
+        seconds = self.find(AUTO, rate).seconds
+        local = [(x, interval) for x, interval in zip(seconds, self._intervals(rate), strict=True) if interval]
+        found = [x for n, (x, interval) in enumerate(local, 1) if n % interval == 0]
+        return median(found or [math.inf]) - median(seconds)
 
 
 def about(results: Sequence[Results]) -> str:
@@ -94,13 +105,15 @@ def about(results: Sequence[Results]) -> str:
         "measured. **All other times are computed**: the loss over steps is from one training in one process, "
         "and the seconds of a "
         "step are the median of a few steps on that network. The infinitely fast network has DDP's losses, and steps "
-        "without an exchange. No time includes the start of the processes, `prepare()`, or the tests. A test uses the "
-        "mean of the agents' weights, so contenders with local steps are charged with one more exchange.\n\n"
+        "without an exchange. Such steps are timed at each test of `auto`, with a copy of the model that Stretto does "
+        "not know; their mean also counts for torchft. No time includes the start of the processes, `prepare()`, or "
+        "the tests. A test uses the mean of the agents' weights, so contenders with local steps are charged with one "
+        "more exchange.\n\n"
         f"PowerSGD has rank {POWERSGD_RANK}, and sends whole gradients in its first {POWERSGD_START} steps, the fewest "
         "that PyTorch allows. torchft's DiLoCo has one fragment, float32, the outer optimizer of the paper, and an "
         f"interval of {INTERVAL} steps. Its steps are measured with torchft; its losses come from the same algorithm "
         "in one process. Neither was tuned, and PowerSGD has one bucket, so it does not overlap with backward.\n\n"
-        "The medians leave out slow steps, and the time of `auto` includes them. The last table shows its usual step."
+        "The medians leave out slow steps, and the time of `auto` includes them."
     )
 
 
@@ -112,9 +125,11 @@ def sections(results: Sequence[Results]) -> list[Section]:
         for rate, network in RATES.items():
             chosen = ", ".join(f"`{text}` from step {n}" for n, text in one.find(AUTO, rate).strategies.items())
             choices.append((one.task.name, network, chosen))
-            seconds = [f"{one.step_seconds(name, rate):.3f}" for name in (ALONE, DDP, POWERSGD, TORCHFT)]
-            steps.append((one.task.name, network, *seconds, f"{median(one.find(AUTO, rate).seconds):.3f}"))
-    step_headers = ("task", "network", "no exchange", DDP, POWERSGD, "torchft, with an exchange", "`auto`, usually")
+            medians = (one.step_seconds(name, rate) for name in (DDP, POWERSGD, TORCHFT, AUTO))
+            seconds = (one.plain_seconds(rate), *medians, one.exchange_seconds(rate))
+            steps.append((one.task.name, network, *(f"{x:.3f}" for x in seconds)))
+    of_auto = ("`auto`, usually", "an exchange of `auto`")
+    step_headers = ("task", "network", "no exchange", DDP, POWERSGD, "torchft, with an exchange", *of_auto)
     return [
         Section(title="Seconds to the goal", headers=headers, cells=tuple(r for one in results for r in _rows(one))),
         Section(title="What `auto` chose", headers=("task", "network", "strategies"), cells=tuple(choices)),

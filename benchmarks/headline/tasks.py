@@ -31,6 +31,7 @@ class Task:
         create: returns the model and the tokens, given the text.
         windows, test_windows: windows of ``CONTEXT`` tokens: of one agent in a step, and of a test.
         test_every: steps between two tests.
+        plain_steps: steps without an exchange that are timed at each test.
         measured_steps, measured_exchanges: how many steps are timed on each network: of contenders that send little,
             and of those that send the whole model.
     """
@@ -43,6 +44,7 @@ class Task:
     windows: int
     test_windows: int
     test_every: int
+    plain_steps: int
     measured_steps: int
     measured_exchanges: tuple[int, int]
 
@@ -103,6 +105,7 @@ TASKS: Final = (
         windows=8,
         test_windows=128,
         test_every=32,
+        plain_steps=5,
         measured_steps=11,
         measured_exchanges=(5, 2),
     ),
@@ -115,6 +118,7 @@ TASKS: Final = (
         windows=2,
         test_windows=48,
         test_every=16,
+        plain_steps=2,
         measured_steps=5,
         measured_exchanges=(3, 1),
     ),
