@@ -41,8 +41,14 @@ NETWORKS: Final = {
     "100 Mbit/s": SimNetwork(delay=5e-3, rate=12.5e6),
     "20 Mbit/s": SimNetwork(delay=2e-2, rate=2.5e6),
     "5 Mbit/s": SimNetwork(delay=4e-2, rate=6.25e5),
+    "1 Mbit/s": SimNetwork(delay=4e-2, rate=1.25e5),
 }
-MIXES: Final = (("10 Gbit/s", "20 Mbit/s"), ("5 Mbit/s", "10 Gbit/s"), ("1 Gbit/s", "100 Mbit/s", "5 Mbit/s"))
+MIXES: Final = (
+    ("10 Gbit/s", "20 Mbit/s"),
+    ("5 Mbit/s", "10 Gbit/s"),
+    ("1 Gbit/s", "100 Mbit/s", "5 Mbit/s"),
+    ("10 Gbit/s", "1 Mbit/s"),
+)
 OTHER: Final = "diloco(48, codec=int4)"
 """A fixed strategy that is no rung."""
 PHASE: Final = 90.0
@@ -60,7 +66,8 @@ A byte that is sent takes 1 ns of a core.
 The steps that a strategy needs are computed from the loss of a GPT of 60,000 parameters after {GOAL} steps, with one
 seed, and from how fast the loss of `allreduce` falls between {GOAL // 2} and {GOAL} steps. A step is assumed to be
 worth the same at any time of the training, and never more than one of `allreduce`. Only the rungs in the tables take
-part. All agents measure the same, and know the rates of the links. No fixed strategy here overlaps its exchange."""
+part. All agents measure the same, and know the rates of the links. No fixed strategy here overlaps its exchange.
+The ladder's limit for local steps was chosen from these same trainings, so the tables do not test that choice."""
 
 
 def measure_worth(trainings: Trainings, steps: int) -> dict[str, float]:

@@ -1,4 +1,4 @@
-"""Compares the outer optimizers of local steps with all-reduce after equal samples, with 2, 4 and 8 agents.
+"""Compares ``outer=adaptive`` and the plain mean with all-reduce after equal samples, with 2, 4 and 8 agents.
 
     python -m benchmarks.local_steps.outer
 
@@ -29,12 +29,12 @@ from stretto.core.registry import parse
 from stretto.experiments.benchmarks.tables import Section
 
 AGENTS: Final = (2, 4, 8)
-STRATEGIES: Final = ("diloco(16, outer=adaptive, codec=int4)", "local_sgd", "diloco(16, codec=int4)")
+STRATEGIES: Final = ("diloco(16, outer=adaptive, codec=int4)", "local_sgd")
 CARTPOLE, CARTPOLE_AGENTS, CARTPOLE_SEEDS = "cartpole", 2, (0, 1)
 ABOUT: Final = f"""\
-All agents together train {BATCH} samples in a step, with AdamW at the learning rate of all-reduce. All three strategies
+All agents together train {BATCH} samples in a step, with AdamW at the learning rate of all-reduce. Both strategies
 exchange every 16 steps. With `int4` that is 120 times fewer bytes than all-reduce sends. Each loss is from one training
-with the seed 1. The constants of `adaptive` were chosen on a GPT of this size with 4 agents and the seed 0.
+with the seed 1. The constants of `adaptive` were chosen on a GPT of this size with the seed 0, and 2 to 16 agents.
 That it adds no momentum while pseudo-gradients agree was decided after a first rule had failed on CartPole.
 The learning rates were not tuned. Where momentum beats all-reduce, a higher rate would probably help all-reduce too."""
 
@@ -95,7 +95,7 @@ def losses(trainings: Trainings, tasks: Sequence[Task]) -> Section:
 
 
 def returns(trainings: Trainings) -> Section:
-    found = {strategy: [trainings.cartpole(strategy, seed) for seed in CARTPOLE_SEEDS] for strategy in STRATEGIES[:-1]}
+    found = {strategy: [trainings.cartpole(strategy, seed) for seed in CARTPOLE_SEEDS] for strategy in STRATEGIES}
     cells = tuple((f"`{text}`", *(_cell(x, ".0f") for x in (*row, fmean(row)))) for text, row in found.items())
     about = f"The return of `stretto train cartpole --agents {CARTPOLE_AGENTS}`. The highest possible one is 500."
     headers = ("strategy", *(f"seed {seed}" for seed in CARTPOLE_SEEDS), "mean")
