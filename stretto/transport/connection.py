@@ -132,7 +132,7 @@ class _QueuedView(NamedTuple):
 
     Attributes:
         channel: what they belong to; None for control frames.
-        starts_frame: whether they are the first bytes of a frame.
+        starts_frame: whether they are the first bytes of a frame of which nothing was written.
     """
 
     view: memoryview
@@ -212,7 +212,11 @@ class SocketConnection(BaseConnection):
             if len(self._queue) == 1:
                 return self.sock.send(self._queue[0].view)
             return self.sock.sendmsg([queued.view for queued in islice(self._queue, _MAX_VIEWS_PER_WRITE)])
-        except (BlockingIOError, ssl.SSLWantWriteError, ssl.SSLWantReadError):
+        except BlockingIOError:
+            return 0
+        except (ssl.SSLWantWriteError, ssl.SSLWantReadError):
+            # OpenSSL has encrypted these bytes and will send them, so their frame cannot be dropped any more.
+            self._queue[0] = self._queue[0]._replace(starts_frame=False)
             return 0
 
     def _remove_written(self, count: int) -> None:
