@@ -35,6 +35,7 @@ from stretto.collectives.broadcast import RECEIVES_AHEAD, broadcast, scatter_dow
 from stretto.collectives.pipeline import PipelinePlan
 from stretto.collectives.reduce_scatter import (
     GROUP_SIZE,
+    EncodedMean,
     Route,
     direct_route,
     mean_by_shard_owner,
@@ -54,6 +55,7 @@ from stretto.core import (
     Link,
     Message,
     Network,
+    Strategy,
     TensorInfo,
     Topology,
 )
@@ -172,15 +174,14 @@ class AllReduce:
             return await self._mean_in_levels(link, x, codec, codec_slot)
         return await self._mean(link, x, codec, codec_slot)
 
-    async def mean_into(self, link: Link, x: Tensor, codec: Codec, codec_slot: CodecSlot, out: Tensor) -> None:
-        """Write the :meth:`mean` of ``x`` (1-d) into ``out``, which is other memory, and leave ``x`` as it is."""
-        if link.size > 1 and not codec.summable and not self._has_levels(link.hosts, codec, codec_slot.like):
-            route = self._route(link.hosts, link.rank, codec_slot.like, groups=False)
-            await mean_by_shard_owner(link, x, codec, codec_slot, route, out)
-            return
-        mean = await self.mean(link, out.copy_(x), codec, codec_slot)
-        if mean.data_ptr() != out.data_ptr():
-            out.copy_(mean)
+    async def mean_apart(self, link: Link, x: Tensor, codec: Codec, codec_slot: CodecSlot) -> Tensor | EncodedMean:
+        """Return the :meth:`mean` of ``x`` (1-d) in other memory, still encoded if possible. ``x`` stays as it is."""
+        if link.size == 1 or codec.summable:
+            return await self.mean(link, x.clone(), codec, codec_slot)
+        if self._has_levels(link.hosts, codec, codec_slot.like):
+            return await self._mean_in_levels(link, x, codec, codec_slot)
+        route = self._route(link.hosts, link.rank, codec_slot.like, groups=False)
+        return await mean_by_shard_owner(link, x, codec, codec_slot, route)
 
     async def _mean(
         self, link: Link, x: Tensor, codec: Codec, codec_slot: CodecSlot, *, groups: bool = False
@@ -189,7 +190,8 @@ class AllReduce:
         like = codec_slot.like
         if not codec.summable:
             route = self._route(link.hosts, link.rank, like, groups=groups)
-            return (await mean_by_shard_owner(link, x.reshape(-1), codec, codec_slot, route)).view(x.shape)
+            encoded = await mean_by_shard_owner(link, flat := x.reshape(-1), codec, codec_slot, route)
+            return encoded.decode_into(torch.empty_like(flat)).view(x.shape)
         state = codec.init(like) if codec_slot.state is None else codec_slot.state
         payload, state = codec.encode(x, like, state)
         for number in range(codec.passes):
@@ -317,6 +319,14 @@ class AllReduce:
         up = reduce_chains if adds else reduce
         await link.gather(up(cast("AddsArrivals", link), plan, pieces, results, op), scatter_down(link, plan, results))
         await link.flush()
+
+
+def keeps_mean_encoded(strategy: Strategy) -> bool:
+    """Whether the communicator keeps the means of this strategy encoded, and decodes them when their round has ended.
+
+    Then a mean may replace what was sent, since the round will not be repeated.
+    """
+    return isinstance(strategy.exchange, AllReduce) and not strategy.codec.summable
 
 
 def _is_in_levels(state: CodecState) -> bool:

@@ -112,10 +112,26 @@ def _equal_shards(count: int, numel: int) -> list[OwnedShard]:
     return [shard for shard in shards if shard.start < shard.stop]
 
 
-async def mean_by_shard_owner(
-    link: Link, x: Tensor, codec: Codec, codec_slot: CodecSlot, route: Route, out: Tensor | None = None
-) -> Tensor:
-    """Return the mean of ``x`` (1-d) over agents, in ``out`` or in new memory."""
+@dataclass(frozen=True, slots=True)
+class EncodedMean:
+    """A mean as the owners of its shards have encoded it. It takes only the memory of their payloads."""
+
+    codec: Codec
+    shards: Sequence[tuple[OwnedShard, Payload, TensorInfo, CodecState]]
+
+    def decode_into(self, out: Tensor) -> Tensor:
+        """Write the mean into ``out`` (1-d), and return that.
+
+        Raises:
+            DamagedPayload: an owner sent a payload that cannot be decoded.
+        """
+        for shard, payload, like, state in self.shards:
+            _decode_into(self.codec, payload, like, state, out[shard.start : shard.stop])
+        return out
+
+
+async def mean_by_shard_owner(link: Link, x: Tensor, codec: Codec, codec_slot: CodecSlot, route: Route) -> EncodedMean:
+    """Return the mean of ``x`` (1-d) over agents."""
     shards = route.shards
     infos = [codec_slot.like.part(p.start, p.stop, i) for i, p in enumerate(shards)]
     if codec_slot.state is None:
@@ -124,15 +140,10 @@ async def mean_by_shard_owner(
     # The children of an owner get the mean first, because they pass it on.
     others = [r for r, _ in sorted(route.sources, key=lambda source: -source[1]) if r != link.rank]
     own_shards = [i for i, p in enumerate(shards) if p.owner == link.rank]
-    scattered = {
-        (i, r): link.recv(r, 2 * i + SCATTER, _allocate_payload(codec, infos[i])) for i in own_shards for r in others
-    }
+    # (The receives name no memory: the transport allocates it when a payload arrives.)
+    scattered = {(i, r): link.recv(r, 2 * i + SCATTER) for i in own_shards for r in others}
     senders = [route.parent if p.owner == link.rank else p.owner for p in shards]
-    gathered = {
-        i: link.recv(sender, 2 * i + GATHER, _allocate_payload(codec, infos[i]))
-        for i, sender in enumerate(senders)
-        if sender is not None
-    }
+    gathered = {i: link.recv(sender, 2 * i + GATHER) for i, sender in enumerate(senders) if sender is not None}
     own = {}
     for i, p in enumerate(shards):
         payload, sending[i] = codec.encode(x[p.start : p.stop], infos[i], sending[i])
@@ -140,8 +151,9 @@ async def mean_by_shard_owner(
             own[i] = payload
         else:
             link.send(p.owner, payload, 2 * i + SCATTER)
+        del payload
     codec_slot.state = {**codec_slot.state, "sending": sending}
-    out = torch.empty_like(x) if out is None else out
+    encoded = []
     for i in own_shards:
         # Many buckets wait here at the same time, so none holds more than payloads meanwhile.
         payloads = [own.pop(i) if r == link.rank else (await scattered.pop((i, r))).payload for r, _ in route.sources]
@@ -158,11 +170,11 @@ async def mean_by_shard_owner(
             encoded_mean = (await gathered.pop(i)).payload
         for r in others:
             link.send(r, encoded_mean, 2 * i + GATHER)
-        _decode_into(codec, encoded_mean, infos[i], means[str(i)], out[shards[i].start : shards[i].stop])
+        encoded.append((shards[i], encoded_mean, infos[i], means[str(i)]))
     for i, arrival in gathered.items():
-        _decode_into(codec, (await arrival).payload, infos[i], sending[i], out[shards[i].start : shards[i].stop])
+        encoded.append((shards[i], (await arrival).payload, infos[i], sending[i]))
     await link.flush()
-    return out
+    return EncodedMean(codec, encoded)
 
 
 def _decode_into(codec: Codec, payload: Payload, like: TensorInfo, state: CodecState, out: Tensor) -> None:
@@ -177,11 +189,6 @@ def _add_decoded(codec: Codec, payload: Payload, like: TensorInfo, state: CodecS
         codec.decode_into(payload, like, state, out, adds=True)
     else:
         out.add_(codec.decode(payload, like, state)[0], alpha=count)
-
-
-def _allocate_payload(codec: Codec, like: TensorInfo) -> Tensor | None:
-    """Allocate memory for a payload if its size is known, so that the transport needs no other."""
-    return torch.empty(codec.size(like), dtype=torch.uint8) if codec.exact else None
 
 
 def residual_of_shards(codec: Codec, codec_slot: CodecSlot, shards: Sequence[OwnedShard]) -> Tensor | None:

@@ -23,6 +23,7 @@ from stretto.communicator.messages import (
     MAX_MESSAGE,
     CheckRound,
     CodecState,
+    ConfigureGroup,
     EnableSharedMemory,
     FetchSetupRecord,
     GetCodecState,
@@ -44,6 +45,7 @@ from stretto.communicator.session import Session
 from stretto.communicator.session.rounds import ExchangeRequest
 from stretto.communicator.session_requests import Responder, SessionRequests
 from stretto.communicator.shared_memory_path import RoundStatus, SharedMemoryService
+from stretto.core.allocator import release_freed_memory
 from stretto.transport.shared_memory import SharedMemory
 
 _CHECK_INTERVAL: Final = 0.5
@@ -151,6 +153,9 @@ class _CommunicatorProcess:
                 memory = SharedMemory.open(self._training_pid, request.fd, request.nbytes)
                 self._requests.map_memory(request.number, memory)
                 self._context.shared_tensors.register(request.number, self._training_pid, request.fd, memory)
+            case ConfigureGroup():
+                self._requests.carry_out(request)
+                release_freed_memory()  # (that of the first weights, or of the last strategy)
             case CheckRound():
                 self._respond(RoundChecked(self._shared_memory.round_counts(request.round)))
             case GetCodecState():

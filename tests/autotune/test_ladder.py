@@ -150,7 +150,7 @@ def test_the_ladder_is_the_default_and_other_policies_keep_their_strategies() ->
 def test_the_bytes_and_the_memory_of_a_rung_follow_from_the_model() -> None:
     exact, int8, local = (Rung.of(text, (ParameterInfo("w", (1000, 1000)),), 0, 4) for text in RUNGS[:3])
     assert [exact.sent, int8.sent, local.sent] == pytest.approx([6 * MB, 1.52 * MB, 0.8 * MB], rel=0.02)
-    assert local.interval == 16 and local.memory >= exact.memory + 4 * MB
+    assert local.interval == 16 and local.memory >= 3 * 4 * MB  # (shared weights, momentum, bucket)
 
 
 @pytest.mark.slow

@@ -257,3 +257,21 @@ def test_a_divided_bucket_takes_over_the_residual_of_a_whole_one(scale: float) -
     assert [p.shape for p in again.piece(1)._layout.parameters] == [(5, 10), (8,)]
     with pytest.raises(DataError, match="was divided"):
         whole.load_state_dicts([again.state_dict()], agents.rank_info(0), 1.0)
+
+
+@pytest.mark.parametrize("codec", ["int4", STATEFUL_CODECS[0], STATEFUL_CODECS[-1]])
+def test_a_mean_that_is_kept_encoded_has_the_same_bits_and_leaves_the_input_as_it_is(codec: str) -> None:
+    in_place, apart = SimulatedAgents(3, codec), SimulatedAgents(3, codec)
+
+    async def once(link: Link) -> Tensor:
+        x = xs[link.rank].clone()
+        mean = await apart.codecs[link.rank].mean_apart(link, x, apart.rank_info(link.rank), in_place.number)
+        assert torch.equal(x, xs[link.rank]) and any(not isinstance(part, Tensor) for _, part in mean.parts)
+        return mean.decode_into(x)
+
+    for number in range(3):
+        xs = gradients(3, number)
+        expected = in_place.step(xs)
+        assert all(torch.equal(mean, expected) for mean in Simulator(3).run(once))
+        for agents in (in_place, apart) if number else ():
+            agents.change_members([0, 1, 2])

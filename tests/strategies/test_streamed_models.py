@@ -16,12 +16,14 @@ from torch.nn import functional
 
 from stretto.agent.agent import Agent
 from stretto.agent.prepare import synchronizers
+from stretto.core import Network
 from stretto.core.registry import parse
 from stretto.errors import Diverged
 from stretto.simulation import SimulationOptions, run_seeds
 from stretto.simulation.toy_problem import TrainingRecord
 from stretto.training.buckets.bucket import BucketOptions
 from stretto.training.buckets.memory import private_memory
+from stretto.training.local import transfers as transfers_module
 from stretto.training.local.pseudo_gradients import PseudoGradients
 
 network = pytest.mark.network
@@ -29,8 +31,24 @@ WHOLE, STREAMED = 0, 256
 """Values of ``MIN_ROUND_BYTES``."""
 
 
+def is_distant() -> bool:
+    return transfers_module._MAX_MERGED_BYTES > 0
+
+
+def make_distant(monkeypatch: pytest.MonkeyPatch, nbytes: int) -> None:
+    """Let agents that do not share memory merge their rounds up to this size."""
+    for name, value in ("_MAX_MERGED_BYTES", nbytes), ("_MIN_DELAY", 0.0), ("_DELAYS", 1e12):
+        monkeypatch.setattr(transfers_module, name, value)
+
+
 def proof(*values: Any) -> Any:
     return pytest.param(*values, marks=pytest.mark.proof)
+
+
+@pytest.fixture(autouse=True)
+def no_merged_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a busy machine the agents may seem to be distant."""
+    monkeypatch.setattr(transfers_module, "_MAX_MERGED_BYTES", 0)
 
 
 def train(agent: Agent, strategy: str, round_bytes: int, place: str = "", batches: int | None = None) -> str:
@@ -42,7 +60,7 @@ def train(agent: Agent, strategy: str, round_bytes: int, place: str = "", batche
     optimizer = torch.optim.SGD(net.parameters(), lr=0.1, momentum=0.9)
     agent.prepare(net, optimizer, strategy=strategy)
     transfers = agent._components.state.synchronizer.pseudo_gradients.transfers
-    assert (len(transfers.rounds) > 8 and max(map(len, transfers.pieces)) > 1) == bool(round_bytes)
+    assert (len(transfers.rounds) > 8 and max(map(len, transfers.pieces)) > 1) == bool(round_bytes) or is_distant()
     shard = agent.shard(tuple(x[:60] for x in data()), BATCH, epochs=2, seed=3)
     if place:
         agent.checkpoint(place, every=1000.0)
@@ -86,6 +104,29 @@ def test_resuming_is_exact(strategy: str, tmp_path: Path) -> None:
 def test_a_run_that_was_saved_with_whole_buckets_resumes_exactly(strategy: str, tmp_path: Path) -> None:
     agents(2, train, strategy, WHOLE, str(tmp_path), 7)
     assert agents(2, train, strategy, STREAMED, str(tmp_path)) == agents(2, train, strategy, WHOLE)
+
+
+@network
+@pytest.mark.parametrize("strategy", ["diloco(3, codec=feedback(int4))", proof("streaming_diloco(6, 3, 2)")])
+def test_merged_rounds_give_the_same_bits(strategy: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    expected = agents(2, train, strategy, STREAMED, link="tcp")
+    make_distant(monkeypatch, 2048)
+    assert agents(2, train, strategy, STREAMED, link="tcp") == expected
+
+
+@pytest.mark.parametrize(("strategy", "count"), [("diloco", 16), ("diloco(codec=int4)", 3), ("sparse_loco", 2)])
+def test_distant_agents_have_fewer_rounds_and_the_same_last_one(
+    strategy: str, count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(transfers_module, "_MAX_MERGED_BYTES", 1 << 30)
+    net, measured = nn.Embedding(1024, 256), [Network()]
+    options = BucketOptions(private_memory, min_round_bytes=STREAMED, network=lambda: measured[-1])
+    transfers = PseudoGradients([net], parse(strategy, "strategy"), options).transfers
+    near = [[one.piece for one in round] for round in transfers.rounds]
+    measured.append(Network(delay=0.04, rate=40e3))
+    distant = [[one.piece for one in round] for round in transfers.rounds]
+    assert (len(near), len(distant)) == (16, count)
+    assert distant[-1] == near[-1] and [*itertools.chain(*distant)] == [*itertools.chain(*near)]
 
 
 def move_weights(agent: Agent, dies_in_round: int) -> list[float]:
@@ -141,14 +182,17 @@ def test_parameters_that_overlap_in_memory_are_exchanged_in_one_round(overlap: i
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seeds", [range(1), proof(range(1, 25))], ids=str)
+@pytest.mark.parametrize(
+    ("seeds", "merged_bytes"), [(range(1), 0), proof(range(1, 25), 0), proof(range(25, 37), 1 << 20)], ids=str
+)
 @pytest.mark.parametrize(
     "strategy",
     ["diloco(2)", proof("sparse_loco(2, 0.3)"), proof("streaming_diloco(4, 2, 2, codec=int4)"), proof("easgd(2)")],
 )
 def test_with_faults_survivors_agree_and_train_every_sample_once(
-    strategy: str, seeds: range, monkeypatch: pytest.MonkeyPatch
+    strategy: str, seeds: range, merged_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    make_distant(monkeypatch, merged_bytes)
     monkeypatch.setattr(synchronizers, "MIN_ROUND_BYTES", 1)
     monkeypatch.setattr(TrainingRecord, "replay", lambda *_: 0.0)  # (it knows no agent that is in some rounds only)
     tally = run_seeds(seeds, parse(strategy, "strategy"), SimulationOptions("storm"))

@@ -14,9 +14,10 @@ from stretto.agent.prepare.unexchanged_parameters import choose_hook
 from stretto.agent.prepare.validation import uses_native_allreduce
 from stretto.codecs import Identity
 from stretto.collectives import AllReduce
+from stretto.collectives.allreduce import keeps_mean_encoded
 from stretto.communicator import Communicator
 from stretto.core import Strategy
-from stretto.core.allocator import release_freed_memory
+from stretto.core.allocator import HeapGaps, release_freed_memory
 from stretto.core.round import BucketLayout
 from stretto.errors import UsageError
 from stretto.parameter_server import ServerOptions
@@ -107,6 +108,9 @@ class Synchronizers:
         self.start(prepared, strategy, joining=self._joins_late)
         register_hooks(self._step, prepared)
         release_freed_memory()
+        if communicator is not None and prepared.optimizers and (nbytes := _model_bytes(prepared)) > _LARGE_MODEL_BYTES:
+            gaps = HeapGaps(nbytes // 16)
+            prepared.optimizers[0].register_step_pre_hook(lambda *_: gaps.check())
 
     def _get_agent_and_step(self) -> tuple[int, int]:
         """Return the label of this agent, and the current step."""
@@ -155,12 +159,12 @@ class Synchronizers:
         server = strategy.exchange if isinstance(strategy.exchange, ServerOptions) else None
         options = BucketOptions(
             prepared.memory.allocate,
-            separate_mean=communicator is not None
-            and (communicator.needs_separate_output or _keeps_no_copy(prepared) or self._state.is_split),
+            separate_mean=communicator is not None and (self._state.is_split or _writes_apart(prepared, communicator)),
             buffer_rule=prepared.buffers,
             is_first_agent=lambda: self._position.rank == 0,
             gradient_noise=self._state.gradient_noise,
             min_round_bytes=0 if self._state.is_split else MIN_ROUND_BYTES,  # (all parts need equally many rounds)
+            network=lambda: None if communicator is None or communicator.needs_separate_output else self._state.network,
         )
         exchanges = Exchanges(step, self._peers, prepared)
         if communicator is not None:
@@ -216,18 +220,24 @@ class Synchronizers:
         )
 
 
-def _keeps_no_copy(prepared: PreparedModels) -> bool:
+def _model_bytes(prepared: PreparedModels) -> int:
+    return sum(p.nbytes for p in prepared.models.exchanged.values())
+
+
+def _writes_apart(prepared: PreparedModels, communicator: Communicator) -> bool:
     """Whether the communicator is to write the mean into other memory, and keep no copy of it.
 
     Then agents wait once more for each other. With a codec or with local steps that only pays for a large model.
     """
     strategy = prepared.strategy
-    is_large = sum(p.nbytes for p in prepared.models.exchanged.values()) > _LARGE_MODEL_BYTES
+    if keeps_mean_encoded(strategy):
+        return False
+    is_large = _model_bytes(prepared) > _LARGE_MODEL_BYTES
     if averages_in_backward(strategy):
         pays = is_large or strategy.codec == Identity()
     else:
         pays = is_large and strategy.signal == "pseudo_gradient" and strategy.beside is None
-    return pays and isinstance(strategy.exchange, AllReduce)
+    return communicator.needs_separate_output or (pays and isinstance(strategy.exchange, AllReduce))
 
 
 class LossScale:

@@ -161,6 +161,11 @@ class FakeModel:
         self._buffers = {"buffers": fake_tensor((buffers,), counter=memory_counter)} if buffers else {}
         self.named = {id(p): piece for p, piece in zip(self._parameters, parameters, strict=True)}
         self.room = BucketOptions(lambda nbytes: fake_tensor((nbytes,), torch.uint8, memory_counter))
+        self._memory_counter = memory_counter
+
+    def reserve(self, nbytes: int) -> Tensor:
+        """Returns memory (uint8) that does not count as in use. Bytes that are written to it count."""
+        return fake_tensor((0,), torch.uint8, self._memory_counter).view(nbytes, 1).flatten()
 
     @property
     def module(self) -> nn.Module:

@@ -121,6 +121,7 @@ class SimulatedCommunicator:
     def __init__(self, link: SimulatedLink, view: View, processor: Processor, order: float, makers: Factories) -> None:
         self._link, self._processor, self._order = link, processor, order
         self.rank, self.size = link.rank, link.size
+        self.network = None if hasattr(link, "all_reduce") else link.network
         self.batches_drawn: int | None = 0
         self.session = Session(view.members[link.rank].uid, self, self, makers)
         self.session.enter_view(view)
@@ -138,17 +139,25 @@ class SimulatedCommunicator:
     def all_reduce(self, exchanges: Sequence[BucketExchange], *, barrier: bool) -> Awaitable[RoundResult]:
         self.next_round()
         answers = [
-            self.all_reduce_bucket(one.flat, i, len(exchanges), barrier=barrier, bucket=one.bucket)
+            self.all_reduce_bucket(one.flat, i, len(exchanges), barrier=barrier, bucket=one.bucket, mean=one.mean)
             for i, one in enumerate(exchanges)
         ]
         return PendingResult(answers, lambda found: next(closing for closing in found if closing is not None))
 
     def all_reduce_bucket(
-        self, x: Tensor, index: int, count: int, *, barrier: bool, bucket: int
+        self, x: Tensor, index: int, count: int, *, barrier: bool, bucket: int, mean: Tensor | None = None
     ) -> Awaitable[RoundResult | None]:
         """Averages one bucket of an exchange round."""
         order = ExchangeRequest(
-            0, "all_reduce", x, index=index, count=count, barrier=barrier, bucket=bucket, round=self._rounds
+            0,
+            "all_reduce",
+            x,
+            None if mean is x else mean,
+            index=index,
+            count=count,
+            barrier=barrier,
+            bucket=bucket,
+            round=self._rounds,
         )
         return self._request(lambda number: self.session.submit(replace(order, number=number)))
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Final, cast
 
 import msgspec
@@ -27,6 +28,7 @@ from stretto.parameter_server.samples import DataOptions
 from stretto.strategies import allreduce
 from stretto.strategies.schedules import PerLayer
 from stretto.training.buckets.bucket import (
+    MIN_ROUND_BYTES,
     Bucket,
     BucketOptions,
     bucket_layouts,
@@ -158,7 +160,13 @@ class LocalTrainer(Trainer):
     """Trains locally, and exchanges pseudo-gradients or averages with peers."""
 
     async def begin(self) -> None:
-        pseudo_gradients = PseudoGradients([self._model.module], self._strategy, self._model.room)
+        model, network = self._model, self._communicator.network
+        room = replace(model.room, allocate=model.reserve, min_round_bytes=MIN_ROUND_BYTES, network=lambda: network)
+        pseudo_gradients = PseudoGradients([model.module], self._strategy, room)
+        transfers = pseudo_gradients.transfers
+        self._in_use = model.room.allocate(
+            transfers.used_bytes if transfers.is_streamed else sum(bucket.flat.nbytes for bucket in transfers.buckets)
+        )
         self._synchronizer = LocalTrainingSynchronizer(
             self._strategy,
             pseudo_gradients,

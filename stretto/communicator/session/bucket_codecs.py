@@ -14,10 +14,10 @@ from the number of the new world, so agents that join draw the same numbers.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Coroutine, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import torch
 from torch import Tensor
@@ -25,6 +25,7 @@ from torch import Tensor
 from stretto.codecs import Identity
 from stretto.codecs.metered import CodecMeter, MeteredCodec
 from stretto.collectives import AllReduce, TaggedLink
+from stretto.collectives.reduce_scatter import EncodedMean
 from stretto.core import Codec, CodecSlot, Link, Strategy, TensorInfo, derive_seed
 from stretto.core.registry import parse
 from stretto.core.round import BucketLayout
@@ -67,6 +68,26 @@ class _CodecPart:
                 x[start:stop] = piece
 
 
+@dataclass(frozen=True, slots=True)
+class BucketMean:
+    """The mean of a bucket of ``numel`` elements: that of each part, and that of what is sent along with them."""
+
+    numel: int
+    parts: tuple[tuple[_CodecPart, Tensor | EncodedMean], ...]
+    extras: Tensor
+
+    def decode_into(self, out: Tensor) -> Tensor:
+        """Write the mean into ``out``, and return that."""
+        for part, mean in self.parts:
+            part.scatter(mean.decode_into(part.gather(out)) if isinstance(mean, EncodedMean) else mean, out)
+        out[self.numel - len(self.extras) :].copy_(self.extras)
+        return out
+
+    def decode(self) -> Tensor:
+        """Return the mean in new memory."""
+        return self.decode_into(self.extras.new_empty(self.numel))
+
+
 class BucketCodecs:
     """Averages one bucket as ``strategy`` says. Its random numbers follow from ``number``."""
 
@@ -79,35 +100,42 @@ class BucketCodecs:
         self._round = 0
         self._previous: tuple[list[Any], Tensor | None] = ([], None)
 
-    async def all_reduce(
-        self, link: Link, x: Tensor, rank_info: RankInfo, round: int, out: Tensor | None = None
-    ) -> Tensor:
-        """Average ``x`` (1-d) over all agents in round ``round``: in place, or into ``out``, which is other memory."""
-        if self._rank_info is None or self._dtype != x.dtype:
-            self._create_parts(self._strategy, x.dtype, rank_info)
-        self._round, self._previous = round, ([part.codec_slot.state for part in self._parts], self._residual)
-        exchange, count = self._strategy.exchange, self._layout.num_gradients
-        result = x if out is None else out
-        gradients, extras = result[:count], result[count:]
-        if out is not None and self._residual is None and len(self._parts) == 1 and isinstance(exchange, AllReduce):
-            (part,) = self._parts
-            extras.copy_(x[count:])
-            work = [exchange.mean_into(TaggedLink(link, 1), x[:count], part.codec, part.codec_slot, gradients)]
-        else:
-            if out is not None:
-                out.copy_(x)
-            if self._residual is not None:
-                gradients += self._residual.to(x.dtype)
-                self._residual = None
-            work = [self._reduce_part(TaggedLink(link, i), part, gradients) for i, part in enumerate(self._parts, 1)]
-        if extras.numel():
-            averaged_extras = exchange.mean(
-                TaggedLink(link, 0), extras, _UNCOMPRESSED, CodecSlot(TensorInfo.of(extras))
-            )
-            await link.gather(averaged_extras, *work)
-        else:
-            await link.gather(*work)
-        return result
+    async def all_reduce(self, link: Link, x: Tensor, rank_info: RankInfo, round: int) -> Tensor:
+        """Average ``x`` (1-d) over all agents in round ``round``, in place."""
+        gradients, extras = x[: self._layout.num_gradients], x[self._layout.num_gradients :]
+        if (residual := self._begin_round(x.dtype, rank_info, round)) is not None:
+            gradients += residual
+        work = [self._reduce_part(TaggedLink(link, i), part, gradients) for i, part in enumerate(self._parts, 1)]
+        await link.gather(*self._reduce_extras(link, extras), *work)
+        return x
+
+    async def mean_apart(self, link: Link, x: Tensor, rank_info: RankInfo, round: int) -> BucketMean:
+        """Return the same mean in as little memory as possible, and leave ``x`` as it is."""
+        gradients, extras = x[: self._layout.num_gradients], x[self._layout.num_gradients :].clone()
+        if (residual := self._begin_round(x.dtype, rank_info, round)) is not None:
+            gradients = gradients + residual
+        exchange, parts = cast(AllReduce, self._strategy.exchange), self._parts
+        work = [
+            exchange.mean_apart(TaggedLink(link, i), part.gather(gradients), part.codec, part.codec_slot)
+            for i, part in enumerate(parts, 1)
+        ]
+        means = await link.gather(*self._reduce_extras(link, extras), *work)
+        return BucketMean(len(x), tuple(zip(parts, means[len(means) - len(parts) :], strict=True)), extras)
+
+    def _begin_round(self, dtype: torch.dtype, rank_info: RankInfo, round: int) -> Tensor | None:
+        """Keep the present state for :meth:`roll_back`, and return what is to be added to the gradients."""
+        if self._rank_info is None or self._dtype != dtype:
+            self._create_parts(self._strategy, dtype, rank_info)
+        residual, self._residual = self._residual, None
+        self._round, self._previous = round, ([part.codec_slot.state for part in self._parts], residual)
+        return None if residual is None else residual.to(dtype)
+
+    def _reduce_extras(self, link: Link, extras: Tensor) -> list[Coroutine[Any, Any, Tensor]]:
+        if not extras.numel():
+            return []
+        return [
+            self._strategy.exchange.mean(TaggedLink(link, 0), extras, _UNCOMPRESSED, CodecSlot(TensorInfo.of(extras)))
+        ]
 
     async def _reduce_part(self, link: Link, part: _CodecPart, gradients: Tensor) -> None:
         mean = await self._strategy.exchange.mean(link, part.gather(gradients), part.codec, part.codec_slot)

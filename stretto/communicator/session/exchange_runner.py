@@ -12,9 +12,10 @@ from torch import Tensor
 from stretto.codecs import Identity
 from stretto.codecs.metered import CodecMeter
 from stretto.collectives import AllReduce, all_gather, broadcast, check_equal, first_proposal, measure
+from stretto.collectives.allreduce import keeps_mean_encoded
 from stretto.communicator.session.bucket_codecs import BucketCodecs, DividedCodecs, RankInfo
 from stretto.communicator.session.interfaces import SessionContext
-from stretto.communicator.session.rounds import ExchangeRequest, Round
+from stretto.communicator.session.rounds import ExchangeRequest, Result, Round
 from stretto.core import CodecSlot, Link, Network, Strategy, TensorInfo, derive_seed
 from stretto.core.round import BucketLayout, bucket_and_piece
 from stretto.errors import DataError, Disagreement, NetworkError, PeerLost, StrettoError
@@ -112,7 +113,7 @@ class ExchangeRunner:
         self.network = network
         self._context.set_network(network)
 
-    async def run(self, r: Round, request: ExchangeRequest[Tensor], link: Link, *, contributes: bool) -> Tensor:
+    async def run(self, r: Round, request: ExchangeRequest[Tensor], link: Link, *, contributes: bool) -> Result:
         """Return the result of ``request``.
 
         Args:
@@ -150,10 +151,13 @@ class ExchangeRunner:
         Then the round ends when all agents have all results. All agents decide the same. While the last bucket is
         exchanged, they can wait for each other as regards the earlier ones, so only the last one must be large.
         """
-        if request.output is None or not isinstance(self._strategies[request.group].exchange, AllReduce):
+        if request.output is None:
+            return False
+        strategy = self._strategies[request.group]
+        if not isinstance(strategy.exchange, AllReduce) or keeps_mean_encoded(strategy):
             return False
         nbytes, in_transit = request.tensor.nbytes, _DELAYS * self.network.delay * self.network.rate
-        if self._strategies[request.group].codec != _UNCOMPRESSED:
+        if strategy.codec != _UNCOMPRESSED:
             if nbytes < _LARGE // 4:
                 return False
             in_transit *= _COMPRESSION
@@ -176,25 +180,28 @@ class ExchangeRunner:
         free = self._free_tensors.get((x.dtype, x.numel()))
         return free.pop() if free else torch.empty_like(x)
 
-    async def _all_reduce(self, r: Round, request: ExchangeRequest[Tensor], link: Link, *, contributes: bool) -> Tensor:
+    async def _all_reduce(self, r: Round, request: ExchangeRequest[Tensor], link: Link, *, contributes: bool) -> Result:
         """Return the mean of a request's tensor in other memory."""
-        x = request.tensor
-        mean = request.output if request.output is not None and self.writes_output(request) else self._empty_like(x)
+        x, strategy = request.tensor, self._strategies[request.group]
         bucket, piece = bucket_and_piece(request.bucket)
-        of_bucket, exchange = self._codecs.get((request.group, bucket)), self._strategies[request.group].exchange
-        if of_bucket is not None:
-            self._used_in_round.add(codecs := of_bucket.piece(piece))
-            if contributes:
-                return await codecs.all_reduce(link, x, self._rank_info, r.number, out=mean)
-            return await codecs.all_reduce(link, mean.zero_(), self._rank_info, r.number)
-        if contributes and isinstance(exchange, AllReduce):
-            await exchange.reduce(link, x, out=mean)
+        of_bucket = self._codecs.get((request.group, bucket))
+        if (codecs := None if of_bucket is None else of_bucket.piece(piece)) is not None:
+            self._used_in_round.add(codecs)
+            if keeps_mean_encoded(strategy):
+                return await codecs.mean_apart(
+                    link, x if contributes else torch.zeros_like(x), self._rank_info, r.number
+                )
+        mean = request.output if request.output is not None and self.writes_output(request) else self._empty_like(x)
+        if contributes and codecs is None and isinstance(strategy.exchange, AllReduce):
+            await strategy.exchange.reduce(link, x, out=mean)
             return mean
         if contributes:
             mean.copy_(x)
         else:
             mean.zero_()
-        return await exchange.mean(link, mean, _UNCOMPRESSED, CodecSlot(TensorInfo.of(x)))
+        if codecs is not None:
+            return await codecs.all_reduce(link, mean, self._rank_info, r.number)
+        return await strategy.exchange.mean(link, mean, _UNCOMPRESSED, CodecSlot(TensorInfo.of(x)))
 
 
 def to_stretto_error(error: BaseException) -> StrettoError:

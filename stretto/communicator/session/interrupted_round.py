@@ -13,7 +13,7 @@ from torch import Tensor
 from stretto.communicator.session import views
 from stretto.communicator.session.exchange_runner import ExchangeRunner
 from stretto.communicator.session.interfaces import OnDone, SessionContext
-from stretto.communicator.session.rounds import Cancel, Round, TrainerProgress, resend_number
+from stretto.communicator.session.rounds import Cancel, Result, Round, TrainerProgress, resend_number
 from stretto.core import Link
 from stretto.membership.interrupted_round import Resolution
 from stretto.membership.messages import View
@@ -30,7 +30,7 @@ class InterruptedRound:
         self, context: SessionContext, exchange_runner: ExchangeRunner, on_result: Callable[[int, Tensor], None]
     ) -> None:
         self._context, self._exchange_runner, self._on_result = context, exchange_runner, on_result
-        self._last_results: dict[int, Tensor] = {}
+        self._last_results: dict[int, Result] = {}
         self._reusable = False
         self._first_shared = self._last_shared = 0
         self._running: list[Cancel] = []
@@ -50,7 +50,7 @@ class InterruptedRound:
     def release_results(self) -> None:
         """Reuse the memory of the last results, since all agents have them."""
         if self._reusable:
-            self._exchange_runner.recycle(self._last_results.values())
+            self._exchange_runner.recycle(x for x in self._last_results.values() if isinstance(x, Tensor))
         self.discard_results()
 
     def discard_results(self) -> None:
@@ -75,7 +75,7 @@ class InterruptedRound:
         """Return the round that the training process has begun itself as one that was requested."""
         round = Round(progress.round, progress.count, progress.barrier, in_shared_memory=True)
         if progress.finished:
-            round.results = self._context.shared_memory_results(progress.round)
+            round.results = {**self._context.shared_memory_results(progress.round)}
         return round
 
     def resolve(self, resolution: Resolution, r: Round | None, previous: View, rank: int) -> None:
@@ -94,7 +94,7 @@ class InterruptedRound:
             if not self._first_shared <= resolution.round <= self._last_shared:
                 self._exchange_results(resolution, self._last_results if own_round is None else own_round.results, rank)
             elif own_round is not None:
-                own_round.results = self._context.shared_memory_results(own_round.number)
+                own_round.results = {**self._context.shared_memory_results(own_round.number)}
             self._last_shared = min(self._last_shared, resolution.round)  # (a later one begins again, as a request)
             return
         self._last_shared = min(self._last_shared, resolution.round - 1)  # its results in shared memory are not valid
@@ -103,14 +103,15 @@ class InterruptedRound:
             own_round.completed_by, own_round.in_shared_memory = None, False
             self._context.event("redo", round=own_round.number)
 
-    def _exchange_results(self, resolution: Resolution, results: dict[int, Tensor], rank: int) -> None:
+    def _exchange_results(self, resolution: Resolution, results: dict[int, Result], rank: int) -> None:
         """Send results to agents that lack them, and receive those that are missing here."""
         link = self._context.link(resend_number(resolution.round))
         for bucket, (source, missing) in enumerate(zip(resolution.senders, resolution.receivers, strict=True)):
-            if source == rank:
+            if source == rank and missing:
+                self._reusable, result = False, results[bucket]  # sending may take long
+                payload = (result if isinstance(result, Tensor) else result.decode(),)
                 for receiver in missing:
-                    self._reusable = False  # sending may take long
-                    link.send(receiver, (results[bucket],), bucket)
+                    link.send(receiver, payload, bucket)
             elif rank in missing:
                 self._running.append(self._context.spawn(_receive(link, source, bucket), self._on_received(bucket)))
         self._context.event("share", round=resolution.round)

@@ -14,6 +14,7 @@ from stretto.communicator.session.exchange_runner import ExchangeRunner, to_stre
 from stretto.communicator.session.interfaces import OnDone, SessionContext, TrainerCallbacks
 from stretto.communicator.session.rounds import (
     ExchangeRequest,
+    Result,
     Round,
     comparison_number,
     confirmation_number,
@@ -45,7 +46,7 @@ class RoundExchanges:
         exchange_runner: ExchangeRunner,
         step_comparison: StepComparison,
         *,
-        on_result: Callable[[Round, int, Tensor], None],
+        on_result: Callable[[Round, int, Result], None],
         on_compared: Callable[[], None],
         on_left_behind: Callable[[Round], None],
         fail: Callable[[StrettoError], None],

@@ -13,6 +13,7 @@ from typing import Generic, Literal, TypeAlias, TypeVar, cast
 import msgspec
 from torch import Tensor
 
+from stretto.communicator.session.bucket_codecs import BucketMean
 from stretto.errors import Disagreement
 
 Operation: TypeAlias = Literal[
@@ -26,6 +27,7 @@ Operation: TypeAlias = Literal[
     "average_with_peers",
 ]
 Cancel: TypeAlias = Callable[[], None]
+Result: TypeAlias = Tensor | BucketMean
 T = TypeVar("T")
 
 NUMBERS_PER_ROUND = 1 << 15
@@ -159,7 +161,7 @@ class Round:
     count: int
     barrier: bool
     requests: dict[int, ExchangeRequest[Tensor]] = field(default_factory=dict)
-    results: dict[int, Tensor] = field(default_factory=dict)
+    results: dict[int, Result] = field(default_factory=dict)
     running: dict[int, Cancel] = field(default_factory=dict)
     completed_by: Contributors | None = None
     snapshot_requested: bool = False
@@ -193,14 +195,22 @@ class Round:
     def lies_in_output(self, bucket: int) -> bool:
         """Whether the result of a bucket is where the training process reads it, which may then change it."""
         request = self.requests.get(bucket)
-        output = None if request is None else request.output
-        return output is not None and output.data_ptr() == self.results[bucket].data_ptr()
+        output, result = None if request is None else request.output, self.results[bucket]
+        return output is not None and isinstance(result, Tensor) and output.data_ptr() == result.data_ptr()
 
     def copy_outputs(self) -> None:
         """Copy results that lie in outputs, so that they can be sent after the training process has got them."""
         for bucket, result in self.results.items():
-            if self.lies_in_output(bucket):
+            if isinstance(result, Tensor) and self.lies_in_output(bucket):
                 self.results[bucket] = result.clone()
+
+
+def write_result(result: Result, destination: Tensor) -> None:
+    """Write a result where the training process reads it, unless it is there."""
+    if isinstance(result, BucketMean):
+        result.decode_into(destination)
+    elif result.data_ptr() != destination.data_ptr():
+        destination.copy_(result)
 
 
 def exchange_number(number: int, bucket: int, *, training: bool = True) -> int:

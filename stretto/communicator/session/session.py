@@ -4,7 +4,8 @@ A round of the training processes consists of one exchange for each bucket, whic
 message commits a round. An exchange can finish only when all agents have taken part, so whoever finishes an exchange of
 round k + 1 knows that all agents have finished round k. Until then the results of round k are kept, and the training
 process's own memory keeps the inputs of the round in progress. Large results are written where the training process
-reads them and may change them. No copy of these is kept, so the round ends only when all agents have them.
+reads them and may change them. No copy of these is kept, so the round ends only when all agents have them. Results
+that arrive compressed are kept so, and decoded when the round ends.
 
 When the members change, :meth:`Session.freeze` ends all exchanges and reports what is finished.
 :meth:`Session.enter_view` continues from the reports of all members. If the survivors together have all results of the
@@ -36,7 +37,7 @@ from stretto.communicator.session.interrupted_round import InterruptedRound, rou
 from stretto.communicator.session.missed_calls import MissedCalls, TrainerPosition
 from stretto.communicator.session.peer_averaging import PeerAverager
 from stretto.communicator.session.round_exchanges import RoundExchanges
-from stretto.communicator.session.rounds import ExchangeRequest, Round
+from stretto.communicator.session.rounds import ExchangeRequest, Result, Round, write_result
 from stretto.communicator.session.server_traffic import ServerTraffic
 from stretto.communicator.session.shutdown import Shutdown
 from stretto.communicator.session.state_transfer import StateTransfer
@@ -44,7 +45,7 @@ from stretto.communicator.session.step_comparison import StepComparison
 from stretto.communicator.session.views import BatchHolders
 from stretto.core import Network, Payload, Strategy
 from stretto.core.round import BucketLayout, RoundResult
-from stretto.errors import DataError, StrettoError
+from stretto.errors import DamagedPayload, DataError, StrettoError
 from stretto.membership.interrupted_round import resolve
 from stretto.membership.messages import Report, View
 from stretto.parameter_server.model import DEFAULT_FACTORIES, Factories
@@ -457,7 +458,7 @@ class Session:
         self._context.stop_shared_memory_rounds()
         self.fail(error)
 
-    def _bucket_finished(self, r: Round, bucket: int, result: Tensor) -> None:
+    def _bucket_finished(self, r: Round, bucket: int, result: Result) -> None:
         if not r.results:
             self._interrupted_round.release_results()
             self._state_transfer.on_round_started(r.number)
@@ -502,9 +503,12 @@ class Session:
 
     def _deliver_results(self, r: Round, result: RoundResult) -> None:
         for bucket, request in r.requests.items():
-            if r.results[bucket].data_ptr() != request.destination.data_ptr():
-                request.destination.copy_(r.results[bucket])
-            self._trainer.done(request.number, result if bucket == r.count - 1 else None)
+            try:
+                write_result(r.results[bucket], request.destination)
+            except DamagedPayload as e:
+                self._trainer.failed(request.number, e)
+            else:
+                self._trainer.done(request.number, result if bucket == r.count - 1 else None)
 
     def _return_input(self, request: ExchangeRequest[Tensor], result: RoundResult | None) -> None:
         """End a request without an exchange: the result is the agent's own tensor."""

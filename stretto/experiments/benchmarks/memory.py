@@ -1,15 +1,14 @@
 """``stretto bench memory``: peak memory that an agent needs in addition to training alone, in copies of the model.
 
-The kernel reports the peak of a process (``VmHWM``), which is reset before each part. The model first trains without
-communication. The result is the memory that ``prepare()`` and the following steps add, in the training process and its
-communicator together; memory that both share counts once. The two peaks are added, also if they come at different
-times. Pages of libraries do not count, and large tensors are returned to the system when they are freed: gaps in the
-heap would change each peak by up to half a copy, from run to run.
+Memory is the proportional set size of the training process and its communicator, without files such as libraries. It is
+read four times a second. So it includes gaps in the heap, and pages of Python that the two processes no longer share.
+Linear layers are trained with fused AdamW, first alone and then as an agent.
 """
 
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import Callable, Sequence
 from itertools import product
 from pathlib import Path
@@ -17,12 +16,12 @@ from typing import Any, Final
 
 import torch
 
-from stretto.core.linux import libc
+from stretto.core.logging import logger
 from stretto.experiments.benchmarks import large_models
 from stretto.experiments.benchmarks.processes import BenchmarkGroup, run_group
 from stretto.experiments.benchmarks.tables import Section, number
 
-STEPS: Final = 9
+STEPS: Final = 11
 GOALS: Final = {
     "local_sgd(4)": 1.5,
     "diloco(4)": 2.5,
@@ -35,7 +34,7 @@ GOALS: Final = {
 }
 """What each strategy must keep (shared weights, momentum, residual, or the mean), and half a copy."""
 MB = 1e6
-_M_MMAP_THRESHOLD, _OWN_PAGES = -3, 1 << 20
+_SECONDS_BETWEEN_READINGS: Final = 0.25
 
 
 def run(links: Sequence[str], millions: float, command: str, log: Callable[[str], None]) -> Section:
@@ -50,61 +49,52 @@ def run(links: Sequence[str], millions: float, command: str, log: Callable[[str]
         data.append({"link": link, "strategy": strategy, "copies": copies, **found})
         log(f"{link}, {strategy}: {copies:.2f} extra copies of the model")
     headers = ("link", "strategy", "model, MB", "training alone, MB", "added, MB", "extra copies", "goal", "reached")
-    about = "Peak of the training process and its communicator, compared with training alone in the same process."
+    about = "Peak of the training process and its communicator, compared with training alone; the larger of two agents."
     return Section(title="Memory", command=command, about=about, headers=headers, cells=tuple(cells), data=data)
 
 
 def run_process(group: BenchmarkGroup, options: dict[str, Any]) -> None:
     """Runs in each process. The communicator is forked first, as in a script, so that it has no copy of the model."""
-    os.environ["MALLOC_MMAP_THRESHOLD_"] = str(_OWN_PAGES)  # (so that Stretto leaves the setting alone)
-    libc().mallopt(_M_MMAP_THRESHOLD, _OWN_PAGES)
     before = _children()
     agent = group.agent(options["link"], options["link"])
-    communicator = (_children() - before).pop()
+    pids = os.getpid(), *(_children() - before)
     model = large_models.layers(options["millions"])
-    optimizer = torch.optim.SGD(model.parameters(), lr=1e-6)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-5, fused=True)
     x = torch.randn(1, large_models.WIDTH)
 
-    _reset_peak()
-    for _ in range(STEPS):  # (SGD would add no memory)
-        optimizer.zero_grad()
-        model(x).sum().backward()
-    bare = _peak(os.getpid())
-    optimizer.zero_grad()
-    at_first = _unshared_peak(communicator)
-    _reset_peak()
-    agent.prepare(model, optimizer, strategy=options["strategy"])
-    for _ in range(STEPS):
-        optimizer.zero_grad()
-        model(x).sum().backward()
+    def step(while_gradients_exist: Callable[[], int] = int) -> int:
+        model(x).square().mean().backward()
         optimizer.step()
+        result = while_gradients_exist()
+        optimizer.zero_grad()
+        return result
+
+    logger.disabled = True  # (it would warn that nothing is prepared)
+    bare = max(step(lambda: _used_bytes(pids)) for _ in range(2))
+    logger.disabled = False
+    agent.prepare(model, optimizer, strategy=options["strategy"])
+    readings, has_ended = list[int](), threading.Event()
+
+    def watch() -> None:
+        while not has_ended.wait(_SECONDS_BETWEEN_READINGS):
+            readings.append(_used_bytes(pids))
+
+    watcher = threading.Thread(target=watch, daemon=True)
+    watcher.start()
+    for _ in range(STEPS):
+        step()
+    readings.append(step(lambda: _used_bytes(pids)))
     agent.synchronize()
-    trainer = _peak(os.getpid()) - bare
-    beside = _unshared_peak(communicator) - at_first
-    size = sum(p.nbytes for p in model.parameters())
-    group.report({"model": size, "bare": bare, "grown": trainer + beside, "trainer": trainer, "communicator": beside})
+    has_ended.set()
+    watcher.join()
+    grown = max(row[0] for row in group.gather([max(readings) - bare]))
+    group.report({"model": sum(p.nbytes for p in model.parameters()), "bare": bare, "grown": grown})
     agent.leave()
 
 
-def _peak(pid: int) -> int:
-    return _status_bytes(pid, "VmHWM") - _status_bytes(pid, "RssFile")
-
-
-def _unshared_peak(pid: int) -> int:
-    """Returns the peak of a communicator without shared memory, which counts in the training process."""
-    return _peak(pid) - _status_bytes(pid, "RssShmem")
-
-
-def _status_bytes(pid: int, name: str) -> int:
-    """Returns the bytes in a field of ``/proc/PID/status``."""
-    for line in Path(f"/proc/{pid}/status").read_text(encoding="ascii").splitlines():
-        if line.startswith(name + ":"):
-            return int(line.split()[1]) * 1024
-    raise LookupError(name)
-
-
-def _reset_peak() -> None:
-    Path("/proc/self/clear_refs").write_text("5", encoding="ascii")
+def _used_bytes(pids: Sequence[int]) -> int:
+    lines = [line for pid in pids for line in Path(f"/proc/{pid}/smaps_rollup").read_text("ascii").splitlines()]
+    return sum(int(line.split()[1]) * 1024 for line in lines if line.startswith(("Pss_Anon:", "Pss_Shmem:")))
 
 
 def _children() -> set[int]:

@@ -28,7 +28,7 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 import torch
 from torch import Tensor, nn
 
-from stretto.core import ParameterInfo
+from stretto.core import Network, ParameterInfo
 from stretto.core.devices import each_to_cpu
 from stretto.core.round import BucketLayout, RoundResult
 from stretto.core.storages import own_storage
@@ -97,6 +97,7 @@ class BucketOptions:
         is_first_agent: returns whether the others take this agent's buffers with the rule ``"broadcast"``.
         gradient_noise: collects the sums for the gradient noise scale, if it is measured.
         min_round_bytes: see :mod:`stretto.training.local.transfers`; 0 if a synchronization must be one round.
+        network: returns the measurement that all agents have; None if they share memory.
     """
 
     allocate: Callable[[int], Tensor]
@@ -105,6 +106,7 @@ class BucketOptions:
     is_first_agent: Callable[[], bool] = lambda: True
     gradient_noise: GradientNoise | None = None
     min_round_bytes: int = 0
+    network: Callable[[], Network | None] = lambda: None
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,7 +31,8 @@ import torch
 from torch import Tensor, nn
 
 from stretto.collectives import AllReduce
-from stretto.core import Strategy, WeightUpdate, kernels
+from stretto.collectives.allreduce import keeps_mean_encoded
+from stretto.core import Codec, Strategy, TensorInfo, WeightUpdate, kernels
 from stretto.core.allocator import long_lived_like
 from stretto.core.devices import all_finite, copy_each, each_to_cpu, to_devices
 from stretto.core.round import RoundResult
@@ -84,6 +85,8 @@ class PseudoGradients:
             and not isinstance(strategy.landing, RestartFromShared),
             # (Saved runs may have the state of any other optimizer for whole buckets.)
             divides=self._rates is not None or type(strategy.outer) is Adaptive,
+            in_place=keeps_mean_encoded(strategy),
+            compression=_compression(strategy.codec),
         )
         self.buckets, self.fragments = self.transfers.buckets, self.transfers.fragments
         self._nonfinite_buckets = set[int]()
@@ -114,7 +117,7 @@ class PseudoGradients:
         bucket = self.buckets[index]
         weights = self._write_pseudo_gradient(index, with_buffers=True)
         if self._weight_update.behind:
-            self._sent_weights[index] = _copies(weights)
+            self._sent_weights[index] = _long_lived_copies(weights)
         bucket.reset()  # (another fragment may have used its memory)
         bucket.prepare_to_send(1.0)
 
@@ -352,13 +355,18 @@ class PseudoGradients:
         self.edits.clear()
         index = piece.bucket
         parameters, shared = piece.select(self.buckets[index].parameters), piece.select(self._shared_weights[index])
-        if not isinstance(update, Replace):
+        on_cpu = all(p.is_cpu for p in parameters)
+        if type(update) is KeepLocalProgress and index in self._sent_weights and on_cpu and self.transfers.is_streamed:
+            self._step_shared(piece, mean, step, outer_step=outer_step)
+            for p, new, at_start in zip(parameters, shared, piece.select(self._sent_weights[index]), strict=True):
+                p.add_(torch.sub(new, at_start, out=at_start))  # (update.apply(), in place)
+        elif not isinstance(update, Replace):
             weights = each_to_cpu(parameters)
             before = shared if type(update) in (KeepLocalProgress, Interpolate) else _copies(shared)  # (not read)
             sent = piece.select(self._sent_weights[index]) if index in self._sent_weights else weights
             self._step_shared(piece, mean, step, outer_step=outer_step)
             copy_each(parameters, list(map(update.apply, weights, sent, before, shared)))
-        elif all(p.is_cpu for p in parameters):
+        elif on_cpu:
             self._step_shared(piece, mean, step, parameters, outer_step=outer_step)
         else:
             self._step_shared(piece, mean, step, outer_step=outer_step)
@@ -403,6 +411,12 @@ class PseudoGradients:
 def diverged_error(step: int) -> Diverged:
     """Return the error for weights that are not finite."""
     return Diverged(f"after {step} steps weights are not finite: lower the learning rate, or the outer learning rate")
+
+
+def _compression(codec: Codec) -> float:
+    """Return how many times fewer bytes the codec sends for a typical matrix."""
+    like = TensorInfo((1024, 1024), torch.float32)
+    return like.numel * like.dtype.itemsize / max(1, codec.size(like))
 
 
 def _divide(parameters: Sequence[nn.Parameter], count: int, strategy: str) -> list[Sequence[nn.Parameter]]:
