@@ -8,6 +8,7 @@
 #include <string.h>
 
 #if defined(__x86_64__)
+#include <immintrin.h>
 #define VECTORIZED __attribute__((target("avx2,fma")))
 int is_supported(void) { return __builtin_cpu_supports("avx2") && __builtin_cpu_supports("fma"); }
 #elif defined(__aarch64__)
@@ -19,6 +20,7 @@ int is_supported(void) { return 1; }
 
 #define INLINE VECTORIZED static inline __attribute__((always_inline))
 #define INFINITE 0x7f800000 /* the bits of infinity; those of NaN are larger */
+#define STREAMED_FLOATS (1 << 20) /* those of a full bucket */
 #define MIN_SCALE 0x1p-100f
 
 INLINE int64_t smaller(int64_t a, int64_t b) { return a < b ? a : b; }
@@ -69,11 +71,11 @@ VECTORIZED void add_scaled(float *out, const float *a, const float *restrict b, 
     for (int64_t i = 0; i < n; i++) out[i] = (a[i] + b[i]) * scale;
 }
 
-/* Each of the `count` outputs, at least 2, becomes the sum of the inputs, in their order, times `scale`. */
-VECTORIZED void sum_to_all(float *const *outputs, const float *const *inputs, int64_t count, int64_t n, float scale) {
+INLINE void sum_in_cache(float *const *outputs, const float *const *inputs, int64_t count, int64_t at, int64_t n,
+                         float scale) {
     enum { PART = 256 };
     float total[PART];
-    for (int64_t at = 0; at < n; at += PART) {
+    for (; at < n; at += PART) {
         int64_t size = smaller(PART, n - at);
         for (int64_t i = 0; i < size; i++) total[i] = inputs[0][at + i] + inputs[1][at + i];
         for (int64_t k = 2; k < count; k++)
@@ -81,6 +83,29 @@ VECTORIZED void sum_to_all(float *const *outputs, const float *const *inputs, in
         for (int64_t k = 0; k < count; k++)
             for (int64_t i = 0; i < size; i++) outputs[k][at + i] = total[i] * scale;
     }
+}
+
+/* Each of the `count` outputs, at least 2, becomes the sum of the inputs, in their order, times `scale`. */
+VECTORIZED void sum_to_all(float *const *outputs, const float *const *inputs, int64_t count, int64_t n, float scale) {
+    int64_t at = 0;
+#if defined(__x86_64__)
+    /* Large outputs leave the cache before they are read. So they are written past it, and not read first. */
+    int streams = count * n >= STREAMED_FLOATS;
+    for (int64_t k = 1; k < count; k++) streams &= ((uintptr_t)outputs[k] - (uintptr_t)outputs[0]) % 64 == 0;
+    if (streams) {
+        at = smaller(n, -(uintptr_t)outputs[0] % 64 / sizeof(float));
+        sum_in_cache(outputs, inputs, count, 0, at, scale);
+        for (; at + 16 <= n; at += 16) {
+            __m256 low = _mm256_loadu_ps(inputs[0] + at), high = _mm256_loadu_ps(inputs[0] + at + 8);
+            for (int64_t k = 1; k < count; k++)
+                low += _mm256_loadu_ps(inputs[k] + at), high += _mm256_loadu_ps(inputs[k] + at + 8);
+            for (int64_t k = 0; k < count; k++)
+                _mm256_stream_ps(outputs[k] + at, low * scale), _mm256_stream_ps(outputs[k] + at + 8, high * scale);
+        }
+        _mm_sfence();
+    }
+#endif
+    sum_in_cache(outputs, inputs, count, at, n, scale);
 }
 
 /* Integer codes, in the format of stretto/codecs/integers.py: the codes of a chunk are divided into planes, and byte i

@@ -127,6 +127,16 @@ def test_sums_have_the_same_bits(compare: Compare, count: int) -> None:
     compare(compute)
 
 
+@pytest.mark.parametrize(("count", "start"), [(2, 0), (3, 5)])
+def test_sums_that_are_written_past_the_cache_have_the_same_bits(compare: Compare, count: int, start: int) -> None:
+    def compute() -> list[Any]:
+        inputs, memory = values(count, 600_000), torch.zeros(count, 600_000)
+        kernels.sum_to_all(list(inputs[:, start:-3]), 1 / count, list(memory[:, start:-3]))
+        return [memory]
+
+    compare(compute)
+
+
 @pytest.mark.parametrize("text", ["int8", "int4", "int4(block=8)", "int4(stochastic=true)", "int2", "ternary"])
 @pytest.mark.parametrize("numel", [1, 7, 128, 3 * 128 + 5, 131_072 + 5 * 128 + 3])
 def test_integer_codecs_write_and_read_the_same_bits(compare: Compare, text: str, numel: int) -> None:
