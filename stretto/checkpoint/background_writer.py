@@ -56,7 +56,7 @@ class BackgroundWriter:
         self.wait()
         self._unwritten = ()
         try:
-            self._unwritten = [part.copy() for part in parts]
+            self._unwritten = [part.copy(frozen=not self._storage.has_frozen(part)) for part in parts]
         except (MemoryError, RuntimeError) as e:  # torch's allocator raises RuntimeError
             self._report_failure(parts[0].step, e)
             return

@@ -46,6 +46,10 @@ class FileSystem(Protocol):
         """Write a file and the folders it needs. Return its size."""
         ...
 
+    def duplicate(self, source: str, path: str) -> None:
+        """Give a file a second path, in a folder that exists, without sending its content. Not all stores can."""
+        ...
+
     def remove(self, path: str) -> None:
         """Remove a file, or a folder with its content."""
         ...
@@ -110,6 +114,10 @@ class LocalFolder:
             finally:
                 with suppress(OSError):
                     unfinished.unlink()
+
+    def duplicate(self, source: str, path: str) -> None:
+        with _translate_errors("write", f"{self.root / path}"):
+            (self.root / path).hardlink_to(self.root / source)
 
     def remove(self, path: str) -> None:
         target = self.root / path
@@ -201,6 +209,10 @@ class RemoteStore:
                     file.write(chunk)
                     size += len(chunk)
             return size
+
+    def duplicate(self, source: str, path: str) -> None:
+        with self._request("write", path):
+            self.fs.cp_file(self._full_path(source), self._full_path(path))
 
     def remove(self, path: str) -> None:
         folder, _, name = path.rpartition("/")

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import hashlib
 import heapq
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from importlib.metadata import PackageNotFoundError, version
 from typing import Final, Literal, Self
 
@@ -19,6 +19,7 @@ from torch import Tensor
 
 from stretto.checkpoint.safetensors_file import StoredTensor, sort_for_file
 from stretto.checkpoint.state_tree import FlatState, tensor_entries
+from stretto.core.devices import to_cpu
 from stretto.errors import DataError, UsageError
 
 FORMAT: Final = 1
@@ -36,6 +37,8 @@ class Part:
         shared: metadata of the state that all agents have in common.
         own: metadata of this agent's own state.
         tensors: the tensors to write, of both.
+        frozen: further shared tensors, which seldom change. They have a file of their own.
+        frozen_id: equal for two parts only if these tensors are.
     """
 
     step: int
@@ -44,18 +47,24 @@ class Part:
     shared: bytes
     own: bytes
     tensors: tuple[tuple[StoredTensor, Tensor], ...]
+    frozen: tuple[tuple[StoredTensor, Tensor], ...] = ()
+    frozen_id: str = ""
 
     @property
     def nbytes(self) -> int:
-        return sum(s.nbytes for s, _ in self.tensors)
+        return sum(s.nbytes for s, _ in (*self.tensors, *self.frozen))
 
-    def copy(self) -> Self:
-        """Return a copy with copied tensors, so that training can continue with the originals."""
-        copied = tuple((s, x.clone()) for s, x in self.tensors)
-        return type(self)(self.step, self.part, self.parts, self.shared, self.own, copied)
+    def copy(self, *, frozen: bool = True) -> Self:
+        """Return a copy with copied tensors, so that training can continue with the originals.
+
+        Args:
+            frozen: whether the frozen tensors are copied too.
+        """
+        copied = tuple((s, to_cpu(x).clone() if frozen else x) for s, x in self.frozen)
+        return replace(self, tensors=tuple((s, x.clone()) for s, x in self.tensors), frozen=copied)
 
 
-class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The content of a part, as stored beside its tensors.
 
     Attributes:
@@ -64,6 +73,7 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         stretto, torch: versions of the packages that wrote it.
         nbytes: the size of the file with the tensors.
         tensors: the tensors in this file.
+        frozen: those in the file with frozen tensors, if there is one.
     """
 
     run: str
@@ -76,6 +86,7 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     shared: msgspec.Raw
     own: msgspec.Raw
     tensors: tuple[StoredTensor, ...]
+    frozen: tuple[StoredTensor, ...] = ()
 
 
 class _Envelope(msgspec.Struct):
@@ -99,20 +110,32 @@ def assign_tensors(sizes: Sequence[int], parts: int) -> tuple[tuple[int, ...], .
     return tuple(tuple(sorted(indices)) for indices in assigned)
 
 
-def create_part(step: int, part: int, parts: int, *, shared: FlatState, own: FlatState) -> Part:
+def create_part(
+    step: int, part: int, parts: int, *, shared: FlatState, own: FlatState, frozen: Mapping[int, int] | None = None
+) -> Part:
     """Return what one agent writes: its share of the tensors in ``shared``, and everything in ``own``.
 
     ``shared`` must be equal on all agents. Tensors are not copied.
 
+    Args:
+        frozen: a fingerprint of each shared tensor that seldom changes, by its number.
 
     Raises:
         UsageError: there cannot be such a part or step.
     """
     if step < 0 or not 0 <= part < parts:
         raise UsageError(f"no checkpoint of step {step} has a part {part} of {parts}")
-    indices = assign_tensors([x.nbytes for x in shared.tensors], parts)[part]
+    frozen = frozen or {}
+    indices = _share_of(shared, [i for i in range(len(shared.tensors)) if i not in frozen], part, parts)
     stored = _stored_tensors("shared", shared, indices) + _stored_tensors("own", own, range(len(own.tensors)))
-    return Part(step, part, parts, shared.metadata, own.metadata, tuple(sort_for_file(stored)))
+    kept = sort_for_file(_stored_tensors("shared", shared, _share_of(shared, sorted(frozen), part, parts)))
+    frozen_id = _checksum(msgspec.json.encode([(s.name, s.dtype, s.shape, frozen[s.number]) for s, _ in kept]))
+    return Part(step, part, parts, shared.metadata, own.metadata, tuple(sort_for_file(stored)), tuple(kept), frozen_id)
+
+
+def _share_of(shared: FlatState, numbers: Sequence[int], part: int, parts: int) -> list[int]:
+    """Return which of the tensors with these numbers are in this part."""
+    return [numbers[i] for i in assign_tensors([shared.tensors[number].nbytes for number in numbers], parts)[part]]
 
 
 def encode_manifest(part: Part, run: str, nbytes: int, checksums: Sequence[str]) -> bytes:
@@ -121,12 +144,14 @@ def encode_manifest(part: Part, run: str, nbytes: int, checksums: Sequence[str])
     Args:
         run: the name of the run.
         nbytes: the size of the file with the tensors.
-        checksums: of the tensors, in the order of ``part.tensors``.
+        checksums: of the tensors, in the order of ``part.tensors`` and then of ``part.frozen``.
 
     Raises:
         DataError: the manifest is longer than :data:`MOST`.
     """
     _check_size(part, len(part.shared) + len(part.own))
+    pairs = zip((*part.tensors, *part.frozen), checksums, strict=True)
+    stored = tuple(msgspec.structs.replace(s, checksum=checksum) for (s, _), checksum in pairs)
     content = msgspec.json.encode(
         Manifest(
             run=run,
@@ -138,9 +163,8 @@ def encode_manifest(part: Part, run: str, nbytes: int, checksums: Sequence[str])
             nbytes=nbytes,
             shared=msgspec.Raw(part.shared),
             own=msgspec.Raw(part.own),
-            tensors=tuple(
-                msgspec.structs.replace(s, checksum=x) for (s, _), x in zip(part.tensors, checksums, strict=True)
-            ),
+            tensors=stored[: len(part.tensors)],
+            frozen=stored[len(part.tensors) :],
         )
     )
     text = msgspec.json.encode(_Envelope(FORMAT, _checksum(content), msgspec.Raw(content)))

@@ -21,7 +21,7 @@ from stretto.checkpoint.manifest import Part, create_part
 from stretto.checkpoint.naming import CheckpointName, Keep, is_run_name
 from stretto.checkpoint.retries import StoreFailure, retried
 from stretto.checkpoint.run_records import FOLDER_FILE, has_origin
-from stretto.checkpoint.state_tree import FlatState, flatten
+from stretto.checkpoint.state_tree import FlatState, flatten, flatten_with_frozen
 from stretto.checkpoint.storage import CheckpointStorage
 from stretto.core import random_state
 from stretto.core.redaction import redact
@@ -260,25 +260,53 @@ class Saver:
         day = "" if when.date() == now.date() else f"{when:%Y-%m-%d} "
         return f"of {day}{when:%H:%M}, {self._name}/{name}"
 
-    def save(self, step: int, part: int, parts: int, tree: Any, own: dict[str, Any], *, last: bool = False) -> None:
+    def save(
+        self,
+        step: int,
+        part: int,
+        parts: int,
+        tree: Any,
+        own: dict[str, Any],
+        *,
+        last: bool = False,
+        frozen: Mapping[int, int] | None = None,
+    ) -> None:
         """Copy this agent's part of ``tree`` and its ``own`` state, and write them in the background.
 
         Args:
             last: leave the writing to :meth:`finish`.
+            frozen: a fingerprint of each tensor of ``tree`` that seldom changes, by its ``id``.
         """
-        self._save(step, tree, {part: flatten(with_process_state(own))}, parts, last=last)
+        self._save(step, tree, frozen or {}, {part: flatten(with_process_state(own))}, parts, last=last)
 
-    def save_all_parts(self, step: int, tree: Any, own_states: Sequence[Any], *, last: bool = False) -> None:
+    def save_all_parts(
+        self,
+        step: int,
+        tree: Any,
+        own_states: Sequence[Any],
+        *,
+        last: bool = False,
+        frozen: Mapping[int, int] | None = None,
+    ) -> None:
         """The same for a whole checkpoint. ``own_states``: what :func:`with_process_state` gave each agent."""
-        self._save(step, tree, dict(enumerate(map(flatten, own_states))), len(own_states), last=last)
+        self._save(step, tree, frozen or {}, dict(enumerate(map(flatten, own_states))), len(own_states), last=last)
 
-    def _save(self, step: int, tree: Any, own_states: Mapping[int, FlatState], count: int, *, last: bool) -> None:
+    def _save(
+        self,
+        step: int,
+        tree: Any,
+        frozen: Mapping[int, int],
+        own_states: Mapping[int, FlatState],
+        count: int,
+        *,
+        last: bool,
+    ) -> None:
         if self._writer is None or step <= self._last_step:
             return
-        shared, self._last_step = flatten(tree), step
-        parts = [create_part(step, part, count, shared=shared, own=own) for part, own in own_states.items()]
+        (shared, frozen), self._last_step = flatten_with_frozen(tree, frozen), step
+        parts = [create_part(step, i, count, shared=shared, own=own, frozen=frozen) for i, own in own_states.items()]
         if last:
-            self._last_parts = [part.copy() for part in parts]
+            self._last_parts = [part.copy(frozen=False) for part in parts]  # (the script does not run meanwhile)
         else:
             self._writer.submit(*parts)
 

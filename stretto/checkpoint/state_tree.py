@@ -19,7 +19,7 @@ import math
 import re
 import struct
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Annotated, Any, Final, NamedTuple, TypeAlias
 
 import msgspec
@@ -95,11 +95,19 @@ def flatten(tree: Any) -> FlatState:
     Raises:
         UsageError: it contains something else; the message says where.
     """
-    flattener = _Flattener()
+    return flatten_with_frozen(tree, {})[0]
+
+
+def flatten_with_frozen(tree: Any, frozen: Mapping[int, int]) -> tuple[FlatState, dict[int, int]]:
+    """Flatten a tree. Tensors whose ``id`` is in ``frozen`` stay on their device.
+
+    Returns:
+        The state, and the values of ``frozen`` by the numbers of these tensors.
+    """
+    flattener = _Flattener(frozen)
     content = _Metadata(tensors=(), tree=flattener.encode(tree, "", 0))
-    return FlatState(
-        msgspec.json.encode(msgspec.structs.replace(content, tensors=tuple(flattener.entries))), flattener.tensors
-    )
+    metadata = msgspec.json.encode(msgspec.structs.replace(content, tensors=tuple(flattener.entries)))
+    return FlatState(metadata, flattener.tensors), flattener.frozen
 
 
 def unflatten(metadata: bytes, tensors: Sequence[Tensor]) -> Any:
@@ -179,7 +187,8 @@ def dtype_named(name: str) -> torch.dtype:
 class _Flattener:
     """Collects the tensors of a tree while it encodes the rest."""
 
-    def __init__(self) -> None:
+    def __init__(self, frozen: Mapping[int, int]) -> None:
+        self._frozen_by_id, self.frozen = frozen, dict[int, int]()
         self.tensors: list[Tensor] = []
         self.entries: list[TensorEntry] = []
         self._known: dict[Any, int] = {}
@@ -235,7 +244,10 @@ class _Flattener:
         location = (x.untyped_storage().data_ptr(), x.storage_offset(), x.shape, x.stride(), x.dtype, x.device)
         key = (*location, x.is_conj(), x.is_neg()) if x.numel() else id(x)
         if key not in self._known:
-            self._known[key] = self._add_tensor(x.detach().resolve_conj().resolve_neg().cpu(), path)
+            values, is_frozen = x.detach().resolve_conj().resolve_neg(), id(x) in self._frozen_by_id
+            self._known[key] = self._add_tensor(values if is_frozen else values.cpu(), path)
+            if is_frozen:
+                self.frozen[self._known[key]] = self._frozen_by_id[id(x)]
         return self._known[key]
 
     def _add_tensor(self, x: Tensor, path: str) -> int:

@@ -5,6 +5,9 @@
                                               part-1.safetensors
                                               …
 
+Large frozen weights are in ``part-0.frozen.safetensors``. While they do not change, that file is a hard link to the one
+in the checkpoint before, or a copy that the store makes.
+
 A checkpoint is complete when all its manifests exist, agree with each other, and the files with tensors have the sizes
 that they state. No process coordinates this. A checkpoint that a failure or a full disk left unfinished is never
 chosen, and is removed once a newer one is complete.
@@ -20,7 +23,7 @@ import os
 from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import torch
 from torch import Tensor
@@ -53,7 +56,15 @@ class Checkpoint:
 
     @property
     def nbytes(self) -> int:
-        return sum(p.nbytes for p in self.parts)
+        return sum(p.nbytes + sum(s.nbytes for s in p.frozen) for p in self.parts)
+
+
+class _FrozenFile(NamedTuple):
+    """A file with frozen tensors that this agent has written."""
+
+    id: str
+    name: CheckpointName
+    checksums: list[str]
 
 
 class CheckpointStorage:
@@ -91,6 +102,7 @@ class CheckpointStorage:
         self._storages = [self, *(CheckpointStorage(other, warn=warn) for other in other_locations)]
         self._has_recorded = False
         self._has_warned = False
+        self._frozen_files: dict[int, _FrozenFile] = {}
 
     @retried
     def check_writable(self, part: int) -> None:
@@ -130,13 +142,41 @@ class CheckpointStorage:
             DataError: it could not be written. Other checkpoints are not affected.
         """
         name, checksums = CheckpointName(self._run_name(), part.step, part.parts), list[str]()
-        encode_manifest(part, name.run, 0, [""] * len(part.tensors))  # fails early if the state cannot be saved
+        encode_manifest(part, name.run, 0, [""] * (len(part.tensors) + len(part.frozen)))  # (fails early)
         chunks = safetensors_file.encode_file(part.tensors, checksums)
         nbytes = self.file_system.write(_tensors_path(name, part.part), chunks)
-        manifest = encode_manifest(part, name.run, nbytes, checksums)
+        manifest = encode_manifest(part, name.run, nbytes, checksums + self._write_frozen(name, part))
         nbytes += self.file_system.write(_manifest_path(name, part.part), [manifest])
         self._record_if_complete(name)
         return nbytes
+
+    def has_frozen(self, part: Part) -> bool:
+        """Whether the frozen tensors of this part were written before."""
+        return part.part in self._frozen_files and self._frozen_files[part.part].id == part.frozen_id
+
+    def _write_frozen(self, name: CheckpointName, part: Part) -> list[str]:
+        """Give the part its file with frozen tensors, if it has any, and return their checksums."""
+        if not part.frozen:
+            return []
+        earlier, checksums = self._frozen_files[part.part] if self.has_frozen(part) else None, list[str]()
+        if earlier is None or not self._reuse_frozen(earlier.name, name, part):
+            self.file_system.write(_frozen_path(name, part.part), safetensors_file.encode_file(part.frozen, checksums))
+            if earlier is not None and checksums != earlier.checksums:  # (the tensors were not copied)
+                del self._frozen_files[part.part]
+                raise DataError("the script has changed frozen weights while they were written")
+        written = self._frozen_files[part.part] = _FrozenFile(
+            part.frozen_id, name, earlier.checksums if earlier else checksums
+        )
+        return written.checksums
+
+    def _reuse_frozen(self, earlier: CheckpointName, name: CheckpointName, part: Part) -> bool:
+        """Return False if the file of the earlier checkpoint is gone or truncated, or the store cannot duplicate it."""
+        with suppress(DataError):
+            size = self.file_system.list_folder(str(earlier)).get(f"part-{part.part}.frozen.safetensors")
+            if size == safetensors_file.file_size([s for s, _ in part.frozen]):
+                self.file_system.duplicate(_frozen_path(earlier, part.part), _frozen_path(name, part.part))
+                return True
+        return False
 
     @retried
     def names(self) -> list[CheckpointName]:
@@ -163,7 +203,7 @@ class CheckpointStorage:
         for part, manifest in enumerate(parts):
             if bytes(manifest.shared) != shared:
                 raise DataError(f"its parts 0 and {part} contain different shared state")
-        numbers = sorted(s.number for manifest in parts for s in manifest.tensors if s.state == "shared")
+        numbers = sorted(s.number for one in parts for s in (*one.tensors, *one.frozen) if s.state == "shared")
         if numbers != list(range(len(tensor_entries(shared)))):
             raise DataError("its parts do not contain every shared tensor once")
         return Checkpoint(name, parts)
@@ -366,25 +406,39 @@ class CheckpointStorage:
                 f"the manifest of its part {part} is that of part {manifest.part} of {manifest.parts} of step "
                 f"{manifest.step}"
             )
-        size = sizes.get(f"part-{part}.safetensors")
         if safetensors_file.file_size(manifest.tensors) != manifest.nbytes:
             raise DataError(f"the manifest of its part {part} is inconsistent: the size of its tensors is wrong")
-        if size != manifest.nbytes:
-            problem = "is missing" if size is None else f"has {size} bytes instead of {manifest.nbytes}"
-            raise DataError(f"part-{part}.safetensors {problem}")
+        for path, stored in _tensor_files(name, manifest):
+            file_name, expected = path.rpartition("/")[2], safetensors_file.file_size(stored)
+            if (size := sizes.get(file_name)) != expected:
+                problem = "is missing" if size is None else f"has {size} bytes instead of {expected}"
+                raise DataError(f"{file_name} {problem}")
         return manifest
 
     def _read_tensors(
         self, checkpoint: Checkpoint, part: int, state: Literal["shared", "own", ""] = ""
     ) -> Iterator[tuple[safetensors_file.StoredTensor, Tensor]]:
-        path = _tensors_path(checkpoint.name, part)
-        try:
-            with self.file_system.open(path) as file:
-                yield from safetensors_file.read_tensors(file, checkpoint.parts[part].tensors, state=state)
-        except StoreFailure:
-            raise
-        except DataError as e:
-            raise DataError(f"{path}: {e}") from e
+        for path, stored in _tensor_files(checkpoint.name, checkpoint.parts[part]):
+            try:
+                with self.file_system.open(path) as file:
+                    yield from safetensors_file.read_tensors(file, stored, state=state)
+            except StoreFailure:
+                raise
+            except DataError as e:
+                raise DataError(f"{path}: {e}") from e
+
+
+def _tensor_files(
+    name: CheckpointName, manifest: Manifest
+) -> Iterator[tuple[str, Sequence[safetensors_file.StoredTensor]]]:
+    """Yield the path of each file with tensors that a part has, and what is in it."""
+    yield _tensors_path(name, manifest.part), manifest.tensors
+    if manifest.frozen:
+        yield _frozen_path(name, manifest.part), manifest.frozen
+
+
+def _frozen_path(name: CheckpointName, part: int) -> str:
+    return f"{name}/part-{part}.frozen.safetensors"
 
 
 def _tensors_path(name: CheckpointName, part: int) -> str:

@@ -23,6 +23,7 @@ from stretto.checkpoint.state_dict import (
 from stretto.core import Network
 from stretto.core.kernels import is_finite
 from stretto.errors import DataError, UsageError
+from stretto.training.base_weights import BaseWeights
 from stretto.training.blocking import run_blocking
 from stretto.training.buckets.exchanged_models import ExchangedModels
 from stretto.training.buckets.gradient_noise import GradientNoise
@@ -47,6 +48,7 @@ class TrainingState:
     Attributes:
         prepared: the objects of each ``prepare()`` call.
         own_parts: further objects whose state each agent saves for itself, such as a replay buffer.
+        base_weights: the frozen weights of large models.
         is_split: whether this agent consists of several processes, each with a part of the models.
         tell_other_processes: lets them take part in what the loader of the first one is about to do: an
             ``"exchange"`` if one is due, the ``"last exchange"`` of a loop, or a ``"checkpoint"``.
@@ -69,6 +71,7 @@ class TrainingState:
         self._initial_param_groups: list[list[list[int]] | None] = []
         self._no_exchange = Synchronizer()
         self._frozen_weights: FrozenWeights | None = None
+        self.base_weights = BaseWeights()
         self.is_split = False
         self.tell_other_processes: Callable[[str], None] = lambda event: None
         self.requested_strategy = ""

@@ -91,7 +91,7 @@ def test_a_failed_checkpoint_is_reported_and_the_next_is_tried(error: Exception)
 
 
 def test_missing_memory_for_the_copy_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    def full(self: Part) -> Part:
+    def full(self: Part, **_: bool) -> Part:
         raise RuntimeError("not enough memory")
 
     messages = Messages()

@@ -1,24 +1,27 @@
 """Gives all agents the first one's state of everything that ``prepare()`` is given.
 
-Models are always sent. Optimizers, schedulers and other objects are sent only if they differ, which is rare.
+Models are always sent, except for a frozen base model that all agents have. Optimizers, schedulers and other objects
+are sent only if they differ, which is rare.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import compress
 from typing import Any, Final
 from zlib import crc32
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from stretto.agent.prepare.model_copies import find_copies, fingerprint, own_tensors
 from stretto.checkpoint import flatten, packing
 from stretto.checkpoint.state_dict import Stateful, load_local_state_dict, local_state_dict
 from stretto.core.storages import byte_view
 from stretto.errors import UsageError
+from stretto.training import base_weights
+from stretto.training.base_weights import Key
 from stretto.training.model_state import model_tensors
 from stretto.training.peers import Peers
 from stretto.training.position import Position
@@ -26,8 +29,20 @@ from stretto.training.position import Position
 _CALL: Final = "prepare()"
 
 
-def copy_first_state(models: Sequence[nn.Module], others: Sequence[Any], position: Position, peers: Peers) -> bool:
+def common_fingerprints(base: Mapping[Key, Tensor], position: Position, peers: Peers) -> dict[Key, int]:
+    """Return the fingerprints of these frozen weights if there are other agents, and all have the same ones."""
+    found = {key: base_weights.fingerprint(x) for key, x in base.items()}
+    rows = _gather_checksums([crc32(str([*found.values()]).encode())], position, peers) if found else []
+    return found if len(rows) > 1 and all(row == rows[0] for row in rows) else {}
+
+
+def copy_first_state(
+    models: Sequence[nn.Module], others: Sequence[Any], position: Position, peers: Peers, equal: Sequence[Tensor] = ()
+) -> bool:
     """Overwrite the state of these objects, and that of copies of the models, with the first agent's.
+
+    Args:
+        equal: weights that all agents have already.
 
     Returns:
         Whether there are other agents, and all have the same seed.
@@ -37,7 +52,9 @@ def copy_first_state(models: Sequence[nn.Module], others: Sequence[Any], positio
     rows = _gather_checksums(own, position, peers)
     seeds, weights, *states = (len(set(column)) > 1 for column in zip(*rows, strict=True))
     copies = _agree_on_copies(models, peers) if weights else []
-    peers.broadcast_tensors(model_tensors(models, unsaved=True))
+    skipped = {(x.data_ptr(), x.shape) for x in equal}
+    tensors = model_tensors(models, unsaved=True)
+    peers.broadcast_tensors([x for x in tensors if (x.data_ptr(), x.shape) not in skipped] if skipped else tensors)
     for original, copy in copies:
         _copy_tensors(original, copy)
     for part in compress(parts, states):

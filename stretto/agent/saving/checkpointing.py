@@ -380,7 +380,8 @@ class RunCheckpointer:
         elif saver is not None:
             saver.restart_clock()
             if own_state is not None:
-                saver.save(step, self._position.rank, self._position.size, self._saved_state(), own_state, last=last)
+                tree, frozen = self._saved_state()
+                saver.save(step, self._position.rank, self._position.size, tree, own_state, last=last, frozen=frozen)
         self.last_saved_step = step
         if own_state is not None:
             self._good_step = step
@@ -399,7 +400,8 @@ class RunCheckpointer:
         if saver is not None:
             self._space_out(saver, time.monotonic() - began, tells=not last and self._position.rank == 0)
             if exchanged:
-                saver.save_all_parts(step, self._saved_state(), exchanged, last=last)
+                tree, frozen = self._saved_state()
+                saver.save_all_parts(step, tree, exchanged, last=last, frozen=frozen)
         return True
 
     def _space_out(self, saver: Saver, seconds: float, *, tells: bool) -> None:
@@ -423,8 +425,10 @@ class RunCheckpointer:
             return True
         return False
 
-    def _saved_state(self) -> dict[str, Any]:
-        return {**self.shared_state(), "parts": self._stateful_info}
+    def _saved_state(self) -> tuple[dict[str, Any], dict[int, int]]:
+        """Return the shared state, and the fingerprints of the frozen tensors in it."""
+        tree = {**self.shared_state(), "parts": self._stateful_info}
+        return tree, self._state.base_weights.fingerprints(tree["models"])
 
     def _own_state(self, local: Any) -> dict[str, Any]:
         if self._first_samples is None:

@@ -145,8 +145,10 @@ class HostCopies:
         with _collect_error(errors):
             sizes = folder.list_folder(str(name)) if sends else {}
         sizes = next(filter(None, self._gather(sizes)), {})
-        for kind in ("safetensors", "json"):  # (a manifest says that its part is complete)
+        for kind in ("frozen.safetensors", "safetensors", "json"):  # (a manifest says that its part is complete)
             for file in (f"part-{part}.{kind}" for part in range(name.parts)):
+                if file not in sizes and kind.startswith("frozen"):
+                    continue
                 read = _read_pieces(folder, f"{name}/{file}", errors) if sends else iter(())
                 pieces = self._broadcast(read, sizes.get(file, 0))
                 if receives and not errors:

@@ -1,0 +1,107 @@
+"""A frozen base model is sent and saved as seldom as possible. Here a small one counts as large."""
+
+from __future__ import annotations
+
+import itertools
+import time
+from pathlib import Path
+
+import pytest
+import torch
+from support.dying_agents import KILLED, kill_this_agent, wait_for_members
+from support.processes import agents, running
+from torch import nn
+
+from stretto.agent.agent import Agent
+from stretto.errors import TurnedAway
+from stretto.training import base_weights
+
+pytestmark = pytest.mark.network
+WIDTH = 128
+BASE_BYTES = 4 * WIDTH * WIDTH
+
+
+def proof(*values: object) -> object:
+    return pytest.param(*values, marks=pytest.mark.proof)
+
+
+def prepare(agent: Agent, seed: int, strategy: str = "allreduce") -> tuple[nn.Sequential, torch.optim.Optimizer]:
+    base_weights.MIN_BYTES = BASE_BYTES
+    torch.manual_seed(seed)
+    base = nn.Linear(WIDTH, WIDTH).requires_grad_(False)
+    torch.manual_seed(agent.label)
+    net = nn.Sequential(base, nn.Linear(WIDTH, 1))
+    optimizer = torch.optim.SGD(net[1].parameters(), lr=0.01)
+    agent.prepare(net, optimizer, strategy=strategy)
+    return net, optimizer
+
+
+def step(net: nn.Module, optimizer: torch.optim.Optimizer, x: torch.Tensor) -> None:
+    net(x).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+
+
+def train_until_stopped(agent: Agent, life: int, stop: str, case: str) -> str:
+    net, optimizer = prepare(agent, {"random": agent.label + 10 * life, "another": life}.get(case, 0))
+    for x in agent.shard(torch.eye(WIDTH), 2, epochs=100_000):
+        if (agent.steps, agent.label, life) == (3, 1, 0):
+            kill_this_agent()
+        step(net, optimizer, x)
+        if case == "edited" and agent.steps == 2:
+            net[0].weight.data[5, 7] = 1.0
+        agent.event_log.event("stepped")
+        if agent.mean(float(Path(stop).exists())) > 0:
+            break
+        time.sleep(0.03)  # (the others need the processor, too)
+    return agent.digest()
+
+
+@pytest.mark.parametrize("case", ["same", proof("edited"), proof("random")])
+def test_a_joining_agent_gets_the_base_model_only_if_its_script_cannot_load_it(case: str, tmp_path: Path) -> None:
+    stop = tmp_path / "stop"
+    with running(2, train_until_stopped, str(stop), case, folder=tmp_path) as run:
+        wait_for_members(run, 0)
+        again = run.start(1)
+        assert (again.wait("healed")["nbytes"] < BASE_BYTES) == (case == "same")
+        again.wait("stepped")
+        stop.touch()
+        first, killed, returned = run.results()
+    assert killed == KILLED and first == returned
+
+
+@pytest.mark.proof
+def test_an_agent_with_another_base_model_is_refused_and_the_others_train_on(tmp_path: Path) -> None:
+    stop = tmp_path / "stop"
+    with running(2, train_until_stopped, str(stop), "another", folder=tmp_path) as run:
+        wait_for_members(run, 0)
+        run.start(1).wait("view")
+        stop.touch()
+        first, _, error = run.results()
+    assert (
+        isinstance(first, str) and isinstance(error, TurnedAway) and "frozen parameter 0.weight differs" in str(error)
+    )
+
+
+def train(agent: Agent, strategy: str, place: str, seed: int, batches: int | None = None) -> str:
+    net, optimizer = prepare(agent, seed, strategy)
+    shard = agent.shard(torch.eye(WIDTH), 8)
+    agent.checkpoint(place.format(agent.label), every=1000.0)
+    for x in itertools.islice(shard, batches):
+        step(net, optimizer, x)
+        if shard.batches_drawn == 2:
+            agent._components.checkpointer.save_now()
+    return agent.digest() if batches is None else ""
+
+
+@pytest.mark.parametrize(
+    ("strategy", "folder"), [("diloco(3)", "one"), proof("allreduce", "one"), proof("allreduce", "{}")]
+)
+def test_checkpoints_share_the_base_model_and_resume_exactly(strategy: str, folder: str, tmp_path: Path) -> None:
+    place = tmp_path / "stopped"
+    agents(2, train, strategy, f"{place}/{folder}", 0, 4)
+    largest = [path for path in (place / folder.format(0)).rglob("*.*") if path.stat().st_size > BASE_BYTES]
+    assert len(largest) == 2 and largest[0].samefile(largest[1])
+    if folder == "{}":
+        (place / "1").rename(tmp_path / "lost")
+    assert agents(2, train, strategy, f"{place}/{folder}", 1) == agents(2, train, strategy, str(tmp_path / "whole"), 0)

@@ -1,0 +1,76 @@
+"""Frozen tensors have a file of their own, which checkpoints share while the tensors do not change."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+from places import RUN
+from torch import Tensor
+
+from stretto.checkpoint import CheckpointStorage, Keep, create_part, flatten, safetensors_file, unflatten
+from stretto.checkpoint.state_tree import flatten_with_frozen
+from stretto.errors import DataError
+from stretto.training.base_weights import fingerprint
+
+
+def write(storage: CheckpointStorage, step: int, base: Tensor, *, after_copy: float = 1.0) -> None:
+    tree = {"base": base, "tied": base.detach(), "adapter": torch.full((2,), step)}
+    shared, frozen = flatten_with_frozen(tree, {id(base): fingerprint(base)})
+    part = create_part(step, 0, 1, shared=shared, own=flatten({}), frozen=frozen)
+    part = part.copy(frozen=not storage.has_frozen(part))
+    base.mul_(after_copy)
+    storage.write(part)
+
+
+def read_base(storage: CheckpointStorage, step: int) -> Tensor:
+    tree = unflatten(*storage.shared(storage.at_step(step)))
+    assert tree["adapter"].tolist() == [step, step] and torch.equal(tree["base"], tree["tied"])
+    return tree["base"]
+
+
+def test_they_are_written_again_only_when_they_change_and_outlive_the_first_checkpoint(
+    where: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    written, encode = [], safetensors_file.encode_file
+    monkeypatch.setattr(
+        safetensors_file, "encode_file", lambda x, sums: written.append(x[0][0].name) or encode(x, sums)
+    )
+    storage, base = CheckpointStorage(where, run=RUN, keep=Keep(1)), torch.rand(4, 6)
+    for step in 1, 2, 3:
+        write(storage, step, base)
+        storage.prune()
+    assert written.count("base") == 1 and len(storage.names()) == 1 and torch.equal(read_base(storage, 3), base)
+    write(storage, 4, base.neg_())
+    assert written.count("base") == 2 and torch.equal(read_base(storage, 4), base)
+    assert torch.equal(read_base(storage, 3), -base)
+
+
+def test_a_truncated_file_is_found_and_not_shared(tmp_path: Path) -> None:
+    storage, base = CheckpointStorage(tmp_path, run=RUN), torch.rand(4, 6)
+    write(storage, 1, base)
+    next(tmp_path.rglob("*.frozen.*")).write_bytes(b"")
+    write(storage, 2, base)
+    assert torch.equal(read_base(storage, 2), base)
+    with pytest.raises(DataError, match=r"part-0\.frozen\.safetensors has 0 bytes"):
+        storage.at_step(1)
+
+
+def test_a_change_while_they_are_written_without_a_copy_fails_only_that_checkpoint(tmp_path: Path) -> None:
+    storage, base = CheckpointStorage(tmp_path, run=RUN), torch.rand(4, 6)
+    write(storage, 1, base)
+    next(tmp_path.rglob("*.frozen.*")).unlink()
+    with pytest.raises(DataError, match="has changed frozen weights"):
+        write(storage, 2, base, after_copy=2.0)
+    write(storage, 3, base)
+    assert torch.equal(read_base(storage, 3), base)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.uint8])
+def test_the_fingerprint_changes_with_one_element_and_with_the_order(dtype: torch.dtype) -> None:
+    x = torch.arange(48).view(4, 3, 4).to(dtype)
+    edited = x.clone()
+    edited[2, 1, 1] = 0
+    assert len({fingerprint(y) for y in (x, edited, x.flip(0), x.flip(2), x[0, 0, 0])}) == 5
+    assert fingerprint(x.transpose(1, 2).contiguous().transpose(1, 2)) == fingerprint(x)
