@@ -10,7 +10,7 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from stretto.core.linux import is_linux, libc, private_bytes
+from stretto.core.linux import is_linux, libc
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 _KEPT_BYTES: Final = 32 << 20
@@ -34,28 +34,6 @@ def release_freed_memory() -> None:
     """Give memory that was freed so far back to the system, since the next steps may need less of it."""
     if is_linux() and hasattr(libc(), "malloc_trim"):
         libc().malloc_trim(0)
-
-
-class HeapGaps:
-    """Gives gaps in the heap back to the system when they have grown by ``nbytes``.
-
-    Before version 2.38, glibc does not fit an aligned block into the gap that one of the same size has left. So a few
-    gradients move at each step, and the pages of their former places stay in memory.
-    """
-
-    def __init__(self, nbytes: int) -> None:
-        self._nbytes = nbytes
-        self._settled: int | None = None
-        """The memory of the process one step after a release, when it has all that a step needs."""
-
-    def check(self) -> None:
-        """Call this at the same point of each step."""
-        used = private_bytes()
-        if self._settled is None:
-            self._settled = used
-        elif used > self._settled + self._nbytes:
-            release_freed_memory()
-            self._settled = None
 
 
 def long_lived_like(x: Tensor) -> Tensor:

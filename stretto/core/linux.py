@@ -120,15 +120,6 @@ def _left_in_cgroup(group: Path, controller: str) -> list[int]:
         return []
 
 
-def private_bytes() -> int:
-    """Return the resident memory of this process, without files and shared memory; 0 if that is not known."""
-    try:
-        _, resident, shared, *_ = map(int, Path("/proc/self/statm").read_bytes().split())
-    except OSError:
-        return 0
-    return (resident - shared) * os.sysconf("SC_PAGE_SIZE")
-
-
 def peak_memory() -> int:
     """Return the most bytes that this process has had in memory at a time. Works on every system."""
     try:

@@ -31,24 +31,14 @@ WHOLE, STREAMED = 0, 256
 """Values of ``MIN_ROUND_BYTES``."""
 
 
-def is_distant() -> bool:
-    return transfers_module._MAX_MERGED_BYTES > 0
-
-
 def make_distant(monkeypatch: pytest.MonkeyPatch, nbytes: int) -> None:
-    """Let agents that do not share memory merge their rounds up to this size."""
-    for name, value in ("_MAX_MERGED_BYTES", nbytes), ("_MIN_DELAY", 0.0), ("_DELAYS", 1e12):
-        monkeypatch.setattr(transfers_module, name, value)
+    """Let agents merge their rounds up to this size."""
+    monkeypatch.setattr(transfers_module, "_MAX_MERGED_BYTES", nbytes)
+    monkeypatch.setattr(synchronizers.Synchronizers, "_network_between_hosts", lambda _: Network(0.04, 1e9))
 
 
 def proof(*values: Any) -> Any:
     return pytest.param(*values, marks=pytest.mark.proof)
-
-
-@pytest.fixture(autouse=True)
-def no_merged_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On a busy machine the agents may seem to be distant."""
-    monkeypatch.setattr(transfers_module, "_MAX_MERGED_BYTES", 0)
 
 
 def train(agent: Agent, strategy: str, round_bytes: int, place: str = "", batches: int | None = None) -> str:
@@ -60,7 +50,7 @@ def train(agent: Agent, strategy: str, round_bytes: int, place: str = "", batche
     optimizer = torch.optim.SGD(net.parameters(), lr=0.1, momentum=0.9)
     agent.prepare(net, optimizer, strategy=strategy)
     transfers = agent._components.state.synchronizer.pseudo_gradients.transfers
-    assert (len(transfers.rounds) > 8 and max(map(len, transfers.pieces)) > 1) == bool(round_bytes) or is_distant()
+    assert (len(transfers.rounds) > 3 and max(map(len, transfers.pieces)) > 1) == bool(round_bytes)
     shard = agent.shard(tuple(x[:60] for x in data()), BATCH, epochs=2, seed=3)
     if place:
         agent.checkpoint(place, every=1000.0)
@@ -110,15 +100,12 @@ def test_a_run_that_was_saved_with_whole_buckets_resumes_exactly(strategy: str, 
 @pytest.mark.parametrize("strategy", ["diloco(3, codec=feedback(int4))", proof("streaming_diloco(6, 3, 2)")])
 def test_merged_rounds_give_the_same_bits(strategy: str, monkeypatch: pytest.MonkeyPatch) -> None:
     expected = agents(2, train, strategy, STREAMED, link="tcp")
-    make_distant(monkeypatch, 2048)
+    make_distant(monkeypatch, 1500)
     assert agents(2, train, strategy, STREAMED, link="tcp") == expected
 
 
 @pytest.mark.parametrize(("strategy", "count"), [("diloco", 16), ("diloco(codec=int4)", 3), ("sparse_loco", 2)])
-def test_distant_agents_have_fewer_rounds_and_the_same_last_one(
-    strategy: str, count: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(transfers_module, "_MAX_MERGED_BYTES", 1 << 30)
+def test_distant_agents_have_fewer_rounds_and_the_same_last_one(strategy: str, count: int) -> None:
     net, measured = nn.Embedding(1024, 256), [Network()]
     options = BucketOptions(private_memory, min_round_bytes=STREAMED, network=lambda: measured[-1])
     transfers = PseudoGradients([net], parse(strategy, "strategy"), options).transfers

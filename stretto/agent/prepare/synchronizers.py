@@ -16,8 +16,8 @@ from stretto.codecs import Identity
 from stretto.collectives import AllReduce
 from stretto.collectives.allreduce import keeps_mean_encoded
 from stretto.communicator import Communicator
-from stretto.core import Strategy
-from stretto.core.allocator import HeapGaps, release_freed_memory
+from stretto.core import Network, Strategy
+from stretto.core.allocator import release_freed_memory
 from stretto.core.round import BucketLayout
 from stretto.errors import UsageError
 from stretto.parameter_server import ServerOptions
@@ -108,9 +108,6 @@ class Synchronizers:
         self.start(prepared, strategy, joining=self._joins_late)
         register_hooks(self._step, prepared)
         release_freed_memory()
-        if communicator is not None and prepared.optimizers and (nbytes := _model_bytes(prepared)) > _LARGE_MODEL_BYTES:
-            gaps = HeapGaps(nbytes // 16)
-            prepared.optimizers[0].register_step_pre_hook(lambda *_: gaps.check())
 
     def _get_agent_and_step(self) -> tuple[int, int]:
         """Return the label of this agent, and the current step."""
@@ -164,7 +161,7 @@ class Synchronizers:
             is_first_agent=lambda: self._position.rank == 0,
             gradient_noise=self._state.gradient_noise,
             min_round_bytes=0 if self._state.is_split else MIN_ROUND_BYTES,  # (all parts need equally many rounds)
-            network=lambda: None if communicator is None or communicator.needs_separate_output else self._state.network,
+            network=self._network_between_hosts,
         )
         exchanges = Exchanges(step, self._peers, prepared)
         if communicator is not None:
@@ -186,6 +183,11 @@ class Synchronizers:
             communicator.configure_group(
                 prepared.index, str(strategy), [*prepared.layouts, *status_layout], native=native, reset=True
             )
+
+    def _network_between_hosts(self) -> Network | None:
+        """Return None on one host, where a measured delay only says that the host was busy."""
+        shares_memory = self._communicator is None or self._communicator.needs_separate_output
+        return None if shares_memory or len(set(self._position.world.agents.hosts)) == 1 else self._state.network
 
     def _create(
         self, prepared: PreparedModels, options: BucketOptions, exchanges: Exchanges, *, joining: bool
@@ -220,10 +222,6 @@ class Synchronizers:
         )
 
 
-def _model_bytes(prepared: PreparedModels) -> int:
-    return sum(p.nbytes for p in prepared.models.exchanged.values())
-
-
 def _writes_apart(prepared: PreparedModels, communicator: Communicator) -> bool:
     """Whether the communicator is to write the mean into other memory, and keep no copy of it.
 
@@ -232,7 +230,7 @@ def _writes_apart(prepared: PreparedModels, communicator: Communicator) -> bool:
     strategy = prepared.strategy
     if keeps_mean_encoded(strategy):
         return False
-    is_large = _model_bytes(prepared) > _LARGE_MODEL_BYTES
+    is_large = sum(p.nbytes for p in prepared.models.exchanged.values()) > _LARGE_MODEL_BYTES
     if averages_in_backward(strategy):
         pays = is_large or strategy.codec == Identity()
     else:

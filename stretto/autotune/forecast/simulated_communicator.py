@@ -121,7 +121,7 @@ class SimulatedCommunicator:
     def __init__(self, link: SimulatedLink, view: View, processor: Processor, order: float, makers: Factories) -> None:
         self._link, self._processor, self._order = link, processor, order
         self.rank, self.size = link.rank, link.size
-        self.network = None if hasattr(link, "all_reduce") else link.network
+        self.network = link.network if len(set(link.hosts)) > 1 else None
         self.batches_drawn: int | None = 0
         self.session = Session(view.members[link.rank].uid, self, self, makers)
         self.session.enter_view(view)

@@ -97,7 +97,7 @@ class BucketOptions:
         is_first_agent: returns whether the others take this agent's buffers with the rule ``"broadcast"``.
         gradient_noise: collects the sums for the gradient noise scale, if it is measured.
         min_round_bytes: see :mod:`stretto.training.local.transfers`; 0 if a synchronization must be one round.
-        network: returns the measurement that all agents have; None if they share memory.
+        network: returns the measurement that all agents have; None if they are on one host.
     """
 
     allocate: Callable[[int], Tensor]
