@@ -264,13 +264,14 @@ class LocalTrainingSynchronizer(Synchronizer):
             admits: waiting agents may join here.
         """
         await self.peers.finish(self.count_steps())
-        every, rounds = range(len(self.pseudo_gradients.buckets)), self.pseudo_gradients.transfers.rounds
+        every, transfers = range(len(self.pseudo_gradients.buckets)), self.pseudo_gradients.transfers
         if isinstance(self._strategy.landing, RestartFromShared):
             await self._restart_from_shared(self.count_steps(), 0.0)
         else:
             await self._apply_pending()
-            for index in () if rounds else every:
+            for index in () if transfers.is_streamed else every:
                 self.pseudo_gradients.write_bucket(index)
+        rounds = transfers.rounds  # (they depend on the members, which all agents know when no exchange is pending)
         last, switch = self._progress.last_batch_drawn, self._progress.switch_pending
         self._replaces_weights = not barrier or self._full_next or last or switch
         # (While it waits, it may send its state to a joining agent.)
