@@ -22,7 +22,7 @@ from typing import Any, Final
 
 import torch
 
-from stretto.agent import join
+from stretto.agent.join import join
 from stretto.experiments.benchmarks import large_models
 from stretto.experiments.benchmarks.tables import Section, number
 from stretto.launch.local import run_agents
