@@ -21,11 +21,12 @@ from torch.optim import Optimizer
 from stretto.parallel.local_parameters import LocalParameter
 
 
-def patch_grad_scaler(models: Sequence[nn.Module]) -> None:
+def patch_grad_scaler(models: Sequence[nn.Module], meet: Callable[[str], None]) -> None:
     """Let scalers check the gradients of all processes of the agent from now on. All call ``step()`` together.
 
     Args:
         models: the models that are split. The list may grow later.
+        meet: waits until all processes make a call.
     """
     scaler: Any = torch.amp.GradScaler
     unscale: Callable[..., dict[torch.device, Tensor]] = scaler._unscale_grads_
@@ -37,6 +38,7 @@ def patch_grad_scaler(models: Sequence[nn.Module]) -> None:
         parameters = [p for group in optimizer.param_groups for p in group["params"]]
         if not any(id(p) in split for p in parameters):
             return unscale(self, optimizer, inv_scale, found_inf, allow_fp16)
+        meet("GradScaler.step() or unscale_()")
         local = [LocalParameter.of(p) if isinstance(p, DTensor) else p for p in parameters]
         stand_in = SimpleNamespace(param_groups=[{"params": local}])
         found = unscale(self, stand_in, inv_scale, found_inf, allow_fp16) or {found_inf.device: found_inf}

@@ -161,7 +161,7 @@ class Pipeline:
         self._stages = stage.split_into_stages() if isinstance(stage, Stage) else [stage]
         self._first_rank = self._schedule.process_of(0, self._size)
         self._last_rank = self._schedule.process_of(self._size * self._schedule.stages_per_process - 1, self._size)
-        self._group = team.mesh["pipeline"].get_group()
+        self._group, self._meet = team.mesh["pipeline"].get_group(), team.meet
         self._schedules: dict[tuple[int, ...], tuple[Any, int]] = {}
 
     def __call__(self, x: Tensor, y: Tensor) -> float:
@@ -169,6 +169,7 @@ class Pipeline:
 
         Afterwards each ``.grad`` is the mean over all agents.
         """
+        self._meet("a step of the pipeline")
         schedule, copies = self._get_schedule(x)
         losses = list[Tensor]()
         if copies > 1:

@@ -18,7 +18,7 @@ from torch.distributed.tensor import DTensor
 
 from stretto.core import Strategy
 from stretto.core.torch_internals import set_group_timeout
-from stretto.errors import UnknownName, UsageError
+from stretto.errors import TurnedAway, UnknownName, UsageError
 from stretto.parallel.attendance import Attendance
 from stretto.parallel.batches import Undivided, check_stacked, count_samples, receive_value, send_value
 from stretto.parallel.clipping import patch_clip_grad_norm
@@ -89,21 +89,18 @@ class ReplicaGroup:
 
     def __init__(self, layout: ParallelLayout, rank: int, store: Any) -> None:
         self.layout, self.rank = layout, rank
-        dist.init_process_group("gloo", store=store, rank=rank, world_size=layout.size, timeout=GLOO_TIMEOUT)
+        _init_process_group(store, rank, layout.size)
         ReplicaGroup.current, self._attendance = self, Attendance(store, rank, layout.size)
         atexit.register(self.close)
-        names, sizes = zip(*layout.sizes, strict=True)
         self._copies_may_differ = False
-        self.mesh: DeviceMesh = init_device_mesh("cpu", sizes, mesh_dim_names=names)
-        for group in self.mesh.get_all_groups():  # (new groups do not take over the timeout)
-            set_group_timeout(group, GLOO_TIMEOUT)
+        self.mesh: DeviceMesh = _make_mesh(layout)
         self._copies = ReplicatedParameters(self.mesh) if self.has("tensor") else None
         self.share = BatchShare(self.mesh["sharded"]) if self.has("sharded") else None
         self._models: list[nn.Module] = []
         self.is_new_run: Callable[[], bool] = lambda: True
         ranks = {kind: self.rank_and_size(kind)[0] for kind in ("sharded", "tensor")}
         patch_clip_grad_norm(ranks, self._models, self.meet)
-        patch_grad_scaler(self._models)
+        patch_grad_scaler(self._models, self.meet)
 
     @property
     def leads(self) -> bool:
@@ -289,6 +286,26 @@ class ReplicaGroup:
         """No divided batch is being trained, unless this is an evaluation in the middle of a step."""
         if self.share is not None and torch.is_grad_enabled():
             self.share.reset()
+
+
+def _init_process_group(store: Any, rank: int, size: int) -> None:
+    """PyTorch adds a hook that puts the rank before a traceback. It would drop the message of ``TurnedAway``."""
+    plain = sys.excepthook
+    dist.init_process_group("gloo", store=store, rank=rank, world_size=size, timeout=GLOO_TIMEOUT)
+    with_rank = sys.excepthook
+    sys.excepthook = lambda kind, *error: (plain if issubclass(kind, TurnedAway) else with_rank)(kind, *error)
+
+
+def _make_mesh(layout: ParallelLayout) -> DeviceMesh:
+    """The mesh never uses the default group, so that a collective of the model cannot receive a batch instead."""
+    names, sizes = zip(*layout.sizes, strict=True)
+    if len(names) == 1:
+        mesh = DeviceMesh.from_group(dist.new_group(), "cpu", mesh_dim_names=names)
+    else:
+        mesh = init_device_mesh("cpu", sizes, mesh_dim_names=names)
+    for group in mesh.get_all_groups():  # (new groups do not take over the timeout)
+        set_group_timeout(group, GLOO_TIMEOUT)
+    return mesh
 
 
 def meet(call: str) -> ReplicaGroup | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import time
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from torch import nn
 from stretto import parallel
 from stretto.agent.agent import Agent
 from stretto.errors import DataError, UsageError
+from stretto.parallel import attendance
 
 
 def build() -> nn.Sequential:
@@ -129,6 +131,63 @@ def test_using_the_model_in_the_first_process_only_is_an_error(replica: str, cal
     run = run_split(tmp_path, 1, replica, use_in_first_process, call, may_fail=True)
     name = "a forward pass without gradients" if call == "__call__" else f"{call}()"
     assert run.failed and f"{name} needs all 2 processes of the agent" in run.output
+
+
+def call_in_one_process(agent: Agent, call: str, rank: int) -> None:
+    model = agent.parallelize(build())
+    optimizer, scaler = torch.optim.SGD(model.parameters(), lr=0.1), torch.amp.GradScaler("cpu")
+    agent.prepare(model, optimizer, scaler)
+    for x, y in agent.shard(data(), 4):
+        is_chosen = agent.team.rank == rank
+        if call == "pipeline" and is_chosen:
+            agent.pipeline(model, nn.functional.mse_loss)(x, y)
+        elif call != "pipeline":
+            loss = scaler.scale(model(x).sum())
+            if call != "backward" or is_chosen:
+                loss.backward()
+        if is_chosen and call == "scaler":
+            scaler.step(optimizer)
+        elif is_chosen and call == "layer":
+            model[0](x).sum().item()
+        elif is_chosen and call == "full_tensor":
+            model[0].weight.full_tensor().sum().item()
+
+
+@pytest.mark.proof
+@pytest.mark.slow
+@pytest.mark.network
+@pytest.mark.parametrize(
+    ("replica", "call", "rank", "subject"),
+    [
+        ("pipeline=2", "pipeline", 0, "a step of the pipeline"),
+        ("tensor=2", "scaler", 1, "GradScaler.step() or unscale_()"),
+        ("tensor=2", "full_tensor", 0, "a call"),
+        ("sharded=2", "layer", 1, "a call"),
+        ("sharded=2", "backward", 0, "a call"),
+    ],
+)
+def test_any_call_that_needs_all_processes_is_an_error_in_one(
+    replica: str, call: str, rank: int, subject: str, tmp_path: Path
+) -> None:
+    run = run_split(tmp_path, 1, replica, call_in_one_process, call, rank, may_fail=True)
+    assert run.failed and f"{subject} needs all 2 processes of the agent" in run.output
+    assert f"{__file__}:" in run.output.partition("needs all")[2]
+
+
+def wait_for_slow_process(agent: Agent) -> None:
+    attendance._LOOKS = 1
+    model = agent.parallelize(build())
+    for call in lambda: model(data()[0]), model[0].weight.full_tensor:
+        if agent.team.leads:
+            time.sleep(3)
+        call().sum().item()
+
+
+@pytest.mark.proof
+@pytest.mark.slow
+@pytest.mark.network
+def test_a_process_that_comes_late_to_a_call_is_waited_for(tmp_path: Path) -> None:
+    assert len(run_split(tmp_path, 1, "sharded=2", wait_for_slow_process).results) == 2
 
 
 def train_with_checkpoints(agent: Agent, place: str, own_batches: bool) -> None:
