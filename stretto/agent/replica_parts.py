@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from typing import Final
 
 from torch import nn
 
@@ -15,6 +16,9 @@ from stretto.core.logging import logger
 from stretto.errors import TurnedAway
 from stretto.parallel import ReplicaGroup
 from stretto.parameter_server import ServerOptions
+
+_WITH_SERVERS: Final = "with parameter servers", "use a strategy without servers, such as diloco() or delayed()"
+_WITH_FROZEN_STAGE: Final = "with a stage that trains no parameter", "use sharded=N or tensor=N"
 
 
 class Replica:
@@ -58,8 +62,14 @@ class Replica:
             peers.whole_rounds = peers.whole_rounds or WholeRounds(self.team, position, communicator, self._labels)
             return
         peers.whole_rounds = None
-        cause = "with parameter servers" if len(trained) == 1 else "with a stage that trains no parameter"
+        cause, advice = _WITH_SERVERS if len(trained) == 1 else _WITH_FROZEN_STAGE
         if position.is_waiting:
-            raise TurnedAway(f"an agent of several processes cannot join again {cause}: the others continue without it")
+            raise TurnedAway(
+                f"an agent of several processes cannot join again {cause}: the others continue without it. To let "
+                f"agents return, {advice}"
+            )
         if self.team.leads and position.rank == 0:
-            logger.info(f"{cause} an agent that dies cannot join again, and its last step may reach only some parts")
+            logger.warning(
+                f"{cause}, an agent of several processes that dies cannot join again, and its last step may reach only "
+                f"some parts of the model. If agents may fail, {advice}"
+            )

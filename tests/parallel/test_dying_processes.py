@@ -15,6 +15,7 @@ from torch import nn
 
 from stretto.agent.agent import Agent
 from stretto.agent.replica_rounds import WholeRounds
+from stretto.errors import TurnedAway
 
 SAMPLES, EPOCHS = 48, 3
 
@@ -99,3 +100,34 @@ def test_the_same_holds_if_the_launcher_has_started_all_processes(
     first, *others = run.results
     assert others == [first] * 3 and first["agents"] == 2
     assert first["rows"][0] == pytest.approx(first["rows"][1], rel=1e-3)
+
+
+def die_with_servers(agent: Agent, place: str) -> int:
+    died, returned = Path(place, "died"), Path(place, "returned")
+    model = agent.parallelize(nn.Linear(SAMPLES, 2))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    try:
+        agent.prepare(model, optimizer, strategy="asp")
+    except TurnedAway:
+        returned.touch()
+        raise
+    for x in agent.shard(torch.eye(SAMPLES), 2, epochs=EPOCHS):
+        if [agent.label, agent.team.rank] == [1, 1]:
+            died.touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+        model(x).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if not returned.exists():
+            time.sleep(0.5)
+    return agent.size
+
+
+@pytest.mark.proof
+@pytest.mark.slow
+@pytest.mark.network
+def test_with_parameter_servers_the_agent_is_turned_away_and_the_others_finish(tmp_path: Path) -> None:
+    run = run_split(tmp_path, 2, "tensor=2", die_with_servers, str(tmp_path))
+    assert run.results == [1, 1], run.output
+    warning, refusal = map(run.output.index, ("that dies cannot join again", "cannot join again with parameter"))
+    assert warning < run.output.index("agent 1 was killed") < refusal

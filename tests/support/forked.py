@@ -167,7 +167,10 @@ def _run_script(arguments: Sequence[str]) -> int:
         return e.code if isinstance(e.code, int) else int(e.code is not None)
     except BaseException as e:
         sys.last_type, sys.last_value, sys.last_traceback = type(e), e, e.__traceback__
-        sys.excepthook(type(e), e, e.__traceback__)  # (agents of several processes have their own)
+        try:
+            sys.excepthook(type(e), e, e.__traceback__)  # (agents of several processes have their own)
+        except SystemExit as ending:
+            return ending.code
         return 1
     return 0
 
