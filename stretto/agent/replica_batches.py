@@ -14,12 +14,14 @@ from typing import Any, Final, NamedTuple, cast
 import torch
 
 from stretto.agent.components import AgentComponents
+from stretto.core.allocator import discard_pages
 from stretto.core.registry import parse
 from stretto.data import ShardedLoader
 from stretto.errors import UsageError
 from stretto.parallel import ReplicaGroup
 from stretto.parallel.batches import receive_value, send_value
 from stretto.parallel.generators import get_generator_states, load_generator_states
+from stretto.training.local.synchronizer import LocalTrainingSynchronizer
 from stretto.training.position import FirstProcess
 
 _SYNCHRONIZED_BATCHES: Final = 8
@@ -97,6 +99,7 @@ class BatchSender:
 
     def _send(self, event: str, batch: Any, samples: int | None, of_loader: dict[str, Any]) -> None:
         step, differ = self._components.step, self._copies_differ()
+        _discard_exchanged(self._components)
         states = get_generator_states()
         self._tell(event, _Batch(batch, samples, step.weight.value, states, differ, step.settled, of_loader))
         if differ:
@@ -116,6 +119,19 @@ class BatchSender:
         request, skips = state.switch_request, step.skipped_epochs.in_progress
         message = _Message(event, position, request.strategy, request.announced, skips, state.recorded_means.to_replay)
         send_value([message, content])
+
+
+def _discard_exchanged(components: AgentComponents) -> None:
+    """Free the buckets of pseudo-gradients until the next exchange. They are twice as large as this process's part.
+
+    A large undivided model is streamed through small buffers instead. But then an agent that dies is in only some
+    parts of the result.
+    """
+    synchronizer = components.state.synchronizer
+    if isinstance(synchronizer, LocalTrainingSynchronizer) and synchronizer.in_sync:
+        for bucket in synchronizer.buckets:
+            discard_pages(bucket.local_elements)
+            discard_pages(bucket.mean_elements)
 
 
 def _describe(loader: ShardedLoader, *, with_length: bool) -> dict[str, Any]:
@@ -164,6 +180,7 @@ class BatchReceiver:
             streams = self._team.random_streams(divided=self._team.divides_batches)
             self._adopt(sent, streams)
             if trains:
+                _discard_exchanged(self._components)
                 self._streams = streams
                 self._has_trained = has_batches = True
                 step.begin()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import mmap
 import os
 from contextlib import suppress
@@ -24,16 +25,39 @@ def keep_freed_memory() -> None:
     Otherwise every 4 KiB of a large gradient, or of received data, cause a page fault: a tenth of a short step (see
     mallopt(3)). If the user has set the allocator in the environment, that stays.
     """
+    _keep_blocks(_KEPT_BYTES)
+
+
+def keep_no_freed_tensors() -> None:
+    """Let the C library give blocks of 1 MiB or more back as soon as they are freed. This costs page faults.
+
+    ``fully_shard`` allocates and frees each layer several times in a step. On the heap that leaves gaps, which take
+    more memory than sharding saves. If the user has set the allocator in the environment, that stays.
+    """
+    _keep_blocks(_OWN_PAGES_BYTES)
+
+
+def _keep_blocks(nbytes: int) -> None:
     mallopt = getattr(libc(), "mallopt", None) if is_linux() else None
     if mallopt is not None and not any(name in os.environ for name in _USER_SETTINGS):
-        mallopt(_M_MMAP_THRESHOLD, _KEPT_BYTES)
-        mallopt(_M_TRIM_THRESHOLD, 8 * _KEPT_BYTES)
+        mallopt(_M_MMAP_THRESHOLD, nbytes)
+        mallopt(_M_TRIM_THRESHOLD, 8 * nbytes)
 
 
 def release_freed_memory() -> None:
     """Give memory that was freed so far back to the system, since the next steps may need less of it."""
     if is_linux() and hasattr(libc(), "malloc_trim"):
         libc().malloc_trim(0)
+
+
+def discard_pages(x: Tensor) -> None:
+    """Give the pages of a large contiguous tensor back to the system until it is written. Its values are lost."""
+    if x.nbytes >= _OWN_PAGES_BYTES and is_linux():
+        start = x.data_ptr() + -x.data_ptr() % mmap.PAGESIZE
+        length = (x.data_ptr() + x.nbytes - start) // mmap.PAGESIZE * mmap.PAGESIZE
+        pages = ctypes.c_void_p(start), ctypes.c_size_t(length)
+        if libc().madvise(*pages, mmap.MADV_REMOVE):  # (that is only for shared memory)
+            libc().madvise(*pages, mmap.MADV_DONTNEED)
 
 
 def long_lived_like(x: Tensor) -> Tensor:

@@ -16,8 +16,10 @@ from torch.distributed.fsdp import fully_shard, register_fsdp_forward_method
 from torch.distributed.tensor import DTensor
 from torch.distributed.tensor.parallel import parallelize_module
 
+from stretto.core.allocator import keep_no_freed_tensors
 from stretto.core.logging import logger
 from stretto.errors import UsageError
+from stretto.parallel.gloo_collectives import communicate_in_place
 from stretto.parallel.pipeline import PipelineSchedule, Stage, get_schedule
 from stretto.parallel.pretrained import replace_ways_to_save
 from stretto.parallel.process_group import ReplicaGroup, meet
@@ -76,6 +78,8 @@ def parallelize(
         # By default the root stays gathered after an evaluation, and would miss the next exchange of weights.
         for block in *_get_fsdp_units(model), model:
             fully_shard(block, mesh=team.mesh["sharded"], reshard_after_forward=True)
+            communicate_in_place(block)
+        keep_no_freed_tensors()
         type(model).__name__ = type(model).__name__.removeprefix("FSDP")  # (Trainer tells the loss by this name)
         if hasattr(model, "generate"):
             register_fsdp_forward_method(model, "generate")
