@@ -12,6 +12,7 @@ import secrets
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 from contextlib import nullcontext, suppress
+from functools import partial
 from importlib import import_module
 from itertools import chain
 from pathlib import Path
@@ -154,6 +155,8 @@ def load_pretrained(place: str | Path, model: nn.Module) -> None:
 
     The model may be on the ``meta`` device, so that it never exists whole in one process. For a model of
     ``transformers`` the rules of ``from_pretrained()`` apply: weights are renamed, and a new head is initialized.
+    LoRA adapters (``peft``) are initialized too, unless ``place`` has saved adapters. Then these are loaded, with the
+    model that they name.
 
     Example:
         ```python
@@ -167,21 +170,26 @@ def load_pretrained(place: str | Path, model: nn.Module) -> None:
         place: a folder. For a model of ``transformers`` also the name of a model on the Hugging Face Hub.
 
     Raises:
-        UsageError: not all processes of the agent have called it, or a buffer on the ``meta`` device is in no file.
+        UsageError: not all processes of the agent have called it, or a buffer or an adapter on the ``meta`` device
+            cannot be initialized.
         DataError: there are no weights, or they belong to another model.
     """
     team = meet("load_pretrained()")
     if hasattr(model, "peft_config"):
-        raise UsageError(
-            "load_pretrained() does not load a model with adapters: load the model with from_pretrained(), add the "
-            "adapters, and then call agent.parallelize()"
-        )
+        from stretto.parallel.adapters import load_with_adapters  # noqa: PLC0415  (needs peft)
+
+        load_with_adapters(str(place), model, team, partial(_load, team=team))
+    else:
+        _load(str(place), model, team)
+    model.to("cpu")  # (makes fully_shard adopt the new shards now; it would replace their memory in the first forward)
+
+
+def _load(place: str, model: nn.Module, team: ReplicaGroup | None) -> None:
     if _is_from_transformers(model):
-        _load_with_transformers(str(place), model, team)
+        _load_with_transformers(place, model, team)
     else:
         _allocate(model)
         load_in_place(Path(place), model)
-    model.to("cpu")  # (makes fully_shard adopt the new shards now; it would replace their memory in the first forward)
 
 
 def _is_from_transformers(model: nn.Module) -> bool:

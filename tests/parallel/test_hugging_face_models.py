@@ -17,6 +17,7 @@ from torch.distributed.tensor import DTensor
 
 from stretto import parallel
 from stretto.agent.agent import Agent
+from stretto.errors import DataError, UsageError
 
 pytestmark = [pytest.mark.proof, pytest.mark.slow, pytest.mark.network]
 
@@ -147,6 +148,59 @@ def test_adapters_train_and_are_saved_as_in_one_process(replica: str, tmp_path: 
     loaded = with_adapters()
     loaded.load_adapter(tmp_path / "adapters", "default")
     torch.testing.assert_close(loaded.state_dict(), plain.state_dict())
+
+
+LORA = {"r": 2, "target_modules": ["q_proj", "down_proj", "embed_tokens"], "modules_to_save": ["lm_head"]}
+
+
+def load_with_adapters(agent: Agent, place: str, **options: Any) -> Any:
+    peft, config = pytest.importorskip("peft"), pytest.importorskip("transformers").AutoConfig
+    with torch.device("meta"):
+        model = auto_class("llama").from_config(config.from_pretrained(f"{Path(place).parent}/llama"))
+        model = peft.get_peft_model(model, peft.LoraConfig(task_type="CAUSAL_LM", **LORA | options))
+    model = agent.parallelize(model)
+    parallel.load_pretrained(place, model)
+    return model
+
+
+def train_adapters_from_meta(agent: Agent, place: str) -> None:
+    torch.manual_seed(agent.team.rank if agent.team else 0)
+    model = load_with_adapters(agent, f"{place}/llama")
+    model.save_pretrained(f"{place}/before")
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
+    agent.prepare(model, optimizer)
+    for batch in agent.shard(texts(), 5, epochs=2):
+        model(**batch).loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    model.save_pretrained(f"{place}/after")
+    loaded = load_with_adapters(agent, f"{place}/after")
+    found, wanted = ({name: (whole(p), p.requires_grad) for name, p in x.named_parameters()} for x in (loaded, model))
+    torch.testing.assert_close(found, wanted, rtol=0, atol=0)
+    with pytest.raises(DataError, match="has other adapters than this model"):
+        load_with_adapters(agent, f"{place}/after", target_modules=["q_proj", "v_proj"])
+    with pytest.raises(UsageError, match=r"cannot initialize .*lora_magnitude_vector"):
+        load_with_adapters(agent, f"{place}/llama", use_dora=True)
+
+
+@pytest.mark.parametrize("replica", ["", "tensor=2", "sharded=2", "sharded=2, tensor=2"])
+def test_a_model_with_adapters_is_loaded_in_parts_and_trains_as_in_one_process(replica: str, tmp_path: Path) -> None:
+    peft, pretrained = pytest.importorskip("peft"), build("llama")
+    pretrained.save_pretrained(tmp_path / "llama")
+    run_split(tmp_path, 1, replica, train_adapters_from_meta, str(tmp_path))
+    plain, trained = (
+        peft.PeftModel.from_pretrained(copy.deepcopy(pretrained), tmp_path / name, is_trainable=True)
+        for name in ("before", "after")
+    )
+    batch, optimizer = collate(texts()), torch.optim.SGD(plain.parameters(), lr=0.5)
+    torch.testing.assert_close(plain(**batch).logits, pretrained(**batch).logits)
+    first = plain.get_base_model().model.layers[0].self_attn.q_proj.lora_A.default.weight
+    assert 0.1 < first.abs().max() <= 16**-0.5 and len(first.unique()) == first.numel()
+    for _ in range(2):
+        plain(**batch).loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    torch.testing.assert_close(trained.state_dict(), plain.state_dict(), rtol=1e-4, atol=1e-5)
 
 
 RESUMED = """
