@@ -88,7 +88,7 @@ class TrainingState:
     def add(self, prepared: PreparedModels, grow: Callable[[], object] | None) -> None:
         """Add the objects of a ``prepare()`` call. ``grow`` adds the layers that the script adds during training."""
         self.prepared.append(prepared)
-        if len(self.prepared) == 1 and not self.is_split:  # (strategies with local steps have only one call)
+        if len(self.prepared) == 1:  # (strategies with local steps have only one call)
             self._frozen_weights = FrozenWeights(prepared.models)
         self._grow_functions += [grow] if grow is not None else []
         self._initial_param_groups = self._param_groups

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import shutil
 from contextlib import nullcontext
 from pathlib import Path
@@ -36,6 +37,7 @@ def train(agent: Agent, loop: str, strategy: str, place: str) -> list[float]:
     """Train for two epochs, and save the model. Return what the script has measured."""
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(4, 6), nn.Tanh(), nn.Linear(6, 7), nn.LayerNorm(7), nn.Linear(7, 5))
+    average = agent.parallelize(copy.deepcopy(model).requires_grad_(False)) if loop == "moving average" else None
     model = agent.parallelize(model)
     pipeline = agent.pipeline(model, cost, 2) if agent.team is not None and agent.team.has("pipeline") else None
     parameters = list(model.parameters())
@@ -45,8 +47,8 @@ def train(agent: Agent, loop: str, strategy: str, place: str) -> list[float]:
     scaler = torch.amp.GradScaler("cpu", init_scale=64.0, enabled=loop == "scaler")
     loader, measured = agent.shard(make_data(SAMPLES), 4, seed=3), []
     scheduler = torch.optim.lr_scheduler.LinearLR(optimizers[0], 1.0, 0.5, total_iters=2 * len(loader))
-    agent.prepare(model, *optimizers, scheduler, scaler, strategy=strategy)
-    if loop == "resumed":
+    agent.prepare(model, *filter(None, [average]), *optimizers, scheduler, scaler, strategy=strategy)
+    if loop in RESUMED:
         agent.checkpoint(f"{place}/checkpoints", every=1e-3, keep=Keep(100))
     for _ in range(2):
         for number, batch in enumerate(loader):
@@ -68,16 +70,19 @@ def train(agent: Agent, loop: str, strategy: str, place: str) -> list[float]:
                 scaler.update()
                 scheduler.step()
                 model.zero_grad()
+            for mean, p in zip(average.parameters(), parameters, strict=True) if average else ():
+                mean.lerp_(p.detach(), 0.2)
             if loop == "evaluation" and number == 1:
                 with torch.no_grad():
                     losses = [cost(model(one["x"]), one["y"]).item() for one in agent.shard(make_data(12), 3)]
                 measured.append(agent.mean(sum(losses)))
     if agent.rank == 0:
-        parallel.save_pretrained(place, model)
+        parallel.save_pretrained(place, average or model)
     return [*measured, agent.steps]
 
 
-LOOPS = ("clipping", "accumulation", "tokens", "scaler", "two optimizers", "evaluation", "resumed")
+RESUMED = ("resumed", "moving average")
+LOOPS = ("clipping", "accumulation", "tokens", "scaler", "two optimizers", "evaluation", *RESUMED)
 STRATEGIES = ("allreduce", "diloco(3)", "eager_diloco(3)", "delayed", "gossip_sgd(settle=4)")
 _UNDIVIDED: dict[tuple[str, str], Any] = {}
 
@@ -111,7 +116,7 @@ def test_a_loop_trains_the_same_in_any_layout(replica: str, loop: str, strategy:
         _UNDIVIDED[loop, strategy] = run(tmp_path / "whole", "", loop, strategy)
     found = run(tmp_path / "split", replica, loop, strategy)
     torch.testing.assert_close(found, _UNDIVIDED[loop, strategy], rtol=1e-4, atol=1e-5)
-    if loop == "resumed":
+    if loop in RESUMED:
         saved = [{path.name for path in part.glob("*/step-*")} for part in tmp_path.glob("split/checkpoints/*/*")]
         first, *later = sorted(set.intersection(*saved))
         assert later
