@@ -28,8 +28,8 @@ from stretto.errors import UsageError
 _INTERVAL: Final = 0.5
 _LOOKS: Final = 8
 """A process is stuck if it waits at the same place so many times in a row."""
-_IDLE_BYTES: Final = 1 << 12
-"""What an idle process may write between two looks: the first one answers the requests to the store."""
+_IDLE_BYTES: Final = 1 << 10
+"""What an idle process may write between two looks, for each pair of processes: the first one has the store."""
 _ADVICE: Final = "call it in all of them, not under `if agent.team.leads`"
 
 
@@ -97,8 +97,8 @@ class Attendance:
             while not self._closed.wait(_INTERVAL):
                 before, written_before = wait, written
                 wait, written = self._find_wait(), _written_bytes()
-                is_idle = wait is not None and wait == before and written - written_before < _IDLE_BYTES
-                looks = looks + 1 if is_idle else 0
+                sends = written - written_before > _IDLE_BYTES * self._size**2
+                looks = looks + 1 if wait is not None and wait == before and not sends else 0
                 if looks < _LOOKS:
                     counts = []
                     continue
