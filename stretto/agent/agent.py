@@ -575,7 +575,7 @@ class Agent:
         """Wait until all agents reach this barrier, for example before they read a file that rank 0 has written."""
         self._components.values.barrier()
 
-    def gather(self, value: Any) -> list[Any]:
+    def gather(self, value: Any, *, for_loss: bool | None = None) -> list[Any]:
         """Return the values that all agents pass, in the order of ranks, for example predictions or features.
 
         Call it on all agents, between the same two steps. If an agent is lost meanwhile, its value may be missing. An
@@ -591,8 +591,11 @@ class Agent:
 
         Args:
             value: A tensor, a number, a string, or lists, tuples and dicts of these.
+            for_loss: Whether the rows of the tensors are samples for this step's loss. If so, the other agents don't
+                get them from an agent that only repeats samples, whose :attr:`weight` is 0. By default this holds for
+                tensors with gradients, and for their labels.
         """
-        return self._components.values.gather_samples(value)
+        return self._components.values.gather_samples(value, for_loss)
 
     def broadcast(self, *models: nn.Module) -> None:
         """Copy rank 0's weights and buffers to all agents, for example after rank 0 has loaded a file.

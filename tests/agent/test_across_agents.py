@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -64,6 +65,22 @@ def penalty_on_gradients(net: nn.Module, x: Tensor, agent: Agent | None) -> Tens
     gradients = torch.autograd.grad(loss, list(net.parameters()), create_graph=True)
     gradients = agent.mean(gradients, weight=agent.weight) if agent else gradients
     return loss + sum(g.square().sum() for g in gradients)
+
+
+def own_rows_against_keys(net: nn.Module, x: Tensor, agent: Agent | None, for_loss: bool | None = True) -> Tensor:
+    """The keys have no gradients, as in MoCo v3."""
+    z = net(x)
+    with torch.no_grad():
+        parts, rank = (agent.gather(z.sin(), for_loss=for_loss), agent.rank) if agent else ([z.sin()], 0)
+    targets = torch.arange(len(z)) + sum(map(len, parts[:rank]))
+    return nn.functional.cross_entropy(z @ torch.cat(parts).T, targets)
+
+
+@pytest.mark.parametrize("for_loss", [True, None, False])
+def test_repeated_keys_without_gradients_are_left_out_on_request_or_get_a_warning(for_loss, capfd) -> None:
+    loss = partial(own_rows_against_keys, for_loss=for_loss)
+    assert (max(agents(3, loops.train_across, "allreduce", 21, True, loss)) < 1e-10) == bool(for_loss)
+    assert ("for_loss=True" in capfd.readouterr().err) == (for_loss is None)
 
 
 def train_with_each_loss(agent: Agent) -> list[float]:

@@ -16,6 +16,7 @@ from torch import Tensor
 
 from stretto.agent.combining.gradients import GradientFlow, Members
 from stretto.agent.evaluation import Evaluations
+from stretto.core.logging import logger
 from stretto.core.torch_internals import is_graph_freed, tree_leaves, tree_map
 from stretto.errors import UsageError
 from stretto.training.gradient_weight import GradientWeight
@@ -53,7 +54,7 @@ class Values:
         self._position, self._state, self._weight = position, state, weight
         self._evaluations, self._peers_for = evaluations, peers_for
         self.gradients = GradientFlow(position, state, weight, peers_for)
-        self._is_local = False
+        self._is_local = self._has_told_of_repeats = False
         self._trained_lengths: set[int] = set()
         """The lengths of the tensors with gradients that the script has gathered."""
         self.team_mean: Callable[[float, bool], float] | None = None
@@ -86,19 +87,33 @@ class Values:
         with self._exchange(call) as (peers, named):
             return [value] if peers.is_alone else self._gather(peers, value, value, named)
 
-    def gather_samples(self, value: Any) -> list[Any]:
+    def gather_samples(self, value: Any, for_loss: bool | None) -> list[Any]:
         """The same for the script, whose tensors may have a row for each sample.
 
         The rows of a batch without samples are left out if a loss is computed from them: they would count twice.
+        ``for_loss`` says whether it is; with None, the tensors do.
         """
         self._evaluations.on_gather()
         self._trained_lengths |= {len(x) for x in tree_leaves(value) if _trains(x) and x.ndim}
         with self._exchange("agent.gather()") as (peers, call):
             if peers.is_alone:
                 return [value]
-            has_repeats = self.has_no_samples and any(map(self._has_rows_for_loss, tree_leaves(value)))
-            sent = tree_map(lambda x: x[:0] if self._has_rows_for_loss(x) else x, value) if has_repeats else value
+            sent = self._without_repeats(value, for_loss) if self.has_no_samples and for_loss is not False else value
             return self._gather(peers, value, sent, call)
+
+    def _without_repeats(self, value: Any, for_loss: bool | None) -> Any:
+        """Return ``value`` itself if it has no rows for a loss, else a copy without them."""
+        is_left_out = _has_rows if for_loss else self._has_rows_for_loss
+        if any(map(is_left_out, tree_leaves(value))):
+            return tree_map(lambda x: x[:0] if is_left_out(x) else x, value)
+        if not self._has_told_of_repeats and any(map(self._may_be_for_loss, tree_leaves(value))):
+            self._has_told_of_repeats = True
+            logger.warning(
+                f"step {self._position.steps + 1} has too few samples for all agents, so this agent repeats those of "
+                "another one, and a gathered tensor without gradients has them twice. If a loss uses it, as with the "
+                "keys of MoCo v3, call agent.gather(x, for_loss=True); for_loss=False keeps the rows without a warning"
+            )
+        return value
 
     def _has_rows_for_loss(self, x: Any) -> bool:
         """Whether this is a tensor with a gradient, or may be the labels of one.
@@ -106,11 +121,12 @@ class Values:
         Labels have the length of the batch or of such a tensor, and are gathered before the backward pass. In the first
         step it is not known yet whether the script gathers tensors with gradients.
         """
-        if not isinstance(x, Tensor) or not x.ndim or _trains(x):
-            return _trains(x) and x.ndim > 0
         may_train = bool(self._trained_lengths) or (torch.is_grad_enabled() and not self._position.optimizer_steps)
+        return _has_rows(x) and (_trains(x) or (may_train and self._may_be_for_loss(x)))
+
+    def _may_be_for_loss(self, x: Any) -> bool:
         lengths = {shard.latest_length for shard in self._position.data.joint_step.shards} | self._trained_lengths
-        return may_train and self._computes_loss and len(x) in lengths
+        return _has_rows(x) and self._computes_loss and len(x) in lengths
 
     @property
     def _computes_loss(self) -> bool:
@@ -202,6 +218,10 @@ class Values:
         attached = self.gradients.attach([leaves[i] for i in trained[own]], received, start, members, call)
         replaced = dict(zip(map(id, received), attached, strict=True))
         return [tree_map(lambda x: replaced.get(id(x), x), value) for value in values]
+
+
+def _has_rows(x: Any) -> bool:
+    return isinstance(x, Tensor) and x.ndim > 0
 
 
 def _trains(x: Any) -> bool:
