@@ -16,6 +16,7 @@ between two batches, and contain the generators of the script.
 from __future__ import annotations
 
 import random
+import sys
 from collections.abc import Callable, Generator, Iterator, Sequence
 from itertools import count
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
@@ -55,6 +56,9 @@ class OwnRandomNumbers:
     Attributes:
         has_others: whether this process is one of several agents. Simulated agents share their generators.
     """
+
+    _is_finalizing = staticmethod(sys.is_finalizing)
+    """Kept on the class, because Python closes open iterators at exit after it has cleared module globals."""
 
     def __init__(self, position: Position, state: TrainingState) -> None:
         self._position, self._state = position, state
@@ -106,10 +110,11 @@ class OwnRandomNumbers:
             is_latest = self._loops.get(loader) is loop  # (else an old iterator is deleted during a later loop)
             if is_latest:
                 del self._loops[loader]
-            if is_inside_other:
-                self._use_own(interrupted)
-            elif is_latest:
-                self._use_script()
+            if not self._is_finalizing():
+                if is_inside_other:
+                    self._use_own(interrupted)
+                elif is_latest:
+                    self._use_script()
 
     def _while_reading(self, batches: Iterator[T], name_batch: NameBatch) -> Generator[T, None, None]:
         """Yield batches that are read with this agent's own generators."""

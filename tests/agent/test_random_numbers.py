@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import random
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -143,3 +145,22 @@ def test_workers_augment_each_evaluation_differently_unless_the_script_sets_the_
     results = agents(2, evaluate_with_workers)
     assert all(first != second and first == third for first, second, third in results)
     assert results[0][0] != results[1][0]
+
+
+OPEN_ITERATOR = """
+import stretto, torch
+agent = stretto.join()
+net = torch.nn.Linear(2, 1)
+net, optimizer = agent.prepare(net, torch.optim.SGD(net.parameters(), 0.1))
+batches = iter(agent.shard(torch.randn(40, 2), batch_size=2))
+net(next(batches)).sum().backward()
+optimizer.step()
+"""
+
+
+@pytest.mark.proof
+def test_a_script_that_ends_with_an_open_iterator_prints_no_traceback(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(OPEN_ITERATOR)
+    command = [sys.executable, "-m", "stretto", "run", "-n", "2", "train.py"]
+    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300, check=True)
+    assert "Traceback" not in ended.stdout + ended.stderr
