@@ -177,6 +177,10 @@ class Loop:
         """Save a checkpoint if it is time. All agents call it between the same two steps."""
         self._components.save_if_due()
 
+    def set_followers(self, copies: Sequence[nn.Module]) -> None:
+        """Average these copies of the models, such as a moving average, after each epoch and in ``synchronize()``."""
+        self._state.followers = list(copies)
+
     def keep(self, part: Stateful) -> None:
         """Save an object in all checkpoints whose state each agent has for itself."""
         if all(part is not kept for kept in self._state.own_parts):

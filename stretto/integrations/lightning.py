@@ -42,9 +42,9 @@ check_framework(
             set_world_size world_size""",
         ParallelStrategy: """
             all_gather barrier block_backward_sync broadcast lightning_module_state_dict load_checkpoint
-            model_to_device on_predict_start on_test_start on_train_end on_validation_start optimizer_step
+            model_to_device on_predict_start on_test_start on_validation_start optimizer_step
             process_dataloader reduce reduce_boolean_decision root_device save_checkpoint setup _layer_sync""",
-        Callback: "on_train_batch_end on_train_epoch_end on_train_start on_validation_epoch_end",
+        Callback: "on_train_batch_end on_train_end on_train_epoch_end on_train_start on_validation_epoch_end",
         Trainer: "_accelerator_connector _logger_connector",
         "lightning.pytorch.overrides.distributed:_IndexBatchSamplerWrapper": "seen_batch_indices",
         "lightning.pytorch.trainer.connectors.accelerator_connector:_AcceleratorConnector": "use_distributed_sampler",
@@ -169,6 +169,8 @@ class StrettoStrategy(ParallelStrategy):  # type: ignore[misc]
             scaler = getattr(self.precision_plugin, "scaler", None)
             others = [*schedulers, *([] if scaler is None else [scaler]), progress]
             prepare(self.agent, [self.lightning_module, *self.optimizers, *others], self._strategy)
+        averages = (getattr(callback, "_average_model", None) for callback in trainer.callbacks)
+        self.agent.loop.set_followers([model for model in averages if model is not None])  # (WeightAveraging)
         if self._resumed is not None:
             self.agent.load_state_dict(self._resumed)
             self._resumed = None
@@ -203,10 +205,6 @@ class StrettoStrategy(ParallelStrategy):  # type: ignore[misc]
         if self.lightning_module.automatic_optimization and self._data is not None:
             self._data.after_batch()
         return output
-
-    def on_train_end(self) -> None:
-        """Give all agents the same weights, if the training ended early."""
-        self.agent.synchronize()
 
     def on_validation_start(self) -> None:
         """Give all agents the same weights, so that they evaluate the same model."""
@@ -408,6 +406,10 @@ class AgentCallback(Callback):  # type: ignore[misc]
     def on_train_epoch_end(self, trainer: Trainer, pl_module: Any) -> None:
         """The metrics of an epoch are about to be logged."""
         self._take_over_logs(trainer)
+
+    def on_train_end(self, trainer: Trainer, pl_module: Any) -> None:
+        """Give all agents the same weights, if the training ended early, before other callbacks use them."""
+        self._strategy.agent.synchronize()
 
     def on_validation_epoch_end(self, trainer: Trainer, pl_module: Any) -> None:
         """The metrics of an evaluation are about to be logged."""

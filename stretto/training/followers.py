@@ -19,6 +19,7 @@ from stretto.core.logging import logger
 from stretto.training.frozen_weights import checksum
 from stretto.training.peers import MAX_NUMBERS, Peers
 from stretto.training.position import Position
+from stretto.training.prepared_models import PreparedModels
 from stretto.training.state import TrainingState
 
 _CALL: Final = "the average of frozen weights"
@@ -27,24 +28,30 @@ _CALL: Final = "the average of frozen weights"
 @torch.no_grad()
 def average_followers(state: TrainingState, peers: Peers) -> None:
     """All agents call it after the same batch, when they have equal weights."""
-    if state.synchronizer.keeps_weights_equal or not peers.is_connected:
+    if not peers.is_connected:
         return
-    prepared = state.prepared[0]
-    frozen = [p for p in prepared.models.all if id(p) not in prepared.models.exchanged and p.is_floating_point()]
-    optimizers = [(optimizer, key) for optimizer in prepared.optimizers if (key := _key_of_weights(optimizer))]
-    if not frozen and not optimizers:
+    tensors: list[Tensor | None] = [] if state.synchronizer.keeps_weights_equal else _of_own_weights(state.prepared[0])
+    # (Also if the weights stay equal: an agent that has restarted begins its copies anew.)
+    tensors += [x for copy in state.followers for x in (*copy.parameters(), *copy.buffers()) if x.is_floating_point()]
+    if not tensors:
         return
-    in_optimizers = [
-        optimizer.state.get(p, {}).get(key)
-        for optimizer, key in optimizers
-        for group in optimizer.param_groups
-        for p in group["params"]
-    ]
-    tensors: list[Tensor | None] = [*frozen, *in_optimizers]
     checksums = peers.gather([None if x is None else checksum(x) for x in tensors], _CALL)
     for x, found in zip(tensors, zip(*checksums, strict=False), strict=False):
         if x is not None and None not in found and len(set(found)) > 1:
             _average(x, peers)
+
+
+def _of_own_weights(prepared: PreparedModels) -> list[Tensor | None]:
+    """Return the frozen parameters, and the weights that optimizers keep; None for those they have not created yet."""
+    frozen = [p for p in prepared.models.all if id(p) not in prepared.models.exchanged and p.is_floating_point()]
+    in_optimizers = [
+        optimizer.state.get(p, {}).get(key)
+        for optimizer in prepared.optimizers
+        if (key := _key_of_weights(optimizer))
+        for group in optimizer.param_groups
+        for p in group["params"]
+    ]
+    return [*frozen, *in_optimizers]
 
 
 class LearningRates:

@@ -49,6 +49,7 @@ class TrainingState:
         prepared: the objects of each ``prepare()`` call.
         own_parts: further objects whose state each agent saves for itself, such as a replay buffer.
         base_weights: the frozen weights of large models.
+        followers: copies of the models that a framework keeps, and updates from their weights.
         is_split: whether this agent consists of several processes, each with a part of the models.
         tell_other_processes: lets them take part in what the loader of the first one is about to do: an
             ``"exchange"`` if one is due, the ``"last exchange"`` of a loop, or a ``"checkpoint"``.
@@ -67,6 +68,7 @@ class TrainingState:
         self._position = position
         self.prepared: list[PreparedModels] = []
         self.own_parts: list[Stateful] = []
+        self.followers: list[nn.Module] = []
         self._grow_functions: list[Callable[[], object]] = []
         self._initial_param_groups: list[list[list[int]] | None] = []
         self._no_exchange = Synchronizer()

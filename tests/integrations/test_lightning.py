@@ -236,3 +236,17 @@ def test_predictions_can_be_put_into_the_order_of_the_dataset() -> None:
     (first, first_indices), (second, second_indices) = agents(2, predict, 11, False)
     assert (first, second) == (first_indices, second_indices) and sorted(first + second) == list(range(11))
     assert [found for found, _ in agents(2, predict, 9, True)] == [list(range(9))] * 2
+
+
+def train_with_an_average(agent: Agent, folder: str, steps: int) -> Any:
+    from lightning.pytorch.callbacks import EMAWeightAveraging
+
+    return train(Path(folder), agent, "local_sgd(5)", callbacks=[EMAWeightAveraging(decay=0.8)], max_steps=steps)[:2]
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("steps", [11, -1])
+def test_averaged_weights_are_the_same_on_all_agents_after_local_steps(steps: int, tmp_path: Path, capfd) -> None:
+    first, second = agents(2, train_with_an_average, str(tmp_path), steps)
+    assert first == second
+    assert "a copy of the model" not in capfd.readouterr().err

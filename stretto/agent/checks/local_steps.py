@@ -81,7 +81,8 @@ class UnpreparedFollowers:
                 return
         if self._steps >= self._next_search:
             self._next_search *= _SEARCH_INTERVAL
-            found = [copy for copy in find_lookalikes(self._prepared) if any(True for _ in copy.parameters())]
+            known = [*self._prepared, *self._state.followers]
+            found = [copy for copy in find_lookalikes(known) if any(True for _ in copy.parameters())]
             self._first_weights = WeakKeyDictionary({copy: _sample(copy) for copy in found})
 
     def _warn(self, copy: nn.Module) -> None:
