@@ -81,7 +81,7 @@ fuzz: $(STAMP)
 	@$(BIN)/python tests/fuzz 300
 
 proofs: $(PROOFS)
-	$(call say,more of everything: this takes about an hour on two cores)
+	$(call say,more of everything: this takes about two hours on two cores)
 	@HYPOTHESIS_PROFILE=proofs $(PYTEST) --timeout 0 -m 'proof or hypothesis'
 	@$(PYTEST) --timeout 0 -m proof tests/devices
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 import shutil
 import socket
@@ -9,8 +10,8 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -43,6 +44,8 @@ with open(f"{sys.argv[1]}/{agent.label}", "w") as file:
     file.write(line)
 """
 BY_US = (sys.executable, "-m", "stretto.cli", "run")
+PATIENCE = 300
+"""Seconds. A cluster starts a dozen processes that import much, while other tests take most of the cores."""
 
 
 def check_training(folder: Path, command: Sequence[str], agents: int, link: str = "shm", **environ: str) -> None:
@@ -55,7 +58,7 @@ def check_training(folder: Path, command: Sequence[str], agents: int, link: str 
         env=clean | environ,
         capture_output=True,
         text=True,
-        timeout=120,
+        timeout=PATIENCE,
         check=False,
     )
     assert ended.returncode == 0, ended.stdout + ended.stderr
@@ -239,7 +242,7 @@ def test_ray(tmp_path: Path) -> None:
             (program, "start", "--head", f"--port={port}", "--include-dashboard=false", f"--temp-dir={own}", *usual)
         ),
     ):
-        until = time.monotonic() + 120
+        until = time.monotonic() + PATIENCE
         while not Path(own, "ray_current_cluster").exists():  # (the head writes it when it is ready)
             assert time.monotonic() < until, "the head of the cluster has not started"
             time.sleep(0.1)
@@ -270,38 +273,46 @@ open(f"{folder}/ended {agent.rank}", "w").write(agent.digest())
 """
 
 
-@pytest.mark.proof
-@pytest.mark.usefixtures("ray")
-def test_an_agent_whose_ray_node_is_lost_returns_on_another_node(tmp_path: Path) -> None:
-    """A cluster in one machine, whose nodes have room for one agent each."""
-    cluster_utils = pytest.importorskip("ray.cluster_utils")
+def lose_and_add_a_node(tmp_path: Path) -> None:
+    from ray import cluster_utils
+
     script, said = tmp_path / "train.py", tmp_path / "said"
     script.write_text(COMES_AND_GOES)
 
     def wait_for(size: int) -> None:
-        until = time.monotonic() + 90
+        until = time.monotonic() + PATIENCE
         while not (tmp_path / "size").exists() or (tmp_path / "size").read_text() != str(size):
             assert time.monotonic() < until and run.poll() is None, said.read_text()
             time.sleep(0.1)
 
     quick_checks = {"health_check_initial_delay_ms": 0, "health_check_period_ms": 200}
-    with own_folder() as own, said.open("w") as output:
+    with own_folder() as own, said.open("w") as output, ExitStack() as stack:
         head = {"num_cpus": 1, "include_dashboard": False, "temp_dir": own, "_system_config": quick_checks}
         cluster = cluster_utils.Cluster(initialize_head=True, head_node_args=head)
-        try:
-            lost = cluster.add_node(num_cpus=1)
-            command = [*BY_US, "--on", f"ray://{cluster.address}", "--agents", "2", "--link", "tcp"]
-            run = subprocess.Popen([*command, str(script), str(tmp_path)], stdout=output, stderr=output)
-            wait_for(2)
-            cluster.remove_node(lost, allow_graceful=False)
-            wait_for(1)
-            cluster.add_node(num_cpus=1)
-            wait_for(2)
-            (tmp_path / "stop").touch()
-            assert run.wait(60) == 0, said.read_text()
-        finally:
-            cluster.shutdown()
-    assert "requesting another one" in said.read_text()
+        stack.callback(cluster.shutdown)
+        lost = cluster.add_node(num_cpus=1)
+        command = [*BY_US, "--on", f"ray://{cluster.address}", "--agents", "2", "--link", "tcp"]
+        run = subprocess.Popen([*command, str(script), str(tmp_path)], stdout=output, stderr=output)
+        stack.callback(run.kill)
+        wait_for(2)
+        cluster.remove_node(lost, allow_graceful=False)
+        wait_for(1)
+        cluster.add_node(num_cpus=1)
+        wait_for(2)
+        (tmp_path / "stop").touch()
+        assert run.wait(PATIENCE) == 0, said.read_text()
+
+
+@pytest.mark.proof
+@pytest.mark.usefixtures("ray")
+def test_an_agent_whose_ray_node_is_lost_returns_on_another_node(tmp_path: Path) -> None:
+    """A cluster in one machine, whose nodes have room for one agent each.
+
+    It has a process of its own: after Ray has run in this one, agents that later tests fork die of SIGSEGV.
+    """
+    with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as process:
+        process.submit(lose_and_add_a_node, tmp_path).result()
+    assert "requesting another one" in (tmp_path / "said").read_text()
     digests = [path.read_text() for path in tmp_path.glob("ended *")]
     assert len(digests) == 2 and len(set(digests)) == 1
 

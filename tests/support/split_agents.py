@@ -19,6 +19,7 @@ from support import forked, processes
 
 _SCRIPT = """
 import faulthandler, json, sys, stretto
+faulthandler.enable()
 agent = stretto.join(replica={replica!r} or None, spread={spread})
 faulthandler.dump_traceback_later(150)  # (shows where a process hangs)
 found = getattr(sys.modules[{module!r}], {name!r})(agent, *{args!r})
