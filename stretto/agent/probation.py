@@ -7,7 +7,6 @@ The other faults of such a newcomer are handled where they show: a difference in
 from __future__ import annotations
 
 import os
-import sys
 import threading
 import time
 import traceback
@@ -16,6 +15,7 @@ from typing import Final
 
 from stretto.communicator import Communicator
 from stretto.core.logging import logger
+from stretto.core.stacks import frames_of
 from stretto.errors import ScriptFailed, TurnedAway
 from stretto.training.peers import Peers
 from stretto.training.position import Position
@@ -93,8 +93,8 @@ class HangWatch:
 
     def _exit(self) -> None:
         """End the process. An agent that has trained with the others before may be restarted."""
-        frame = sys._current_frames().get(self._script)
-        where = "".join(traceback.format_stack(frame, limit=3)) if frame is not None else ""
+        frames = frames_of(self._script)
+        where = "".join(traceback.format_stack(frames[0], limit=3)) if frames else ""
         logger.warning(
             f"{self._name} ends, and the others go on without it, because it joined late and keeps them waiting. If "
             f"its script needs that long, set STRETTO_PATIENCE to more than {self._patience:g} seconds. It is "

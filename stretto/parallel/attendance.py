@@ -13,7 +13,6 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from types import FrameType
@@ -23,6 +22,7 @@ from zlib import crc32
 import msgspec
 
 from stretto.core.logging import logger
+from stretto.core.stacks import frames_of
 from stretto.errors import UsageError
 
 _INTERVAL: Final = 0.5
@@ -136,7 +136,7 @@ class Attendance:
 
     def _find_wait(self) -> _Wait | None:
         """Return where the script waits for other processes of the agent, if it does."""
-        call, frames = self._present_call, [*_walk(sys._current_frames().get(self._thread))]
+        call, frames = self._present_call, frames_of(self._thread)
         if not call and not _is_in_torch_distributed(frames):
             return None
         frames = [frame for frame in frames if _package(frame) != "torch" and frame.f_globals is not globals()]
@@ -144,12 +144,6 @@ class Attendance:
         own = (line for frame, line in lines.items() if _package(frame) != "stretto" and "-packages" not in line)
         activity = self._calls if call else time.clock_gettime_ns(self._clock)
         return _Wait(call, next(own, "the end of the script"), crc32(ascii([*lines.values()]).encode()), activity)
-
-
-def _walk(frame: FrameType | None) -> Iterator[FrameType]:
-    while frame is not None:
-        yield frame
-        frame = frame.f_back
 
 
 def _package(frame: FrameType) -> str:
