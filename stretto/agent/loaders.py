@@ -70,6 +70,8 @@ class Loaders:
         self._position, self._state, self._peers, self._step = position, state, peers, step
         self._handles: list[tuple[ShardOptions, ShardHandle]] = []
         self._looks = 0
+        self._first_look: tuple[int | None, int] = (None, 0)
+        """The batches that were drawn, and the optimizer steps at the first look since."""
         self.meters: list[StepMeter] = []
         self.evaluations, self.random_numbers = Evaluations(position, state), OwnRandomNumbers(position, state)
 
@@ -109,7 +111,7 @@ class Loaders:
 
     def _connect(self, loader: L) -> L:
         self.random_numbers.add_loader(loader)
-        loader.joint_step = self._position.data.joint_step
+        loader.joint_step, loader.look_aside = self._position.data.joint_step, self._look_aside
         return loader
 
     def _find_or_create_handle(self, options: ShardOptions) -> ShardHandle:
@@ -189,7 +191,7 @@ class Loaders:
             is_unused=lambda: step.is_unused(shard),
             is_overtaken=lambda: position.data.is_overtaken(shard),
             is_behind=lambda: position.is_behind,
-            look_at=lambda: self._look_at(shard),
+            look_at=lambda: self._look_at(shard, shard.loader_options),
         )
         if options.balance:
             step.balance.add(shard)
@@ -201,13 +203,26 @@ class Loaders:
         epoch, handle.epoch = handle.epoch, None
         return find_epoch_variable() if epoch is None else epoch
 
-    def _look_at(self, shard: Shard | LeasedShard) -> list[Any]:
+    def _look_aside(self, shard: Shard | LeasedShard, options: LoaderOptions) -> list[Any]:
+        """Return a batch in a list if the script only looks at one, and a new pass would disturb the present one.
+
+        So a look during a loop leaves that loop alone, and two looks in a row get different batches. If the script
+        makes step after step while only such batches are drawn, it trains them: then each begins a pass.
+        """
+        if not (shard.allows_looks and (shard.in_progress or shard.has_looked)):
+            return []
+        drawn, steps = self._position.batches_drawn, self._position.optimizer_steps
+        if self._first_look[0] != drawn:
+            self._first_look = drawn, steps
+        return [] if steps - self._first_look[1] > len(self._state.optimizers) else self._look_at(shard, options)
+
+    def _look_at(self, shard: Shard | LeasedShard, options: LoaderOptions) -> list[Any]:
         """Return a batch that counts for nothing, in a list, if the script only wants to look at one."""
         if not looks_at_one_batch():
             return []
         self._looks += 1
-        seed = derive_seed(shard.loader_options.seed, self._position.rank, self._looks) % (1 << 31)
-        return list(islice(shard.around_reading(iter(Shard(shard.loader_options, seed=seed))), 1))
+        seed = derive_seed(options.seed, self._position.rank, self._looks) % (1 << 31)
+        return list(islice(shard.around_reading(iter(Shard(options, seed=seed))), 1))
 
     def _on_batch_drawn(self, shard: Shard | LeasedShard, share: float) -> None:
         self._step.on_batch_drawn(shard, share)
@@ -269,6 +284,6 @@ class Loaders:
             is_unused=lambda: step.is_unused(shard),
             is_overtaken=lambda: position.data.is_overtaken(shard),
             is_behind=lambda: position.is_behind,
-            look_at=lambda: self._look_at(shard),
+            look_at=lambda: self._look_at(shard, shard.loader_options),
         )
         return shard

@@ -266,13 +266,6 @@ class BaseShard(ABC, Generic[T]):
         """Epochs of the passes that were finished where the loaded state comes from."""
         self._batches_before_pass = 0
 
-    def look_aside(self) -> list[Any]:
-        """Returns a batch in a list if the script only looks at one, and a new pass would disturb the present one.
-
-        So a look during a loop leaves that loop alone, and two looks in a row get different batches.
-        """
-        return self._look_at() if self.allows_looks and (self.in_progress or self.has_looked) else []
-
     def __iter__(self) -> Iterator[Any]:
         self._pass_number = number = self._pass_number + 1
         self._end_look_if_trained()

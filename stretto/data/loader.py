@@ -53,6 +53,7 @@ class ShardedLoader:
     Attributes:
         transform: Applied to the iterator over the batches.
         around_training: Applied to it before, if the loop trains.
+        look_aside: Returns a batch in a list if the script only looks at one, and no pass is to begin for that.
         joint_step: The batches of all loaders of the agent in the present step.
     """
 
@@ -69,6 +70,7 @@ class ShardedLoader:
         self.transform: Callable[[Iterator[Any]], Iterator[Any]] = iter
         self.joint_step = JointStep()
         self.around_training: Callable[[Iterator[Any]], Iterator[Any]] = iter
+        self.look_aside: Callable[[Shard | LeasedShard, LoaderOptions], list[Any]] = lambda shard, options: []
 
     def __iter__(self) -> Iterator[Any]:
         return self.transform(self._batches())
@@ -76,7 +78,7 @@ class ShardedLoader:
     def _batches(self) -> Iterator[Any]:
         if not torch.is_grad_enabled():
             yield from self._evaluation_batches()
-        elif looked_at := self.shard.look_aside():
+        elif looked_at := self.look_aside(self.shard, self._options):
             yield from looked_at
         else:
             with closing(self._training_batches()) as batches:

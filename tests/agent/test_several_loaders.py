@@ -266,3 +266,25 @@ def count_in_phases(agent: Agent, strategy: str, phases: list[list[int]]) -> Any
 def test_loaders_can_be_trained_alone_in_some_epochs_and_together_in_others(strategy, phases, capfd) -> None:
     assert agents(2, count_in_phases, strategy, phases) == [[approx(0, abs=1e-6), 3 * len(phases)]] * 2
     assert "loader" not in capfd.readouterr().err
+
+
+def test_a_look_gets_the_collate_function_of_its_own_loader() -> None:
+    with Agent() as agent:
+        data = [*range(8)]
+        trained, shown = agent.shard(data, 2, collate_fn=tuple), agent.shard(data, 2, collate_fn=set)
+        for batch in trained:
+            looked_at = next(iter(shown))
+            assert (type(batch), type(looked_at)) == (tuple, set)
+
+
+def test_looks_that_are_trained_count_although_the_script_keeps_an_old_iterator() -> None:
+    with Agent() as agent:
+        net = nn.Linear(1, 1)
+        net, optimizer = agent.prepare(net, torch.optim.SGD(net.parameters(), lr=0.01))
+        loader = agent.shard(torch.ones(8, 1), 2)
+        next(kept := iter(loader))
+        for _ in range(10):
+            net(next(iter(loader))).sum().backward()
+            optimizer.step()
+        assert loader.batches_drawn >= 8
+        kept.close()
