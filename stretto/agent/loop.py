@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.optim.swa_utils import AveragedModel
 
 from stretto.agent.components import AgentComponents
 from stretto.agent.logged_values import flatten, is_name, is_number
@@ -177,8 +178,8 @@ class Loop:
         """Save a checkpoint if it is time. All agents call it between the same two steps."""
         self._components.save_if_due()
 
-    def set_followers(self, copies: Sequence[nn.Module]) -> None:
-        """Average these copies of the models, such as a moving average, after each epoch and in ``synchronize()``."""
+    def set_followers(self, copies: Sequence[AveragedModel]) -> None:
+        """Average these averages of the models over agents, after each epoch and in ``synchronize()``."""
         self._state.followers = list(copies)
 
     def keep(self, part: Stateful) -> None:

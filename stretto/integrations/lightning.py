@@ -18,7 +18,8 @@ from lightning.pytorch import Callback, Trainer
 from lightning.pytorch.overrides import distributed
 from lightning.pytorch.strategies import ParallelStrategy, SingleDeviceStrategy
 from torch import Tensor
-from torch.utils.data import DataLoader, IterableDataset
+from torch.optim.swa_utils import AveragedModel
+from torch.utils.data import DataLoader, IterableDataset, SequentialSampler
 
 from stretto.agent.agent import Agent
 from stretto.agent.join import join_once
@@ -169,8 +170,8 @@ class StrettoStrategy(ParallelStrategy):  # type: ignore[misc]
             scaler = getattr(self.precision_plugin, "scaler", None)
             others = [*schedulers, *([] if scaler is None else [scaler]), progress]
             prepare(self.agent, [self.lightning_module, *self.optimizers, *others], self._strategy)
-        averages = (getattr(callback, "_average_model", None) for callback in trainer.callbacks)
-        self.agent.loop.set_followers([model for model in averages if model is not None])  # (WeightAveraging)
+        averages = (getattr(callback, "_average_model", None) for callback in trainer.callbacks)  # (WeightAveraging)
+        self.agent.loop.set_followers([model for model in averages if isinstance(model, AveragedModel)])
         if self._resumed is not None:
             self.agent.load_state_dict(self._resumed)
             self._resumed = None
@@ -353,7 +354,7 @@ class EvaluationData:
 
     def __init__(self, agent: Agent, loader: DataLoader[Any]) -> None:
         self._agent, self._loader = agent, loader
-        self.batch_sampler = distributed._IndexBatchSamplerWrapper(loader.batch_sampler) if self._has_order else None
+        self.batch_sampler = distributed._IndexBatchSamplerWrapper(SequentialSampler([])) if self._has_order else None
 
     def __len__(self) -> int:
         return len(self._own_batches() if self._has_order else self._shard())

@@ -9,6 +9,7 @@ them: after a loop over the data, and in ``agent.synchronize()``.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from typing import Final
 
 import torch
@@ -30,15 +31,20 @@ def average_followers(state: TrainingState, peers: Peers) -> None:
     """All agents call it after the same batch, when they have equal weights."""
     if not peers.is_connected:
         return
-    tensors: list[Tensor | None] = [] if state.synchronizer.keeps_weights_equal else _of_own_weights(state.prepared[0])
-    # (Also if the weights stay equal: an agent that has restarted begins its copies anew.)
-    tensors += [x for copy in state.followers for x in (*copy.parameters(), *copy.buffers()) if x.is_floating_point()]
-    if not tensors:
-        return
+    if not state.synchronizer.keeps_weights_equal and (tensors := _of_own_weights(state.prepared[0])):
+        _average_if_different(tensors, peers)
+    for copy in state.followers:  # (also if the weights stay equal: an agent that has restarted begins its copy anew)
+        updates = max(peers.gather(int(copy.n_averaged), _CALL))
+        floats = [x for x in (*copy.parameters(), *copy.buffers()) if x.is_floating_point()]
+        _average_if_different(floats, peers, contributes=int(copy.n_averaged) == updates)
+        copy.n_averaged.fill_(updates)
+
+
+def _average_if_different(tensors: Sequence[Tensor | None], peers: Peers, *, contributes: bool = True) -> None:
     checksums = peers.gather([None if x is None else checksum(x) for x in tensors], _CALL)
     for x, found in zip(tensors, zip(*checksums, strict=False), strict=False):
         if x is not None and None not in found and len(set(found)) > 1:
-            _average(x, peers)
+            _average(x, peers, contributes=contributes)
 
 
 def _of_own_weights(prepared: PreparedModels) -> list[Tensor | None]:
@@ -81,11 +87,12 @@ def _key_of_weights(optimizer: Optimizer) -> str:
     return "z" if is_schedule_free else "ax" if isinstance(optimizer, ASGD) else ""
 
 
-def _average(x: Tensor, peers: Peers) -> None:
+def _average(x: Tensor, peers: Peers, *, contributes: bool) -> None:
     real = torch.view_as_real(x) if x.is_complex() else x
     flat = real.reshape(-1).to("cpu", copy=True)
     for chunk in flat.split(MAX_NUMBERS - 1):
-        total = peers.sum(torch.cat([chunk.double(), chunk.new_ones(1, dtype=torch.float64)]), _CALL)
-        if total is not None:
+        own = torch.cat([chunk.double(), chunk.new_ones(1, dtype=torch.float64)])
+        total = peers.sum(own if contributes else own.zero_(), _CALL)
+        if total is not None and total[-1]:
             chunk.copy_(total[:-1] / total[-1])
     real.copy_(flat.view(real.shape))

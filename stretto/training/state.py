@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar
 
 from torch import nn
 from torch.optim import Optimizer
+from torch.optim.swa_utils import AveragedModel
 
 from stretto.checkpoint.state_dict import (
     Stateful,
@@ -68,7 +69,7 @@ class TrainingState:
         self._position = position
         self.prepared: list[PreparedModels] = []
         self.own_parts: list[Stateful] = []
-        self.followers: list[nn.Module] = []
+        self.followers: list[AveragedModel] = []
         self._grow_functions: list[Callable[[], object]] = []
         self._initial_param_groups: list[list[list[int]] | None] = []
         self._no_exchange = Synchronizer()

@@ -188,3 +188,18 @@ def keep_moving_average(agent: Agent, place: str, epochs: int) -> list[float]:
 def test_each_agent_resumes_with_its_own_moving_average(tmp_path: Any) -> None:
     saved = agents(2, keep_moving_average, str(tmp_path), 1)
     assert saved[0] != saved[1] and agents(2, keep_moving_average, str(tmp_path), 0) == saved
+
+
+def average_a_frameworks_copy(agent: Agent, updates: list[int]) -> list[float]:
+    net = nn.Linear(1, 1, bias=False)
+    agent.prepare(net, torch.optim.SGD(net.parameters(), lr=0.1))
+    average = torch.optim.swa_utils.AveragedModel(net)
+    agent.loop.set_followers([average])
+    average.module.weight.data.fill_(agent.rank)
+    average.n_averaged.fill_(updates[agent.rank])
+    agent.synchronize()
+    return [average.module.weight.item(), int(average.n_averaged)]
+
+
+def test_an_average_that_has_missed_updates_is_replaced_by_that_of_the_others() -> None:
+    assert agents(3, average_a_frameworks_copy, [0, 7, 7]) == [[1.5, 7]] * 3

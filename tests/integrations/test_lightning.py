@@ -250,3 +250,11 @@ def test_averaged_weights_are_the_same_on_all_agents_after_local_steps(steps: in
     first, second = agents(2, train_with_an_average, str(tmp_path), steps)
     assert first == second
     assert "a copy of the model" not in capfd.readouterr().err
+
+
+def test_a_list_can_be_the_batch_sampler_of_an_evaluation() -> None:
+    from stretto.integrations.lightning import EvaluationData
+
+    with Agent() as agent:
+        batches = EvaluationData(agent, torch.utils.data.DataLoader(range(3), batch_sampler=[[2, 0], [1]]))
+        assert [batch.tolist() for batch in batches] == [[2, 0], [1]]

@@ -111,7 +111,8 @@ class Values:
             logger.warning(
                 f"step {self._position.steps + 1} has too few samples for all agents, so this agent repeats those of "
                 "another one, and a gathered tensor without gradients has them twice. If a loss uses it, as with the "
-                "keys of MoCo v3, call agent.gather(x, for_loss=True); for_loss=False keeps the rows without a warning"
+                "keys of MoCo v3, call agent.gather(x, for_loss=True); for_loss=False keeps the rows without a "
+                "warning. With a framework, the agent is accelerator.agent or trainer.strategy.agent"
             )
         return value
 
