@@ -182,7 +182,7 @@ def _join_as_agent(
         if RUN_IS_OVER not in str(e):
             raise
         name = "this agent" if identity.rank is None else f"agent {identity.rank}"
-        raise TurnedAway(f"{name} ends, because the run is over: all other agents have finished") from None
+        raise TurnedAway(f"{name} ends, because the run is over: all other agents have finished or stopped") from None
     if if_late is not None and not options.in_view:
         options.close()
         return if_late(options.participant.label)

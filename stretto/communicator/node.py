@@ -203,6 +203,8 @@ class Node(Generic[S]):
         if self.leaving:
             return
         if why == RUN_IS_OVER and not self._options.participant.is_server:
-            self._stop_with(TurnedAway(f"{self.name} ends, because the run is over: all other agents have finished"))
+            self._stop_with(
+                TurnedAway(f"{self.name} ends, because the run is over: all other agents have finished or stopped")
+            )
         else:
             self._stop_with(Refused(f"{self.name} cannot join the run: {why}"))

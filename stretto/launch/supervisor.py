@@ -243,7 +243,23 @@ class Supervisor:
         if self.open_failure and self.open_failure.counts(endings):
             raise ScriptFailed(self.open_failure.text)
         self._check_first_agent()
-        return 0
+        return self._code_if_stopped()
+
+    def _code_if_stopped(self) -> int:
+        """Return the exit code of an agent that a signal has stopped, if no agent here has finished; else 0.
+
+        The agents elsewhere may have been stopped as well, and then the training is not complete.
+        """
+        last = self._last_death
+        if last is None or any(agent.has_succeeded for agent in self._training_agents):
+            return 0
+        if (code := last.run.exit_code or 0) - 128 not in (signal.SIGINT, signal.SIGTERM):
+            return 0
+        self._print(
+            f"{last.name} {last.run.description}, and found no run to rejoin. If the other agents were stopped too, "
+            "start the command again on all machines to resume"
+        )
+        return code
 
     def _check_first_agent(self) -> None:
         succeeded = {agent.label: agent.ending for agent in self._training_agents if agent.has_succeeded}

@@ -255,6 +255,14 @@ def test_a_run_fails_if_its_agents_end_one_after_the_other_and_none_has_finished
         run_agents(script(RANK, KILL, STAND, count_starts(tmp_path), act), 2, on_line=print)
 
 
+def test_a_machine_whose_agents_were_stopped_and_found_no_run_to_rejoin_does_not_succeed(tmp_path: Path) -> None:
+    act, lines = f"os._exit(143 if life == 1 else {TurnedAway.exit_code})", []
+    command = script(RANK, count_starts(tmp_path), act)
+    elsewhere = {"size": 2, "first_rank": 1, "coordinator": "127.0.0.1:1", "hosts_coordinator": False, "secret": "s"}
+    assert run_agents(command, 1, on_line=lines.append, **elsewhere) == 143
+    assert "start the command again on all machines" in lines[-1]
+
+
 def test_an_agent_whose_script_fails_again_and_again_is_given_up_however_long_it_has_run() -> None:
     lives = RestartPolicy()
     for _ in range(5):
