@@ -7,7 +7,7 @@ The adapters are small. They are initialized whole, by ``peft``, and then divide
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import chain
 from typing import Any
@@ -37,16 +37,16 @@ def load_with_adapters(place: str, model: Any, team: ReplicaGroup | None, load: 
     base = model.get_base_model() if hasattr(model, "get_base_model") else model
     _check_adapters(model, base)
     has_adapters = _has_adapters(place)
+    pretrained = _check_saved_config(place, model) if has_adapters else place
     with _without_adapters(base):
-        load(_find_base_model(place) if has_adapters else place, base)
-    divided = [one for one in _find_adapters(base) if one[2].is_meta]
+        load(pretrained, base)
+    divided = [*_find_adapters(base)]
     _replace(divided, lambda x: torch.empty(x.shape, dtype=x.dtype, device="cpu"))
-    new = {id(getattr(owner, name)) for owner, name, _ in divided}
     for layer in base.modules():
         if isinstance(layer, LoraLayer):
-            _initialize(layer, model.peft_config, new)
+            _initialize(layer, model.peft_config)
         elif isinstance(layer, ModulesToSaveWrapper):
-            _copy_original(layer, new)
+            _copy_original(layer)
     wholes = {x: getattr(owner, name).detach() for owner, name, x in divided}
     if team is not None:
         team.equalize([*wholes.values()])
@@ -71,18 +71,21 @@ def _divide_like(x: Tensor, whole: Tensor) -> Tensor:
 
 
 def _check_adapters(model: Any, base: nn.Module) -> None:
-    """Refuse adapters on the ``meta`` device whose first values depend on the pretrained weights, or are not known."""
+    """Refuse adapters that have values already, or whose first values depend on the pretrained weights."""
     with _without_adapters(base):
         known = {id(p) for p in base.parameters()}
-    configs = model.peft_config.values()
-    if all(config.peft_type == "LORA" and config.init_lora_weights in (True, False, "gaussian") for config in configs):
-        known |= {id(x) for _, _, x in _find_adapters(base)}
-    if unknown := [name for name, p in model.named_parameters() if p.is_meta and id(p) not in known]:
+    if all(map(_is_plain_lora, model.peft_config.values())):
+        known |= {id(x) for _, _, x in _find_adapters(base) if x.is_meta}
+    if unknown := [name for name, p in model.named_parameters() if id(p) not in known]:
         raise UsageError(
-            f"load_pretrained() cannot initialize {unknown[0]}: on the meta device only LoRA works, without use_dora, "
-            "and with init_lora_weights=True, False or 'gaussian'. For other adapters load the model with "
-            "from_pretrained(), add them, and then call agent.parallelize()"
+            f"load_pretrained() cannot initialize {unknown[0]}: it takes only LoRA adapters on the meta device, "
+            "without use_dora or trainable_token_indices, and with init_lora_weights=True, False or 'gaussian'. For "
+            "other adapters load the model with from_pretrained(), add them, and then call agent.parallelize()"
         )
+
+
+def _is_plain_lora(config: Any) -> bool:
+    return bool(config.peft_type == "LORA" and config.init_lora_weights in (True, False, "gaussian"))
 
 
 @contextmanager
@@ -122,28 +125,23 @@ def _places(*modules: nn.Module) -> Iterator[_Place]:
 
 
 @torch.no_grad()
-def _initialize(layer: Any, configs: Mapping[str, Any], new: Collection[int]) -> None:
-    """Initialize those adapters of a layer that are ``new``, as its constructor does."""
+def _initialize(layer: Any, configs: Mapping[str, Any]) -> None:
+    """Initialize the adapters of a layer, as its constructor does."""
+    for linear in chain(layer.lora_A.values(), layer.lora_B.values()):
+        linear.reset_parameters()
+    for matrix in chain(layer.lora_embedding_A.values(), layer.lora_embedding_B.values()):
+        matrix.normal_()
     for adapter, config in configs.items():
-        if adapter in layer.lora_A and id(layer.lora_A[adapter].weight) in new:
-            layer.lora_A[adapter].reset_parameters()
-            layer.lora_B[adapter].reset_parameters()
-        elif adapter in layer.lora_embedding_A and id(layer.lora_embedding_A[adapter]) in new:
-            layer.lora_embedding_A[adapter].normal_()
-            layer.lora_embedding_B[adapter].normal_()
-        else:
-            continue
         layer.reset_lora_parameters(adapter, config.init_lora_weights)
 
 
 @torch.no_grad()
-def _copy_original(layer: Any, new: Collection[int]) -> None:
-    """Fill the ``new`` copies of a module that trains as a whole."""
+def _copy_original(layer: Any) -> None:
+    """Fill the copies of a module that trains as a whole."""
     original = layer.original_module.state_dict() | dict(layer.original_module.named_buffers())
     for module in layer.modules_to_save.values():
         for name, x in chain(module.named_parameters(), module.named_buffers()):
-            if id(x) in new:
-                x.copy_(original[name].full_tensor() if isinstance(original[name], DTensor) else original[name])
+            x.copy_(original[name].full_tensor() if isinstance(original[name], DTensor) else original[name])
 
 
 def _has_adapters(place: str) -> bool:
@@ -153,14 +151,28 @@ def _has_adapters(place: str) -> bool:
         return False
 
 
-def _find_base_model(place: str) -> str:
-    if not (name := PeftConfig.from_pretrained(place).base_model_name_or_path):
+def _check_saved_config(place: str, model: Any) -> str:
+    """Return the model that saved adapters name. Refuse them if they would have another effect in this model."""
+    saved, own = PeftConfig.from_pretrained(place), model.peft_config[_active_adapter(model)]
+    if not _is_plain_lora(saved):
+        raise DataError(f"{place} has no plain LoRA adapters: load them with PeftModel.from_pretrained()")
+    for key in "lora_alpha", "alpha_pattern", "use_rslora":
+        if getattr(saved, key) != getattr(own, key):
+            raise DataError(
+                f"the adapters in {place} have {key}={getattr(saved, key)}, and this model has {getattr(own, key)}: "
+                "give get_peft_model() the settings with which they were trained"
+            )
+    if not saved.base_model_name_or_path:
         raise DataError(f"the adapters in {place} name no model: set base_model_name_or_path in adapter_config.json")
-    return str(name)
+    return str(saved.base_model_name_or_path)
+
+
+def _active_adapter(model: Any) -> str:
+    return str((model.active_adapters if hasattr(model, "get_base_model") else model.active_adapters())[0])
 
 
 def _load_adapters(place: str, model: Any) -> None:
-    name = model.active_adapters[0] if hasattr(model, "get_base_model") else model.active_adapters()[0]
+    name = _active_adapter(model)
     model.to("cpu")  # (makes fully_shard adopt the new parameters)
     not_in_files = rf"^base_model\.model\.|(\.modules_to_save)?\.{re.escape(name)}\b"
     own = {re.sub(not_in_files, "", key): p for key, p in model.named_parameters()}

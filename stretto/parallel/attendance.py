@@ -30,7 +30,7 @@ _LOOKS: Final = 8
 """A process is stuck if it waits at the same place so many times in a row."""
 _IDLE_BYTES: Final = 1 << 10
 """What an idle process may write between two looks, for each pair of processes: the first one has the store."""
-_ADVICE: Final = "call it in all of them, not under `if agent.team.leads`"
+_ADVICE: Final = "make the same calls in all of them, and none under `if agent.team.leads`"
 
 
 class _Wait(NamedTuple):
@@ -121,8 +121,8 @@ class Attendance:
             absent = next((rank for rank, wait in enumerate(waits) if not wait.call), None)
             if absent is not None:
                 self._deadlock = (
-                    f"{call} needs all {self._size} processes of the agent, and process {absent} has gone on without "
-                    f"it, to {waits[absent].line}: {_ADVICE}"
+                    f"{call} needs all {self._size} processes of the agent, and process {absent} waits in another call, "
+                    f"at {waits[absent].line}: {_ADVICE}"
                 )
         elif not self._rank and not any(wait.call for wait in waits) and len({wait.stack for wait in waits}) > 1:
             places = ", ".join(f"process {rank} at {wait.line}" for rank, wait in enumerate(waits))
@@ -153,8 +153,8 @@ def _package(frame: FrameType) -> str:
 def _is_in_torch_distributed(frames: list[FrameType]) -> bool:
     """A hook that ``torch.distributed`` has called does not count: it may wait for other agents."""
     for frame in frames:
-        if str(frame.f_globals.get("__name__")).startswith("torch.distributed."):
-            return True
+        if (module := str(frame.f_globals.get("__name__"))).startswith("torch.distributed."):
+            return not module.startswith("torch.distributed.checkpoint.")  # (that waits for a disk)
         if _package(frame) != "torch":
             break
     return False

@@ -155,8 +155,8 @@ def load_pretrained(place: str | Path, model: nn.Module) -> None:
 
     The model may be on the ``meta`` device, so that it never exists whole in one process. For a model of
     ``transformers`` the rules of ``from_pretrained()`` apply: weights are renamed, and a new head is initialized.
-    LoRA adapters (``peft``) are initialized too, unless ``place`` has saved adapters. Then these are loaded, with the
-    model that they name.
+    LoRA adapters (``peft``) must be on the ``meta`` device. They are initialized, unless ``place`` has saved adapters.
+    Then these are loaded, with the model that they name.
 
     Example:
         ```python
@@ -170,8 +170,8 @@ def load_pretrained(place: str | Path, model: nn.Module) -> None:
         place: a folder. For a model of ``transformers`` also the name of a model on the Hugging Face Hub.
 
     Raises:
-        UsageError: not all processes of the agent have called it, or a buffer or an adapter on the ``meta`` device
-            cannot be initialized.
+        UsageError: not all processes of the agent have called it, a buffer on the ``meta`` device is in no file, or
+            an adapter cannot be initialized.
         DataError: there are no weights, or they belong to another model.
     """
     team = meet("load_pretrained()")
@@ -239,6 +239,11 @@ def _find_files(place: str) -> list[str]:
         try:
             return list(get_checkpoint_shard_files(place, cached_file(place, _INDEX))[0])
         except (OSError, ValueError):
+            if Path(place, "adapter_config.json").exists():
+                raise DataError(
+                    f"{place} has only adapters, and this model has none: call peft.get_peft_model() before "
+                    "agent.parallelize()"
+                ) from None
             raise DataError(f"{place} is no folder and no model on the Hub with safetensors: {missing}") from None
 
 

@@ -179,6 +179,14 @@ def train_adapters_from_meta(agent: Agent, place: str) -> None:
     torch.testing.assert_close(found, wanted, rtol=0, atol=0)
     with pytest.raises(DataError, match="has other adapters than this model"):
         load_with_adapters(agent, f"{place}/after", target_modules=["q_proj", "v_proj"])
+    with pytest.raises(DataError, match="have lora_alpha=8, and this model has 32"):
+        load_with_adapters(agent, f"{place}/after", lora_alpha=32)
+    with pytest.raises(UsageError, match="takes only LoRA adapters on the meta device"):
+        parallel.load_pretrained(f"{place}/llama", loaded)
+    with pytest.raises(DataError, match="has only adapters, and this model has none"):
+        parallel.load_pretrained(f"{place}/after", build("llama"))
+    with pytest.raises(UsageError, match="or trainable_token_indices"):
+        load_with_adapters(agent, f"{place}/llama", target_modules=["q_proj"], trainable_token_indices=[4])
     with pytest.raises(UsageError, match=r"cannot initialize .*lora_magnitude_vector"):
         load_with_adapters(agent, f"{place}/llama", use_dora=True)
 

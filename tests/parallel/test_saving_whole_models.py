@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import os
 import time
 from pathlib import Path
 from typing import Any
@@ -174,12 +175,16 @@ def test_any_call_that_needs_all_processes_is_an_error_in_one(
     assert f"{__file__}:" in run.output.partition("needs all")[2]
 
 
-def wait_for_slow_process(agent: Agent) -> None:
+def wait_for_slow_process(agent: Agent, place: str) -> None:
+    """The first process writes a checkpoint of its own to a slow disk."""
+    from torch.distributed import checkpoint
+
     attendance._LOOKS = 1
+    os.fsync = eval("lambda _: sleep(3)", {"__name__": "torch.distributed.checkpoint.filesystem", "sleep": time.sleep})
     model = agent.parallelize(build())
     for call in lambda: model(data()[0]), model[0].weight.full_tensor:
         if agent.team.leads:
-            time.sleep(3)
+            checkpoint.save({"x": torch.ones(1)}, checkpoint_id=place, no_dist=True)
         call().sum().item()
 
 
@@ -187,7 +192,7 @@ def wait_for_slow_process(agent: Agent) -> None:
 @pytest.mark.slow
 @pytest.mark.network
 def test_a_process_that_comes_late_to_a_call_is_waited_for(tmp_path: Path) -> None:
-    assert len(run_split(tmp_path, 1, "sharded=2", wait_for_slow_process).results) == 2
+    assert len(run_split(tmp_path, 1, "sharded=2", wait_for_slow_process, str(tmp_path / "own")).results) == 2
 
 
 def train_with_checkpoints(agent: Agent, place: str, own_batches: bool) -> None:
