@@ -121,8 +121,8 @@ class Attendance:
             absent = next((rank for rank, wait in enumerate(waits) if not wait.call), None)
             if absent is not None:
                 self._deadlock = (
-                    f"{call} needs all {self._size} processes of the agent, and process {absent} waits in another call, "
-                    f"at {waits[absent].line}: {_ADVICE}"
+                    f"{call} needs all {self._size} processes of the agent, and process {absent} waits in another "
+                    f"call, at {waits[absent].line}: {_ADVICE}"
                 )
         elif not self._rank and not any(wait.call for wait in waits) and len({wait.stack for wait in waits}) > 1:
             places = ", ".join(f"process {rank} at {wait.line}" for rank, wait in enumerate(waits))
