@@ -16,7 +16,9 @@ from torch.nn import functional
 
 from stretto.agent.agent import Agent
 from stretto.agent.prepare import synchronizers
-from stretto.core import Network
+from stretto.autotune.forecast import Forecast, Situation, forecast
+from stretto.autotune.forecast.situation import FREE
+from stretto.core import Network, ParameterInfo
 from stretto.core.registry import parse
 from stretto.errors import Diverged
 from stretto.simulation import SimulationOptions, run_seeds
@@ -25,6 +27,7 @@ from stretto.training.buckets.bucket import BucketOptions
 from stretto.training.buckets.memory import private_memory
 from stretto.training.local import transfers as transfers_module
 from stretto.training.local.pseudo_gradients import PseudoGradients
+from stretto.transport.simulated import SimNetwork
 
 network = pytest.mark.network
 WHOLE, STREAMED = 0, 256
@@ -199,3 +202,14 @@ def test_the_rounds_of_a_model_with_a_large_embedding_use_a_fifth_of_its_size(st
     used = max(x.data_ptr() + x.nbytes for x in tensors) - min(x.data_ptr() for x in tensors)
     assert used < sum(p.nbytes for p in net.parameters()) / 5
     assert sum(one.piece.numel for transfers in rounds for one in transfers) == sum(p.numel() for p in net.parameters())
+
+
+@pytest.mark.parametrize(("strategy", "copies"), [("diloco(1)", 2.2), ("diloco(1, codec=int4)", 2.15)])
+def test_forecasts_include_the_memory_and_the_delays_of_rounds(strategy: str, copies: float) -> None:
+    def forecast_with(delay: float) -> Forecast:
+        parameters, network = (ParameterInfo("w", (16384, 4096)),), SimNetwork(delay=delay, rate=1e5)
+        return forecast(strategy, Situation(parameters=parameters, compute=(0.0, 0.0), network=network, costs=FREE))
+
+    near, distant = forecast_with(0.0), forecast_with(0.1)
+    assert near.memory / (256 << 20) - 1 == pytest.approx(copies, abs=0.1)
+    assert 16 <= (distant.seconds - near.seconds) / 0.1 <= 16 * 3 + 1
