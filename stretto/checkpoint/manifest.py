@@ -39,6 +39,7 @@ class Part:
         tensors: the tensors to write, of both.
         frozen: further shared tensors, which seldom change. They have a file of their own.
         frozen_id: equal for two parts only if these tensors are.
+        frozen_is_copy: False if they are those of the model, which the script may change.
     """
 
     step: int
@@ -49,6 +50,7 @@ class Part:
     tensors: tuple[tuple[StoredTensor, Tensor], ...]
     frozen: tuple[tuple[StoredTensor, Tensor], ...] = ()
     frozen_id: str = ""
+    frozen_is_copy: bool = False
 
     @property
     def nbytes(self) -> int:
@@ -61,7 +63,9 @@ class Part:
             frozen: whether the frozen tensors are copied too.
         """
         copied = tuple((s, to_cpu(x).clone() if frozen else x) for s, x in self.frozen)
-        return replace(self, tensors=tuple((s, x.clone()) for s, x in self.tensors), frozen=copied)
+        return replace(
+            self, tensors=tuple((s, x.clone()) for s, x in self.tensors), frozen=copied, frozen_is_copy=frozen
+        )
 
 
 class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):

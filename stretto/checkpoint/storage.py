@@ -103,6 +103,8 @@ class CheckpointStorage:
         self._has_recorded = False
         self._has_warned = False
         self._frozen_files: dict[int, _FrozenFile] = {}
+        self._has_reused = True
+        """False if the last attempt to reuse such a file has failed."""
 
     @retried
     def check_writable(self, part: int) -> None:
@@ -151,23 +153,28 @@ class CheckpointStorage:
         return nbytes
 
     def has_frozen(self, part: Part) -> bool:
-        """Whether the frozen tensors of this part were written before."""
-        return part.part in self._frozen_files and self._frozen_files[part.part].id == part.frozen_id
+        """Whether the frozen tensors of this part were written before, and their file can probably be used again."""
+        return self._has_reused and self._earlier_frozen(part) is not None
+
+    def _earlier_frozen(self, part: Part) -> _FrozenFile | None:
+        earlier = self._frozen_files.get(part.part)
+        return earlier if earlier is not None and earlier.id == part.frozen_id else None
 
     def _write_frozen(self, name: CheckpointName, part: Part) -> list[str]:
         """Give the part its file with frozen tensors, if it has any, and return their checksums."""
         if not part.frozen:
             return []
-        earlier, checksums = self._frozen_files[part.part] if self.has_frozen(part) else None, list[str]()
-        if earlier is None or not self._reuse_frozen(earlier.name, name, part):
+        earlier, checksums = self._earlier_frozen(part), list[str]()
+        if earlier is not None:
+            self._has_reused = self._reuse_frozen(earlier.name, name, part)
+        if earlier is not None and self._has_reused:
+            checksums = earlier.checksums
+        else:
             self.file_system.write(_frozen_path(name, part.part), safetensors_file.encode_file(part.frozen, checksums))
-            if earlier is not None and checksums != earlier.checksums:  # (the tensors were not copied)
-                del self._frozen_files[part.part]
-                raise DataError("the script has changed frozen weights while they were written")
-        written = self._frozen_files[part.part] = _FrozenFile(
-            part.frozen_id, name, earlier.checksums if earlier else checksums
-        )
-        return written.checksums
+        if earlier is not None and checksums != earlier.checksums and not part.frozen_is_copy:
+            raise DataError("the script has changed frozen weights while they were written")
+        self._frozen_files[part.part] = _FrozenFile(part.frozen_id, name, checksums)
+        return checksums
 
     def _reuse_frozen(self, earlier: CheckpointName, name: CheckpointName, part: Part) -> bool:
         """Return False if the file of the earlier checkpoint is gone or truncated, or the store cannot duplicate it."""

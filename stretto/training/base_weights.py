@@ -7,7 +7,7 @@ itself, so joining agents do not get them. A script may change frozen weights, s
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias, TypeGuard
 from zlib import crc32
 
 import torch
@@ -20,6 +20,7 @@ from stretto.errors import TurnedAway
 MIN_BYTES: Final = 32 << 20
 """Fewer frozen weights are treated like all others."""
 _INTEGER_DTYPES: Final = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+_SAME_BASE: Final = "load the same base model on every host, and use a fixed seed for frozen weights that are random"
 Key: TypeAlias = tuple[int, str]
 """The index of a model, and the name of a parameter in its state dict."""
 
@@ -39,7 +40,7 @@ class BaseWeights:
 
     def fingerprints(self, state_dicts: Sequence[Mapping[str, Any]]) -> dict[int, int]:
         """Return the fingerprints of the base weights in these state dicts, by the ``id`` of each tensor."""
-        return {id(x): fingerprint(x) for i, name in self._keys if (x := state_dicts[i].get(name)) is not None}
+        return {id(x): fingerprint(x) for i, name in self._keys if _is_plain(x := state_dicts[i].get(name))}
 
     def leave_out(self, state_dicts: Sequence[dict[str, Any]]) -> list[list[Any]]:
         """Remove the weights that a joining agent has already, and return what :meth:`fill_in` needs."""
@@ -61,9 +62,11 @@ class BaseWeights:
         own = [model.state_dict() for model in models] if removed else []
         for i, name, expected in removed:
             if name not in own[i] or fingerprint(own[i][name]) != expected:
+                has_changed = self._loaded_by_script.get((i, name)) == expected
+                advice = "its script has changed it, so start it again" if has_changed else _SAME_BASE
                 raise TurnedAway(
                     f"this agent cannot join, because its frozen parameter {name} differs from that of the others, "
-                    "which have all loaded the same: load the same base model on every host"
+                    f"which have all loaded the same: {advice}"
                 )
             state_dicts[i][name] = own[i][name]
         self._loaded_by_script = {(i, name): expected for i, name, expected in removed}
@@ -79,12 +82,15 @@ def find_base_weights(models: Sequence[nn.Module], first_index: int) -> dict[Key
     return found if sum(x.nbytes for x in found.values()) >= MIN_BYTES else {}
 
 
-def _is_plain(x: Any) -> bool:
+def _is_plain(x: Any) -> TypeGuard[Tensor]:
     return type(x) is Tensor and x.layout == torch.strided and x.numel() > 0 and not (x.is_meta or x.is_complex())
 
 
 def fingerprint(x: Tensor) -> int:
-    """Return a checksum of each row's sum of bits, and of the first row and column. It reads ``x`` on its device."""
-    rows = torch.atleast_2d(x.detach().view(_INTEGER_DTYPES[x.itemsize])).flatten(1)
-    summary = torch.cat([rows.sum(1, dtype=rows.dtype), rows[0], rows[:, 0]])
+    """Return a checksum of the sums of bits of all rows and columns, and of the first row and column."""
+    if not _is_plain(x):  # (the script has replaced it)
+        return 0
+    bits = torch.atleast_2d(x.detach().view(_INTEGER_DTYPES[x.itemsize]))
+    rows = bits.reshape(-1, bits.shape[-1])
+    summary = torch.cat([rows.sum(1, dtype=rows.dtype), rows.sum(0, dtype=rows.dtype), rows[0], rows[:, 0]])
     return crc32(byte_view(to_cpu(summary)).numpy().data)

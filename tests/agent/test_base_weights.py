@@ -21,12 +21,16 @@ WIDTH = 128
 BASE_BYTES = 4 * WIDTH * WIDTH
 
 
+@pytest.fixture(autouse=True)
+def small_base_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(base_weights, "MIN_BYTES", BASE_BYTES)
+
+
 def proof(*values: object) -> object:
     return pytest.param(*values, marks=pytest.mark.proof)
 
 
 def prepare(agent: Agent, seed: int, strategy: str = "allreduce") -> tuple[nn.Sequential, torch.optim.Optimizer]:
-    base_weights.MIN_BYTES = BASE_BYTES
     torch.manual_seed(seed)
     base = nn.Linear(WIDTH, WIDTH).requires_grad_(False)
     torch.manual_seed(agent.label)
@@ -105,3 +109,15 @@ def test_checkpoints_share_the_base_model_and_resume_exactly(strategy: str, fold
     if folder == "{}":
         (place / "1").rename(tmp_path / "lost")
     assert agents(2, train, strategy, f"{place}/{folder}", 1) == agents(2, train, strategy, str(tmp_path / "whole"), 0)
+
+
+def test_a_checkpoint_with_the_base_model_among_the_other_tensors_resumes_exactly(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Earlier versions wrote these."""
+    with monkeypatch.context() as earlier:
+        earlier.setattr(base_weights, "MIN_BYTES", 1 << 60)
+        expected = agents(2, train, "diloco(3)", str(tmp_path / "whole"), 0)
+        agents(2, train, "diloco(3)", str(tmp_path / "stopped"), 0, 4)
+    assert not any(tmp_path.rglob("*.frozen.*"))
+    assert agents(2, train, "diloco(3)", str(tmp_path / "stopped"), 1) == expected

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -21,6 +23,9 @@ def write(storage: CheckpointStorage, step: int, base: Tensor, *, after_copy: fl
     part = create_part(step, 0, 1, shared=shared, own=flatten({}), frozen=frozen)
     part = part.copy(frozen=not storage.has_frozen(part))
     base.mul_(after_copy)
+    with suppress(DataError):  # (the last checkpoint of a run is tried twice)
+        storage.write(part)
+        return
     storage.write(part)
 
 
@@ -67,10 +72,22 @@ def test_a_change_while_they_are_written_without_a_copy_fails_only_that_checkpoi
     assert torch.equal(read_base(storage, 3), base)
 
 
+def test_they_are_copied_where_the_store_cannot_duplicate_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Path, "hardlink_to", Mock(side_effect=PermissionError))
+    storage, base = CheckpointStorage(tmp_path, run=RUN), torch.rand(4, 6)
+    for step, factor in (1, 1.0), (2, 1.0), (3, 2.0):
+        write(storage, step, base, after_copy=factor)
+    assert torch.equal(read_base(storage, 3), base / 2)
+
+
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.uint8])
 def test_the_fingerprint_changes_with_one_element_and_with_the_order(dtype: torch.dtype) -> None:
     x = torch.arange(48).view(4, 3, 4).to(dtype)
     edited = x.clone()
     edited[2, 1, 1] = 0
-    assert len({fingerprint(y) for y in (x, edited, x.flip(0), x.flip(2), x[0, 0, 0])}) == 5
+    swapped = x.clone()
+    swapped[2, :, 1:] = x[2, :, 1:].flip(1)
+    assert len({fingerprint(y) for y in (x, edited, swapped, x.flip(0), x.flip(2), x[0, 0, 0], x[:0])}) == 7
     assert fingerprint(x.transpose(1, 2).contiguous().transpose(1, 2)) == fingerprint(x)

@@ -30,7 +30,7 @@ from torch import Tensor
 
 from stretto.communicator.session import views
 from stretto.communicator.session.bucket_codecs import RankInfo
-from stretto.communicator.session.exchange_runner import ExchangeRunner
+from stretto.communicator.session.exchange_runner import ExchangeRunner, to_stretto_error
 from stretto.communicator.session.finished_agents import FinishedAgents
 from stretto.communicator.session.interfaces import SessionContext, TrainerCallbacks
 from stretto.communicator.session.interrupted_round import InterruptedRound, round_to_repeat
@@ -45,7 +45,7 @@ from stretto.communicator.session.step_comparison import StepComparison
 from stretto.communicator.session.views import BatchHolders
 from stretto.core import Network, Payload, Strategy
 from stretto.core.round import BucketLayout, RoundResult
-from stretto.errors import DamagedPayload, DataError, StrettoError
+from stretto.errors import DataError, StrettoError
 from stretto.membership.interrupted_round import resolve
 from stretto.membership.messages import Report, View
 from stretto.parameter_server.model import DEFAULT_FACTORIES, Factories
@@ -505,8 +505,8 @@ class Session:
         for bucket, request in r.requests.items():
             try:
                 write_result(r.results[bucket], request.destination)
-            except DamagedPayload as e:
-                self._trainer.failed(request.number, e)
+            except Exception as e:  # (from a codec)
+                self._trainer.failed(request.number, to_stretto_error(e))
             else:
                 self._trainer.done(request.number, result if bucket == r.count - 1 else None)
 
