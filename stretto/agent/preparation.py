@@ -10,13 +10,13 @@ from torch import nn
 from torch.optim import Optimizer
 
 from stretto.agent.components import AgentComponents
-from stretto.agent.prepare.first_state import common_fingerprints, copy_first_state
+from stretto.agent.prepare.first_state import copy_first_state, equal_base_weights
 from stretto.agent.prepare.validation import check_arguments, check_not_in_ddp
 from stretto.agent.strategy_choice import StrategyChoice
 from stretto.autotune import Auto, parse_strategy_or_auto
 from stretto.checkpoint.state_dict import is_dtensor
 from stretto.core import Strategy
-from stretto.training.base_weights import Key, find_base_weights
+from stretto.training.base_weights import find_base_weights
 from stretto.training.buckets.bucket import BufferRule
 from stretto.training.buckets.complex_parameters import RealPairs, with_real_parameters
 from stretto.training.buckets.nonfinite import NonFiniteRule, check_rule
@@ -79,15 +79,15 @@ class Preparation:
             Disagreement: the agents have different models, optimizers or strategies, which ``description`` lists.
         """
         state, peers = self._components.state, self._components.peers
-        base, common = {} if state.is_split else find_base_weights(models, len(state.models)), dict[Key, int]()
+        base = {} if state.is_split else find_base_weights(models, len(state.models))
         if peers.is_connected:
             peers.check_equal(_MODELS, description, required_to_join=True)
             state.network = self._components.measure_network()
             if not self._components.step.is_set_up_by_script:
-                common = common_fingerprints(base, self._components.position, peers)
-                if copy_first_state(models, others, self._components.position, peers, [base[key] for key in common]):
+                equal = equal_base_weights(base, self._components.position, peers)
+                if copy_first_state(models, others, self._components.position, peers, equal):
                     self._components.same_samples.common_seed = torch.initial_seed()
-        state.base_weights.add(base, common)
+        state.base_weights.add(base)
         digest = model_digest([*state.models, *models])
         if peers.is_connected:
             peers.check_equal("the weights after the first agent sent its own", digest)

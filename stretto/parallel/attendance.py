@@ -92,7 +92,8 @@ class Attendance:
 
     def _watch(self) -> None:
         """While this process is stuck, tell the others, and look whether they are stuck too."""
-        wait, written, looks, counts = None, 0, 0, list[int]()
+        wait: _Wait | None = None
+        written, looks, counts = 0, 0, list[int]()
         with suppress(RuntimeError):  # (the first process has ended, and the store with it)
             while not self._closed.wait(_INTERVAL):
                 before, written_before = wait, written

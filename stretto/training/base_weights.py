@@ -1,7 +1,7 @@
-"""The frozen weights of a large model, such as the base model of LoRA. They are stored and sent as seldom as possible.
+"""The frozen weights of a large model, such as the base model of LoRA. Checkpoints share one file with them.
 
-Checkpoints share one file with them. If all agents had the same ones before ``prepare()``, the script loads them by
-itself, so joining agents do not get them. A script may change frozen weights, so they are read each time to find out.
+``prepare()`` does not send them if all agents have the same ones. An agent that joins later always gets them, since its
+script may have created other ones. A script may change frozen weights, so each checkpoint reads them to find out.
 """
 
 from __future__ import annotations
@@ -15,12 +15,10 @@ from torch import Tensor, nn
 
 from stretto.core.devices import to_cpu
 from stretto.core.storages import byte_view
-from stretto.errors import TurnedAway
 
 MIN_BYTES: Final = 32 << 20
 """Fewer frozen weights are treated like all others."""
 _INTEGER_DTYPES: Final = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
-_SAME_BASE: Final = "load the same base model on every host, and use a fixed seed for frozen weights that are random"
 Key: TypeAlias = tuple[int, str]
 """The index of a model, and the name of a parameter in its state dict."""
 
@@ -30,46 +28,14 @@ class BaseWeights:
 
     def __init__(self) -> None:
         self._keys: list[Key] = []
-        self._loaded_by_script: dict[Key, int] = {}
-        """The fingerprints of those that every agent has without being sent them."""
 
-    def add(self, found: Mapping[Key, Tensor], common: Mapping[Key, int]) -> None:
-        """Add the result of :func:`find_base_weights`. ``common``: their fingerprints, if all agents had the same."""
+    def add(self, found: Mapping[Key, Tensor]) -> None:
+        """Add the result of :func:`find_base_weights`."""
         self._keys += found
-        self._loaded_by_script |= common
 
     def fingerprints(self, state_dicts: Sequence[Mapping[str, Any]]) -> dict[int, int]:
         """Return the fingerprints of the base weights in these state dicts, by the ``id`` of each tensor."""
         return {id(x): fingerprint(x) for i, name in self._keys if _is_plain(x := state_dicts[i].get(name))}
-
-    def leave_out(self, state_dicts: Sequence[dict[str, Any]]) -> list[list[Any]]:
-        """Remove the weights that a joining agent has already, and return what :meth:`fill_in` needs."""
-        removed = []
-        for (i, name), expected in self._loaded_by_script.items():
-            if name in state_dicts[i] and fingerprint(state_dicts[i][name]) == expected:
-                del state_dicts[i][name]
-                removed.append([i, name, expected])
-        return removed
-
-    def fill_in(
-        self, state_dicts: Sequence[dict[str, Any]], removed: Sequence[Sequence[Any]], models: Sequence[nn.Module]
-    ) -> None:
-        """Complete the state dicts of another agent with the weights of these models.
-
-        Raises:
-            TurnedAway: the other agent has other weights.
-        """
-        own = [model.state_dict() for model in models] if removed else []
-        for i, name, expected in removed:
-            if name not in own[i] or fingerprint(own[i][name]) != expected:
-                has_changed = self._loaded_by_script.get((i, name)) == expected
-                advice = "its script has changed it, so start it again" if has_changed else _SAME_BASE
-                raise TurnedAway(
-                    f"this agent cannot join, because its frozen parameter {name} differs from that of the others, "
-                    f"which have all loaded the same: {advice}"
-                )
-            state_dicts[i][name] = own[i][name]
-        self._loaded_by_script = {(i, name): expected for i, name, expected in removed}
 
 
 def find_base_weights(models: Sequence[nn.Module], first_index: int) -> dict[Key, Tensor]:

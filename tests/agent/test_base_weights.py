@@ -13,7 +13,6 @@ from support.processes import agents, running
 from torch import nn
 
 from stretto.agent.agent import Agent
-from stretto.errors import TurnedAway
 from stretto.training import base_weights
 
 pytestmark = pytest.mark.network
@@ -61,30 +60,16 @@ def train_until_stopped(agent: Agent, life: int, stop: str, case: str) -> str:
     return agent.digest()
 
 
-@pytest.mark.parametrize("case", ["same", proof("edited"), proof("random")])
-def test_a_joining_agent_gets_the_base_model_only_if_its_script_cannot_load_it(case: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("case", ["another", proof("same"), proof("edited"), proof("random")])
+def test_a_joining_agent_gets_the_base_model_of_the_others(case: str, tmp_path: Path) -> None:
     stop = tmp_path / "stop"
     with running(2, train_until_stopped, str(stop), case, folder=tmp_path) as run:
         wait_for_members(run, 0)
         again = run.start(1)
-        assert (again.wait("healed")["nbytes"] < BASE_BYTES) == (case == "same")
         again.wait("stepped")
         stop.touch()
         first, killed, returned = run.results()
     assert killed == KILLED and first == returned
-
-
-@pytest.mark.proof
-def test_an_agent_with_another_base_model_is_refused_and_the_others_train_on(tmp_path: Path) -> None:
-    stop = tmp_path / "stop"
-    with running(2, train_until_stopped, str(stop), "another", folder=tmp_path) as run:
-        wait_for_members(run, 0)
-        run.start(1).wait("view")
-        stop.touch()
-        first, _, error = run.results()
-    assert (
-        isinstance(first, str) and isinstance(error, TurnedAway) and "frozen parameter 0.weight differs" in str(error)
-    )
 
 
 def train(agent: Agent, strategy: str, place: str, seed: int, batches: int | None = None) -> str:

@@ -29,11 +29,11 @@ from stretto.training.position import Position
 _CALL: Final = "prepare()"
 
 
-def common_fingerprints(base: Mapping[Key, Tensor], position: Position, peers: Peers) -> dict[Key, int]:
-    """Return the fingerprints of these frozen weights if there are other agents, and all have the same ones."""
-    found = {key: base_weights.fingerprint(x) for key, x in base.items()}
-    rows = _gather_checksums([crc32(str([*found.values()]).encode())], position, peers) if found else []
-    return found if len(rows) > 1 and all(row == rows[0] for row in rows) else {}
+def equal_base_weights(base: Mapping[Key, Tensor], position: Position, peers: Peers) -> list[Tensor]:
+    """Return these frozen weights if there are other agents, and all have the same ones."""
+    found = [base_weights.fingerprint(x) for x in base.values()]
+    rows = _gather_checksums([crc32(str(found).encode())], position, peers) if found else []
+    return [*base.values()] if len(rows) > 1 and all(row == rows[0] for row in rows) else []
 
 
 def copy_first_state(

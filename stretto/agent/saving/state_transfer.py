@@ -36,8 +36,7 @@ class StateTransfer:
         If that is not possible, the other agent gets the reason instead, and this one trains on.
         """
         try:
-            state = self._checkpointer.shared_state(within=True)
-            return packing.pack(state | {"base": self._state.base_weights.leave_out(state["models"])}, allocate)
+            return packing.pack(self._checkpointer.shared_state(within=True), allocate)
         except Exception as e:  # (from a state_dict() of the script)
             return packing.pack({"error": f"{type(e).__name__}: {e}"}, allocate)
 
@@ -45,14 +44,13 @@ class StateTransfer:
         """Load the state that another agent's :meth:`snapshot` returned.
 
         Raises:
-            TurnedAway: the other agent could not send its state, or has another frozen base model.
+            TurnedAway: the other agent could not send its state.
         """
         state = packing.unpack(memory.clone())  # (the memory is reused, and what loads it may keep views of it)
         if "error" in state:
             raise TurnedAway(
                 f"this agent cannot join, because the others cannot send what was given to prepare(): {state['error']}"
             )
-        self._state.base_weights.fill_in(state["models"], state["base"], self._state.models)
         on_first_join, self.on_first_join = self.on_first_join, None
         if on_first_join is not None:
             on_first_join()
