@@ -40,6 +40,7 @@ class PendingExchange:
             self.result.complete,
             self.result.not_in_world,
             self.weights_edited,
+            list(self.result.contributors),
         ]
 
     @staticmethod
@@ -51,8 +52,9 @@ class PendingExchange:
         """
         if state is None:
             return None
-        started_at, trained_until, indices, means, complete, not_in_world, *edited = state
+        started_at, trained_until, indices, means, complete, not_in_world, *optional = state
+        edited, contributors = (*optional, *(False, ())[len(optional) :])  # (older checkpoints lack them)
         for index, mean in zip(indices, means, strict=True):
             buckets[index].load_mean(mean, buffer_changes=buffer_changes)
-        result = RoundResult(0, (), complete, not_in_world=not_in_world)
-        return PendingExchange(started_at, trained_until, indices, None, result, any(edited))
+        result = RoundResult(0, tuple(contributors), complete, not_in_world=not_in_world)
+        return PendingExchange(started_at, trained_until, indices, None, result, edited)
