@@ -1,6 +1,6 @@
 """Compares the time to the same test loss of ``strategy="auto"``, DDP, PowerSGD and torchft, and draws the loss.
 
-    python -m benchmarks.headline.compare          needs root, torchft and transformers
+    python -m benchmarks.headline.compare          needs root, transformers, torchft 0.2 and opentelemetry-sdk 1.39
 
 Two agents on two emulated hosts train a GPT from scratch, and fine-tune distilgpt2. The program takes about 15 minutes
 on two cores with bfloat16 instructions. Each finished measurement is a line of headline.jsonl, and is not repeated.

@@ -160,7 +160,7 @@ class _Tester:
         return round(sum(loss for (loss,) in parts) / AGENTS, 4)
 
     def time_plain_steps(self, batches: Tensor) -> None:
-        """The speed of the machine drifts by a tenth. So the steps to compare with are spread over the same run."""
+        """The speed of the machine drifts. So the steps to compare with are spread over the same run."""
         self._task.train_step(1, self._model, self._optimizer, batches[0])  # (it warms up)
         self._group.barrier()
         begin, count = time.perf_counter(), self._task.plain_steps

@@ -60,6 +60,11 @@ class Results:
         """Returns the mean step without an exchange, while ``auto`` ran on this network."""
         return fmean(self.find(AUTO, rate).plain)
 
+    def computing(self, rate: str, steps: int) -> float:
+        """Returns the seconds of so many steps without an exchange, at the speed that the machine had for ``auto``."""
+        plain = self.find(AUTO, rate).plain
+        return sum(plain[step // self.task.test_every] for step in range(steps))
+
     def curves(self, rate: str) -> dict[str, Curve]:
         """Returns the loss over time of each contender."""
         alone, ddp, powersgd = self.plain_seconds(rate), self.step_seconds(DDP, rate), self.step_seconds(POWERSGD, rate)
@@ -70,8 +75,8 @@ class Results:
             AUTO: self._auto(rate),
             DDP: [(n * ddp, loss) for n, loss in self.find(DDP).losses.items()],
             POWERSGD: [(start + n * powersgd, loss) for n, loss in self.find(POWERSGD).losses.items()],
-            TORCHFT: [(n * alone + math.ceil(n / INTERVAL) * exchange, loss) for n, loss in diloco.items()],
-            IDEAL: [(n * alone, loss) for n, loss in self.find(DDP).losses.items()],
+            TORCHFT: [(self.computing(rate, n) + math.ceil(n / INTERVAL) * exchange, x) for n, x in diloco.items()],
+            IDEAL: [(self.computing(rate, n), loss) for n, loss in self.find(DDP).losses.items()],
         }
 
     def _auto(self, rate: str) -> Curve:
@@ -106,14 +111,19 @@ def about(results: Sequence[Results]) -> str:
         "and the seconds of a "
         "step are the median of a few steps on that network. The infinitely fast network has DDP's losses, and steps "
         "without an exchange. Such steps are timed at each test of `auto`, with a copy of the model that Stretto does "
-        "not know; their mean also counts for torchft. No time includes the start of the processes, `prepare()`, or "
+        "not know; they also count for torchft. No time includes the start of the processes, `prepare()`, or "
         "the tests. A test uses the mean of the agents' weights, so contenders with local steps are charged with one "
         "more exchange.\n\n"
         f"PowerSGD has rank {POWERSGD_RANK}, and sends whole gradients in its first {POWERSGD_START} steps, the fewest "
         "that PyTorch allows. torchft's DiLoCo has one fragment, float32, the outer optimizer of the paper, and an "
         f"interval of {INTERVAL} steps. Its steps are measured with torchft; its losses come from the same algorithm "
         "in one process. Neither was tuned, and PowerSGD has one bucket, so it does not overlap with backward.\n\n"
-        "The medians leave out slow steps, and the time of `auto` includes them."
+        "DDP sends float32; its hook for bfloat16 would halve the bytes. The learning rate was not tuned for any "
+        "contender. The constants of `auto` were chosen on a GPT of 60,000 parameters, except how soon the first "
+        "review comes. The tests of `auto` use the exact mean, but are charged with an exchange in `int4`.\n\n"
+        "The medians leave out slow steps, and the time of `auto` includes them. At 100 Mbit/s, only one or two steps "
+        "of DDP and torchft were timed. The speed of the machine changed by up to a factor of two during the "
+        "measurement. Compare times within a row only, and take differences below 15% for ties."
     )
 
 
