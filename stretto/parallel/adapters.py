@@ -180,7 +180,7 @@ def _load_adapters(place: str, model: Any) -> None:
         saved = load_peft_weights(place, device="cpu")
         # (peft would divide them too, but fails if the part of a process is empty)
         saved = {key: _divide_like(own.get(key.removeprefix("base_model.model."), x), x) for key, x in saved.items()}
-        found = set_peft_model_state_dict(model, saved, name)
+        found: Any = set_peft_model_state_dict(model, saved, name)
     except (KeyError, RuntimeError, ValueError) as e:
         raise DataError(f"{place} has other adapters than this model: {e}") from e
     if differing := [*found.unexpected_keys, *(key for key in found.missing_keys if f".{name}." in f"{key}.")]:

@@ -53,7 +53,7 @@ class PendingExchange:
         if state is None:
             return None
         started_at, trained_until, indices, means, complete, not_in_world, *optional = state
-        edited, contributors = (*optional, *(False, ())[len(optional) :])  # (older checkpoints lack them)
+        edited, contributors = any(optional[:1]), optional[1] if len(optional) > 1 else ()  # (not in older checkpoints)
         for index, mean in zip(indices, means, strict=True):
             buckets[index].load_mean(mean, buffer_changes=buffer_changes)
         result = RoundResult(0, tuple(contributors), complete, not_in_world=not_in_world)
