@@ -32,35 +32,36 @@ class Usage:
     Attributes:
         coordinator: objects that the coordinator's membership holds.
         membership, session: objects that these parts of the agent that never leaves hold, between two rounds.
-        instances: of all classes of Stretto, except for the simulation's own.
+        instances: those that the run has added, for each agent that the cluster keeps. It keeps dead ones for a while.
     """
 
     coordinator: int
     membership: int
     session: int
-    instances: int
+    instances: float
     descriptors: int
 
     @classmethod
-    def now(cls, cluster: EndlessCluster) -> Usage:
+    def now(cls, cluster: EndlessCluster, instances_before: int) -> Usage:
         agent = next(agent for agent in cluster.members if agent.label == 0)
         held_in_a_round = []
         for _ in range(40):
             cluster.run_for(0.025)
             held_in_a_round.append(objects_held_by(cluster, agent.session))
-        gc.collect()
-        kinds = Counter(map(type, gc.get_objects()))
         return cls(
             coordinator=objects_held_by(cluster, cluster.agents[0].membership),
             membership=objects_held_by(cluster, agent.membership),
             session=min(held_in_a_round),
-            instances=sum(
-                number
-                for kind, number in kinds.items()
-                if str(kind.__module__).startswith("stretto.") and "simulation" not in str(kind.__module__)
-            ),
+            instances=(count_instances() - instances_before) / len(cluster.agents),
             descriptors=len(os.listdir("/proc/self/fd")),
         )
+
+
+def count_instances() -> int:
+    """Return the number of instances of all classes of Stretto, except for the simulation's own."""
+    gc.collect()
+    modules = Counter(str(type(x).__module__) for x in gc.get_objects())
+    return sum(n for module, n in modules.items() if module.startswith("stretto.") and "simulation" not in module)
 
 
 def medians(usages: Sequence[Usage]) -> list[float]:
@@ -69,12 +70,13 @@ def medians(usages: Sequence[Usage]) -> list[float]:
 
 def check_long_run(rounds: int) -> int:
     """Train for so many rounds with one agent that stays and one that comes and goes; return the growth in bytes."""
+    instances_before = count_instances()
     cluster = EndlessCluster(parse("allreduce", "strategy"), 2, changing=[1], first_round=LIMIT - rounds // 2)
     process, resident, usages = psutil.Process(), [], []
     with cluster.running():
         for part in range(1, 10):
             cluster.train(rounds * part // 9)
-            usages.append(Usage.now(cluster))
+            usages.append(Usage.now(cluster, instances_before))
             resident.append(process.memory_info().rss)
     assert cluster.num_changes > rounds / 1000 and cluster.record.epochs > (rounds - 2 * KEPT_STEPS) / 60
     early, late = medians(usages[3:6]), medians(usages[6:])  # (at first the cluster keeps more and more dead agents)
