@@ -168,7 +168,8 @@ class SimulatedSynchronizerContext:
             order = ExchangeRequest(
                 0, "all_reduce", flat, index=bucket, count=len(given), barrier=round.barrier, bucket=one.bucket
             )
-            one.mean.copy_(await self._carrier.run(round, order, self._link, contributes=True))
+            mean = await self._carrier.run(round, order, self._link, contributes=True)
+            one.mean.copy_(mean if torch.is_tensor(mean) else mean.decode())
         return RoundResult(round.number, tuple(range(self._link.size)))
 
     def average_with_peers(self, bucket: int, x: Tensor, clock: int) -> Awaitable[bool]:

@@ -124,7 +124,8 @@ def train_simulated_agents(
                 functional.cross_entropy(net(x), y).backward()
             for bucket, flat in enumerate(sent):
                 order = ExchangeRequest(0, "all_reduce", flat, index=bucket, bucket=bucket, count=len(sent))
-                flat.copy_(await carrier.run(Round(step, len(sent), barrier=True), order, link, contributes=True))
+                mean = await carrier.run(Round(step, len(sent), barrier=True), order, link, contributes=True)
+                flat.copy_(mean if torch.is_tensor(mean) else mean.decode())
             sent.clear()
             for bucket in gradients.buckets:
                 bucket.finish()
