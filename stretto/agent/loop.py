@@ -179,7 +179,7 @@ class Loop:
         self._components.save_if_due()
 
     def set_followers(self, copies: Sequence[AveragedModel]) -> None:
-        """Average these averages of the models over agents, after each epoch and in ``synchronize()``."""
+        """Average these moving averages across agents, after each epoch and in ``synchronize()``."""
         self._state.followers = list(copies)
 
     def keep(self, part: Stateful) -> None:

@@ -124,8 +124,8 @@ class BatchSender:
 def _discard_exchanged(components: AgentComponents) -> None:
     """Free the buckets of pseudo-gradients until the next exchange. They are twice as large as this process's part.
 
-    A large undivided model is streamed through small buffers instead. But then an agent that dies is in only some
-    parts of the result.
+    A large undivided model is streamed through small buffers instead. A split model is not, because the update of an
+    agent that dies would then reach only a part of the model.
     """
     synchronizer = components.state.synchronizer
     if isinstance(synchronizer, LocalTrainingSynchronizer) and synchronizer.in_sync:

@@ -91,7 +91,7 @@ class Values:
         """The same for the script, whose tensors may have a row for each sample.
 
         The rows of a batch without samples are left out if a loss is computed from them: they would count twice.
-        ``for_loss`` says whether it is; with None, the tensors do.
+        ``for_loss`` says whether a loss uses them. With None, that is inferred from gradients and lengths.
         """
         self._evaluations.on_gather()
         self._trained_lengths |= {len(x) for x in tree_leaves(value) if _trains(x) and x.ndim}

@@ -30,7 +30,11 @@ _SWITCH_COPIES: Final = 2
 
 
 class LadderReviews:
-    """Implements :class:`stretto.agent.switching.auto_strategy.Reviews`. This agent has so many ``processes``."""
+    """Implements :class:`stretto.agent.switching.auto_strategy.Reviews`.
+
+    Args:
+        processes: the number of processes of this agent.
+    """
 
     def __init__(
         self, auto: Auto, position: Position, state: TrainingState, peers: Connected, step: Step, processes: int
