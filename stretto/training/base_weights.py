@@ -8,17 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, TypeAlias, TypeGuard
-from zlib import crc32
 
 import torch
 from torch import Tensor, nn
 
-from stretto.core.devices import to_cpu
-from stretto.core.storages import byte_view
+from stretto.training.checksum import checksum
 
 MIN_BYTES: Final = 32 << 20
 """Fewer frozen weights are treated like all others."""
-_INTEGER_DTYPES: Final = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 Key: TypeAlias = tuple[int, str]
 """The index of a model, and the name of a parameter in its state dict."""
 
@@ -35,7 +32,7 @@ class BaseWeights:
 
     def fingerprints(self, state_dicts: Sequence[Mapping[str, Any]]) -> dict[int, int]:
         """Return the fingerprints of the base weights in these state dicts, by the ``id`` of each tensor."""
-        return {id(x): fingerprint(x) for i, name in self._keys if _is_plain(x := state_dicts[i].get(name))}
+        return {id(x): checksum(x) for i, name in self._keys if _is_plain(x := state_dicts[i].get(name))}
 
 
 def find_base_weights(models: Sequence[nn.Module], first_index: int) -> dict[Key, Tensor]:
@@ -50,13 +47,3 @@ def find_base_weights(models: Sequence[nn.Module], first_index: int) -> dict[Key
 
 def _is_plain(x: Any) -> TypeGuard[Tensor]:
     return type(x) is Tensor and x.layout == torch.strided and x.numel() > 0 and not (x.is_meta or x.is_complex())
-
-
-def fingerprint(x: Tensor) -> int:
-    """Return a checksum of the sums of bits of all rows and columns, and of the first row and column."""
-    if not _is_plain(x):  # (the script has replaced it)
-        return 0
-    bits = torch.atleast_2d(x.detach().view(_INTEGER_DTYPES[x.itemsize]))
-    rows = bits.reshape(-1, bits.shape[-1])
-    summary = torch.cat([rows.sum(1, dtype=rows.dtype), rows.sum(0, dtype=rows.dtype), rows[0], rows[:, 0]])
-    return crc32(byte_view(to_cpu(summary)).numpy().data)

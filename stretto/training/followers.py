@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.optim import ASGD, Optimizer
 
 from stretto.core.logging import logger
-from stretto.training.frozen_weights import checksum
+from stretto.training.checksum import checksum
 from stretto.training.peers import MAX_NUMBERS, Peers
 from stretto.training.position import Position
 from stretto.training.prepared_models import PreparedModels
@@ -49,7 +49,6 @@ def _average_if_different(tensors: Sequence[Tensor | None], peers: Peers, *, con
 
 def _of_own_weights(prepared: PreparedModels) -> list[Tensor | None]:
     """Return the frozen parameters, and the weights that optimizers keep; None for those they have not created yet."""
-    frozen = [p for p in prepared.models.all if id(p) not in prepared.models.exchanged and p.is_floating_point()]
     in_optimizers = [
         optimizer.state.get(p, {}).get(key)
         for optimizer in prepared.optimizers
@@ -57,7 +56,7 @@ def _of_own_weights(prepared: PreparedModels) -> list[Tensor | None]:
         for group in optimizer.param_groups
         for p in group["params"]
     ]
-    return [*frozen, *in_optimizers]
+    return [*prepared.models.frozen.values(), *in_optimizers]
 
 
 class LearningRates:

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final
 
 import torch
 from torch import Tensor
 
 from stretto.training.buckets.exchanged_models import ExchangedModels
-
-_INTEGER_DTYPES: Final = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+from stretto.training.checksum import checksum
 
 
 class FrozenWeights:
@@ -32,16 +30,4 @@ class FrozenWeights:
                 p.copy_(state[key])
 
     def _frozen(self) -> dict[str, Tensor]:
-        return {
-            str(index): p
-            for index, p in enumerate(self._models.all)
-            if id(p) not in self._models.exchanged and p.is_floating_point() and type(p.data) is Tensor
-        }
-
-
-def checksum(x: Tensor) -> int:
-    """Return a sum of the bits of all elements. It reads them once, so it costs less than a forward pass."""
-    real = torch.view_as_real(x) if x.is_complex() else x.detach()
-    bits = real.view(_INTEGER_DTYPES[real.dtype.itemsize])
-    rows = bits.sum(-1, dtype=bits.dtype) if bits.ndim > 1 else bits  # (a wider dtype would copy the tensor)
-    return int(rows.sum())
+        return {str(index): p for index, p in self._models.frozen.items()}

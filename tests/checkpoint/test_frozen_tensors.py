@@ -14,12 +14,12 @@ from torch import Tensor
 from stretto.checkpoint import CheckpointStorage, Keep, create_part, flatten, safetensors_file, unflatten
 from stretto.checkpoint.state_tree import flatten_with_frozen
 from stretto.errors import DataError
-from stretto.training.base_weights import fingerprint
+from stretto.training.checksum import checksum
 
 
 def write(storage: CheckpointStorage, step: int, base: Tensor, *, after_copy: float = 1.0) -> None:
     tree = {"base": base, "tied": base.detach(), "adapter": torch.full((2,), step)}
-    shared, frozen = flatten_with_frozen(tree, {id(base): fingerprint(base)})
+    shared, frozen = flatten_with_frozen(tree, {id(base): checksum(base)})
     part = create_part(step, 0, 1, shared=shared, own=flatten({}), frozen=frozen)
     part = part.copy(frozen=not storage.has_frozen(part))
     base.mul_(after_copy)
@@ -83,11 +83,21 @@ def test_they_are_copied_where_the_store_cannot_duplicate_files(
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.uint8])
-def test_the_fingerprint_changes_with_one_element_and_with_the_order(dtype: torch.dtype) -> None:
+def test_the_checksum_changes_with_one_element_and_with_the_order(dtype: torch.dtype) -> None:
     x = torch.arange(48).view(4, 3, 4).to(dtype)
     edited = x.clone()
     edited[2, 1, 1] = 0
     swapped = x.clone()
     swapped[2, :, 1:] = x[2, :, 1:].flip(1)
-    assert len({fingerprint(y) for y in (x, edited, swapped, x.flip(0), x.flip(2), x[0, 0, 0], x[:0])}) == 7
-    assert fingerprint(x.transpose(1, 2).contiguous().transpose(1, 2)) == fingerprint(x)
+    assert len({checksum(y) for y in (x, edited, swapped, x.flip(0), x.flip(2), x[0, 0, 0], x[:0])}) == 7
+    assert checksum(x.transpose(1, 2).contiguous().transpose(1, 2)) == checksum(x)
+
+
+@pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.bfloat16])
+def test_the_checksum_sees_edits_that_keep_the_sums_of_all_rows_and_columns(dtype: torch.dtype) -> None:
+    x = torch.eye(90, 100, dtype=dtype) + 1
+    negated, swapped, in_the_tail = x.clone(), x.clone(), x.clone()
+    negated[2:4, 2:4] *= -1
+    swapped[[5, 6]] = x[[6, 5]]
+    in_the_tail[-2:, -2:] *= -1
+    assert len({checksum(y) for y in (x, negated, swapped, in_the_tail)}) == 4

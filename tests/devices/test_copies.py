@@ -11,6 +11,7 @@ from support.processes import agents
 from torch import Tensor, nn
 
 from stretto.agent.agent import Agent
+from stretto.training.checksum import checksum
 
 pytestmark = [standin_only, pytest.mark.network]
 STEPS = 4
@@ -60,3 +61,14 @@ def test_a_step_waits_once_for_each_bucket_and_never_for_each_tensor(strategy: s
     assert found["pageable"] == 0, found
     if width == 400 and "diloco" in strategy:
         assert found["kept"] < 0.2, "shared weights and outer momentum take no memory of the device"
+
+
+def test_a_checksum_is_the_same_on_the_device_and_copies_only_its_sums() -> None:
+    from support import standin
+
+    x = torch.randn(300, 1001, generator=torch.Generator().manual_seed(0))
+    on_device = x.to(DEVICE)
+    assert checksum(on_device) == checksum(x)
+    with standin.count() as counts:
+        checksum(on_device)
+    assert counts.calls["wait"] == 1 and 0 < sum(counts.bytes.values()) < x.nbytes / 100

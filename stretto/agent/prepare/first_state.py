@@ -20,8 +20,8 @@ from stretto.checkpoint import flatten, packing
 from stretto.checkpoint.state_dict import Stateful, load_local_state_dict, local_state_dict
 from stretto.core.storages import byte_view
 from stretto.errors import UsageError
-from stretto.training import base_weights
 from stretto.training.base_weights import Key
+from stretto.training.checksum import checksum
 from stretto.training.model_state import model_tensors
 from stretto.training.peers import Peers
 from stretto.training.position import Position
@@ -31,7 +31,7 @@ _CALL: Final = "prepare()"
 
 def equal_base_weights(base: Mapping[Key, Tensor], position: Position, peers: Peers) -> list[Tensor]:
     """Return these frozen weights if there are other agents, and all have the same ones."""
-    found = [base_weights.fingerprint(x) for x in base.values()]
+    found = [checksum(x) for x in base.values()]
     rows = _gather_checksums([crc32(str(found).encode())], position, peers) if found else []
     return [*base.values()] if len(rows) > 1 and all(row == rows[0] for row in rows) else []
 
@@ -48,7 +48,7 @@ def copy_first_state(
         Whether there are other agents, and all have the same seed.
     """
     parts = [part for part in others if not type(part).__module__.startswith("stretto.")]  # (these see to it)
-    own = [crc32(b"%d" % torch.initial_seed()), fingerprint(models), *map(_checksum, parts)]
+    own = [crc32(b"%d" % torch.initial_seed()), fingerprint(models), *map(_state_checksum, parts)]
     rows = _gather_checksums(own, position, peers)
     seeds, weights, *states = (len(set(column)) > 1 for column in zip(*rows, strict=True))
     copies = _agree_on_copies(models, peers) if weights else []
@@ -62,14 +62,14 @@ def copy_first_state(
     return len(rows) > 1 and not seeds
 
 
-def _checksum(part: Stateful) -> int:
+def _state_checksum(part: Stateful) -> int:
     """Return a checksum of the state; 0 if it has more than tensors and plain values, so that it cannot be sent."""
     with suppress(UsageError):
         metadata, tensors = flatten(local_state_dict(part))
-        checksum = crc32(metadata)
+        total = crc32(metadata)
         for x in tensors:
-            checksum = crc32(byte_view(x).numpy().data, checksum)
-        return checksum
+            total = crc32(byte_view(x).numpy().data, total)
+        return total
     return 0
 
 

@@ -70,6 +70,15 @@ class ExchangedModels(list[nn.Module]):
         return list(_parameters(self).values())
 
     @property
+    def frozen(self) -> dict[int, nn.Parameter]:
+        """The floating-point parameters that are not exchanged, by their index in :attr:`all`; no tensor subclasses."""
+        return {
+            index: p
+            for index, p in enumerate(self.all)
+            if id(p) not in self.exchanged and p.is_floating_point() and type(p.data) is Tensor
+        }
+
+    @property
     def changed(self) -> bool:
         """The same as :attr:`differs`, but fast enough for every step.
 

@@ -1,0 +1,43 @@
+"""A checksum of a tensor that is computed on the tensor's device, so that large weights need not leave the GPU."""
+
+from __future__ import annotations
+
+from functools import cache
+from hashlib import shake_128
+from typing import Final
+from zlib import crc32
+
+import torch
+from torch import Tensor
+
+from stretto.core.devices import CPU, to_cpu
+from stretto.core.storages import byte_view
+
+_ROW: Final = 4096
+_WORD_DTYPES: Final = {1: torch.int8, 2: torch.int16}
+_ROWS_AT_ONCE_ON_CPU: Final = 64
+"""These fit into the cache."""
+_ROWS_AT_ONCE_ON_GPU: Final = 1024
+
+
+def checksum(x: Tensor) -> int:
+    """Return 32 bits that depend on each element and on its position.
+
+    The bits of each row of elements are multiplied by random numbers and added up, modulo 2**64. That is multilinear
+    hashing (Lemire and Kaser, 2014): no kind of edit goes unseen more often than by chance. A plain sum would miss
+    swapped elements and flipped signs.
+    """
+    if not x.numel():
+        return 0
+    words = byte_view(x).view(_WORD_DTYPES.get(x.itemsize, torch.int32))
+    whole = len(words) // _ROW * _ROW
+    at_once = _ROWS_AT_ONCE_ON_CPU if x.device == CPU else _ROWS_AT_ONCE_ON_GPU
+    blocks = [*words[:whole].view(-1, _ROW).split(at_once), words[None, whole:]]
+    factors = _factors(x.device)
+    sums = torch.cat([block.long().mul_(factors[: block.shape[1]]).sum(1) for block in blocks])
+    return crc32(to_cpu(sums).numpy().data)
+
+
+@cache
+def _factors(device: torch.device) -> Tensor:
+    return torch.frombuffer(bytearray(shake_128().digest(8 * _ROW)), dtype=torch.int64).to(device)
