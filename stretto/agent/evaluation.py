@@ -8,7 +8,7 @@ from typing import Any, Final
 from stretto.core.logging import logger
 from stretto.core.round import IN_EXTRA_BATCH
 from stretto.data import LoaderOptions
-from stretto.data.evaluation import EvaluationBatch, evaluation_batches
+from stretto.data.evaluation import EvaluationBatch, count_evaluation_batches, evaluation_batches
 from stretto.data.shard_tracker import AnyShard
 from stretto.training.position import Position
 from stretto.training.state import TrainingState
@@ -49,6 +49,10 @@ class Evaluations:
         finally:
             self._batches.pop(loop, None)
             self._whole_loops.discard(loop)
+
+    def count_batches(self, options: LoaderOptions, epochs: int) -> int | None:
+        """Return the number of this agent's batches; None if the data has no length."""
+        return count_evaluation_batches(options, epochs, self._position.rank, self._position.size)
 
     def _tell_of_training(self) -> None:
         if not self._has_told_of_training and self._position.rank == 0:

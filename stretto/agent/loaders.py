@@ -92,6 +92,7 @@ class Loaders:
             options.epochs,
             lambda: self._iterate_without_training(options),
         )
+        loader.count_evaluation_batches = partial(self.evaluations.count_batches, options.loader, options.epochs)
         return self._connect(loader)
 
     def stream(

@@ -54,9 +54,23 @@ def evaluation_batches(
     return open_sample_source(options, worker_seed=seed).batches(_cut_block(options, count, epochs, rank, size))
 
 
-def _cut_block(options: LoaderOptions, count: int, epochs: int, rank: int, size: int) -> Iterator[EvaluationBatch]:
+def count_evaluation_batches(options: LoaderOptions, epochs: int, rank: int, size: int) -> int | None:
+    """Returns the number of one agent's batches; None if the data has no length."""
+    count = options.count_positions()
+    if count is None:
+        return None
+    start, stop, steps = _find_block(options, count, rank, size)
+    return epochs * min(steps, stop - start)
+
+
+def _find_block(options: LoaderOptions, count: int, rank: int, size: int) -> tuple[int, int, int]:
+    """Returns where one agent's block begins and ends, and the number of batches in the largest block."""
     start, stop = (-(-count * boundary // size) for boundary in (rank, rank + 1))
-    steps = -(-count // (size * options.part_size))
+    return start, stop, -(-count // (size * options.part_size))
+
+
+def _cut_block(options: LoaderOptions, count: int, epochs: int, rank: int, size: int) -> Iterator[EvaluationBatch]:
+    start, stop, steps = _find_block(options, count, rank, size)
     own_steps = min(steps, stop - start)
     ends = [start + (stop - start) * step // max(1, own_steps) for step in range(own_steps + 1)]
     needs_one_gather = steps > 1 and size > 1 and not options.shuffle

@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from stretto.core.logging import logger
 from stretto.data.base import ShardProgress
 from stretto.data.joint_step import JointStep
 from stretto.data.leased_shard import LeasedShard
@@ -54,6 +55,7 @@ class ShardedLoader:
         transform: Applied to the iterator over the batches.
         around_training: Applied to it before, if the loop trains.
         look_aside: Returns a batch in a list if the script only looks at one, and no pass is to begin for that.
+        count_evaluation_batches: Returns the number of this agent's batches in an evaluation, if that is known.
         joint_step: The batches of all loaders of the agent in the present step.
     """
 
@@ -71,18 +73,41 @@ class ShardedLoader:
         self.joint_step = JointStep()
         self.around_training: Callable[[Iterator[Any]], Iterator[Any]] = iter
         self.look_aside: Callable[[Shard | LeasedShard, LoaderOptions], list[Any]] = lambda shard, options: []
+        self.count_evaluation_batches: Callable[[], int | None] = lambda: None
+        self._reported_length: int | None = None
+        self._evaluated_length: int | None = None
+        self._has_warned_of_length = False
 
     def __iter__(self) -> Iterator[Any]:
         return self.transform(self._batches())
 
     def _batches(self) -> Iterator[Any]:
         if not torch.is_grad_enabled():
-            yield from self._evaluation_batches()
+            yield from self._counted(self._evaluation_batches())
         elif looked_at := self.look_aside(self.shard, self._options):
             yield from looked_at
         else:
             with closing(self._training_batches()) as batches:
                 yield from self.around_training(batches)
+
+    def _counted(self, batches: Iterator[Any]) -> Iterator[Any]:
+        count = 0
+        for batch in batches:
+            count += 1
+            yield batch
+        self._evaluated_length = count
+        self._compare_lengths()
+
+    def _compare_lengths(self) -> None:
+        """Warns if ``len()`` has returned more batches than an evaluation had. Scripts divide their loss by it."""
+        reported, evaluated = self._reported_length, self._evaluated_length
+        if reported is not None and evaluated is not None and evaluated < reported and not self._has_warned_of_length:
+            self._has_warned_of_length = True
+            logger.warning(
+                f"len(loader) is {reported:,}, but this agent's part of the evaluation has only {evaluated:,} "
+                f"{'batch' if evaluated == 1 else 'batches'}. If the script divides by len(loader), count the samples "
+                "instead, and add up both numbers with agent.sum()"
+            )
 
     def _training_batches(self) -> Generator[Any, None, None]:
         if self._handle.loader not in (None, self) or not self.shard.has_length_of(self._options):
@@ -111,7 +136,16 @@ class ShardedLoader:
         self._handle.epoch = epoch
 
     def __len__(self) -> int:
-        return len(self.shard)
+        """The number of training steps, which is the same on all agents.
+
+        Under ``torch.no_grad()``, a loader that has not trained returns the number of this agent's batches instead.
+        """
+        is_for_evaluation = not (torch.is_grad_enabled() or self.shard.batches_drawn)
+        if is_for_evaluation and (own := self.count_evaluation_batches()) is not None:
+            return own
+        self._reported_length = len(self.shard)
+        self._compare_lengths()
+        return self._reported_length
 
     @property
     def dataset(self) -> Any:

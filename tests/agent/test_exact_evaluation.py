@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +16,7 @@ from torch.utils.data import DataLoader
 
 from stretto.agent.agent import Agent
 from stretto.data import describe_loader
-from stretto.data.evaluation import evaluation_batches
+from stretto.data.evaluation import count_evaluation_batches, evaluation_batches
 from stretto.errors import Disagreement, UsageError
 
 
@@ -28,6 +29,7 @@ def test_the_parts_are_in_order_and_have_equally_many_batches_if_that_is_possibl
             batches = [batch for part in parts for _, batch in part]
             assert torch.cat(batches).tolist() == list(range(samples))
             assert all(0 < len(batch) <= batch_size for batch in batches)
+            assert [count_evaluation_batches(options, 1, rank, size) for rank in range(size)] == [*map(len, parts)]
             steps, common = max(map(len, parts)), min(map(len, parts))
             assert common == steps or samples < steps * size
             assert all(found.is_extra == (step >= common) for part in parts for step, (found, _) in enumerate(part))
@@ -113,6 +115,21 @@ def use_one_sample(agent: Agent) -> Any:
 @pytest.mark.network
 def test_there_may_be_fewer_samples_than_agents() -> None:
     assert agents(2, use_one_sample) == [[approx(1.0), [[[[1.0]]], []]]] * 2
+
+
+def divide_by_length(agent: Agent) -> Any:
+    inside, before, after, even = (agent.shard(torch.ones(samples), 1) for samples in (3, 5, 7, 4))
+    lengths = [len(before), len(even)]
+    with torch.no_grad():
+        totals = [sum(map(float, loader)) for loader in (inside, before, after, even)]
+        mean = totals[0] / len(inside)
+    return agent.mean(mean), [*lengths, len(after), len(after)]
+
+
+@pytest.mark.network
+def test_the_length_is_that_of_the_evaluation_or_gets_a_warning(capfd: pytest.CaptureFixture[str]) -> None:
+    assert agents(2, divide_by_length) == [[1.0, [3, 2, 4, 4]]] * 2
+    assert re.findall(r"len\(loader\) is (\d).*only (\d)", capfd.readouterr().err) == [("3", "2"), ("4", "3")]
 
 
 def gather_each_batch(agent: Agent) -> None:
