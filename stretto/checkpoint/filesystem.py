@@ -212,7 +212,10 @@ class RemoteStore:
 
     def duplicate(self, source: str, path: str) -> None:
         with self._request("write", path):
-            self.fs.cp_file(self._full_path(source), self._full_path(path))
+            try:
+                self.fs.cp_file(self._full_path(source), self._full_path(path))
+            except NotImplementedError:  # (no StoreFailure, which would open a new connection)
+                raise DataError(f"{self} cannot copy files") from None
 
     def remove(self, path: str) -> None:
         folder, _, name = path.rpartition("/")

@@ -12,6 +12,7 @@ from places import RUN
 from torch import Tensor
 
 from stretto.checkpoint import CheckpointStorage, Keep, create_part, flatten, safetensors_file, unflatten
+from stretto.checkpoint.filesystem import RemoteStore
 from stretto.checkpoint.state_tree import flatten_with_frozen
 from stretto.errors import DataError
 from stretto.training.checksum import checksum
@@ -80,6 +81,15 @@ def test_they_are_copied_where_the_store_cannot_duplicate_files(
     for step, factor in (1, 1.0), (2, 1.0), (3, 2.0):
         write(storage, step, base, after_copy=factor)
     assert torch.equal(read_base(storage, 3), base / 2)
+
+
+def test_a_store_that_cannot_copy_keeps_its_connection(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = RemoteStore(f"memory://{tmp_path.name}")
+    client = store.fs
+    monkeypatch.setattr(client, "cp_file", Mock(side_effect=NotImplementedError))
+    with pytest.raises(DataError, match="cannot copy files"):
+        store.duplicate("a", "b")
+    assert store.fs is client
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.uint8])
