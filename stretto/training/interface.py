@@ -158,7 +158,8 @@ class GradientCommunication(Protocol):
 def status_tensors(options: BucketOptions) -> tuple[Tensor, Tensor]:
     """Allocate the tensors for this agent's status and for the mean of all, in separate cache lines."""
     memory = options.allocate(4 * 32 * STATUS_NUMEL).view(torch.float32)
-    return memory[:STATUS_NUMEL], memory[-STATUS_NUMEL:] if options.separate_mean else memory[:STATUS_NUMEL]
+    own = memory[:STATUS_NUMEL]
+    return own, memory[-STATUS_NUMEL:] if options.separate_mean else own
 
 
 def write_status(status: Tensor, requests: Requests, *, diverged: bool = False) -> None:

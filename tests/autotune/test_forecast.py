@@ -50,6 +50,11 @@ def test_equal_questions_have_equal_answers() -> None:
     assert simulate(strategy, here) == simulate(strategy, here)
 
 
+def test_a_small_model_waits_for_as_many_delays_with_local_steps_as_with_allreduce() -> None:
+    far = situation(delay=0.5, parameters=(ParameterInfo("weight", (1000,)),))
+    assert forecast("local_sgd(1)", far).seconds == pytest.approx(forecast("allreduce", far).seconds, rel=0.05)
+
+
 def test_more_agents_wait_for_more_delays() -> None:
     seconds = [forecast("allreduce(topology=tree)", situation(n, delay=0.02)).seconds for n in (2, 4, 8, 16)]
     assert seconds == sorted(seconds) and seconds[-1] - seconds[0] > 4 * 0.02
