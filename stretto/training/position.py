@@ -2,6 +2,9 @@
 
 Only :class:`Position` changes any of this, and each of its methods is named after the event that causes the change. It
 exchanges nothing. All agents stay at the same position because they see the same events in the same order.
+
+A shard (:mod:`stretto.data`) counts the batches that it hands out. They count as trained when :class:`Position` commits
+them. Only an agent that makes no exchanges lets its shards commit each batch themselves.
 """
 
 from __future__ import annotations

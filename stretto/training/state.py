@@ -53,7 +53,8 @@ class TrainingState:
         followers: copies of the models that a framework keeps, and updates from their weights.
         is_split: whether this agent consists of several processes, each with a part of the models.
         tell_other_processes: lets them take part in what the loader of the first one is about to do: an
-            ``"exchange"`` if one is due, the ``"last exchange"`` of a loop, or a ``"checkpoint"``.
+            ``"exchange"`` if one is due, the ``"last exchange"`` of a loop, or a ``"checkpoint"``. With several
+            processes, it is ``_tell`` of :class:`stretto.agent.replica_batches.BatchSender`.
         requested_strategy: the strategy that the script passed to ``prepare()``.
         switch_request: the current strategy, and requests to change it.
         recorded_means: results of ``agent.mean()``, for scripts that are resumed.
