@@ -83,6 +83,10 @@ class Progress(Protocol):
         """Return what this agent requests of the others now."""
         ...
 
+    def on_local_gradient(self) -> None:
+        """With local steps: backward has reached a parameter."""
+        ...
+
     def on_weights_exchanged(self, result: RoundResult, requests: Requests, *, pending: int) -> None:
         """An exchange has ended: all batches drawn before are trained, except the last ``pending`` ones."""
         ...

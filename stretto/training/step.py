@@ -71,8 +71,8 @@ END_OF_TRAINING: Final = "the end of the training"
 class Services(Protocol):
     """Checkpoints and changes of the strategy, which need a real process.
 
-    :class:`stretto.agent.components.AgentComponents` passes each call to the method of the same name in
-    :mod:`stretto.agent.saving.checkpointing` or :mod:`stretto.agent.switching.switcher`.
+    :class:`stretto.agent.components.AgentComponents` implements it, and passes each call on to
+    :mod:`stretto.agent.saving` or :mod:`stretto.agent.switching.switcher`.
     """
 
     @property
@@ -307,6 +307,13 @@ class Step:
             if not exchanged_later:
                 for synchronizer, ran in zip(synchronizers, backward_ran, strict=True):
                     synchronizer.backward_ran = ran
+
+    def on_local_gradient(self) -> None:
+        """Outside of :meth:`accumulate`, a gradient ends the accumulation.
+
+        The optimizer step cannot tell that: with local steps, a ``GradScaler`` may skip it on one agent only.
+        """
+        self._has_accumulated &= self._is_accumulating
 
     def release(self) -> None:
         """Exchange the accumulated gradients without another backward pass."""

@@ -131,6 +131,28 @@ def test_a_step_skipped_by_a_scaler_is_no_skipped_batch() -> None:
     assert batches.proof().startswith("24 samples, each exactly once")
 
 
+def overflow_in_a_micro_batch(agent: Agent) -> tuple[int, str]:
+    net, scaler = torch.nn.Linear(4, 1), torch.amp.GradScaler("cpu", init_scale=4.0)
+    optimizer = torch.optim.SGD(net.parameters(), lr=0.01)
+    agent.prepare(net, optimizer, scaler, strategy="local_sgd(4)")
+    for step, x in enumerate(agent.shard(torch.ones(64, 4), 4)):
+        if step == 1:
+            agent.switch("local_sgd(2)")
+        with agent.accumulate():
+            scaler.scale(net(x[:2]).mean()).backward()
+        scaler.scale(net(x[2:]).mean() * (torch.inf if step in (1, 3) and agent.rank else 1.0)).backward()
+        scaler.step(optimizer)
+        scaler.update()
+        optimizer.zero_grad()
+    return agent.steps, agent.digest()
+
+
+@pytest.mark.network
+def test_agents_count_and_switch_alike_if_one_scaler_skips_an_accumulated_step() -> None:
+    first, second = agents(2, overflow_in_a_micro_batch)
+    assert first == second and first[0] == 8
+
+
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("fails", [False, True])
 def test_if_an_agent_skips_a_batch_the_gradient_is_the_mean_over_the_others_samples(fails: bool) -> None:

@@ -184,6 +184,8 @@ class SimulatedSynchronizerContext:
             ended(await coroutine, None)
         return True
 
+    def on_local_gradient(self) -> None: ...
+
     def on_weights_exchanged(self, result: RoundResult, requests: Requests, *, pending: int) -> None:
         if self._shard is not None:
             self._shard.commit(result.contributors, keep_pending=pending)

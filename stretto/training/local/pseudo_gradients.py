@@ -63,6 +63,7 @@ class PseudoGradients:
         fragments: for each fragment, the indices of its buckets.
         weight: the weight of the batch that is being trained.
         backward_ran: set to True when backward reaches a parameter.
+        on_gradient: called then. The synchronizer sets it to ``Progress.on_local_gradient``.
         edits: finds out whether the script has changed weights between two steps.
 
     Raises:
@@ -92,6 +93,7 @@ class PseudoGradients:
         self._nonfinite_buckets = set[int]()
         self.weight = 1.0
         self.backward_ran = False
+        self.on_gradient: Callable[[], None] = lambda: None
         self.edits = ManualEdits([p for bucket in self.buckets for p in bucket.parameters])
         self._shared_weights = [_long_lived_copies(bucket.parameters) for bucket in self.buckets]
         self._start_weights: dict[int, list[Tensor]] = {}
@@ -405,6 +407,7 @@ class PseudoGradients:
 
     def _weighted(self, gradient: Tensor) -> Tensor | None:
         self.backward_ran = True
+        self.on_gradient()
         return gradient * self.weight if self.weight != 1.0 else None
 
 

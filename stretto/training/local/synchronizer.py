@@ -97,6 +97,7 @@ class LocalTrainingSynchronizer(Synchronizer):
         self.buckets, self.model_buffers = pseudo_gradients.buckets, pseudo_gradients.model_buffers
         self._strategy, self._status = strategy, status
         self._communication, self._progress = communication, progress
+        pseudo_gradients.on_gradient = progress.on_local_gradient
         self._full_next = joining
         """Whether the next exchange is a full synchronization, even if the strategy does not ask for it."""
         self._full_requested = False
