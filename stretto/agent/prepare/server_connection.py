@@ -13,7 +13,6 @@ from stretto.parameter_server.placement import ModelSpec
 from stretto.strategies import allreduce
 from stretto.training.blocking import run_blocking
 from stretto.training.buckets.bucket import BucketOptions, exchanged_parameters
-from stretto.training.buckets.exchanged_models import unfrozen
 from stretto.training.buckets.model_buffers import BufferAverage
 from stretto.training.buckets.parameters import parameter_infos, push_intervals
 from stretto.training.exchanges import Exchanges
@@ -46,10 +45,9 @@ def create_server_synchronizer(
     strategy, gradient_changes = prepared.strategy, None
     assert isinstance(strategy.exchange, ServerOptions)
     if strategy.signal == "pseudo_gradient":
-        with unfrozen(prepared.models.exchanged.values()):
-            gradients: ServerGradients | ServerPseudoGradients = ServerPseudoGradients(
-                prepared.models, strategy, options, bucket_bytes
-            )
+        gradients: ServerGradients | ServerPseudoGradients = ServerPseudoGradients(
+            prepared.models, strategy, options, bucket_bytes
+        )
     else:
         gradients = _create_server_gradients(prepared, strategy.exchange, options, bucket_bytes, communicator)
         if not prepared.scalers:  # (a scaler also changes gradients)

@@ -203,9 +203,9 @@ def load_locally(
         run_blocking(state.synchronizer.take_over(handover))
     else:
         (optimizer,) = prepared.optimizers
-        restore_from_partitions(
-            ServerGradients(prepared.models, optimizer, options, private_memory), strategy, prepared, partitions
-        )
+        gradients = ServerGradients(prepared.models, optimizer, options, private_memory)
+        restore_from_partitions(gradients, strategy, prepared, partitions)
+        gradients.close()
 
 
 def send_to_servers(

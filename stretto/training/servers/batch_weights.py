@@ -6,6 +6,8 @@ from collections.abc import Sequence
 
 from torch import Tensor, nn
 
+from stretto.training.buckets.exchanged_models import unfrozen
+
 
 class BatchWeights:
     """Weights each arriving gradient relative to the first batch of its step.
@@ -16,7 +18,8 @@ class BatchWeights:
 
     def __init__(self, parameters: Sequence[nn.Parameter]) -> None:
         self._parameters = parameters
-        self._hooks = [p.register_hook(self._weigh) for p in parameters]
+        with unfrozen(parameters):
+            self._hooks = [p.register_hook(self._weigh) for p in parameters]
         self._weight = self._unit = 1.0
         """The weight of the current batch, and the weight that ``.grad`` has."""
         self._accumulated: list[float] = []

@@ -21,6 +21,7 @@ from stretto.parameter_server.optimizers import OptimizerSpec
 from stretto.parameter_server.partitioning import BUCKET_BYTES, ServedBucket
 from stretto.strategies.schedules import steps_until_first_exchange
 from stretto.training.buckets.bucket import BucketOptions, exchanged_parameters, plan_buckets
+from stretto.training.buckets.exchanged_models import unfrozen
 from stretto.training.buckets.manual_edits import ManualEdits
 from stretto.training.servers.gradients import make_server_bucket
 
@@ -42,7 +43,8 @@ class ServerPseudoGradients:
         self.buckets = [
             make_server_bucket(tuple(parameters[entry.parameter] for entry in plan.entries), options) for plan in plans
         ]
-        self._hooks = [p.register_hook(self._weighted) for p in parameters]
+        with unfrozen(parameters):
+            self._hooks = [p.register_hook(self._weighted) for p in parameters]
         self.edits = ManualEdits(parameters)
 
     def close(self) -> None:
