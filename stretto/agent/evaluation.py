@@ -74,7 +74,7 @@ class Evaluations:
 
     @property
     def is_recent(self) -> bool:
-        """Whether an evaluation has begun since the last optimizer step."""
+        """Whether an evaluation has begun since the last optimizer step, and since the last training batch."""
         return self._position.optimizer_steps == self._began_at
 
     def name_call(self, call: str) -> str:
@@ -83,6 +83,7 @@ class Evaluations:
 
     def on_training_batch(self, shard: AnyShard) -> None:
         """A loop with gradients has drawn a batch."""
+        self._began_at = -1
         if shard.batches_in_pass == 1:
             self._latest_pass = shard, self._position.optimizer_steps
 

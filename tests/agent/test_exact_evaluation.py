@@ -117,6 +117,29 @@ def test_there_may_be_fewer_samples_than_agents() -> None:
     assert agents(2, use_one_sample) == [[approx(1.0), [[[[1.0]]], []]]] * 2
 
 
+def add_up_without_gradients(agent: Agent) -> list[float]:
+    """Three batches take two steps, in one of which an agent repeats the batch of the other."""
+    net = nn.Linear(1, 1)
+    net, optimizer = agent.prepare(net, torch.optim.SGD(net.parameters(), lr=0.1))
+    loader, totals = agent.shard(torch.ones(6, 1), 2, drop_last=True), [0.0, 0.0]
+    with torch.no_grad():
+        list(agent.shard(torch.ones(2), 1))  # (an evaluation before the first step)
+    for x in loader:
+        with torch.no_grad():
+            totals[0] += agent.sum(x.sum()).item()
+            net.eval()
+            totals[1] += agent.sum(1)
+            net.train()
+        net(x).mean().backward()
+        optimizer.step()
+    return totals
+
+
+@pytest.mark.network
+def test_a_sum_without_gradients_leaves_out_a_repeated_batch_unless_the_model_evaluates() -> None:
+    assert agents(2, add_up_without_gradients) == [[6.0, 4.0]] * 2
+
+
 def divide_by_length(agent: Agent) -> Any:
     inside, before, after, even = (agent.shard(torch.ones(samples), 1) for samples in (3, 5, 7, 4))
     lengths = [len(before), len(even)]

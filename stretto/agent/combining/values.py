@@ -135,9 +135,14 @@ class Values:
         return not (self._state.synchronizer.backward_ran or self._evaluations.is_recent)
 
     def _own_weight(self, value: Any, weight: float) -> float:
-        """Return 0 for a term of the loss that comes from a batch without samples; else ``weight``."""
-        is_for_loss = any(map(_trains, tree_leaves(value))) or (self._computes_loss and torch.is_grad_enabled())
-        return 0.0 if is_for_loss and self.has_no_samples else weight
+        """Return 0 for a term of the loss that comes from a batch without samples; else ``weight``.
+
+        Such a term may have no gradient, like the center of DINO. Only ``model.eval()`` tells it from an evaluation.
+        """
+        if not self.has_no_samples:
+            return weight
+        is_training = torch.is_grad_enabled() or any(model.training for model in self._state.models)
+        return 0.0 if any(map(_trains, tree_leaves(value))) or (self._computes_loss and is_training) else weight
 
     def sum(self, value: Any) -> Any:
         """Return the sum over agents. See :meth:`stretto.agent.Agent.sum`."""
