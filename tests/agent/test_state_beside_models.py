@@ -152,7 +152,7 @@ def draw_own_batches(agent: Agent, kind: str) -> None:
     net = nn.Linear(2, 1)
     net, optimizer = agent.prepare(net, torch.optim.SGD(net.parameters(), lr=0.01))
     if kind == "own":
-        torch.manual_seed(1 + agent.rank)
+        torch.manual_seed(torch.initial_seed() + agent.label)
     for number in range(41):
         step(net, optimizer, X[number % 30 :][:2] if kind == "fixed" else X[torch.randint(32, (2,))])
 

@@ -24,7 +24,7 @@ _ADVICE: Final = (
 
 
 class SameSamples:
-    """Warns once, on the first agent.
+    """Warns once, on the second agent: the first one keeps its seed after ``manual_seed(seed + agent.label)``.
 
     Attributes:
         common_seed: the seed of PyTorch that all agents had in ``prepare()``; None if they had different ones.
@@ -41,9 +41,9 @@ class SameSamples:
         position, prepared = self._position, self._state.prepared
         if self._is_checked or not prepared or optimizer not in prepared[0].optimizers[-1:]:
             return
-        self._is_checked = position.batches_drawn is not None or position.rank > 0 or position.is_waiting
+        self._is_checked = position.batches_drawn is not None or position.rank != 1 or position.is_waiting
         self._steps += 1
-        found = "" if self._is_checked or position.size == 1 else self._check_seed() or self._check_gradients()
+        found = "" if self._is_checked else self._check_seed() or self._check_gradients()
         if found:
             self._is_checked = True
             logger.warning(f"{found}. {_ADVICE}")
