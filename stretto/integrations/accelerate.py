@@ -14,6 +14,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from itertools import chain, islice
 from types import EllipsisType
 from typing import Any
@@ -48,12 +49,12 @@ check_framework(
     "accelerate",
     {
         accelerate.Accelerator: """
-            backward free_memory gather gather_for_metrics local_main_process_first log main_process_first no_sync
-            pad_across_processes prepare_data_loader prepare_scheduler reduce save_state skip_first_batches
-            wait_for_everyone _custom_objects _dataloaders _models _optimizers _schedulers""",
+            backward free_memory gather gather_for_metrics init_trackers local_main_process_first log main_process_first
+            no_sync pad_across_processes prepare_data_loader prepare_scheduler reduce save_state skip_first_batches
+            use_distributed wait_for_everyone _custom_objects _dataloaders _models _optimizers _schedulers""",
         AcceleratedScheduler: "step",
         DataLoaderStateMixin: "begin end end_of_dataloader remainder",
-        PartialState: "distributed_type local_process_index num_processes process_index",
+        PartialState: "distributed_type local_process_index num_processes process_index use_distributed",
     },
 )
 
@@ -93,10 +94,14 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             )
         for state in self.state, PartialState():  # (under torchrun, Accelerate would wrap the models in DDP)
             state.distributed_type = DistributedType.NO
+        # Without it, on_main_process() and its like run on every agent, and so do all trackers.
+        PartialState.use_distributed = property(lambda state: state.num_processes > 1)
         self.agent, self._strategy = agent or join_once(), strategy
         if self.device.type == self.agent.device.type != "cpu":  # (Accelerate may have used the first GPU already)
             torch.accelerator.set_device_index(self.agent.device)
         self._connected: list[Any] = []
+        self._start_trackers: Callable[[], None] | None = None
+        """The script's call of ``init_trackers()``, while this is not the main process."""
         self.repeats_evaluation = False
         self._run_state = RunState(self)
         self.register_for_checkpointing(self._run_state)
@@ -111,6 +116,14 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             rank, size, local_rank = rank * count + team.rank, size * count, local_rank * count + team.rank
         for state in self.state, PartialState():
             state.process_index, state.num_processes, state.local_process_index = rank, size, local_rank
+        if rank == 0 and self._start_trackers is not None:
+            start, self._start_trackers = self._start_trackers, None
+            start()
+
+    @property
+    def use_distributed(self) -> bool:
+        """False, because there is no process group, and the models are not wrapped in DDP."""
+        return False
 
     @property
     def is_connected(self) -> bool:
@@ -164,6 +177,11 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             )
         super().backward(loss, **kwargs)
         self.agent.observe(loss)
+
+    def init_trackers(self, *args: Any, **kwargs: Any) -> None:
+        """Start the trackers on the first agent. Another agent starts them if it takes that place."""
+        self._start_trackers = partial(super().init_trackers, *args, **kwargs)
+        self.follow_members()
 
     def log(self, values: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         """Log values to Accelerate's trackers, and the numbers among them with ``agent.log()``, at the agent's step."""

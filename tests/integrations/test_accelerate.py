@@ -204,3 +204,34 @@ def test_a_model_is_trained_twice_with_a_strategy_that_the_agents_choose() -> No
         for _ in range(2):
             prepare(agent, [net, torch.optim.SGD(net.parameters(), lr=0.1)], "auto")
         assert str(agent.strategy) == "allreduce"
+
+
+def track(agent: Agent) -> list[Any]:
+    from accelerate.tracking import GeneralTracker, on_main_process
+
+    from stretto.integrations.accelerate import Accelerator
+
+    calls: list[Any] = []
+
+    class Tracker(GeneralTracker):
+        name, requires_logging_directory, tracker = "list", False, None
+        start = on_main_process(lambda self: calls.append("start"))
+        store_init_configuration = on_main_process(lambda self, values: calls.append(values))
+        log = on_main_process(lambda self, values, step=None: calls.append(step))
+
+    accelerator = Accelerator(cpu=True, agent=agent, log_with=Tracker())
+    accelerator.init_trackers("run", {"lr": 1})
+    accelerator.log({"loss": 1.0}, step=1)
+    accelerator.on_last_process(lambda: calls.append("last"))()
+    net, loader = accelerator.prepare(nn.Linear(8, 1), DataLoader(X[:8], 1))
+    for x in loader:
+        accelerator.backward(net(x).sum())
+        if agent.label == 0:
+            agent.leave()
+            return calls
+    accelerator.log({"loss": 1.0}, step=2)
+    return calls
+
+
+def test_only_the_first_agent_tracks_and_another_takes_its_place() -> None:
+    assert agents(2, track) == [["start", {"lr": 1}, 1], ["last", "start", {"lr": 1}, 2]]
