@@ -45,11 +45,12 @@ def _no_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_run_resumes_bit_for_bit_after_any_disk_is_gone(tmp_path: Path, strategy: str, lost: int) -> None:
     place = f"{tmp_path}/{{label}}"
     assert agents(3, train_until_signal, place, strategy, [0, 1, 2]) == [143] * 3
+    (stopped,) = saved_steps(tmp_path / str(lost))
     shutil.rmtree(tmp_path / str(lost))
     resumed, whole = (agents(3, train, where, strategy) for where in (place, f"{tmp_path}/shared"))
-    step = resumed[0]["first_step"]
-    assert step > 0 and resumed == [result | {"first_step": step} for result in whole]
-    assert [saved_steps(tmp_path / str(label)) for label in range(3)] == [[16, step]] * 3
+    step = resumed[0]["first_step"]  # (it also has the steps after the exchange by which the checkpoint is named)
+    assert step >= stopped > 0 and resumed == [result | {"first_step": step} for result in whole]
+    assert [saved_steps(tmp_path / str(label)) for label in range(3)] == [[16, stopped]] * 3
 
 
 def train_and_wait_for_checkpoints(agent: Agent, place: str, epochs: int) -> Any:
