@@ -488,7 +488,9 @@ class Supervisor:
         """
         labels = [agent.label for agent in self._ended_with_it if not agent.has_succeeded]
         if labels and self._failed_agent is not None and self._failed_agent.run.outcome is not Outcome.DISCONNECTED:
-            self._print(f"{describe_members(labels)} ended because {self._failed_agent.name} failed")
+            run = self._failed_agent.run
+            event = run.description if (run.exit_code or 0) - 128 in (signal.SIGINT, signal.SIGTERM) else "failed"
+            self._print(f"{describe_members(labels)} ended because {self._failed_agent.name} {event}")
 
     def _on_signal(self, number: int) -> None:
         now = time.monotonic()
