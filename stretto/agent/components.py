@@ -16,6 +16,7 @@ from stretto.agent.checks.local_steps import UnpreparedFollowers, UpdatesByHand
 from stretto.agent.checks.mixed_residuals import MixedResiduals
 from stretto.agent.checks.replaced_optimizers import OptimizerCheck
 from stretto.agent.checks.same_samples import SameSamples
+from stretto.agent.checks.unmarked_accumulation import UnmarkedAccumulation
 from stretto.agent.checks.unprepared_training import UnpreparedTraining
 from stretto.agent.combining import patches
 from stretto.agent.combining.values import Values
@@ -130,6 +131,7 @@ class AgentComponents:
             self.same_samples,
             self.optimizer_check,
             MixedResiduals(position, state),
+            UnmarkedAccumulation(position, state, lambda: self.saves_checkpoints and not self.step.is_driven),
             UnpreparedTraining(position, self.modules),
         ]
         self._unsynchronized_call: UsageError | None = None
@@ -239,8 +241,8 @@ class AgentComponents:
     def on_checkpoint_requests(self, requests: Requests) -> None:
         self.checkpointer.on_checkpoint_requests(requests)
 
-    def save_if_due(self) -> None:
-        self.checkpointer.save_if_due()
+    def save_if_due(self, *, within_step: bool = False) -> None:
+        self.checkpointer.save_if_due(within_step=within_step)
 
     def after_step_without_loader(self) -> None:
         self.own_batches.after_step()

@@ -92,8 +92,8 @@ class SimulatedComponents(AgentComponents):
     def on_checkpoint_requests(self, requests: Requests) -> None:
         self._is_announced |= requests.checkpoint
 
-    def save_if_due(self) -> None:
-        if self._is_announced:
+    def save_if_due(self, *, within_step: bool = False) -> None:
+        if self._is_announced and not within_step:
             self.step.run(self.state.synchronizer.before_checkpoint())
             self.save()
 

@@ -91,8 +91,8 @@ class Services(Protocol):
     def resume(self) -> bool:
         """Load the newest checkpoint, at the first call only. It waits for the other agents."""
 
-    def save_if_due(self) -> None:
-        """Save a checkpoint if the agents have agreed on one. It may wait for the other agents."""
+    def save_if_due(self, *, within_step: bool = False) -> None:
+        """Save a checkpoint if the agents have agreed on one, unless ``within_step``. It may wait for the others."""
 
     def after_step_without_loader(self) -> None:
         """A script that draws its own batches has made a step: save or resume before its next one, if that is due."""
@@ -218,7 +218,16 @@ class Step:
             self.skipped_batches.report_if_announced()
         self.services.switch_if_due()  # (before the comparison: a switch also exchanges newly trained parameters)
         self._compare_final_weights()
-        self.services.save_if_due()
+        self.services.save_if_due(within_step=self._would_lose_gradients)
+
+    @property
+    def _would_lose_gradients(self) -> bool:
+        """Whether gradients wait for an optimizer step. A checkpoint has none, but would count their batches.
+
+        All agents agree on this. If exchanges count the steps, or servers do, they announce no checkpoint before.
+        """
+        is_counted_here = not (self._exchanges_count_steps or self._state.synchronizer.uses_servers)
+        return is_counted_here and self._position.has_uncounted_batches
 
     def _compare_final_weights(self) -> None:
         """After the last batch: check once that all agents have the same weights, if the strategy keeps them equal.

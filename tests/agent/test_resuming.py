@@ -324,3 +324,53 @@ def test_a_run_of_an_older_version_keeps_its_default_arguments(tmp_path: Path, m
         agents(2, train_with_strategy, str(tmp_path), "eager_diloco(4, outer_lr=0.7)")
     assert agents(2, train_with_strategy, str(tmp_path), "eager_diloco(4)") == ["eager_diloco(4, outer_lr=0.7)"] * 2
     assert agents(2, train_with_strategy, str(tmp_path / "new"), "eager_diloco(4)") == ["eager_diloco(4)"] * 2
+
+
+def average_epochs(place: Path, epochs: int, stop: int = 0) -> list[float]:
+    """Step a scheduler and update an average after each epoch. Leave the script in the step ``stop``."""
+    with stretto.join(environ={}) as agent:
+        net = torch.nn.Linear(1, 1, bias=False)
+        torch.nn.init.zeros_(net.weight)
+        average = torch.optim.swa_utils.AveragedModel(net).requires_grad_(False)
+        optimizer = torch.optim.SGD(net.parameters(), 1.0)
+        scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
+        agent.prepare(net, average, optimizer, scheduler)
+        loader = agent.shard(torch.ones(4, 1), 2)
+        agent.checkpoint(str(place))
+        for _ in range(epochs):
+            for x in loader:
+                optimizer.zero_grad()
+                net(x).mean().backward()
+                optimizer.step()
+                if agent.steps == stop:
+                    return []
+            scheduler.step()
+            average.update_parameters(net)
+        return [net.weight.item(), scheduler.last_epoch, average.n_averaged.item(), average.module.weight.item()]
+
+
+@pytest.mark.filterwarnings("ignore:Detected call of")
+@pytest.mark.parametrize("earlier", [[(4, 5)], [(4, 4)], [(2, 0)], [(2, 0), (2, 0), (3, 0)]])
+def test_what_follows_an_epoch_happens_once_after_a_stop_and_if_a_finished_run_gets_more_epochs(
+    earlier: list[tuple[int, int]], tmp_path: Path
+) -> None:
+    for epochs, stop in earlier:
+        average_epochs(tmp_path / "resumed", epochs, stop)
+    assert average_epochs(tmp_path / "resumed", 4) == average_epochs(tmp_path / "whole", 4)
+
+
+def count_steps(agent: Agent, steps: int) -> list[int]:
+    net = nn.Linear(1, 1)
+    net, optimizer = agent.prepare(net, torch.optim.SGD(net.parameters(), 0.1))
+    batches, seen = iter(agent.shard(torch.ones(8, 1), 2, epochs=9)), []
+    while agent.steps < steps:
+        seen.append(agent.steps)
+        net(next(batches)).mean().backward()
+        optimizer.step()
+    return seen
+
+
+@pytest.mark.network
+def test_reading_the_steps_resumes_a_script_with_a_loader(tmp_path: Path) -> None:
+    environ = {"STRETTO_CHECKPOINT": str(tmp_path)}
+    assert [agents(2, count_steps, steps, environ=environ)[1] for steps in (3, 3, 5)] == [[0, 1, 2], [], [3, 4]]

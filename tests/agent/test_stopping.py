@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import time
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +13,7 @@ import psutil
 import pytest
 import torch
 from support.processes import Died, agents
-from support.saved_trainings import train
+from support.saved_trainings import NEVER, train
 
 import stretto
 from stretto import Agent
@@ -136,3 +137,48 @@ def test_an_agent_that_saves_for_long_is_not_taken_for_stuck(tmp_path: Path, mon
     monkeypatch.setattr(stopping, "_SAME_SIGNAL", 0.7)
     monkeypatch.setattr(stopping, "_PATIENCE", 0.8)
     assert agents(1, train_and_save_slowly, str(tmp_path)) == [143] and saved_steps(tmp_path) == [5]
+
+
+def accumulate_until_signal(agent: Agent, place: str, strategy: str, stops: bool) -> Any:
+    """Each weight counts how often one sample was trained."""
+    net = torch.nn.Linear(36, 1, bias=False)
+    torch.nn.init.zeros_(net.weight)
+    net, optimizer = agent.prepare(net, torch.optim.SGD(net.parameters(), agent.size), strategy=strategy)
+    loader = agent.shard(torch.eye(36), 1)
+    agent.checkpoint(place, every=NEVER)
+    with suppress(SystemExit):
+        for i, x in enumerate(loader):
+            with nullcontext() if i % 3 == 2 else agent.accumulate():
+                net(x).sum().neg().backward()
+            if i % 3 == 2:
+                optimizer.step()
+                optimizer.zero_grad()
+            if stops and i == 3 - agent.size // 2:
+                signal.raise_signal(signal.SIGTERM)
+    return agent.steps, net.weight.flatten().tolist()
+
+
+@pytest.mark.network
+@pytest.mark.parametrize(
+    ("size", "strategy"),
+    [(2, "local_sgd(4)"), (1, "allreduce"), pytest.param(2, "allreduce", marks=pytest.mark.proof)],
+)
+def test_a_checkpoint_waits_for_the_end_of_an_accumulation(size: int, strategy: str, tmp_path: Path) -> None:
+    assert agents(size, accumulate_until_signal, str(tmp_path), strategy, True)[0][0] == 2
+    assert agents(size, accumulate_until_signal, str(tmp_path), strategy, False)[0] == [12 // size, [1.0] * 36]
+
+
+@pytest.mark.parametrize(("batches", "is_marked", "warnings"), [(3, False, 1), (3, True, 0), (1, False, 0)])
+def test_an_accumulation_that_checkpoints_cannot_see_gets_a_warning(
+    batches: int, is_marked: bool, warnings: int, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    with Agent() as agent:
+        net = torch.nn.Linear(1, 1)
+        net, optimizer = agent.prepare(net, torch.optim.SGD(net.parameters(), 0.1))
+        agent.checkpoint(str(tmp_path), every=NEVER)
+        for i, x in enumerate(agent.shard(torch.ones(24, 1), 1), 1):
+            with agent.accumulate() if is_marked and i % batches else nullcontext():
+                net(x).sum().backward()
+            if not i % batches:
+                optimizer.step()
+    assert capfd.readouterr().err.count("one step in 3 batches") == warnings

@@ -252,13 +252,18 @@ class RunCheckpointer:
         if self._peers.is_alone and not self._state.synchronizer.exchanges_between_steps:
             self._schedule.on_requests(self.checkpoint_requests())  # (no exchange does that)
 
-    def save_if_due(self) -> None:
+    def save_if_due(self, *, within_step: bool = False) -> None:
         """Save a checkpoint if the agents have decided so. Called between two batches.
+
+        Args:
+            within_step: whether the script accumulates gradients. Then the checkpoint waits for its optimizer step.
 
         Raises:
             Terminated: this agent has got a signal, and all its steps are in a checkpoint.
         """
         self._on_step()
+        if within_step:
+            return
         is_stopping = self._signal.is_pending
         has_saved = self._schedule.is_announced and self.save_now()
         self._has_just_joined, self._last_join_step = False, self._position.last_join_step
@@ -304,6 +309,8 @@ class RunCheckpointer:
 
     def _take_last(self, *, finished: bool) -> str:
         """Copy the state for the last checkpoint. Return why it is not possible, if that is an error."""
+        if finished:
+            self._position.on_script_finished()
         if not self._copies.is_needed:
             self._save(lambda: int(self._broadcast_text(str(self._steps))), last=True)
         elif finished and self._state.synchronizer.is_consistent:

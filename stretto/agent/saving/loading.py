@@ -151,7 +151,9 @@ class CheckpointLoader:
         if script_loops_over_epochs:
             return f"resumes at step {steps:,}, in epoch {epoch + 1}"
         if epoch >= shard_state.epochs and not shard_state.pending:
-            epochs = f"{epoch} epochs are" if epoch > 1 else "its epoch is"
-            return f"this run is finished: {epochs} trained, in {steps:,} steps; to continue, ask for more epochs"
+            if epoch == 1:  # (the script may loop over more)
+                return f"resumes at step {steps:,}, after its first epoch; without more epochs, this run is finished"
+            trained = f"{epoch} epochs are trained, in {steps:,} steps"
+            return f"this run is finished: {trained}; to continue, ask for more epochs"
         total = f" of {shard_state.epochs}" if shard_state.epochs > 1 else ""  # (else the script may loop over more)
         return f"resumes at step {steps:,}, in epoch {epoch + 1}{total}"
