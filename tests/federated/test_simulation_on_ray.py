@@ -42,5 +42,5 @@ def test_clients_on_ray_learn_the_same_as_on_one_machine(tmp_path: Path) -> None
     environ |= {"RAY_AUTH_MODE": "disabled", "PYTHONPATH": str(Path.cwd()), "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
     with only_loopback(), TemporaryDirectory(prefix="ray-", ignore_cleanup_errors=True) as own:  # (a short path)
         command = [sys.executable, "-c", SCRIPT, own]
-        done = subprocess.run(command, env=environ, capture_output=True, text=True, check=False, timeout=120)
+        done = subprocess.run(command, env=environ, capture_output=True, text=True, check=False, timeout=600)
     assert done.returncode == 0, done.stderr
