@@ -512,11 +512,8 @@ class Agent:
         """The number of steps of the run so far, the same on all agents. It also counts steps before a restart.
 
         With ``shard()`` each batch is a step, except that batches under ``accumulate()`` belong to the next one.
-        Without it ``optimizer.step()`` counts. With ``asp`` and ``ssp`` each batch of each agent is a step, and an
-        agent estimates their number between synchronizations.
-
-        Reading it after ``prepare()`` and before the training resumes the run from its checkpoint, so all agents must
-        read it there, or none.
+        Without it ``optimizer.step()`` counts, and the first reading resumes the run from its checkpoint. With ``asp``
+        and ``ssp`` each batch of each agent is a step, and an agent estimates their number between synchronizations.
         """
         self._components.own_batches.on_steps_read()
         return self._position.script_steps

@@ -506,11 +506,6 @@ class BaseShard(ABC, Generic[T]):
         return self._epochs_after_pass
 
     @property
-    def has_ended_pass(self) -> bool:
-        """Whether the latest loop has run to its end."""
-        return self._pass_complete and not self.in_progress
-
-    @property
     def finished_by_others(self) -> bool:
         """Whether other agents have finished the latest pass, and what their scripts do after it."""
         return self._epochs_after_pass <= self._epochs_finished_by_others

@@ -52,7 +52,6 @@ class Position:
         """The batches since the last of the script's steps, and the most that a step has had."""
         self._last_join_step = -1
         self._joined = self._catching_up = self._is_on_probation = self._is_step_begun = False
-        self._was_finished = False
         self._first = FirstProcess()
         self._staleness: dict[int, int] = {}
 
@@ -100,11 +99,6 @@ class Position:
     def is_behind(self) -> bool:
         """Whether the run is in a later epoch of ``agent.epochs()`` than this script."""
         return self._epochs.is_behind
-
-    @property
-    def was_finished(self) -> bool:
-        """Whether a script has come to its end after the last batch, so that what follows its loop is done too."""
-        return self._was_finished
 
     @property
     def last_join_step(self) -> int:
@@ -223,7 +217,6 @@ class Position:
     def on_batch_drawn(self, shard: AnyShard, share: float) -> float:
         """The shard has handed out a batch with this weight. Returns the weight of the step, which may have others."""
         weight = self._data.on_batch_drawn(shard, share)
-        self._was_finished &= shard is not self._data.training_shard
         if shard is self._data.training_shard:
             self._count_batch()
         return weight
@@ -375,11 +368,6 @@ class Position:
 
     # Checkpoints, and agents that join
 
-    def on_script_finished(self) -> None:
-        """The script has come to its end. If it has left its last loop early, a resumed one continues that loop."""
-        shard = self._data.training_shard
-        self._was_finished |= shard is not None and shard.has_ended_pass
-
     def on_saving(self) -> None:
         """A checkpoint needs the step. An agent that trains alone may commit nothing, so its data tells the step."""
         if self._alone:
@@ -391,7 +379,6 @@ class Position:
         return {
             "steps": self._steps,
             "counted": counted,
-            "finished": self._was_finished,
             "followed": self._first.batches_drawn,
             "epochs": self._epochs.state_dict(),
             **self._data.state_dict(),
@@ -405,7 +392,7 @@ class Position:
             renamed: the present id of each former agent, if a run is resumed with the same number of agents.
         """
         self._joined, self._is_on_probation = self._joined or join, join
-        self._steps, self._was_finished = state["steps"], state.get("finished", False)
+        self._steps = state["steps"]
         self._first = FirstProcess(batches_drawn=state.get("followed"))
         self._data.load_state_dict(state, join=join, renamed=renamed)
         counted = state.get("counted", (self._steps + self.pending_batches, 0, 0))  # (not in earlier releases)

@@ -98,7 +98,7 @@ def test_leases_of_an_epoch_have_equal_sizes_and_proportional_shares(samples: in
     leases.set_members((7,))
     dealt = list(iter(lambda: leases.lease(7), None))
     sizes = [count_positions(lease.positions_to_read) for lease in dealt]
-    assert max(sizes) - min(sizes) <= 1 and min(sizes) >= 2 and (max(sizes) <= size or size < 4)
+    assert max(sizes) - min(sizes) <= 1 and max(sizes) <= size and (min(sizes) >= 2 or size == 2)
     assert sum(lease.share for lease in dealt) == pytest.approx(len(dealt))
     assert [lease.share * sizes[0] for lease in dealt] == pytest.approx([dealt[0].share * size for size in sizes])
     assert [lease.last for lease in dealt] == [False] * (len(dealt) - 1) + [True]

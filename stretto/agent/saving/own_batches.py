@@ -33,8 +33,7 @@ class OwnBatches:
         self._position, self._state, self._step, self._checkpointer = position, state, step, checkpointer
         self._hook: RemovableHandle | None = None
         self._random_state: dict[str, Any] = {}
-        self._may_resume = self._resumes_when_asked = self._was_resumed = self._has_asked = False
-        self.warns_if_split = False
+        self._may_resume = self._was_resumed = self._has_asked = self.warns_if_split = False
 
     @property
     def _applies(self) -> bool:
@@ -48,17 +47,13 @@ class OwnBatches:
     def on_prepared(self) -> None:
         """A model is prepared. Unless the script creates a loader, its first forward pass begins the training."""
         self._may_resume = self._applies and self._checkpointer.must_resume
-        self._resumes_when_asked = not self._state.is_split
         if self._may_resume:
             self._before_next_forward(self._resume_early)
 
     def on_steps_read(self) -> None:
-        """The script asks how far the run is, so it must be resumed now, with or without a loader."""
-        is_first, self._resumes_when_asked, self._has_asked = self._resumes_when_asked, False, True
-        if self._applies:
-            self._resume_early()
-        elif is_first and self._checkpointer.must_resume and not self._step.is_driven:
-            self._checkpointer.resume_early()
+        """The script asks how far the run is, so it must be resumed now."""
+        self._has_asked = True
+        self._resume_early()
 
     def _resume_early(self) -> None:
         if self._may_resume:

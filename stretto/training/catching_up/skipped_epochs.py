@@ -1,7 +1,7 @@
 """Undoes what a script does after epochs that were already trained.
 
 A script that is resumed runs through these epochs without batches. But it may still step a scheduler after each of
-them, or update an average of the weights. These would then be ahead.
+them, which would then be ahead.
 """
 
 from __future__ import annotations
@@ -9,8 +9,6 @@ from __future__ import annotations
 from copy import deepcopy
 from typing import Any
 
-import torch
-from torch import Tensor
 from torch.optim import Optimizer
 
 from stretto.checkpoint.state_dict import Stateful, load_local_state_dict, local_state_dict
@@ -26,8 +24,6 @@ class SkippedEpochs:
         self._position, self._state = position, state
         self._saved_states: list[Any] | None = None
         self._saved_random_state: dict[str, Any] = {}
-        self._saved_tensors: list[tuple[Tensor, Tensor]] = []
-        """The tensors of models that do not train, each with a copy on the CPU."""
 
     @property
     def in_progress(self) -> bool:
@@ -38,15 +34,13 @@ class SkippedEpochs:
         """An epoch yields no batches. Save the state, to restore it before the next batch.
 
         Args:
-            whole: whether the script had already finished what it does after that epoch. If not, its effect is kept,
-                unless the checkpoint is from the end of a script.
+            whole: whether the script had already finished what it does after that epoch. If not, its effect is kept.
         """
         if not whole:
             self.end()
-        if (whole or self._position.was_finished) and self._saved_states is None:
+        elif self._saved_states is None:
             self._saved_random_state = random_state.capture()
             self._saved_states = [_get_changeable_state(part) for part in self._state.stateful]
-            self._saved_tensors = [(x, x.detach().to("cpu", copy=True)) for x in self._untrained_tensors()]
             self._position.on_trained_part_reached()
 
     def end(self) -> None:
@@ -61,18 +55,7 @@ class SkippedEpochs:
                     group.update(values)
             else:
                 load_local_state_dict(part, saved)
-        with torch.no_grad():
-            for x, saved in self._saved_tensors:
-                x.copy_(saved)
-        self._saved_tensors = []
         random_state.restore(self._saved_random_state)
-
-    def _untrained_tensors(self) -> list[Tensor]:
-        """Return the weights and buffers of the models of which no parameter is exchanged."""
-        exchanged = {key for models in self._state.exchanged_models for key in models.exchanged}
-        models = [] if self._state.is_split else [*self._state.models, *self._state.followers]
-        untrained = [model for model in models if not any(id(p) in exchanged for p in model.parameters())]
-        return [x for model in untrained for x in (*model.parameters(), *model.buffers()) if type(x.data) is Tensor]
 
 
 def _get_changeable_state(part: Stateful) -> Any:
