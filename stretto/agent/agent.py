@@ -514,6 +514,8 @@ class Agent:
         With ``shard()`` each batch is a step, except that batches under ``accumulate()`` belong to the next one.
         Without it ``optimizer.step()`` counts, and the first reading resumes the run from its checkpoint. With ``asp``
         and ``ssp`` each batch of each agent is a step, and an agent estimates their number between synchronizations.
+
+        With ``shard()`` a run resumes at its first batch. To read the steps before that, call ``checkpoint()`` first.
         """
         self._components.own_batches.on_steps_read()
         return self._position.script_steps
@@ -649,7 +651,7 @@ class Agent:
 
     # Checkpoints
 
-    def checkpoint(self, place: str, every: float = DEFAULT_INTERVAL, keep: Keep = Keep()) -> bool:  # noqa: B008
+    def checkpoint(self, place: str | None = None, every: float = DEFAULT_INTERVAL, keep: Keep = Keep()) -> bool:  # noqa: B008
         """Write checkpoints regularly, and resume from the newest one if there is any.
 
         Call it after ``prepare()``, before the first batch. A checkpoint contains everything that
@@ -671,7 +673,8 @@ class Agent:
 
         Args:
             place: The checkpoint directory, or a URL that fsspec supports. If the hosts do not share the directory,
-                each host gets complete checkpoints.
+                each host gets complete checkpoints. Without it, the launcher's ``--checkpoint`` and its options apply,
+                and the run resumes now instead of at its first batch.
             every: Seconds between two checkpoints.
             keep: Which older checkpoints are kept. By default the last three.
 
@@ -682,7 +685,11 @@ class Agent:
             DataError: The directory is not writable, or the checkpoint is damaged or does not fit this script. (To
                 change how a model is split over processes use ``stretto.parallel.save()`` and ``load()``.)
         """
-        return self._components.checkpointer.save_to(place, every, keep)
+        if place is not None:
+            return self._components.checkpointer.save_to(place, every, keep)
+        if (every, keep) != (DEFAULT_INTERVAL, Keep()):
+            raise UsageError("agent.checkpoint(): every= and keep= need a place; without one the launcher sets them")
+        return self._components.checkpointer.resume()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the progress of the run, for frameworks that write their own checkpoints.
@@ -874,7 +881,10 @@ class Agent:
             components.tell_launcher(failed=failed)
         if failed and self.is_catching_up and not isinstance(error, StrettoError):
             logger.warning(f"agent {self.label} {FAILED_BEHIND}")
-        with components.checkpointer.leaving(failed=failed, finished=finished and with_others):
+        with (
+            components.step.skipped_epochs.as_at_end_of_loop(),
+            components.checkpointer.leaving(failed=failed, finished=finished and with_others),
+        ):
             components.metrics_logger.close(error)
             if components.peers.is_connected:
                 components.leave_others(error, finished=finished, with_others=with_others)

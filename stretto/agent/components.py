@@ -118,7 +118,7 @@ class AgentComponents:
             self.switcher,
             event_log,
             logger.info,
-            step.skipped_batches.forget_current_batch,
+            self._on_resumed,
         )
         self.setup_values = SetupValues(position, communicator)
         self.own_batches = OwnBatches(position, state, step, self.checkpointer)
@@ -231,6 +231,10 @@ class AgentComponents:
 
     def checkpoint_requests(self) -> Requests:
         return self.checkpointer.checkpoint_requests()
+
+    def _on_resumed(self) -> None:
+        self.step.skipped_batches.forget_current_batch()
+        self.own_batches.on_resumed()
 
     def checkpoint_is_worthwhile(self) -> bool:
         return self.checkpointer.checkpoint_is_worthwhile()

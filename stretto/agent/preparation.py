@@ -69,6 +69,7 @@ class Preparation:
         components.switcher.on_prepared(str(chosen), str(requested))
         if is_first_call:
             components.metrics_logger.on_prepared(optimizers)
+        components.checkpointer.on_prepared()
         components.own_batches.on_prepared()
         components.event_log.event("prepare", strategy=str(chosen), buffers=buffers, digest=digest)
 

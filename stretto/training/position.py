@@ -245,13 +245,16 @@ class Position:
             self._script_steps += steps
         self._batches_per_step, self._uncounted_batches = max(self._batches_per_step, self._uncounted_batches), 0
 
-    def on_batch_finished(self, steps: int, *, is_step_due: bool) -> None:
+    def on_batch_finished(self, steps: int, *, is_step_due: bool, is_whole: bool) -> None:
         """The script asks for the next batch. If an optimizer step was due and left out, it counts nevertheless.
 
         So all agents count the same, also if one has skipped a batch, or its ``GradScaler`` a step.
+
+        Args:
+            is_whole: the step has all its batches, even if earlier steps had more.
         """
         self._is_step_begun = False
-        if self._uncounted_batches >= max(1, self._batches_per_step) and is_step_due:
+        if self._uncounted_batches >= (1 if is_whole else max(1, self._batches_per_step)) and is_step_due:
             self.on_step_made(steps)
 
     def on_step_without_exchange(self) -> None:

@@ -155,6 +155,7 @@ class Step:
         step, except that all calls of an optimizer's closure are one step."""
         self._iteration = Iteration()
         self._is_accumulating = self._has_accumulated = self._in_closure = self._has_new_parameters = False
+        self._has_ended_accumulation = False
         self._weighted_step = WeightedStep()
         self._hidden_gradients: list[tuple[Tensor, Tensor]] = []
         self._steps_left_out = self._last_compared_step = 0
@@ -196,7 +197,8 @@ class Step:
         if self._position.on_batch_requested(shard):
             synchronizer = self._state.synchronizer
             is_step_due = not (self._exchanges_count_steps or self._has_accumulated)
-            self._position.on_batch_finished(self._run_steps_per_batch, is_step_due=is_step_due)
+            is_whole, self._has_ended_accumulation = self._has_ended_accumulation, False
+            self._position.on_batch_finished(self._run_steps_per_batch, is_step_due=is_step_due, is_whole=is_whole)
             if synchronizer.exchanges_between_steps:
                 is_last = end and shard is self._position.data.training_shard
                 self._state.tell_other_processes("last exchange" if is_last else "exchange")
@@ -206,6 +208,8 @@ class Step:
             self.weight.end_pass()
             if shard.lockstep:
                 self._position.on_pass_ended()
+            if self.saves_checkpoints and not self.is_driven:
+                self.skipped_epochs.on_loop_ended()
             self._state.recorded_means.on_epoch_end(f"{loader}.{shard.epochs_after_pass}")
 
     def _between_steps(self) -> None:
@@ -224,7 +228,7 @@ class Step:
     def _would_lose_gradients(self) -> bool:
         """Whether gradients wait for an optimizer step. A checkpoint has none, but would count their batches.
 
-        All agents agree on this. If exchanges count the steps, or servers do, they announce no checkpoint before.
+        If exchanges count the steps, or servers do, they announce no checkpoint before.
         """
         is_counted_here = not (self._exchanges_count_steps or self._state.synchronizer.uses_servers)
         return is_counted_here and self._position.has_uncounted_batches
@@ -322,7 +326,8 @@ class Step:
 
         The optimizer step cannot tell that: with local steps, a ``GradScaler`` may skip it on one agent only.
         """
-        self._has_accumulated &= self._is_accumulating
+        if not self._is_accumulating:
+            self._has_accumulated, self._has_ended_accumulation = False, True
 
     def release(self) -> None:
         """Exchange the accumulated gradients without another backward pass."""

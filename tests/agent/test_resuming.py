@@ -346,11 +346,11 @@ def average_epochs(place: Path, epochs: int, stop: int = 0) -> list[float]:
                     return []
             scheduler.step()
             average.update_parameters(net)
-        return [net.weight.item(), scheduler.last_epoch, average.n_averaged.item(), average.module.weight.item()]
+    return [net.weight.item(), scheduler.last_epoch, average.n_averaged.item(), average.module.weight.item()]
 
 
 @pytest.mark.filterwarnings("ignore:Detected call of")
-@pytest.mark.parametrize("earlier", [[(4, 5)], [(4, 4)], [(2, 0)], [(2, 0), (2, 0), (3, 0)]])
+@pytest.mark.parametrize("earlier", [[(4, 5)], [(4, 4)], [(4, 0)], [(2, 0), (2, 0), (3, 0)]])
 def test_what_follows_an_epoch_happens_once_after_a_stop_and_if_a_finished_run_gets_more_epochs(
     earlier: list[tuple[int, int]], tmp_path: Path
 ) -> None:
@@ -359,18 +359,64 @@ def test_what_follows_an_epoch_happens_once_after_a_stop_and_if_a_finished_run_g
     assert average_epochs(tmp_path / "resumed", 4) == average_epochs(tmp_path / "whole", 4)
 
 
-def count_steps(agent: Agent, steps: int) -> list[int]:
-    net = nn.Linear(1, 1)
-    net, optimizer = agent.prepare(net, torch.optim.SGD(net.parameters(), 0.1))
-    batches, seen = iter(agent.shard(torch.ones(8, 1), 2, epochs=9)), []
-    while agent.steps < steps:
-        seen.append(agent.steps)
-        net(next(batches)).mean().backward()
-        optimizer.step()
-    return seen
+def set_rate_before_each_epoch(place: Path, epochs: int) -> float:
+    with stretto.join(environ={}) as agent:
+        net = nn.Linear(1, 1, bias=False)
+        nn.init.zeros_(net.weight)
+        net, optimizer = agent.prepare(net, torch.optim.SGD(net.parameters(), 1.0))
+        loader = agent.shard(torch.ones(2, 1), 2)
+        agent.checkpoint(str(place))
+        for epoch in range(epochs):
+            optimizer.param_groups[0]["lr"] = 0.5**epoch
+            for x in loader:
+                optimizer.zero_grad()
+                net(x).mean().backward()
+                optimizer.step()
+    return net.weight.item()
 
 
-@pytest.mark.network
-def test_reading_the_steps_resumes_a_script_with_a_loader(tmp_path: Path) -> None:
-    environ = {"STRETTO_CHECKPOINT": str(tmp_path)}
-    assert [agents(2, count_steps, steps, environ=environ)[1] for steps in (3, 3, 5)] == [[0, 1, 2], [], [3, 4]]
+def test_what_precedes_the_first_new_epoch_of_a_finished_run_takes_effect(tmp_path: Path) -> None:
+    assert [set_rate_before_each_epoch(tmp_path, epochs) for epochs in (1, 3)] == [-1.0, -1.75]
+
+
+def count_steps(place: Path, steps: int, *, resumes_first: bool) -> list[int]:
+    with stretto.join(environ={"STRETTO_CHECKPOINT": str(place)}) as agent:
+        net = nn.Linear(1, 1)
+        net, optimizer = agent.prepare(net, torch.optim.SGD(net.parameters(), 0.1))
+        batches, seen = iter(agent.shard(torch.ones(8, 1), 2, epochs=9)), []
+        if resumes_first:
+            agent.checkpoint()
+        while agent.steps < steps:
+            seen.append(agent.steps)
+            net(next(batches)).mean().backward()
+            optimizer.step()
+        return seen
+
+
+def test_steps_that_are_read_before_the_first_batch_are_right_or_get_a_warning(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    assert count_steps(tmp_path, 3, resumes_first=False) == [0, 1, 2]
+    assert [count_steps(tmp_path, steps, resumes_first=True) for steps in (3, 5)] == [[], [3, 4]]
+    assert "has read agent.steps" not in capfd.readouterr().err
+    assert count_steps(tmp_path, 7, resumes_first=False) == [0, 6]
+    assert capfd.readouterr().err.count("call agent.checkpoint() on all agents") == 1
+
+
+def test_a_script_can_read_its_steps_between_two_calls_of_prepare(tmp_path: Path) -> None:
+    for steps in 2, 3:
+        with stretto.join(environ={"STRETTO_CHECKPOINT": str(tmp_path)}) as agent:
+            nets = nn.Linear(1, 1), nn.Linear(1, 1)
+            optimizers = [torch.optim.SGD(net.parameters(), 0.1) for net in nets]
+            for net, optimizer in zip(nets, optimizers, strict=True):
+                agent.prepare(net, optimizer)
+                first = agent.steps
+            while agent.steps < steps:
+                for net, optimizer in zip(nets, optimizers, strict=True):
+                    net(torch.ones(1)).backward()
+                    optimizer.step()
+    assert first == 2
+
+
+def test_a_script_keeps_its_last_average_although_the_checkpoint_has_the_one_before(tmp_path: Path) -> None:
+    assert average_epochs(tmp_path, 2) == [-3.0, 2, 2, -2.5]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any
 
 import pytest
@@ -151,6 +151,25 @@ def overflow_in_a_micro_batch(agent: Agent) -> tuple[int, str]:
 def test_agents_count_and_switch_alike_if_one_scaler_skips_an_accumulated_step() -> None:
     first, second = agents(2, overflow_in_a_micro_batch)
     assert first == second and first[0] == 8
+
+
+def overflow_in_a_short_step(agent: Agent) -> int:
+    net, scaler = torch.nn.Linear(1, 1), torch.amp.GradScaler("cpu", init_scale=4.0)
+    optimizer = torch.optim.SGD(net.parameters(), lr=0.01)
+    agent.prepare(net, optimizer, scaler, strategy="local_sgd(2)")
+    for batch, x in enumerate(agent.shard(torch.ones(10, 1), 1), 1):
+        with nullcontext() if batch in (3, 5) else agent.accumulate():
+            scaler.scale(net(x).mean() * (torch.inf if batch == 5 and agent.rank else 1.0)).backward()
+        if batch in (3, 5):
+            scaler.step(optimizer)
+            scaler.update()
+            optimizer.zero_grad()
+    return agent.steps
+
+
+@pytest.mark.network
+def test_agents_count_alike_if_one_scaler_skips_the_short_step_at_the_end_of_an_epoch() -> None:
+    assert agents(2, overflow_in_a_short_step) == [2, 2]
 
 
 @pytest.mark.sampled(1)

@@ -90,7 +90,7 @@ class RunCheckpointer:
         self._schedule = SavingSchedule()
         self._signal = StopSignal(self._name, notify, lambda: not position.is_waiting)
         self._copies = HostCopies(position, peers, event_log.agent, notify)
-        self._resume_tried = self._has_just_joined = self._has_told_of_pauses = False
+        self._resume_tried = self._has_just_joined = self._has_told_of_pauses = self._waits_for_step = False
         self._last_join_step = position.last_join_step
         self._stateful_info: list[dict[str, Any]] = []
         self._first_samples: list[list[float]] | None = None
@@ -123,6 +123,11 @@ class RunCheckpointer:
         if self._saver is not None and self._process_group is None:  # (others would not learn that the first ends)
             self._signal.listen()
         return is_resumed
+
+    def on_prepared(self) -> None:
+        """The script has prepared more objects. If it has not trained yet, a resumed run will have them too."""
+        if self._resume_tried and self.last_saved_step < 0 and not self._position.optimizer_steps:
+            self._stateful_info = describe_stateful(self._state.models, self._state.stateful)
 
     def resume_early(self) -> bool:
         """Resume before the script has shown all that it trains. If the checkpoint does not fit, it is tried again."""
@@ -262,6 +267,9 @@ class RunCheckpointer:
             Terminated: this agent has got a signal, and all its steps are in a checkpoint.
         """
         self._on_step()
+        had_waited, self._waits_for_step = self._waits_for_step, within_step and self._schedule.is_announced
+        if had_waited and self._last_join_step != self._position.last_join_step:
+            self._schedule.is_announced = False  # (the newcomer has missed that, so the agents must ask again)
         if within_step:
             return
         is_stopping = self._signal.is_pending
@@ -309,8 +317,6 @@ class RunCheckpointer:
 
     def _take_last(self, *, finished: bool) -> str:
         """Copy the state for the last checkpoint. Return why it is not possible, if that is an error."""
-        if finished:
-            self._position.on_script_finished()
         if not self._copies.is_needed:
             self._save(lambda: int(self._broadcast_text(str(self._steps))), last=True)
         elif finished and self._state.synchronizer.is_consistent:

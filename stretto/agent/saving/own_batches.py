@@ -33,7 +33,8 @@ class OwnBatches:
         self._position, self._state, self._step, self._checkpointer = position, state, step, checkpointer
         self._hook: RemovableHandle | None = None
         self._random_state: dict[str, Any] = {}
-        self._may_resume = self._was_resumed = self._has_asked = self.warns_if_split = False
+        self._may_resume = self._was_resumed = self._has_asked = self._has_asked_too_early = False
+        self.warns_if_split = False
 
     @property
     def _applies(self) -> bool:
@@ -54,6 +55,17 @@ class OwnBatches:
         """The script asks how far the run is, so it must be resumed now."""
         self._has_asked = True
         self._resume_early()
+        self._has_asked_too_early |= self._checkpointer.must_resume
+
+    def on_resumed(self) -> None:
+        """A checkpoint was loaded."""
+        has_asked, self._has_asked_too_early = self._has_asked_too_early, False
+        if has_asked and self._position.rank == 0 and self._position.script_steps:
+            logger.warning(
+                f"the script has read agent.steps before its first batch, and got 0, but the run resumes only now, at "
+                f"step {self._position.script_steps:,}. If the script counts from there, call agent.checkpoint() on "
+                "all agents before it reads agent.steps"
+            )
 
     def _resume_early(self) -> None:
         if self._may_resume:
