@@ -73,12 +73,14 @@ class CheckpointLoader:
         previous_strategy, strategy = shared["strategies"]
         self._switcher.adopt(restore_defaults(shared, strategy))
         if state.synchronizer.averages_with_peers_only and not same_size:
-            shared["steps"] += max((len(parse_shard_state(shard).pending) for shard in shared["shards"]), default=0)
+            shared["steps"] += _count_pending(shared)
             shared["shards"] = [commit_pending(shard) for shard in shared["shards"]]
         with self._explain_errors(name):
             if undivided is not None:
                 undivided.divide(state, shared, own_states)
             state.load_shared_state(shared, members=world.uids if same_size else None)
+        if state.synchronizer.trains_locally and not same_size and "counted" in shared:  # (not in earlier releases)
+            self._position.on_local_steps_undone(_count_pending(shared))
         self._peers.set_network(state.network)
         self._peers.load_codec_state([own_state["codecs"] for own_state in own_states], scale)
         if same_size:
@@ -157,3 +159,8 @@ class CheckpointLoader:
             return f"this run is finished: {trained}; to continue, ask for more epochs"
         total = f" of {shard_state.epochs}" if shard_state.epochs > 1 else ""  # (else the script may loop over more)
         return f"resumes at step {steps:,}, in epoch {epoch + 1}{total}"
+
+
+def _count_pending(shared: dict[str, Any]) -> int:
+    """Return how many batches each agent had drawn since the last exchange."""
+    return max((len(parse_shard_state(shard).pending) for shard in shared["shards"]), default=0)
