@@ -633,6 +633,8 @@ class Agent:
         exchanges. Call this on all agents, after the same batch, if the script leaves its loop early and then evaluates
         or saves the model. At the end of the data, the agents synchronize automatically.
 
+        Between two exchanges of ``diloco`` it takes the plain mean, without an outer step. So it changes the training.
+
         Example:
             ```python
             for x, y in loader:
@@ -894,7 +896,10 @@ class Agent:
         ledger = self._position.data.ledger
         if ledger is not None and ledger.trained:
             agents = "1 agent" if self.size == 1 else f"{self.size} agents"
-            logger.info("%s steps with %s: %s", f"{self.steps:,}", agents, ledger.proof())
+            proof = ledger.proof()
+            if self._components.step.skipped_batches.is_missing_from_ledger:  # (the script has left its loop before)
+                proof += "; the script has left out some of the last batches, which are not subtracted"
+            logger.info("%s steps with %s: %s", f"{self.steps:,}", agents, proof)
 
     def _at_exit(self) -> None:
         """Leave the run at the end of the process."""

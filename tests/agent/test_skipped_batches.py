@@ -343,3 +343,22 @@ def test_batches_that_are_drawn_ahead_or_without_gradients_get_one_warning(strat
     agents(2, train_wrapped, strategy, wrap)
     said = capfd.readouterr().err
     assert [said.count("draw batches ahead"), said.count("began under torch.no_grad()")] == warnings
+
+
+def skip_and_leave_the_loop(agent: Agent) -> None:
+    net = torch.nn.Linear(1, 1)
+    net, optimizer = agent.prepare(net, torch.optim.SGD(net.parameters(), lr=0.1), strategy="local_sgd(8)")
+    agent.prints_summary = True
+    for batch, x in enumerate(agent.shard(torch.ones(12, 1), 1)):
+        if batch != 1:
+            net(x).mean().backward()
+            optimizer.step()
+        if batch == 2:
+            break
+    agent.synchronize()
+
+
+@pytest.mark.network
+def test_the_summary_admits_skipped_batches_that_were_not_added_up(capfd: pytest.CaptureFixture[str]) -> None:
+    agents(2, skip_and_leave_the_loop)
+    assert "the script has left out some of the last batches" in capfd.readouterr().err

@@ -66,6 +66,11 @@ class SkippedBatches:
         )
 
     @property
+    def is_missing_from_ledger(self) -> bool:
+        """Whether this agent knows of skipped samples that no report has counted yet."""
+        return self._samples > 0 or self._is_announced
+
+    @property
     def _has_new_batch(self) -> bool:
         """Whether a batch was drawn that was not checked yet, and there is a model to train."""
         was_drawn = self._drawn_before is not None and (self._position.batches_drawn or 0) > self._drawn_before
