@@ -16,7 +16,9 @@ import torch
 from torch import Tensor
 from torch.optim import ASGD, Optimizer
 
+from stretto.checkpoint.state_dict import Stateful
 from stretto.core.logging import logger
+from stretto.core.torch_internals import tree_leaves
 from stretto.training.checksum import checksum
 from stretto.training.peers import MAX_NUMBERS, Peers
 from stretto.training.position import Position
@@ -31,8 +33,11 @@ def average_followers(state: TrainingState, peers: Peers) -> None:
     """All agents call it after the same batch, when they have equal weights."""
     if not peers.is_connected:
         return
-    if not state.synchronizer.keeps_weights_equal and (tensors := _of_own_weights(state.prepared[0])):
-        _average_if_different(tensors, peers)
+    if not state.synchronizer.keeps_weights_equal:
+        if tensors := _of_own_weights(state.prepared[0]):
+            _average_if_different(tensors, peers)
+        for part in state.weight_averages:
+            _average_state(part, state.prepared[0], peers)
     for copy in state.followers:  # (also if the weights stay equal: an agent that has restarted begins its copy anew)
         updates = max(peers.gather(int(copy.n_averaged), _CALL))
         floats = [x for x in (*copy.parameters(), *copy.buffers()) if x.is_floating_point()]
@@ -45,6 +50,21 @@ def _average_if_different(tensors: Sequence[Tensor | None], peers: Peers, *, con
     for x, found in zip(tensors, zip(*checksums, strict=False), strict=False):
         if x is not None and None not in found and len(set(found)) > 1:
             _average(x, peers, contributes=contributes)
+
+
+def _average_state(part: Stateful, prepared: PreparedModels, peers: Peers) -> None:
+    """Average the entries that have tensors like the weights, unless only some agents have them, as with a backup."""
+    state, shapes = part.state_dict(), {p.shape for p in prepared.models.exchanged.values()}
+    entries = {
+        str(key): [
+            x for x in tree_leaves(entry) if isinstance(x, Tensor) and x.is_floating_point() and x.shape in shapes
+        ]
+        for key, entry in state.items()
+    }
+    counts = peers.gather({key: len(tensors) for key, tensors in entries.items()}, _CALL)
+    common = [key for key in sorted(entries) if all(other.get(key) == len(entries[key]) for other in counts)]
+    _average_if_different([x for key in common for x in entries[key]], peers)
+    part.load_state_dict(state)  # (it may have been a copy)
 
 
 def _of_own_weights(prepared: PreparedModels) -> list[Tensor | None]:

@@ -10,9 +10,11 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 
 from stretto.core import Strategy
 from stretto.core.round import BucketLayout
+from stretto.core.torch_internals import tree_leaves
 from stretto.training.buckets.bucket import Bucket, BufferRule, exchanged_parameters
 from stretto.training.buckets.exchanged_models import ExchangedModels, unfrozen
 from stretto.training.buckets.memory import BucketMemory
@@ -79,6 +81,15 @@ class PreparedModels:
     def local_parts(self) -> list[Any]:
         """The objects whose state differs between agents if each trains its own weights."""
         return [o for o in self.others if isinstance(o, Optimizer | torch.amp.GradScaler)]
+
+    @property
+    def weight_averages(self) -> list[Any]:
+        """The objects that keep a tensor for each trained weight of a model, as an EMA of ``torch_ema`` does."""
+        trained = [{p.shape for p in model.parameters() if id(p) in self.models.exchanged} for model in self.models]
+        others = [o for o in self.others if not isinstance(o, Optimizer | torch.amp.GradScaler | LRScheduler)]
+        others = [o for o in others if not type(o).__module__.startswith("stretto.")]  # (these see to it)
+        kept = [{x.shape for x in tree_leaves(o.state_dict()) if isinstance(x, Tensor)} for o in others]
+        return [o for o, shapes in zip(others, kept, strict=True) if any(one and one <= shapes for one in trained)]
 
     def add_residuals(self, residuals: Mapping[int, Tensor]) -> None:
         """Add tensors, by the ``id`` of their parameter, to the next gradients of this agent.

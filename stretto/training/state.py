@@ -135,6 +135,12 @@ class TrainingState:
         return any(prepared.optimizers for prepared in self.prepared)
 
     @property
+    def weight_averages(self) -> list[Stateful]:
+        """The objects that are no models, and follow weights that only this agent has."""
+        is_shared = self.synchronizer.keeps_weights_equal or self.is_split
+        return [] if is_shared else self.prepared[0].weight_averages
+
+    @property
     def local_parts(self) -> list[Stateful]:
         """The objects whose state differs between agents, such as optimizers that train an agent's own weights."""
         return [*(self.prepared[0].local_parts if self.synchronizer.trains_locally else ()), *self.own_parts]
@@ -336,6 +342,7 @@ class TrainingState:
         frozen = None if self.synchronizer.keeps_weights_equal else self._frozen_weights
         return {
             "frozen": {} if frozen is None else frozen.state(),
+            "averages": [part.state_dict() for part in self.weight_averages],
             "loose": run_blocking(self.synchronizer.local_state()),
             "parts": [local_state_dict(part) for part in self.local_parts],
             "owed": self.prepared[0].residuals.state() if self.prepared else [],
@@ -358,5 +365,7 @@ class TrainingState:
             self.switch_request.wanted = states[0]["wanted"]
             if self._frozen_weights is not None:
                 self._frozen_weights.load(states[0].get("frozen", {}))  # (not in earlier releases)
+            for part, part_state in zip(self.weight_averages, states[0].get("averages", ()), strict=False):
+                part.load_state_dict(part_state)
             if states[0]["loose"] is not None:
                 self.synchronizer.load_local_state(states[0]["loose"])

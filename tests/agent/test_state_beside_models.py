@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -203,3 +204,40 @@ def average_a_frameworks_copy(agent: Agent, updates: list[int]) -> list[float]:
 
 def test_an_average_that_has_missed_updates_is_replaced_by_that_of_the_others() -> None:
     assert agents(3, average_a_frameworks_copy, [0, 7, 7]) == [[1.5, 7]] * 3
+
+
+class MovingAverage:
+    """Like that of ``torch_ema``: no module, and with a backup of the weights if the script has asked for one."""
+
+    def __init__(self, net: nn.Module) -> None:
+        self.backup, self.shadow = None, [p.detach().clone() for p in net.parameters()]
+
+    def state_dict(self) -> dict[str, Any]:
+        return copy.deepcopy(vars(self))
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        vars(self).update(copy.deepcopy(state))
+
+
+def follow_with_an_object(agent: Agent, place: str, stop: int = 0) -> Any:
+    torch.manual_seed(0)
+    net = nn.Linear(2, 1)
+    optimizer, average = torch.optim.SGD(net.parameters(), lr=0.1), MovingAverage(net)
+    agent.prepare(net, optimizer, average, strategy="local_sgd(4)")
+    loader = agent.shard(X, 2)
+    agent.checkpoint(place)
+    for x in loader:
+        step(net, optimizer, x)
+        for shadow, p in zip(average.shadow, net.parameters(), strict=True):
+            shadow.lerp_(p.detach(), 0.5)
+        if agent.steps == stop:
+            return None
+        if agent.steps == 8 and agent.rank == 0:
+            average.backup = copy.deepcopy(average.shadow)
+    return [x.tolist() for x in average.shadow]
+
+
+def test_a_moving_average_that_is_no_module_ends_equal_and_resumes_exactly(tmp_path: Path) -> None:
+    first, second = agents(2, follow_with_an_object, str(tmp_path / "whole"))
+    agents(2, follow_with_an_object, str(tmp_path / "resumed"), 4)
+    assert agents(2, follow_with_an_object, str(tmp_path / "resumed")) == [first, second] == [first, first]
