@@ -883,10 +883,7 @@ class Agent:
             components.tell_launcher(failed=failed)
         if failed and self.is_catching_up and not isinstance(error, StrettoError):
             logger.warning(f"agent {self.label} {FAILED_BEHIND}")
-        with (
-            components.step.skipped_epochs.as_at_end_of_loop(),
-            components.checkpointer.leaving(failed=failed, finished=finished and with_others),
-        ):
+        with components.checkpointer.leaving(failed=failed, finished=finished and with_others):
             components.metrics_logger.close(error)
             if components.peers.is_connected:
                 components.leave_others(error, finished=finished, with_others=with_others)

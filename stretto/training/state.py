@@ -57,6 +57,7 @@ class TrainingState:
             processes, it is ``_tell`` of :class:`stretto.agent.replica_batches.BatchSender`.
         requested_strategy: the strategy that the script passed to ``prepare()``.
         switch_request: the current strategy, and requests to change it.
+        at_end_of_loop: a copy of schedulers and averages, from when a loop has ended until the next batch.
         recorded_means: results of ``agent.mean()``, for scripts that are resumed.
         own_random: whether each agent draws random numbers of its own for its samples. Runs that were saved without
             this rule go on without it.
@@ -80,6 +81,7 @@ class TrainingState:
         self.tell_other_processes: Callable[[str], None] = lambda event: None
         self.requested_strategy = ""
         self.switch_request = SwitchRequest()
+        self.at_end_of_loop: list[Any] | None = None
         self.recorded_means = RecordedMeans()
         self.own_random = True
         self.gradient_noise = GradientNoise()
@@ -236,6 +238,7 @@ class TrainingState:
             "members": list(self._position.members),
             "trained": [models.state() for models in self.exchanged_models],
             "grouped": [self._initial_param_groups, self._param_groups],
+            **({} if self.at_end_of_loop is None else {"loop_end": self.at_end_of_loop}),
             **self.progress_state(),
         }
 
@@ -275,6 +278,7 @@ class TrainingState:
         for part, loaded in zip(self.stateful, state["stateful"], strict=True):
             if loaded is not None:
                 load_local_state_dict(part, loaded)
+        self.at_end_of_loop = state.get("loop_end")
         renamed = dict(zip(state["members"], members, strict=True)) if members is not None else None
         self.load_progress_state(state, join=join, renamed=renamed)
 

@@ -175,6 +175,8 @@ class Step:
         while not self.end_of_run.has_ended and (epoch := self._position.on_epoch_requested(count)) < count:
             self._end_skipping()
             yield epoch
+            if not self._position.is_behind:
+                self.skipped_epochs.forget_loop()
         self._end_skipping()
 
     def _end_skipping(self) -> None:
@@ -194,6 +196,7 @@ class Step:
     def before_batch(self, shard: AnyShard, loader: int, *, end: bool) -> None:
         """The script asks for the next batch of the loader with this index. ``end``: there is none."""
         self.skipped_epochs.end()
+        self.skipped_epochs.forget_loop()
         if self._position.on_batch_requested(shard):
             synchronizer = self._state.synchronizer
             is_step_due = not (self._exchanges_count_steps or self._has_accumulated)

@@ -326,7 +326,7 @@ def test_a_run_of_an_older_version_keeps_its_default_arguments(tmp_path: Path, m
     assert agents(2, train_with_strategy, str(tmp_path / "new"), "eager_diloco(4)") == ["eager_diloco(4)"] * 2
 
 
-def average_epochs(place: Path, epochs: int, stop: int = 0) -> list[float]:
+def average_epochs(place: Path, epochs: int, stop: int = 0, first: int = 0) -> list[float]:
     """Step a scheduler and update an average after each epoch. Leave the script in the step ``stop``."""
     with stretto.join(environ={}) as agent:
         net = torch.nn.Linear(1, 1, bias=False)
@@ -337,7 +337,8 @@ def average_epochs(place: Path, epochs: int, stop: int = 0) -> list[float]:
         agent.prepare(net, average, optimizer, scheduler)
         loader = agent.shard(torch.ones(4, 1), 2)
         agent.checkpoint(str(place))
-        for _ in range(epochs):
+        for epoch in range(first, epochs):
+            loader.set_epoch(epoch)
             for x in loader:
                 optimizer.zero_grad()
                 net(x).mean().backward()
@@ -418,5 +419,6 @@ def test_a_script_can_read_its_steps_between_two_calls_of_prepare(tmp_path: Path
     assert first == 2
 
 
-def test_a_script_keeps_its_last_average_although_the_checkpoint_has_the_one_before(tmp_path: Path) -> None:
-    assert average_epochs(tmp_path, 2) == [-3.0, 2, 2, -2.5]
+def test_a_finished_run_continues_exactly_in_a_loop_that_begins_with_the_next_epoch(tmp_path: Path) -> None:
+    assert average_epochs(tmp_path / "resumed", 2) == [-3.0, 2, 2, -2.5]
+    assert average_epochs(tmp_path / "resumed", 4, first=2) == average_epochs(tmp_path / "whole", 4)

@@ -1,13 +1,13 @@
 """Lets what a script does after an epoch, such as a step of its scheduler, take effect once.
 
 A script that is resumed runs through the trained epochs without batches, and repeats what follows each of them. That is
-undone, except after the last one: a checkpoint holds the state from before it.
+undone, except after the last one. A finished script has done that already, so its checkpoint also holds the state from
+the end of its last loop, to which the resumed script returns first.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from copy import deepcopy
 from typing import Any
 
@@ -28,10 +28,10 @@ class SkippedEpochs:
 
     def __init__(self, position: Position, state: TrainingState) -> None:
         self._position, self._state = position, state
-        self._before_skipping: _Snapshot | None = None
+        self._before_skipping: list[Any] | None = None
+        self._skipped_models: list[nn.Module] = []
+        """The models whose tensors it has. The script may unfreeze one meanwhile."""
         self._saved_random_state: dict[str, Any] = {}
-        self._at_end_of_loop: tuple[list[Stateful], list[nn.Module], _Snapshot] | None = None
-        """Schedulers and averages as they were when a loop ended, until the next batch or epoch begins."""
 
     @property
     def in_progress(self) -> bool:
@@ -42,43 +42,38 @@ class SkippedEpochs:
         """An epoch yields no batches. Save the state, to restore it before the next batch.
 
         Args:
-            whole: whether the script had already finished what it does after that epoch. If not, its effect is kept.
+            whole: whether the run has trained a later epoch. If not, what the script does after this one is kept.
         """
         if not whole:
             self.end()
+            if self._state.at_end_of_loop is not None:
+                _restore(*self._schedulers_and_averages(), self._state.at_end_of_loop)
         elif self._before_skipping is None:
             self._saved_random_state = random_state.capture()
-            self._before_skipping = _Snapshot(self._state.stateful, self._untrained_models())
+            self._skipped_models = self._untrained_models()
+            self._before_skipping = _copy(self._state.stateful, self._skipped_models)
             self._position.on_trained_part_reached()
 
     def end(self) -> None:
         """The next batch is about to be drawn: restore the saved state."""
-        saved, self._before_skipping, self._at_end_of_loop = self._before_skipping, None, None
+        saved, self._before_skipping = self._before_skipping, None
         if saved is not None:
             self._position.on_caught_up()
-            saved.restore()
+            _restore(self._state.stateful, self._skipped_models, saved)
             random_state.restore(self._saved_random_state)
 
     def on_loop_ended(self) -> None:
         """A loop over a loader has ended, in a run with checkpoints. The script may end before another batch."""
         if not self._state.is_split:  # (only its first process learns of that)
-            parts: list[Stateful] = [x for x in self._state.stateful if isinstance(x, Optimizer | LRScheduler)]
-            averages: list[nn.Module] = [x for x in self._untrained_models() if isinstance(x, AveragedModel)]
-            self._at_end_of_loop = parts, averages, _Snapshot(parts, averages)
+            self._state.at_end_of_loop = _copy(*self._schedulers_and_averages())
 
-    @contextmanager
-    def as_at_end_of_loop(self) -> Iterator[None]:
-        """Undo what has followed the last loop, for the last checkpoint. A resumed script will do it again."""
-        if self._at_end_of_loop is None:
-            yield
-            return
-        (parts, averages, earlier), self._at_end_of_loop = self._at_end_of_loop, None
-        present = _Snapshot(parts, averages)
-        earlier.restore()
-        try:
-            yield
-        finally:
-            present.restore()
+    def forget_loop(self) -> None:
+        """The script goes on to another batch, or to another epoch of ``agent.epochs()``."""
+        self._state.at_end_of_loop = None
+
+    def _schedulers_and_averages(self) -> tuple[list[Stateful], list[nn.Module]]:
+        parts: list[Stateful] = [part for part in self._state.stateful if isinstance(part, Optimizer | LRScheduler)]
+        return parts, [model for model in self._untrained_models() if isinstance(model, AveragedModel)]
 
     def _untrained_models(self) -> list[nn.Module]:
         """Return the models of which no parameter is exchanged."""
@@ -87,28 +82,27 @@ class SkippedEpochs:
         return [model for model in models if not any(id(p) in exchanged for p in model.parameters())]
 
 
-class _Snapshot:
-    """A copy of what a script can change in these objects without an optimizer step. That of models is on the CPU."""
-
-    def __init__(self, parts: Sequence[Stateful], models: Sequence[nn.Module]) -> None:
-        self._states = [(part, _get_changeable_state(part)) for part in parts]
-        tensors = [x for model in models for x in (*model.parameters(), *model.buffers())]
-        self._tensors = [(x, x.detach().to("cpu", copy=True)) for x in tensors if _is_plain(x)]
-
-    @torch.no_grad()
-    def restore(self) -> None:
-        for part, saved in self._states:
-            if isinstance(part, Optimizer):
-                for group, values in zip(part.param_groups, saved, strict=False):
-                    group.update(values)
-            else:
-                load_local_state_dict(part, saved)
-        for x, copy in self._tensors:
-            x.copy_(copy)
+def _copy(parts: Sequence[Stateful], models: Sequence[nn.Module]) -> list[Any]:
+    """Return what a script can change in these objects without an optimizer step. Tensors of models go to the CPU."""
+    return [[*map(_get_changeable_state, parts)], [x.detach().to("cpu", copy=True) for x in _tensors(models)]]
 
 
-def _is_plain(x: Tensor) -> bool:
-    return type(x.data) is Tensor and not x.is_meta
+@torch.no_grad()
+def _restore(parts: Sequence[Stateful], models: Sequence[nn.Module], copied: Sequence[Any]) -> None:
+    states, tensors = copied
+    for part, saved in zip(parts, deepcopy(states), strict=False):
+        if isinstance(part, Optimizer):
+            for group, values in zip(part.param_groups, saved, strict=False):
+                group.update(values)
+        else:
+            load_local_state_dict(part, saved)
+    for x, saved in zip(_tensors(models), tensors, strict=False):
+        x.copy_(saved)
+
+
+def _tensors(models: Sequence[nn.Module]) -> list[Tensor]:
+    tensors = [x for model in models for x in (*model.parameters(), *model.buffers())]
+    return [x for x in tensors if type(x.data) is Tensor and not x.is_meta]
 
 
 def _get_changeable_state(part: Stateful) -> Any:
