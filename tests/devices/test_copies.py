@@ -6,7 +6,7 @@ import gc
 
 import pytest
 import torch
-from support.devices import DEVICE, standin_only
+from support.devices import DEVICE, in_fork, standin_only
 from support.processes import agents
 from torch import Tensor, nn
 
@@ -63,6 +63,7 @@ def test_a_step_waits_once_for_each_bucket_and_never_for_each_tensor(strategy: s
         assert found["kept"] < 0.2, "shared weights and outer momentum take no memory of the device"
 
 
+@in_fork
 def test_a_checksum_is_the_same_on_the_device_and_copies_only_its_sums() -> None:
     from support import standin
 
