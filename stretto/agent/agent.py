@@ -515,7 +515,7 @@ class Agent:
         Without it ``optimizer.step()`` counts, and the first reading resumes the run from its checkpoint. With ``asp``
         and ``ssp`` each batch of each agent is a step, and an agent estimates their number between synchronizations.
 
-        With ``shard()`` a run resumes at its first batch. To read the steps before that, call ``checkpoint()`` first.
+        With ``shard()`` a run resumes at its first batch. To read the steps before that, call ``resume()`` first.
         """
         self._components.own_batches.on_steps_read()
         return self._position.script_steps
@@ -653,7 +653,7 @@ class Agent:
 
     # Checkpoints
 
-    def checkpoint(self, place: str | None = None, every: float = DEFAULT_INTERVAL, keep: Keep = Keep()) -> bool:  # noqa: B008
+    def checkpoint(self, place: str, every: float = DEFAULT_INTERVAL, keep: Keep = Keep()) -> bool:  # noqa: B008
         """Write checkpoints regularly, and resume from the newest one if there is any.
 
         Call it after ``prepare()``, before the first batch. A checkpoint contains everything that
@@ -675,8 +675,7 @@ class Agent:
 
         Args:
             place: The checkpoint directory, or a URL that fsspec supports. If the hosts do not share the directory,
-                each host gets complete checkpoints. Without it, the launcher's ``--checkpoint`` and its options apply,
-                and the run resumes now instead of at its first batch.
+                each host gets complete checkpoints.
             every: Seconds between two checkpoints.
             keep: Which older checkpoints are kept. By default the last three.
 
@@ -687,10 +686,20 @@ class Agent:
             DataError: The directory is not writable, or the checkpoint is damaged or does not fit this script. (To
                 change how a model is split over processes use ``stretto.parallel.save()`` and ``load()``.)
         """
-        if place is not None:
-            return self._components.checkpointer.save_to(place, every, keep)
-        if (every, keep) != (DEFAULT_INTERVAL, Keep()):
-            raise UsageError("agent.checkpoint(): every= and keep= need a place; without one the launcher sets them")
+        return self._components.checkpointer.save_to(place, every, keep)
+
+    def resume(self) -> bool:
+        """Resume from the launcher's ``--checkpoint`` directory now, instead of at the first batch.
+
+        Call it on all agents, after ``prepare()``, if the script reads ``steps`` or evaluates the model before its
+        first batch. It does nothing if the run has no checkpoint, or has resumed already.
+
+        Returns:
+            Whether this call has loaded a checkpoint.
+
+        Raises:
+            DataError: The checkpoint is damaged, or does not fit this script.
+        """
         return self._components.checkpointer.resume()
 
     def state_dict(self) -> dict[str, Any]:

@@ -386,7 +386,7 @@ def count_steps(place: Path, steps: int, *, resumes_first: bool) -> list[int]:
         net, optimizer = agent.prepare(net, torch.optim.SGD(net.parameters(), 0.1))
         batches, seen = iter(agent.shard(torch.ones(8, 1), 2, epochs=9)), []
         if resumes_first:
-            agent.checkpoint()
+            agent.resume()
         while agent.steps < steps:
             seen.append(agent.steps)
             net(next(batches)).mean().backward()
@@ -401,7 +401,7 @@ def test_steps_that_are_read_before_the_first_batch_are_right_or_get_a_warning(
     assert [count_steps(tmp_path, steps, resumes_first=True) for steps in (3, 5)] == [[], [3, 4]]
     assert "has read agent.steps" not in capfd.readouterr().err
     assert count_steps(tmp_path, 7, resumes_first=False) == [0, 6]
-    assert capfd.readouterr().err.count("call agent.checkpoint() on all agents") == 1
+    assert capfd.readouterr().err.count("call agent.resume() on all agents") == 1
 
 
 def test_a_script_can_read_its_steps_between_two_calls_of_prepare(tmp_path: Path) -> None:

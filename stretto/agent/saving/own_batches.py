@@ -63,7 +63,7 @@ class OwnBatches:
         if has_asked and self._position.rank == 0 and self._position.script_steps:
             logger.warning(
                 f"the script has read agent.steps before its first batch, and got 0, but the run resumes only now, at "
-                f"step {self._position.script_steps:,}. If the script counts from there, call agent.checkpoint() on "
+                f"step {self._position.script_steps:,}. If the script counts from there, call agent.resume() on "
                 "all agents before it reads agent.steps"
             )
 
