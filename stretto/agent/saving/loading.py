@@ -80,7 +80,8 @@ class CheckpointLoader:
                 undivided.divide(state, shared, own_states)
             state.load_shared_state(shared, members=world.uids if same_size else None)
         if state.synchronizer.trains_locally and not same_size and "counted" in shared:  # (not in earlier releases)
-            self._position.on_local_steps_undone(_count_pending(shared))
+            *_, batches_per_step = shared["counted"]
+            self._position.on_local_steps_undone(-(-_count_pending(shared) // max(1, batches_per_step)))
         self._peers.set_network(state.network)
         self._peers.load_codec_state([own_state["codecs"] for own_state in own_states], scale)
         if same_size:
