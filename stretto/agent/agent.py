@@ -904,7 +904,7 @@ class Agent:
             agents = "1 agent" if self.size == 1 else f"{self.size} agents"
             proof = ledger.proof()
             if self._components.step.skipped_batches.is_missing_from_ledger:  # (the script has left its loop before)
-                proof += "; the script has left out some of the last batches, which are not subtracted"
+                proof += "; this count includes some of the last batches, which the script skipped"
             logger.info("%s steps with %s: %s", f"{self.steps:,}", agents, proof)
 
     def _at_exit(self) -> None:

@@ -53,7 +53,7 @@ def _average_if_different(tensors: Sequence[Tensor | None], peers: Peers, *, con
 
 
 def _average_state(part: Stateful, prepared: PreparedModels, peers: Peers) -> None:
-    """Average the entries that have tensors like the weights, unless only some agents have them, as with a backup."""
+    """Average the tensors in ``part`` that are shaped like weights. Skip entries that only some agents have."""
     state, shapes = part.state_dict(), {p.shape for p in prepared.models.exchanged.values()}
     entries = {
         str(key): [
@@ -64,7 +64,7 @@ def _average_state(part: Stateful, prepared: PreparedModels, peers: Peers) -> No
     counts = peers.gather({key: len(tensors) for key, tensors in entries.items()}, _CALL)
     common = [key for key in sorted(entries) if all(other.get(key) == len(entries[key]) for other in counts)]
     _average_if_different([x for key in common for x in entries[key]], peers)
-    part.load_state_dict(state)  # (it may have been a copy)
+    part.load_state_dict(state)  # (state_dict() may have returned copies)
 
 
 def _of_own_weights(prepared: PreparedModels) -> list[Tensor | None]:

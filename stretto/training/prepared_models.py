@@ -87,7 +87,7 @@ class PreparedModels:
         """The objects that keep a tensor for each trained weight of a model, as an EMA of ``torch_ema`` does."""
         trained = [{p.shape for p in model.parameters() if id(p) in self.models.exchanged} for model in self.models]
         others = [o for o in self.others if not isinstance(o, Optimizer | torch.amp.GradScaler | LRScheduler)]
-        others = [o for o in others if not type(o).__module__.startswith("stretto.")]  # (these see to it)
+        others = [o for o in others if not type(o).__module__.startswith("stretto.")]  # (these synchronize themselves)
         kept = [{x.shape for x in tree_leaves(o.state_dict()) if isinstance(x, Tensor)} for o in others]
         return [o for o, shapes in zip(others, kept, strict=True) if any(one and one <= shapes for one in trained)]
 

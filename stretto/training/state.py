@@ -138,7 +138,7 @@ class TrainingState:
 
     @property
     def weight_averages(self) -> list[Stateful]:
-        """The objects that are no models, and follow weights that only this agent has."""
+        """The prepared EMA objects that are not modules, if local steps make them differ between agents."""
         is_shared = self.synchronizer.keeps_weights_equal or self.is_split
         return [] if is_shared else self.prepared[0].weight_averages
 

@@ -229,9 +229,10 @@ class Step:
 
     @property
     def _would_lose_gradients(self) -> bool:
-        """Whether gradients wait for an optimizer step. A checkpoint has none, but would count their batches.
+        """Whether the script is in the middle of a gradient accumulation.
 
-        If exchanges count the steps, or servers do, they announce no checkpoint before.
+        A checkpoint holds no gradients, but would count their batches as trained. With ``allreduce``, only the exchange
+        that ends an accumulation announces a checkpoint. Parameter servers save without waiting.
         """
         is_counted_here = not (self._exchanges_count_steps or self._state.synchronizer.uses_servers)
         return is_counted_here and self._position.has_uncounted_batches

@@ -361,4 +361,4 @@ def skip_and_leave_the_loop(agent: Agent) -> None:
 @pytest.mark.network
 def test_the_summary_admits_skipped_batches_that_were_not_added_up(capfd: pytest.CaptureFixture[str]) -> None:
     agents(2, skip_and_leave_the_loop)
-    assert "the script has left out some of the last batches" in capfd.readouterr().err
+    assert "some of the last batches, which the script skipped" in capfd.readouterr().err

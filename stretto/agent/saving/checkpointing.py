@@ -269,7 +269,7 @@ class RunCheckpointer:
         self._on_step()
         had_waited, self._waits_for_step = self._waits_for_step, within_step and self._schedule.is_announced
         if had_waited and self._last_join_step != self._position.last_join_step:
-            self._schedule.is_announced = False  # (the newcomer has missed that, so the agents must ask again)
+            self._schedule.is_announced = False  # (a newcomer has missed the announcement, so it is made again)
         if within_step:
             return
         is_stopping = self._signal.is_pending
