@@ -87,8 +87,10 @@ def test_a_detached_run_is_stopped_with_time_to_save_and_keeps_its_output(projec
     assert project.stretto(*project.run, "--detach", "--checkpoint", "runs/1", "train.py")[0] == 0
     project.wait_for_agents()
     code, output = project.stretto("stop")
-    assert code == 0 and "0| saved" in output and "1| saved" in output and " was stopped at " in output
+    # (The stop begins when one host answers. A slower host may have saved before its lines are followed.)
+    assert code == 0 and "| saved" in output and " was stopped at " in output
     lines = [line[9:] for line in project.stretto("logs")[1].splitlines()]
+    assert {"127.0.0.1 0| saved", "localhost 1| saved"} <= set(lines)
     assert sorted(lines[:2]) == ["127.0.0.1 0| begins", "localhost 1| begins"]
 
 
