@@ -74,10 +74,18 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_collection_finish() -> None:
-    """Exclude existing objects from garbage collection, here and in all forks."""
+    _freeze_objects()
+    gc.enable()
+
+
+def _freeze_objects() -> None:
+    """Hide existing objects from garbage collection, here and in all forks.
+
+    ``prepare()`` looks at all other objects to find copies of the model. With those of PyTorch that takes longer than a
+    simulated run.
+    """
     gc.collect()
     gc.freeze()
-    gc.enable()
 
 
 _tests_run = itertools.count()
@@ -85,6 +93,7 @@ _tests_run = itertools.count()
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup() -> None:
-    """Keep forks fast while the memory of this process grows."""
+    """Keep tests and forks fast while the memory of this process grows."""
+    _freeze_objects()
     if next(_tests_run) % 20 == 0:
         use_huge_pages()
