@@ -37,7 +37,7 @@ WITHOUT_ALL = {
     "stretto.integrations.lightning": ("StrettoStrategy",),
     "stretto.integrations.transformers": ("Trainer",),
     "stretto.strategies.schedules": ("Every", "After", "Staggered", "SamplesOnly", "PerLayer"),
-    "stretto.training.servers.sparse_embeddings": ("rows_of",),
+    "stretto.parameter_server.sparse_embeddings": ("rows_of",),
 }
 """The public names of modules that have no ``__all__``."""
 KEPT = {
@@ -50,7 +50,7 @@ KEPT = {
         "check_layers derive_seed name_of parse_per_layer steps_between value_for AddsArrivals AnswersPeers "
         "HasAllReduce HasOuterSteps ANY FIRST_SERVER UNNAMED ByLayer Epoch Named"
     ),
-    "stretto.data.messages": "open_source MessageShard MessageStream",
+    "stretto.streams": "open_source MessageShard MessageStream",
 }
 """Names that earlier versions have documented. They stay importable, but users do not need them."""
 _CREATED_BY_STRETTO = ("Agent", "Client", "MessageLoader", "ShardedLoader")
@@ -141,7 +141,7 @@ PAGES = (
         "training",
         "Training",
         "`join()`, the agent, and its loaders",
-        ("stretto", "stretto.agent", "stretto.training.servers.sparse_embeddings"),
+        ("stretto", "stretto.agent", "stretto.parameter_server.sparse_embeddings"),
         returned=(
             "stretto.data.loader.ShardedLoader",
             "stretto.data.base.ShardOptions",
@@ -177,7 +177,7 @@ PAGES = (
         "reading checkpoints, message sources, forecasts, workloads, simulated and emulated networks",
         (
             "stretto.checkpoint",
-            "stretto.data.messages",
+            "stretto.streams",
             "stretto.autotune",
             "stretto.autotune.forecast",
             "stretto.workloads",

@@ -8,7 +8,7 @@
 * ``switching/`` changes the strategy during the training.
 * ``checks/`` notices scripts that differ between agents, or that would train something else than they expect.
 * ``loop`` is the interface for frameworks that run the training loop themselves.
-* ``replica_processes`` and ``replica_batches`` are for agents that consist of several processes.
+* ``servers``, ``split_models`` and ``strategy_choice`` say what an agent asks of features.
 """
 
 from __future__ import annotations

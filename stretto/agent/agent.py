@@ -23,6 +23,7 @@ from stretto.agent.peers import Connected
 from stretto.agent.preparation import Preparation
 from stretto.agent.probation import ENDED_BEHIND, FAILED_BEHIND, PATIENCE, STALE_RANK
 from stretto.agent.saving.stopping import Terminated, set_exit_code
+from stretto.agent.split_models import Replica
 from stretto.agent.strategy_choice import StrategyChoice
 from stretto.agent.written_weights import keeps_own_edits, mark_as_written
 from stretto.checkpoint import Keep
@@ -30,6 +31,7 @@ from stretto.checkpoint.saver import DEFAULT_INTERVAL, Saver
 from stretto.communicator import CommunicatorOptions
 from stretto.communicator.channel import ProcessChannel
 from stretto.core import Network, Strategy, World
+from stretto.core.features import load_feature
 from stretto.core.logging import logger
 from stretto.data import LoaderSettings, ShardedLoader, describe_loader
 from stretto.errors import DataError, StrettoError, TurnedAway, UsageError
@@ -39,10 +41,9 @@ from stretto.training.model_state import model_tensors
 from stretto.training.step import Meeting
 from stretto.transport.report import Report
 
-if TYPE_CHECKING:
-    from stretto.agent.replica_parts import Replica
-    from stretto.data.messages import MessageLoader, Start
+if TYPE_CHECKING:  # (features, for the types that scripts get)
     from stretto.parallel import Pipeline, ReplicaGroup
+    from stretto.streams import MessageLoader, Start
 
 
 class Agent:
@@ -100,7 +101,6 @@ class Agent:
         """The transport: ``"tcp"``, ``"shm"``, ..., or ``"none"`` if the agent trains alone."""
         self.team: ReplicaGroup | None = None
         """The processes of this agent if it has several (see ``stretto.parallel``), else None."""
-        self._replica: Replica | None = None
         self.event_log = components.event_log
         """The event log of this agent, which ``stretto watch`` reads."""
         self.launched_size = 1
@@ -282,18 +282,17 @@ class Agent:
         Raises:
             UsageError: ``dataset`` is empty, or is not a dataset.
         """
-        replica = self._replica
-        if replica is not None and not replica.team.leads:
-            return replica.receiver.make_loader(dataset)
-        self._components.own_batches.close()
-        loader_options = describe_loader(
-            dataset, batch_size, seed=seed, shuffle=shuffle, workers=workers, collate_fn=collate_fn, **settings
-        )
-        options = ShardOptions(loader_options, epochs, balance, Meeting(meet, on_meet), max_batch_size)
-        loader = self._components.loaders.shard(options)
-        if replica is not None:
-            replica.sender.share(loader)
-        return loader
+
+        def create() -> ShardedLoader:
+            self._components.own_batches.close()
+            loader_options = describe_loader(
+                dataset, batch_size, seed=seed, shuffle=shuffle, workers=workers, collate_fn=collate_fn, **settings
+            )
+            options = ShardOptions(loader_options, epochs, balance, Meeting(meet, on_meet), max_batch_size)
+            return self._components.loaders.shard(options)
+
+        replica = self._components.replica
+        return create() if replica is None else replica.shard(dataset, create)
 
     def epochs(self, count: int) -> Iterator[int]:
         """Loop over the epochs from 0 to ``count - 1`` that the run has not finished.
@@ -310,7 +309,7 @@ class Agent:
             ```
         """
         self.loop.plan(epochs=count)
-        return self._step.epochs(count) if self._replica is None else self._replica.epochs(count)
+        return (self._components.replica or self._step).epochs(count)
 
     def stream(
         self,
@@ -343,7 +342,7 @@ class Agent:
 
         Args:
             source: The path of a growing file, an address (``http://``, ``https://``, ``redis://``, ``kafka://``), or
-                an iterable object with positions (:class:`stretto.data.messages.MessageSource`).
+                an iterable object with positions (:class:`stretto.streams.MessageSource`).
             batch_size: The number of messages per step and agent.
             parse: Makes a sample from a message. It raises an exception if the message is malformed.
             collate_fn: Makes a batch from a list of samples, as for a ``DataLoader``.
@@ -360,23 +359,21 @@ class Agent:
         """
         if self.team is not None:
             raise UsageError("agent.stream(): an agent of several processes cannot read a stream: use agent.shard()")
-
-        from stretto.agent.streams import create_message_loader  # noqa: PLC0415
-        from stretto.data.messages import MessageStream  # noqa: PLC0415
-
-        stream = MessageStream(
+        loader: MessageLoader = load_feature("streams")(
+            self._components,
             source,
-            start,
+            batch_size,
+            collate_fn,
+            self.observe,
+            start=start,
             parse=parse,
             key=key,
             time=time,
             late_after=late_after,
-            same_shape=collate_fn is None,
             max_wait=max_wait,
             idle_timeout=idle_timeout,
         )
-        self._components.own_batches.close()
-        return create_message_loader(self._components, stream, batch_size, collate_fn, self.observe)
+        return loader
 
     # The weight of gradients, and when they are exchanged
 
@@ -793,11 +790,8 @@ class Agent:
             model, optimizer = agent.prepare(model, optimizer)
             ```
         """
-        if self.team is None:
-            return model
-        from stretto.parallel import parallelize  # noqa: PLC0415
-
-        return parallelize(self.team, model, plan, example, schedule)
+        replica = self._components.replica
+        return model if replica is None else replica.parallelize(model, plan, example, schedule)
 
     def pipeline(self, stage: nn.Module, loss: Any, microbatches: int = 4) -> Pipeline:
         """Return a function that trains one batch on a model whose layers are split over processes.
@@ -827,23 +821,13 @@ class Agent:
         """
         if self.team is None or not self.team.has("pipeline"):
             raise UsageError("agent.pipeline(): there is no pipeline: call stretto.join(replica='pipeline=2')")
+        assert self._components.replica is not None
+        pipeline: Pipeline = self._components.replica.pipeline(stage, loss, microbatches)
+        return pipeline
 
-        from stretto.parallel import Pipeline  # noqa: PLC0415
-
-        def exchange() -> None:
-            if not self._step.is_accumulating:  # (else they are exchanged with those of a later batch)
-                self.release()
-
-        return Pipeline(self.team, stage, loss, microbatches=microbatches, adds=self.accumulate, exchange=exchange)
-
-    def _join_replica_group(self, group: ReplicaGroup, labels: int = 1) -> None:
-        """Make this process one of several that hold the agent's model together. See :class:`Replica`."""
-        from stretto.agent.replica_parts import Replica  # noqa: PLC0415  (only agents of several processes need it)
-
-        self._replica = Replica(self._components, group, labels)
-        self.team = self._components.team = group
-        self._state.is_split, self._components.values.team_mean = True, group.mean
-        self._components.checkpointer.set_process_group(group)
+    def _split(self, team: ReplicaGroup, create_replica: Callable[[AgentComponents], Replica]) -> None:
+        """Make this process one of several that hold the agent's model together."""
+        self.team, self._components.replica = team, create_replica(self._components)
         atexit.unregister(self._at_exit)
         atexit.register(self._at_exit)  # (functions registered last run first: leave before the group is closed)
 

@@ -6,7 +6,7 @@ import socket
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from torch import nn
 
@@ -29,14 +29,14 @@ from stretto.agent.saving.checkpointing import RunCheckpointer
 from stretto.agent.saving.own_batches import OwnBatches
 from stretto.agent.saving.state_transfer import StateTransfer
 from stretto.agent.setup_values import SetupValues
-from stretto.agent.switching.auto_strategy import AutoStrategy
+from stretto.agent.split_models import Replica
 from stretto.agent.switching.switcher import StrategySwitcher
 from stretto.checkpoint.saver import Saver
 from stretto.communicator import Communicator
 from stretto.communicator.channel import Channel
 from stretto.communicator.session import world_of
 from stretto.communicator.session.missed_calls import NOT_SYNCHRONIZED
-from stretto.core import Member, Network, Strategy, World, name_of
+from stretto.core import Member, Network, World, name_of
 from stretto.core.event_log import EventLog
 from stretto.core.logging import logger
 from stretto.errors import Disagreement, Diverged, UsageError
@@ -48,9 +48,6 @@ from stretto.training.position import Position
 from stretto.training.prepared_models import PreparedModels
 from stretto.training.state import TrainingState
 from stretto.training.step import Step
-
-if TYPE_CHECKING:
-    from stretto.parallel import ReplicaGroup
 
 
 class AgentComponents:
@@ -69,11 +66,9 @@ class AgentComponents:
         link: how the agents communicate; ``"none"`` if there are no others.
         label: the number that the launcher gave to this agent.
         server_count: the number of parameter servers that the run was started with.
-        team: the processes of this agent, if it has several.
+        replica: the other processes of this agent, if it has several.
         launcher_folder: where the launcher reads how this agent has ended, if it does.
-        on_prepared: called before ``prepare()`` begins to exchange models.
         modules: the models given to ``prepare()``, as the script has them.
-        auto_strategy: chooses the strategy, with ``strategy="auto"``.
         loss_observers: called with the loss of each batch that the script reports.
         metrics_logger: writes metrics to the event log, if there is one.
     """
@@ -87,9 +82,8 @@ class AgentComponents:
         self.link, self.label = (channel.link, channel.participant.label) if channel else ("none", 0)
         world = world_of(channel.view).agents if channel else World(0, (Member(0, "here", 0, ()),))
         self.server_count = len(channel.view.members) - world.size if channel else 0
-        self.team: ReplicaGroup | None = None
+        self.replica: Replica | None = None
         self.launcher_folder: Path | None = None
-        self.on_prepared: Callable[[Strategy, list[nn.Module]], None] = lambda strategy, models: None
         self.modules: list[nn.Module] = []
         self.event_log = event_log = EventLog(channel.event_log if channel else trace, self.label, agents=world.size)
         machine = socket.gethostname()
@@ -136,7 +130,6 @@ class AgentComponents:
             UnpreparedTraining(position, self.modules),
         ]
         self._unsynchronized_call: UsageError | None = None
-        self.auto_strategy: AutoStrategy | None = None
         self.loss_observers: list[Callable[[float], None]] = []
         self.metrics_logger = MetricsLogger(position, state, peers, event_log, self.link)
         self.metrics_logger.start_tracking(track, communicator.track if communicator else None)

@@ -1,45 +1,25 @@
-"""Connects an agent or a parameter server to the others of its run.
-
-A server starts here too: it needs neither a model nor an optimizer, so it does not import what agents do.
-"""
+"""Connects an agent or a parameter server to the others of its run."""
 
 from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 import torch
 
-import stretto.strategies  # noqa: F401  registers the names by which agents tell servers their strategy
-from stretto import communicator
 from stretto.communicator import CommunicatorOptions
 from stretto.communicator.session import world_of
 from stretto.core import FIRST_SERVER, World
 from stretto.core.linux import usable_cores
 from stretto.core.logging import logger
 from stretto.errors import UsageError
-from stretto.launch.environment import LINKS_WITH_GATEWAYS, LINKS_WITH_SERVERS, ProcessIdentity, read_server_identity
+from stretto.launch.environment import LINKS_WITH_GATEWAYS, LINKS_WITH_SERVERS, ProcessIdentity
 from stretto.membership import JoinResult, join_run, load_vote
 from stretto.membership.stores import parse_store_url
 from stretto.transport import addresses as network_addresses
 from stretto.transport.sockets import listen_tcp, listen_unix, reserve_tcp
-
-
-def run_server(*, environ: Mapping[str, str] | None = None) -> None:
-    """Run a parameter server until all agents have left, or until SIGTERM.
-
-    Args:
-        environ: environment variables to use instead of those of this process.
-
-    Raises:
-        UsageError: the environment variables contradict each other, or the port is in use.
-        NetworkError: the coordinator cannot be reached, or there was no agent for a long time.
-    """
-    identity = read_server_identity(os.environ if environ is None else environ)
-    assert identity.coordinator is not None and identity.secret is not None
-    communicator.run_server(connect(identity, "tcp", identity.coordinator, identity.secret))
 
 
 def connect(

@@ -9,14 +9,13 @@ import os
 import sys
 from collections.abc import Callable, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, NoReturn
-from zlib import crc32
 
 from stretto.agent.agent import Agent
 from stretto.agent.components import AgentComponents
 from stretto.agent.connect import connect
 from stretto.agent.own_device import choose_device, keep_backward_in_this_thread
 from stretto.agent.probation import PATIENCE
+from stretto.agent.split_models import load_split_models
 from stretto.checkpoint import Keep
 from stretto.checkpoint.saver import DEFAULT_INTERVAL, Saver
 from stretto.core.linux import require_linux
@@ -28,9 +27,6 @@ from stretto.membership.coordinator_process import CoordinatorHandle, start_coor
 from stretto.membership.join import COORDINATOR_TIMEOUT
 from stretto.transport import addresses as network_addresses
 from stretto.transport.grpc import check_usable
-
-if TYPE_CHECKING:
-    from stretto.parallel import ParallelLayout
 
 _joined: dict[tuple[int, str, int | None], Agent] = {}
 """The agents of this process that have not left their runs, by process id, coordinator and rank."""
@@ -75,66 +71,20 @@ def join(
     environ = os.environ if environ is None else environ
     if gpus and replica is None:
         raise UsageError("stretto.join(): gpus=True needs replica. An agent of one process gets a GPU without it")
-    agent = _join(link, replica, spread, environ)
-    agent.local_rank, team = read_local_rank(environ), agent.team
-    if team is None:
+    if spread and replica is None:
+        raise UsageError(
+            "stretto.join(): spread=True needs replica, which says how the model is split, such as replica='tensor=2'"
+        )
+    if replica is None:
+        agent = join_as_agent(read_identity(environ), link)
+        agent.local_rank = read_local_rank(environ)
         agent.device = choose_device(agent.local_rank, environ)
-    elif gpus:
-        number = agent.local_rank if spread else agent.local_rank * team.layout.size + team.rank
-        agent.device = choose_device(number, environ)
-        team.use_device(agent.device, crc32(network_addresses.machine_id().encode()))
+    else:
+        require_linux("stretto.join(replica=...)")
+        agent = load_split_models().join(link, replica, environ, spread=spread, gpus=gpus)
     if agent.link != "none" or gpus:
         keep_backward_in_this_thread()
     return agent
-
-
-def _join(link: str | None, replica: str | None, spread: bool, environ: Mapping[str, str]) -> Agent:
-    if replica is None:
-        if spread:
-            raise UsageError(
-                "stretto.join(): spread=True needs replica, which says how the model is split, such as "
-                "replica='tensor=2'"
-            )
-        return _join_as_agent(read_identity(environ), link)
-    require_linux("stretto.join(replica=...)")
-    from stretto.agent import replica_processes as processes  # noqa: PLC0415  takes seconds, and few agents need it
-    from stretto.parallel import ParallelLayout  # noqa: PLC0415
-
-    layout, identity = ParallelLayout.parse(replica), read_identity(environ)
-    if spread:
-        return _join_spread(layout, identity, link, environ)
-    member = processes.read_member(environ)
-    can_return = member is not None or processes.read_addresses(identity, layout)
-    agent = _join_as_agent(identity, link, if_late=None if can_return else _exit_too_late)
-    agent._join_replica_group(
-        processes.start_replica(agent, layout, identity, environ)
-        if member is None
-        else processes.join_replica(agent, member)
-    )
-    return agent
-
-
-def _join_spread(
-    layout: ParallelLayout, identity: ProcessIdentity, link: str | None, environ: Mapping[str, str]
-) -> Agent:
-    """Become a part of an agent that consists of several of the launcher's processes, also after a restart."""
-    from stretto.agent import replica_processes as processes  # noqa: PLC0415
-
-    def join_run(own_environ: Mapping[str, str]) -> Agent:
-        return _join_as_agent(read_identity(own_environ), link)
-
-    def return_as_follower(_: int | None) -> Agent:
-        assert former is not None
-        return processes.join_as_follower(former, layout, identity, environ, join_run)
-
-    former = processes.read_spread_process(identity)
-    if_late = _exit_too_late if former is None else return_as_follower if former.number else None
-    agent = _join_as_agent(identity, link, if_late=if_late)
-    if agent.team is not None:
-        return agent
-    if former is not None and agent.is_waiting:
-        return processes.join_as_first(agent, former, layout)
-    return processes.group_processes(agent, layout, identity, environ, join_run)
 
 
 def join_once() -> Agent:
@@ -146,7 +96,7 @@ def join_once() -> Agent:
     return joined[0] if len(joined) == 1 else join()
 
 
-def _join_as_agent(
+def join_as_agent(
     identity: ProcessIdentity, link: str | None, *, if_late: Callable[[int | None], Agent] | None = None
 ) -> Agent:
     """Join the run.
@@ -221,15 +171,6 @@ def _end_quietly_if_late() -> None:
         previous_hook(kind, error, at)
 
     sys.excepthook = hook
-
-
-def _exit_too_late(label: int | None) -> NoReturn:
-    """End this process, because an agent of several processes cannot join a training that has begun."""
-    logger.warning(
-        f"agent {label} has several processes, and cannot join again: the others continue without it. Such an agent "
-        "returns only if `stretto run` restarts it while the others train"
-    )
-    sys.exit(TurnedAway.exit_code)
 
 
 def _make_saver(identity: ProcessIdentity) -> Saver | None:

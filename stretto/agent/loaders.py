@@ -11,21 +11,19 @@ from itertools import islice
 from types import FrameType
 from typing import Any, TypeVar
 
-import msgspec
 from torch.optim.swa_utils import update_bn
 
 from stretto.agent.evaluation import Evaluations
 from stretto.agent.metrics import StepMeter
 from stretto.agent.random_numbers import OwnRandomNumbers
+from stretto.agent.servers import load_servers
 from stretto.core import derive_seed
-from stretto.data import LeasedShard, LoaderOptions, Shard, ShardedLoader, ShardHandle
+from stretto.data import LoaderOptions, Shard, ShardedLoader, ShardHandle
+from stretto.data.shard_tracker import AnyShard
 from stretto.errors import UsageError
-from stretto.parameter_server.leases import Lease
-from stretto.parameter_server.samples import DataOptions
 from stretto.training.catching_up.left_loop import find_epoch_variable, looks_at_one_batch
 from stretto.training.peers import Peers
 from stretto.training.position import Position
-from stretto.training.servers.synchronizer import ParameterServerSynchronizer
 from stretto.training.state import TrainingState
 from stretto.training.step import Meeting, Step
 
@@ -144,7 +142,7 @@ class Loaders:
         for index, (options, handle) in enumerate(self._handles):
             shard = handle.shard
             if (
-                isinstance(shard, LeasedShard)
+                not isinstance(shard, Shard)
                 or self._state.parameter_server is not None
                 or shard.manual_commit != self._commits_after_exchange
             ):
@@ -158,13 +156,12 @@ class Loaders:
         """
         return not self._peers.is_alone or self._state.synchronizer.exchanges_between_steps
 
-    def _create_shard(self, options: ShardOptions, index: int) -> Shard | LeasedShard:
+    def _create_shard(self, options: ShardOptions, index: int) -> AnyShard:
         """Create the shard for a loader. ``index``: the number of the loader."""
-        parameter_server = self._state.parameter_server
-        shard: Shard | LeasedShard
-        if parameter_server is not None:
+        shard: AnyShard
+        if self._state.parameter_server is not None:
             self._step.meeting = options.meeting
-            shard = self._create_leased_shard(parameter_server, options, index)
+            shard = self._create_leased_shard(options, index)
         else:
             shard = self._create_synchronous_shard(options, index)
         if options.reads_dataset:
@@ -202,7 +199,7 @@ class Loaders:
         epoch, handle.epoch = handle.epoch, None
         return find_epoch_variable() if epoch is None else epoch
 
-    def _look_aside(self, shard: Shard | LeasedShard, options: LoaderOptions) -> list[Any]:
+    def _look_aside(self, shard: AnyShard, options: LoaderOptions) -> list[Any]:
         """Return a batch in a list if the script only looks at one, and a new pass would disturb the present one.
 
         So a look during a loop leaves that loop alone, and two looks in a row get different batches. If the script
@@ -215,7 +212,7 @@ class Loaders:
             self._first_look = drawn, steps
         return [] if steps - self._first_look[1] > len(self._state.optimizers) else self._look_at(shard, options)
 
-    def _look_at(self, shard: Shard | LeasedShard, options: LoaderOptions) -> list[Any]:
+    def _look_at(self, shard: AnyShard, options: LoaderOptions) -> list[Any]:
         """Return a batch that counts for nothing, in a list, if the script only wants to look at one."""
         if not looks_at_one_batch():
             return []
@@ -223,7 +220,7 @@ class Loaders:
         seed = derive_seed(options.seed, self._position.rank, self._looks) % (1 << 31)
         return list(islice(shard.around_reading(iter(Shard(options, seed=seed))), 1))
 
-    def _on_batch_drawn(self, shard: Shard | LeasedShard, share: float) -> None:
+    def _on_batch_drawn(self, shard: AnyShard, share: float) -> None:
         self._step.on_batch_drawn(shard, share)
         self.evaluations.on_training_batch(shard)
         for meter in self.meters:
@@ -231,54 +228,19 @@ class Loaders:
             read_seconds = sum(one.read_seconds for one in self._position.data.shards if isinstance(one, Shard))
             meter.on_batch_loaded(share, read_seconds)
 
-    def _create_leased_shard(
-        self, parameter_server: ParameterServerSynchronizer, options: ShardOptions, index: int
-    ) -> LeasedShard:
+    def _create_leased_shard(self, options: ShardOptions, index: int) -> AnyShard:
         """Create a shard whose samples are requested from the parameter servers."""
         position, step = self._position, self._step
-
-        def on_pass_start() -> None:
-            if any(other.in_progress for other in position.data.shards if other is not shard):
-                raise UsageError(
-                    "with parameter servers a script can loop over one agent.shard() at a time, and another loop has "
-                    "not ended yet: put the data into one dataset, or take a strategy without servers (allreduce)"
-                )
-            if any(other.has_looked for other in position.data.shards):  # (the servers would mix up their samples)
-                raise UsageError(
-                    "with parameter servers a script cannot look at a batch of one agent.shard() and then draw from "
-                    "another: look at the dataset instead, as with dataset[0]"
-                )
-            step.before_pass(shard, self._take_epoch(index))
-            if not shard.closed:
-                step.run(parameter_server.before_epoch())
-
-        def before_leasing() -> None:
-            position.on_leasing_started(shard)
-            batch_size = options.loader.part_size
-            data_options = DataOptions(shard.ledger, batch_size, shard.end_epoch, options.meeting.every)
-            step.run(parameter_server.start_epoch(msgspec.json.encode(data_options), batch_size))
-
-        def on_batch(share: float) -> None:
-            self._on_batch_drawn(shard, share)
-            parameter_server.batch_started(shard.lease_number, share)
-
-        def request_samples(ahead: bool) -> Lease | None:
-            if step.skipped_batches.check_without_exchange():
-                parameter_server.skip_batch()
-            return step.run(parameter_server.next_assignment(ahead))
-
-        shard: LeasedShard = LeasedShard(
+        shard: AnyShard = load_servers().create_shard(
+            self._state.only_prepared,
+            position,
+            step,
             options.loader,
-            ...,
-            request_samples,
-            before_leasing=before_leasing,
-            return_lease=lambda number: step.run(parameter_server.return_assignment(number)),
-            epochs=options.epochs,
-            rank=position.rank,
-            size=position.size,
-            on_pass_start=on_pass_start,
+            options.epochs,
+            options.meeting.every,
+            on_pass_start=lambda: step.before_pass(shard, self._take_epoch(index)),
             before_batch=lambda end: step.before_batch(shard, index, end=end),
-            on_batch=on_batch,
+            on_batch=lambda share: self._on_batch_drawn(shard, share),
             on_empty_pass=lambda whole: step.on_epoch_skipped(shard, index, whole=whole),
             is_unused=lambda: step.is_unused(shard),
             is_overtaken=lambda: position.data.is_overtaken(shard),

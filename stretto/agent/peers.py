@@ -6,11 +6,12 @@ import hashlib
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import torch
 from torch import Tensor
 
+from stretto.agent.split_models import WholeRounds
 from stretto.checkpoint import packing
 from stretto.communicator import Communicator
 from stretto.communicator.session.rounds import Operation
@@ -24,9 +25,6 @@ from stretto.training.interface import BucketExchange
 from stretto.training.peers import MAX_BYTES, Peers
 from stretto.training.position import Position
 from stretto.transport.report import Report
-
-if TYPE_CHECKING:
-    from stretto.agent.replica_rounds import WholeRounds
 
 T = TypeVar("T")
 _NUMBERS: Final = "a mean of numbers"

@@ -12,8 +12,8 @@ from torch.optim import Optimizer
 from stretto.agent.components import AgentComponents
 from stretto.agent.prepare.first_state import copy_first_state, equal_base_weights
 from stretto.agent.prepare.validation import check_arguments, check_not_in_ddp
-from stretto.agent.strategy_choice import StrategyChoice
-from stretto.autotune import Auto, parse_strategy_or_auto
+from stretto.agent.split_models import load_split_models
+from stretto.agent.strategy_choice import StrategyChoice, parse_requested
 from stretto.checkpoint.state_dict import is_dtensor
 from stretto.core import Strategy
 from stretto.training.base_weights import find_base_weights
@@ -40,29 +40,29 @@ class Preparation:
         nonfinite: NonFiniteRule,
     ) -> None:
         """Synchronize these objects from now on. See :meth:`stretto.agent.Agent.prepare`."""
-        components, requested = self._components, parse_strategy_or_auto(strategy)
+        components, requested = self._components, parse_requested(strategy)
         is_first_call = not components.state.prepared
         modules = [o for o in objects if isinstance(o, nn.Module)]
         optimizers = [o for o in objects if isinstance(o, Optimizer)]
         others = [o for o in objects if not isinstance(o, nn.Module)]
         check_arguments(objects, buffers, prepared=components.modules)
         check_not_in_ddp(modules, str(requested), components.position.size)
-        check_rule(nonfinite, several=components.team is not None)
-        if components.team is not None:
-            components.team.weight_gradients(modules)
-            components.team.adapt_optimizers(optimizers)
+        check_rule(nonfinite, several=components.replica is not None)
+        if components.replica is not None:
+            components.replica.before_prepare(modules, optimizers)
         pairs: dict[int, RealPairs] = {}
         models = [with_real_parameters(_with_local_parameters(module), pairs) for module in modules]
         requested = self._strategy_choice.check_first(requested, models)
         components.modules += modules
         rules = buffers if nonfinite == "warn" else f"{buffers}\nnonfinite {nonfinite}"
         digest = self._start_from_same_state(models, others, signature(models, optimizers, str(requested), rules))
-        if isinstance(requested, Auto):
-            chosen = self._strategy_choice.start_auto_strategy(requested, models, optimizers)
-        else:
+        if isinstance(requested, Strategy):
             chosen = requested
+        else:
+            chosen = self._strategy_choice.start_auto_strategy(requested, models, optimizers)
         components.consistency_reporter.add_optimizers(optimizers)
-        components.on_prepared(chosen, models)
+        if components.replica is not None:
+            components.replica.on_prepared(chosen, models)
         components.synchronizers.add(chosen, models, others, buffers, nonfinite, grow)
         components.optimizer_check.add(optimizers)
         components.loaders.random_numbers.add_models(modules)
@@ -99,8 +99,5 @@ class Preparation:
 
 def _with_local_parameters(model: nn.Module) -> nn.Module:
     """Return the model with the parts of its parameters that this process holds, if it is split."""
-    if not any(is_dtensor(p) for p in model.parameters()):
-        return model
-    from stretto.parallel import with_local_parameters  # noqa: PLC0415  takes seconds, and few models are split
-
-    return with_local_parameters(model)
+    is_split = any(is_dtensor(p) for p in model.parameters())
+    return load_split_models().with_local_parameters(model) if is_split else model

@@ -12,9 +12,10 @@ from stretto.autotune.candidates import Policy
 from stretto.autotune.ladder import RUNGS, Ladder
 from stretto.core import Strategy
 from stretto.core.event_log import read_events
-from stretto.core.registry import names, parse, parse_or_check, register, split
+from stretto.core.registry import parse, parse_or_check, register, split
 from stretto.errors import DataError, UsageError
-from stretto.parameter_server import ServerOptions
+from stretto.strategies.server_options import ServerOptions
+from stretto.strategies.traits import requested_kind
 
 DEFAULT_STRATEGIES = (
     "allreduce; allreduce(codec=int8); diloco(16, codec=int4); diloco(48, codec=int4); "
@@ -126,8 +127,5 @@ def parse_strategy_or_auto(strategy: Strategy | Auto | str) -> Strategy | Auto:
     Raises:
         UsageError: it is neither.
     """
-    if isinstance(strategy, Auto):
-        return strategy
-    is_auto = isinstance(strategy, str) and strategy.partition("(")[0].strip() in names("auto")
-    found: Strategy | Auto = parse_or_check(strategy, "auto" if is_auto else "strategy")
+    found: Strategy | Auto = parse_or_check(strategy, requested_kind(strategy))
     return found

@@ -23,7 +23,7 @@ from typing import Any, NamedTuple, TypeAlias
 from stretto.codecs import Identity
 from stretto.core import Strategy, steps_between
 from stretto.core.registry import parse
-from stretto.parameter_server.options import ServerOptions
+from stretto.strategies.server_options import ServerOptions
 
 Terms: TypeAlias = Mapping[str, float]
 """A weighted sum of unknown numbers: the weight of each, by its name."""

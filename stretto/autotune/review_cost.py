@@ -8,8 +8,8 @@ from typing import Final
 from stretto.autotune.forecast import Situation, forecast
 from stretto.core import ParameterInfo, Strategy
 from stretto.core.registry import parse
-from stretto.parameter_server.options import ServerOptions
 from stretto.strategies import local_sgd
+from stretto.strategies.server_options import ServerOptions
 
 _SMALL_EXCHANGES: Final = 3
 _METRICS: Final = (ParameterInfo("metrics", (64,)),)

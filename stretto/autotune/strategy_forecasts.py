@@ -15,7 +15,7 @@ from stretto.core import Network, ParameterInfo
 from stretto.core.registry import parse
 from stretto.errors import UsageError
 from stretto.monitoring.metrics import ClusterMetrics, LinkMetrics
-from stretto.parameter_server.options import ServerOptions
+from stretto.strategies.server_options import ServerOptions
 from stretto.transport.simulated import LinkSpec, SimNetwork
 
 _ROUNDING: Final = 2

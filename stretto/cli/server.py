@@ -22,6 +22,6 @@ def server() -> None:
 
     More servers can join at any time.
     """
-    from stretto.agent.connect import run_server  # noqa: PLC0415  imports torch, which most commands do not need
+    from stretto.parameter_server.server_process import run_launched_server  # noqa: PLC0415  imports torch
 
-    run_server()
+    run_launched_server()

@@ -139,8 +139,8 @@ def forecast_bytes(strategy: Strategy, agents: int, parameters: int) -> float:
     """
     from stretto.autotune.forecast import Situation, forecast  # noqa: PLC0415
     from stretto.core import ParameterInfo  # noqa: PLC0415
-    from stretto.parameter_server import ServerOptions  # noqa: PLC0415
     from stretto.simulation import traffic  # noqa: PLC0415
+    from stretto.strategies.server_options import ServerOptions  # noqa: PLC0415
 
     layers = [ParameterInfo(f"layer{i}.weight", (n,)) for i, n in enumerate(traffic.tensor_sizes(agents, parameters))]
     here = Situation(
@@ -181,7 +181,7 @@ def _when(strategy: Strategy) -> str:
 
 
 def _receivers(strategy: Strategy) -> str:
-    from stretto.parameter_server import ServerOptions  # noqa: PLC0415
+    from stretto.strategies.server_options import ServerOptions  # noqa: PLC0415
 
     if isinstance(strategy.exchange, ServerOptions):
         return "servers"
@@ -198,7 +198,7 @@ def _schedule_text(schedule: Any) -> str:
 
 def _staleness(strategy: Strategy) -> str:
     from stretto.core import AnswersPeers  # noqa: PLC0415
-    from stretto.parameter_server import ServerOptions  # noqa: PLC0415
+    from stretto.strategies.server_options import ServerOptions  # noqa: PLC0415
 
     beside, behind, exchange = strategy.beside, strategy.landing.behind, strategy.exchange
     if isinstance(exchange, ServerOptions):

@@ -13,6 +13,5 @@ agents, and ends too. If all agents share memory, averages need no requests: see
 
 from stretto.communicator.client import Communicator
 from stretto.communicator.options import CommunicatorOptions
-from stretto.communicator.server_process import run_server
 
-__all__ = ["Communicator", "CommunicatorOptions", "run_server"]
+__all__ = ["Communicator", "CommunicatorOptions"]

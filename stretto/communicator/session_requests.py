@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-import msgspec
 from torch import Tensor
 
 from stretto.checkpoint import packing
@@ -40,7 +39,6 @@ from stretto.core import Payload
 from stretto.core.registry import parse
 from stretto.core.round import RoundResult
 from stretto.errors import StrettoError
-from stretto.parameter_server.placement import ModelSpec
 from stretto.transport.shared_memory import SharedMemory
 
 
@@ -114,9 +112,8 @@ class SessionRequests:
                 session.set_strategy(request.strategy)
                 self._respond(Acknowledged())
             case StartServing():
-                spec = msgspec.msgpack.decode(request.spec, type=ModelSpec)
                 values = [self._tensor(location) for location in request.values]
-                session.start_serving(spec, request.layouts, values, request.start_round)
+                session.start_serving(request.spec, request.layouts, values, request.start_round)
             case StopServing():
                 session.stop_serving()
             case LoadCodecState():

@@ -1,4 +1,4 @@
-"""Keeps the former import paths of public modules working, with a ``DeprecationWarning``."""
+"""Keeps the former import paths of public modules working."""
 
 from __future__ import annotations
 
@@ -20,13 +20,23 @@ MOVED: Final = {
     "stretto.schedules": "stretto.strategies.schedules",
     "stretto.sim": "stretto.transport.simulated",
     "stretto.strategies.synchronizers": "stretto.training",
-    "stretto.strategies.synchronizers.sparse_embeddings": "stretto.training.servers.sparse_embeddings",
-    "stretto.tables": "stretto.training.servers.sparse_embeddings",
+    "stretto.strategies.synchronizers.sparse_embeddings": "stretto.parameter_server.sparse_embeddings",
+    "stretto.tables": "stretto.parameter_server.sparse_embeddings",
     "stretto.text": "stretto.core.registry",
     "stretto.topologies": "stretto.collectives.topologies",
     "stretto.trace": "stretto.core.event_log",
     "stretto.watch": "stretto.monitoring",
 }
+"""Paths that give a ``DeprecationWarning``."""
+
+ALIASES: Final = {
+    "stretto.data.messages": "stretto.streams",
+    "stretto.training.servers": "stretto.parameter_server.training",
+    "stretto.training.servers.sparse_embeddings": "stretto.parameter_server.sparse_embeddings",
+}
+"""Paths that give no warning."""
+
+_NEW_PATHS: Final = MOVED | ALIASES
 
 
 class FormerModules(MetaPathFinder, Loader):
@@ -46,7 +56,8 @@ class FormerModules(MetaPathFinder, Loader):
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         new = _new_name(spec.name)
         module = import_module(new)
-        warnings.warn(f"{spec.name} has moved: import {new}", DeprecationWarning, stacklevel=2)
+        if not spec.name.startswith(tuple(ALIASES)):
+            warnings.warn(f"{spec.name} has moved: import {new}", DeprecationWarning, stacklevel=2)
         self._specs[spec.name] = module.__spec__
         return module
 
@@ -59,9 +70,9 @@ class FormerModules(MetaPathFinder, Loader):
 def _new_name(name: str) -> str:
     """Return the new name of a former module or of a module in a former package; "" for all others."""
     package, dot, rest = name, "", ""
-    while package not in MOVED:
+    while package not in _NEW_PATHS:
         package, _, last = package.rpartition(".")
         if not package:
             return ""
         dot, rest = ".", f"{last}{dot}{rest}"
-    return MOVED[package] + dot + rest
+    return _NEW_PATHS[package] + dot + rest

@@ -26,6 +26,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any, TypeAlias, TypeVar
 
+from stretto.core.features import load_parts
 from stretto.errors import UnknownName, UsageError
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -106,6 +107,7 @@ def split(text: str) -> list[str]:
 
 def names(kind: str) -> list[str]:
     """Return the registered names of one kind, sorted."""
+    load_parts(kind)
     return sorted(name for name, by_kind in _parts.items() if kind in by_kind)
 
 
@@ -134,6 +136,7 @@ def parse(text: str, kind: str) -> Any:
     """
     if len(text) > MAX_LENGTH:
         raise UsageError(f"a {kind} of {len(text)} characters is too long; the maximum is {MAX_LENGTH}")
+    load_parts(kind)
     reader = _Reader(text)
     value = reader.value(kind, 0)
     reader.end()

@@ -1,13 +1,11 @@
 """Datasets divided among agents: each sample is trained exactly once an epoch, also when agents join or leave.
 
-:class:`Shard` computes an agent's batches, :class:`LeasedShard` requests them from a parameter server. The
-:class:`Ledger` records which samples are trained.
+:class:`Shard` computes an agent's batches. The :class:`Ledger` records which samples are trained.
 """
 
 from stretto.data.assignment import UNKNOWN_END, Assignment, Ranges, count_positions, shares_from_speeds
 from stretto.data.base import BaseShard, ShardProgress
 from stretto.data.dataset_equality import datasets_equal
-from stretto.data.leased_shard import LeasedShard
 from stretto.data.ledger import Ledger, assign
 from stretto.data.loader import ShardedLoader, ShardHandle
 from stretto.data.loader_options import LoaderOptions, LoaderSettings, describe_loader
@@ -21,7 +19,6 @@ __all__ = [
     "UNKNOWN_END",
     "Assignment",
     "BaseShard",
-    "LeasedShard",
     "Ledger",
     "LoaderOptions",
     "LoaderSettings",

@@ -1,4 +1,4 @@
-"""The common part of :class:`~stretto.data.Shard` and :class:`~stretto.data.LeasedShard`, and their saved state."""
+"""The common part of all kinds of shard, such as :class:`~stretto.data.Shard`, and their saved state."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class ShardState(Struct, frozen=True, forbid_unknown_fields=True):
         epochs: Epochs per pass; 0 if unknown.
         epochs_before_pass: Number of epochs that were completed before the latest pass.
         order: For a stream or a sampler, the latest epoch and a checksum of how it began.
-        messages: For a stream of messages, those that are not trained; see :mod:`stretto.data.messages.buffer`.
+        messages: For a stream of messages, those that are not trained; see :mod:`stretto.streams.buffer`.
     """
 
     ledger: Ledger
@@ -453,6 +453,18 @@ class BaseShard(ABC, Generic[T]):
         """Records that scripts skipped this many of the committed samples without training them."""
         if samples:
             self.ledger = self.ledger.add_skipped(samples)
+
+    def set_ledger(self, ledger: Ledger) -> None:
+        """Sets what is trained, for shards whose ledger all agents receive at a full synchronization.
+
+        Raises:
+            Disagreement: The ledger belongs to other data.
+        """
+        self.ledger = self.ledger.require_same_data(ledger)
+
+    @abstractmethod
+    def __len__(self) -> int:
+        """Number of this agent's batches in a pass."""
 
     @abstractmethod
     def update_members(

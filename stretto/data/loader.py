@@ -9,12 +9,10 @@ from typing import Any
 import torch
 
 from stretto.core.logging import logger
-from stretto.data.base import ShardProgress
+from stretto.data.base import BaseShard, ShardProgress
 from stretto.data.joint_step import JointStep
-from stretto.data.leased_shard import LeasedShard
 from stretto.data.ledger import Ledger
 from stretto.data.loader_options import LoaderOptions
-from stretto.data.shard import Shard
 
 
 class ShardHandle:
@@ -28,12 +26,12 @@ class ShardHandle:
         epoch: What the script has passed to ``set_epoch()`` for the next pass.
     """
 
-    def __init__(self, shard: Shard | LeasedShard) -> None:
+    def __init__(self, shard: BaseShard[Any]) -> None:
         self.shard = shard
         self.loader: ShardedLoader | None = None
         self.epoch: int | None = None
 
-    def replace_shard(self, shard: Shard | LeasedShard) -> None:
+    def replace_shard(self, shard: BaseShard[Any]) -> None:
         """Continues with another shard from the next batch on."""
         shard.continue_from(self.shard)
         self.shard = shard
@@ -72,7 +70,7 @@ class ShardedLoader:
         self.transform: Callable[[Iterator[Any]], Iterator[Any]] = iter
         self.joint_step = JointStep()
         self.around_training: Callable[[Iterator[Any]], Iterator[Any]] = iter
-        self.look_aside: Callable[[Shard | LeasedShard, LoaderOptions], list[Any]] = lambda shard, options: []
+        self.look_aside: Callable[[BaseShard[Any], LoaderOptions], list[Any]] = lambda shard, options: []
         self.count_evaluation_batches: Callable[[], int | None] = lambda: None
         self._reported_length: int | None = None
         self._evaluated_length: int | None = None
@@ -166,7 +164,7 @@ class ShardedLoader:
         return self._options.sampler if self._options.loader is None else self._options.loader.sampler
 
     @property
-    def shard(self) -> Shard | LeasedShard:
+    def shard(self) -> BaseShard[Any]:
         """The current shard."""
         return self._handle.shard
 

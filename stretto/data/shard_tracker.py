@@ -11,14 +11,13 @@ from typing import Any, TypeAlias
 
 import msgspec
 
-from stretto.data.base import ShardState, parse_shard_state
+from stretto.data.base import BaseShard, ShardState, parse_shard_state
 from stretto.data.joint_step import JointStep
-from stretto.data.leased_shard import LeasedShard
 from stretto.data.ledger import Ledger
 from stretto.data.shard import Shard
 from stretto.errors import Disagreement
 
-AnyShard: TypeAlias = Shard | LeasedShard
+AnyShard: TypeAlias = BaseShard[Any]
 
 
 class ShardTracker:
@@ -85,7 +84,7 @@ class ShardTracker:
     def set_ledger(self, ledger: Ledger) -> None:
         """Sets what is trained, as all agents receive it at a full synchronization with parameter servers."""
         if self._future_training is None:
-            assert isinstance(self.training_shard, LeasedShard)
+            assert self.training_shard is not None
             self.training_shard.set_ledger(ledger)
             return
         before = self._future_training.ledger

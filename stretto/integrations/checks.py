@@ -11,7 +11,7 @@ from stretto.agent.agent import Agent
 from stretto.autotune import Auto, parse_strategy_or_auto
 from stretto.core import Strategy
 from stretto.errors import UsageError
-from stretto.parameter_server import ServerOptions
+from stretto.strategies.server_options import ServerOptions
 
 
 def check_strategy(strategy: Strategy | str) -> None:

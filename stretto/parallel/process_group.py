@@ -28,7 +28,7 @@ from stretto.parallel.clipping import patch_clip_grad_norm
 from stretto.parallel.copies import ReplicatedParameters, results_may_differ
 from stretto.parallel.loss_scaling import patch_grad_scaler
 from stretto.parallel.shares import BatchShare
-from stretto.parameter_server.options import ServerOptions
+from stretto.strategies.server_options import ServerOptions
 from stretto.transport.c10d import GLOO_TIMEOUT
 
 T = TypeVar("T")

@@ -4,7 +4,6 @@ from stretto.parameter_server.consistency import PartitionStore
 from stretto.parameter_server.leases import Lease, Leases
 from stretto.parameter_server.messages import Push, Rows, Update
 from stretto.parameter_server.optimizers import OptimizerSpec, ServerOptimizer
-from stretto.parameter_server.options import ServerOptions
 from stretto.parameter_server.partitioning import (
     Partition,
     PartitionEntry,
@@ -12,6 +11,7 @@ from stretto.parameter_server.partitioning import (
     assign_replicas,
     plan_partitions,
 )
+from stretto.strategies.server_options import ServerOptions
 
 __all__ = [
     "Lease",

@@ -37,13 +37,13 @@ from stretto.parameter_server.messages import (
     WAIT,
     Request,
 )
-from stretto.parameter_server.options import ServerOptions
 from stretto.parameter_server.partitioning import Partition
 from stretto.parameter_server.push_codec import PushCodec
 from stretto.parameter_server.push_payloads import PushPayloads
 from stretto.parameter_server.received_values import BufferLookup, ReceivedValues
 from stretto.parameter_server.recovery import LastSeenValues
 from stretto.parameter_server.samples import decode_lease, state_in_next_world
+from stretto.strategies.server_options import ServerOptions
 
 Send = Callable[[int, Request, Payload], None]
 """Sends a request about a partition to the replica that answers it."""

@@ -41,9 +41,9 @@ from torch import Tensor
 from stretto.errors import ProtocolError
 from stretto.parameter_server.messages import Push, Rows, Update, check_push, unused_parameters
 from stretto.parameter_server.optimizers import OptimizerSpec, ServerOptimizer
-from stretto.parameter_server.options import ServerOptions
 from stretto.parameter_server.previous_values import SentValues, StepBackup
 from stretto.parameter_server.push_buffer import PushBuffer
+from stretto.strategies.server_options import ServerOptions
 
 if TYPE_CHECKING:
     from stretto.parameter_server.partitioning import Partition

@@ -16,10 +16,10 @@ from stretto.core.registry import parse
 from stretto.core.round import BucketLayout
 from stretto.errors import UsageError
 from stretto.parameter_server.client import Client
-from stretto.parameter_server.options import ServerOptions
 from stretto.parameter_server.partition import PartitionState
 from stretto.parameter_server.partitioning import Partition, plan_partitions
 from stretto.parameter_server.placement import ModelSpec
+from stretto.strategies.server_options import ServerOptions
 
 _SEED: Final = 6
 

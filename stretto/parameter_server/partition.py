@@ -12,13 +12,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-import msgspec
 import torch
 from torch import Tensor
 
 from stretto.checkpoint import packing
 from stretto.core import Codec, Payload, TensorInfo
-from stretto.data import Ledger
 from stretto.errors import ProtocolError
 from stretto.parameter_server.consistency import PartitionStore
 from stretto.parameter_server.messages import (
@@ -38,24 +36,11 @@ from stretto.parameter_server.messages import (
     unused_parameters,
 )
 from stretto.parameter_server.optimizers import OptimizerSpec
-from stretto.parameter_server.options import ServerOptions
 from stretto.parameter_server.partitioning import Partition
 from stretto.parameter_server.recovery import Recovery
 from stretto.parameter_server.samples import Reply, SampleDispatcher
-
-
-class TrainingStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What agents are told at a barrier.
-
-    Attributes:
-        ledger: the committed samples.
-        staleness: how many pushes to partition 0 had which staleness.
-        has_open_pass: whether the pass has ended, and some of its leases still wait for an optimizer step.
-    """
-
-    ledger: Ledger | None
-    staleness: dict[int, int]
-    has_open_pass: bool = False
+from stretto.strategies.server_options import ServerOptions
+from stretto.training.served import TrainingStatus
 
 
 class PartitionState:

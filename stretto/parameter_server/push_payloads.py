@@ -8,10 +8,10 @@ from torch import Tensor
 
 from stretto.codecs.identity import Identity
 from stretto.core import Payload
-from stretto.parameter_server.options import ServerOptions
 from stretto.parameter_server.partitioning import Partition
 from stretto.parameter_server.push_codec import PushCodec
 from stretto.parameter_server.received_values import BufferLookup
+from stretto.strategies.server_options import ServerOptions
 
 
 class PushPayloads:

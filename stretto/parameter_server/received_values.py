@@ -12,9 +12,9 @@ from torch import Tensor
 from stretto.codecs.identity import Identity
 from stretto.core import CodecState, Payload
 from stretto.parameter_server.messages import ALL_VALUES, ENCODED_CHANGE, LOOK_UP, PUSH, SOME_ROWS, UNCHANGED, Request
-from stretto.parameter_server.options import ServerOptions
 from stretto.parameter_server.partitioning import Partition
 from stretto.parameter_server.push_codec import PushCodec
+from stretto.strategies.server_options import ServerOptions
 
 
 class BufferLookup(Protocol):

@@ -25,8 +25,8 @@ from stretto.autotune import parse_strategy_or_auto
 from stretto.codecs import Identity
 from stretto.core import Strategy
 from stretto.errors import UsageError
-from stretto.parameter_server import ServerOptions
 from stretto.rl.moments import add_up, apply, mean_and_deviation, sums
+from stretto.strategies.server_options import ServerOptions
 
 
 class Policies:

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 from stretto.communicator.messages import Failed, Response
-from stretto.communicator.session import ServerSession, Session
+from stretto.communicator.session import Session
 from stretto.communicator.session_requests import Responder
 from stretto.core import Network, World
 from stretto.errors import RunLost, StrettoError
 from stretto.membership import MembershipStateMachine, View, Vote
 from stretto.membership.effects import Effect
 from stretto.membership.next_view import waiting_place
+from stretto.parameter_server.session.server_session import ServerSession
+from stretto.parameter_server.session.server_traffic import ServerTraffic
 from stretto.simulation.checks import InvariantError
 from stretto.simulation.process import Cluster, SimulatedProcess
 from stretto.simulation.recorded_server import recording_factories
@@ -27,7 +30,8 @@ class SimulatedAgent(SimulatedProcess):
 
     def __init__(self, world: Cluster, uid: int, label: int, vote: Vote | None) -> None:
         super().__init__(world, uid, label, vote)
-        self._session = Session(uid, self, Responder(self._respond), recording_factories(world.history))
+        traffic = partial(ServerTraffic, factories=recording_factories(world.history))
+        self._session = Session(uid, self, Responder(self._respond), traffic)
         self.trainer: Trainer | None = None
 
     @property

@@ -13,7 +13,6 @@ from stretto.core import Payload
 from stretto.parameter_server.client import Client
 from stretto.parameter_server.messages import LOAD, PARTITION_COPY, PAUSE, PUSH, STEP, Request
 from stretto.parameter_server.model import Factories
-from stretto.parameter_server.options import ServerOptions
 from stretto.parameter_server.partition import PartitionState, decode_step
 from stretto.parameter_server.partitioning import Partition
 from stretto.parameter_server.push_codec import PushCodec
@@ -22,6 +21,7 @@ from stretto.parameter_server.recovery import Recovery
 from stretto.parameter_server.samples import Reply
 from stretto.simulation.checks import InvariantError
 from stretto.simulation.server_history import History
+from stretto.strategies.server_options import ServerOptions
 
 
 def recording_factories(history: History | None) -> Factories:

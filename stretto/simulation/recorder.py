@@ -16,13 +16,14 @@ from stretto.data import Ledger, Shard
 from stretto.data.assignment import Ranges, subtract_ranges
 from stretto.data.base import parse_shard_state
 from stretto.parameter_server.leases import Lease
-from stretto.parameter_server.options import ServerOptions
-from stretto.parameter_server.partition import TrainingStatus
 from stretto.parameter_server.partitioning import plan_partitions
+from stretto.parameter_server.training.synchronizer import ParameterServerSynchronizer
 from stretto.simulation.checks import InvariantError, check_step
 from stretto.simulation.process import SimulatedProcess
 from stretto.simulation.toy_problem import AveragedPiece, Part
+from stretto.strategies.server_options import ServerOptions
 from stretto.training.local.synchronizer import LocalTrainingSynchronizer
+from stretto.training.served import TrainingStatus
 from stretto.training.state import TrainingState
 
 
@@ -138,7 +139,8 @@ class Recorder:
     def before_serving(self) -> None:
         """The servers are about to get the model: record which weights each of their partitions holds."""
         synchronizer, server = self._state.parameter_server, self._process.cluster.strategy.exchange
-        assert synchronizer is not None and self._history is not None and isinstance(server, ServerOptions)
+        assert isinstance(synchronizer, ParameterServerSynchronizer) and isinstance(server, ServerOptions)
+        assert self._history is not None
         for partition in plan_partitions(synchronizer.gradients.served_buckets, server.slot):
             (p,) = synchronizer.gradients.buckets[partition.bucket].parameters
             self._history.element_indices[partition.number] = self._starts[id(p)] + torch.arange(
@@ -148,7 +150,7 @@ class Recorder:
     def on_leased(self, lease: Lease) -> None:
         """The script trains these samples. They are pushed together with earlier ones that were not pushed yet."""
         synchronizer = self._state.parameter_server
-        assert synchronizer is not None and self._history is not None
+        assert isinstance(synchronizer, ParameterServerSynchronizer) and self._history is not None
         continues = synchronizer.trains_locally and synchronizer.gradients.has_unpushed
         self._leases = [*(self._leases if continues else ()), lease]
         self._history.leases[self._process.uid, lease.number] = tuple(self._leases)

@@ -33,8 +33,8 @@ from torch import Tensor
 from stretto.codecs import Identity
 from stretto.core import Strategy
 from stretto.parameter_server.leases import Lease
-from stretto.parameter_server.options import ServerOptions
 from stretto.simulation.checks import InvariantError
+from stretto.strategies.server_options import ServerOptions
 
 Push: TypeAlias = tuple[int, int]
 """Identifies a push by the agent's uid and its clock."""

@@ -18,10 +18,11 @@ from stretto.communicator.messages import Request, StartServing, StateLoaded
 from stretto.communicator.session import ExchangeRequest, Session
 from stretto.core import Network
 from stretto.core.round import RoundResult
-from stretto.data import LeasedShard, Shard, ShardedLoader
+from stretto.data import Shard, ShardedLoader
 from stretto.data.shard_tracker import AnyShard
 from stretto.errors import StrettoError
 from stretto.membership import View
+from stretto.parameter_server.leased_shard import LeasedShard
 from stretto.parameter_server.leases import Lease
 from stretto.simulation.channel import SimulatedChannel
 from stretto.simulation.checks import InvariantError

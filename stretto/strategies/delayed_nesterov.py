@@ -8,10 +8,10 @@ from stretto.codecs.identity import Identity
 from stretto.core import Codec, Strategy
 from stretto.core.registry import call_text, parse_or_check, register
 from stretto.errors import UsageError
-from stretto.parameter_server.options import ServerOptions
 from stretto.strategies.outer_optimizers import DelayedNesterov
 from stretto.strategies.peer_averaging import check_decodable_alone
 from stretto.strategies.schedules import Every
+from stretto.strategies.server_options import ServerOptions
 from stretto.strategies.weight_updates import Replace
 
 

@@ -91,7 +91,7 @@ class Balance:
 
     def on_batch_drawn(self, shard: AnyShard, share: float) -> None:
         """Measure the last batch. Raise UsageError if this agent has joined a run whose batches are too large."""
-        if not isinstance(shard, Shard) or shard not in self._meters:
+        if shard not in self._meters or not isinstance(shard, Shard):
             return
         meter = self._meters[shard]
         if 0 < meter.limit < shard.part_size:

@@ -106,7 +106,7 @@ class Progress(Protocol):
         """All agents are synchronized.
 
         Args:
-            status: which samples are trained (:class:`stretto.parameter_server.partition.TrainingStatus`, as JSON).
+            status: which samples are trained (:class:`stretto.training.served.TrainingStatus`, as JSON).
         """
         ...
 

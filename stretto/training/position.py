@@ -18,11 +18,11 @@ from typing import Any, NamedTuple
 
 from stretto.core import World
 from stretto.core.logging import logger
-from stretto.data import LeasedShard, Ledger, Shard, ShardTracker
+from stretto.data import Ledger, Shard, ShardTracker
 from stretto.data.joint_step import ENDED_EARLY, UNEQUAL_BATCHES
 from stretto.data.script_epochs import ScriptEpochs
 from stretto.data.shard_tracker import AnyShard
-from stretto.parameter_server.partition import TrainingStatus
+from stretto.training.served import TrainingStatus
 
 
 class FirstProcess(NamedTuple):
@@ -153,7 +153,7 @@ class Position:
 
     @property
     def _is_leased(self) -> bool:
-        return isinstance(self._data.training_shard, LeasedShard)
+        return self._data.training_shard is not None and not self._data.training_shard.lockstep
 
     @property
     def passes(self) -> int:

@@ -20,7 +20,7 @@ from stretto.training.buckets.exchanged_models import ExchangedModels, unfrozen
 from stretto.training.buckets.memory import BucketMemory
 from stretto.training.buckets.nonfinite import NonFiniteCheck
 from stretto.training.buckets.residuals import ResidualGradients
-from stretto.training.servers.synchronizer import ParameterServerSynchronizer
+from stretto.training.served import ServedSynchronizer
 from stretto.training.synchronizer import Synchronizer
 
 
@@ -69,9 +69,9 @@ class PreparedModels:
         self.optimizers = [after if optimizer is before else optimizer for optimizer in self.optimizers]
 
     @property
-    def parameter_server(self) -> ParameterServerSynchronizer | None:
+    def parameter_server(self) -> ServedSynchronizer | None:
         """The synchronizer, if the strategy uses parameter servers."""
-        return self.synchronizer if isinstance(self.synchronizer, ParameterServerSynchronizer) else None
+        return self.synchronizer if isinstance(self.synchronizer, ServedSynchronizer) else None
 
     @property
     def scalers(self) -> list[torch.amp.GradScaler]:

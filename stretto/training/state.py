@@ -40,7 +40,7 @@ from stretto.training.model_state import (
 from stretto.training.position import Position
 from stretto.training.prepared_models import PreparedModels
 from stretto.training.recorded_means import RecordedMeans
-from stretto.training.servers.synchronizer import ParameterServerSynchronizer
+from stretto.training.served import ServedSynchronizer
 from stretto.training.switch_request import SwitchRequest
 from stretto.training.synchronizer import Synchronizer
 
@@ -60,7 +60,7 @@ class TrainingState:
         is_split: whether this agent consists of several processes, each with a part of the models.
         tell_other_processes: lets them take part in what the loader of the first one is about to do: an
             ``"exchange"`` if one is due, the ``"last exchange"`` of a loop, or a ``"checkpoint"``. With several
-            processes, it is ``_tell`` of :class:`stretto.agent.replica_batches.BatchSender`.
+            processes, it is ``_tell`` of :class:`stretto.parallel.replica.batches.BatchSender`.
         in_any_process: returns whether any process of this agent passes True. All of them call it together.
         requested_strategy: the strategy that the script passed to ``prepare()``.
         switch_request: the current strategy, and requests to change it.
@@ -161,7 +161,7 @@ class TrainingState:
         return self.prepared[0].synchronizer if self.prepared else self._no_exchange
 
     @property
-    def parameter_server(self) -> ParameterServerSynchronizer | None:
+    def parameter_server(self) -> ServedSynchronizer | None:
         """The same synchronizer, if the strategy uses parameter servers."""
         return self.prepared[0].parameter_server if self.prepared else None
 

@@ -14,7 +14,7 @@ The strategy decides where the exchange is, and which method of :class:`Step` it
 * :mod:`stretto.training.gradients.allreduce` averages gradients during backward: ``on_gradients_averaged()``.
 * :mod:`stretto.training.gradients.delayed` starts its exchange at the end of backward: ``on_weights_exchanged()``.
 * :mod:`stretto.training.local.synchronizer` averages weights after the optimizer step: ``on_weights_exchanged()``.
-* :mod:`stretto.training.servers.synchronizer` pushes before or after the optimizer step. When all agents synchronize:
+* :mod:`stretto.training.served` pushes before or after the optimizer step. When all agents synchronize:
   ``on_servers_stopped()``.
 
 The methods of ``Synchronizer`` and ``Peers`` are those of an agent that trains alone. The four modules above override
@@ -45,7 +45,6 @@ from stretto.core.round import RoundResult
 from stretto.data import unsharded_loader_warning
 from stretto.data.shard_tracker import AnyShard
 from stretto.errors import Diverged
-from stretto.parameter_server.partition import TrainingStatus
 from stretto.training.balance import Balance
 from stretto.training.blocking import run_blocking
 from stretto.training.buckets.bucket import Bucket, Requests
@@ -62,6 +61,7 @@ from stretto.training.local.weighted_step import WeightedStep
 from stretto.training.peers import Peers
 from stretto.training.position import Position
 from stretto.training.prepared_models import PreparedModels
+from stretto.training.served import TrainingStatus
 from stretto.training.state import TrainingState
 
 T = TypeVar("T")

@@ -18,7 +18,7 @@ from typing import Any, Protocol
 
 
 class StrategyChooser(Protocol):
-    """Chooses strategies for ``strategy="auto"``: :class:`stretto.agent.switching.auto_strategy.AutoStrategy`."""
+    """Chooses strategies for ``strategy="auto"``: :class:`stretto.autotune.auto_strategy.AutoStrategy`."""
 
     @property
     def review_due(self) -> bool:

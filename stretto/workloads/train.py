@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from stretto.autotune import parse_strategy_or_auto
 from stretto.core import Strategy, derive_seed
 from stretto.core.devices import CPU
-from stretto.parameter_server import ServerOptions
+from stretto.strategies.server_options import ServerOptions
 from stretto.workloads import learning_rate
 from stretto.workloads import saved_model as saved_models
 from stretto.workloads.agent_protocol import Agent, Report, Shard

@@ -62,7 +62,7 @@ def test_a_run_with_passwords_shows_and_stores_none(tmp_path: Path, capfd: pytes
 def nobody(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     """An address of this test at which nobody listens."""
     monkeypatch.setattr("stretto.checkpoint.retries.PAUSES", ())
-    monkeypatch.setattr("stretto.data.messages.kafka_topic._TIMEOUT", 0.2)
+    monkeypatch.setattr("stretto.streams.kafka_topic._TIMEOUT", 0.2)
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         yield f"127.0.0.1:{unused.getsockname()[1]}"

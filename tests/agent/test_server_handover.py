@@ -8,11 +8,11 @@ import pytest
 import torch
 from torch import nn
 
-from stretto.agent.switching.server_handover import join_state, read_optimizer_state
 from stretto.parameter_server.optimizers import DENSE_OPTIMIZERS
+from stretto.parameter_server.training.gradients import ServerGradients
+from stretto.parameter_server.training.handover import join_state, read_optimizer_state
 from stretto.training.buckets.bucket import BucketOptions
 from stretto.training.buckets.memory import BucketMemory, private_memory
-from stretto.training.servers.gradients import ServerGradients
 
 
 @pytest.mark.parametrize("kind", DENSE_OPTIMIZERS)

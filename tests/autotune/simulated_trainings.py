@@ -20,9 +20,9 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Final
 
-from stretto.agent.switching.forecast_reviews import MIN_SECONDS_PER_REVIEW_SECOND
 from stretto.autotune import Auto, Decision, Tuner, min_steps
 from stretto.autotune.forecast import Situation, forecast
+from stretto.autotune.forecast_reviews import MIN_SECONDS_PER_REVIEW_SECOND
 from stretto.autotune.progress_model import extra_samples, lag_after, local_steps, prior_of
 from stretto.autotune.review_cost import review_seconds
 from stretto.core import ParameterInfo, Strategy

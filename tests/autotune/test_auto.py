@@ -19,8 +19,7 @@ from torch.nn import functional
 
 from stretto.agent.agent import Agent
 from stretto.agent.join import join
-from stretto.agent.switching import forecast_reviews, ladder_reviews
-from stretto.autotune import ladder, pace, tuner
+from stretto.autotune import forecast_reviews, ladder, ladder_reviews, pace, tuner
 from stretto.autotune.ladder import RUNGS
 from stretto.core.event_log import read_events
 from stretto.errors import Disagreement
@@ -44,8 +43,8 @@ def train(agent: Agent, strategy: str, steps: int = 60, place: str = "", hasty: 
     net = model()
     net, optimizer = agent.prepare(net, torch.optim.SGD(net.parameters(), lr=0.1, momentum=0.9), strategy=strategy)
     if hasty:
-        assert agent._components.auto_strategy is not None
-        agent._components.auto_strategy.reviews._review_after = 0.01
+        assert agent._state.switch_request.chooser is not None
+        agent._state.switch_request.chooser.reviews._review_after = 0.01
     shard = agent.shard(data(), BATCH, epochs=1000, seed=3)
     if place:
         agent.checkpoint(place, every=1000.0)
@@ -122,10 +121,10 @@ def learn(agent: Agent, life: int, stop: str, strategy: str) -> dict[str, Any]:
             break
         time.sleep(0.03)
     agent.synchronise()
-    assert agent._components.auto_strategy is not None
+    assert agent._state.switch_request.chooser is not None
     return {
         "digest": agent.digest(),
-        "learned": agent._components.auto_strategy.state(),
+        "learned": agent._state.switch_request.chooser.state(),
         "strategy": str(agent.strategy),
         "ledger": shard.proof(),
         "labels": list(agent.epoch.labels),
@@ -160,9 +159,9 @@ def stray(agent: Agent, strategy: str) -> str:
     """Trains, with another tuner state on agent 1; returns the error that is raised."""
     net = model()
     net, optimizer = agent.prepare(net, torch.optim.SGD(net.parameters(), lr=0.1), strategy=strategy)
-    assert agent._components.auto_strategy is not None
+    assert agent._state.switch_request.chooser is not None
     if agent.label == 1:
-        agent._components.auto_strategy.reviews._tuner._spent = 1.0
+        agent._state.switch_request.chooser.reviews._tuner._spent = 1.0
     try:
         for x, y, _ in agent.shard(data(), BATCH, epochs=1000, seed=3):
             functional.cross_entropy(net(x), y).backward()

@@ -21,8 +21,8 @@ from support.processes import agents, running
 from torch.nn import functional
 
 from stretto.agent.agent import Agent
-from stretto.agent.switching.long_waits import LongWaits
 from stretto.autotune import pace
+from stretto.autotune.long_waits import LongWaits
 
 pytestmark = pytest.mark.network
 SLOW_STEP = 6

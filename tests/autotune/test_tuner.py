@@ -17,7 +17,6 @@ import pytest
 from simulated_trainings import Training, random_trainings, simulate
 
 from stretto.agent.metrics import StepMeter
-from stretto.agent.switching.auto_strategy import AutoStrategy
 from stretto.autotune import (
     Auto,
     Decision,
@@ -29,6 +28,7 @@ from stretto.autotune import (
     parse_strategy_or_auto,
     policies,
 )
+from stretto.autotune.auto_strategy import AutoStrategy
 from stretto.autotune.budget import regret
 from stretto.autotune.candidates import Candidate
 from stretto.autotune.progress_model import Gaussian, GaussianEstimate, extra_samples, extra_samples_of_interval

@@ -25,7 +25,7 @@ FOR_OPTIONAL_PARTS = (
     "ray",
     "rich",
     "sklearn",
-    "stretto.data.messages",
+    "stretto.streams",
     "stretto.experiments",
     "stretto.lab",
     "stretto.workloads",
@@ -49,7 +49,7 @@ import stretto
 check("import stretto", {WITHOUT_PYTORCH})
 
 import torch
-from stretto.agent import connect
+from stretto.parameter_server import server_process
 from stretto.parameter_server import OptimizerSpec, ServedBucket, plan_partitions
 from stretto.parameter_server.optimizers import DENSE_OPTIMIZERS
 
@@ -71,3 +71,25 @@ check("an agent", {(*FOR_COMPILED_AND_SPLIT_MODELS, *FOR_OPTIONAL_PARTS)})  # (a
 def test_each_process_imports_only_what_it_uses() -> None:
     found = subprocess.run([sys.executable, "-c", SCRIPT], capture_output=True, text=True, check=False)
     assert (found.returncode, found.stdout, found.stderr) == (0, "", "")
+
+
+DILOCO = """
+import sys, torch, stretto
+
+agent = stretto.join()
+model = torch.nn.Linear(1, 1)
+model, optimizer = agent.prepare(model, torch.optim.SGD(model.parameters(), 0.1), strategy="diloco(2, codec=int4)")
+for (x,) in agent.shard((torch.ones(8, 1),), batch_size=2):
+    model(x).sum().backward()
+    optimizer.step()
+agent.leave()
+print(*sorted(name for name in sys.modules if name.startswith("stretto.")))
+"""
+FEATURES = ("parameter_server", "autotune", "transport.simulated", "streams", "parallel")
+
+
+@pytest.mark.slow
+def test_diloco_imports_no_feature() -> None:
+    found = subprocess.run([sys.executable, "-c", DILOCO], capture_output=True, text=True, check=True).stdout.split()
+    assert "stretto.training.local.synchronizer" in found
+    assert [name for name in found if name.removeprefix("stretto.").startswith(FEATURES)] == []

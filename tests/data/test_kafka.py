@@ -10,8 +10,8 @@ from support.kafka_broker import KafkaBroker
 from test_message_servers import number, resumed, trained
 from test_message_sources import shard
 
-from stretto.data.messages.kafka_topic import KafkaTopic
 from stretto.errors import DataError
+from stretto.streams.kafka_topic import KafkaTopic
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]
 PATIENT = {"idle_timeout": 1.5, "parse": number}
@@ -72,8 +72,8 @@ def test_brokers_that_are_gone_end_the_loop_with_an_error_and_not_as_silence(
     broker.produce(range(4))
     batches = iter(shard(f"{broker.address}/clicks?log_level=0", **PATIENT))
     assert len(next(batches)) == 4
-    monkeypatch.setattr("stretto.data.messages.kafka_topic._TIMEOUT", 2.0)  # (longer than idle_timeout)
-    monkeypatch.setattr("stretto.data.messages.reader._LONG_PATIENCE", 0.0)
+    monkeypatch.setattr("stretto.streams.kafka_topic._TIMEOUT", 2.0)  # (longer than idle_timeout)
+    monkeypatch.setattr("stretto.streams.reader._LONG_PATIENCE", 0.0)
     broker.is_cut = True
     with pytest.raises(DataError, match="cannot be read: ConnectionError"):
         next(batches)

@@ -14,9 +14,10 @@ from hypothesis import strategies as st
 from test_shard import Numbers, Stream, children
 from torch.utils.data import TensorDataset
 
-from stretto.data import LeasedShard, Ledger, Shard, ShardProgress
+from stretto.data import Ledger, Shard, ShardProgress
 from stretto.errors import DataError, Disagreement, UsageError
 from stretto.parameter_server import Lease, Leases
+from stretto.parameter_server.leased_shard import LeasedShard
 
 
 class Server:

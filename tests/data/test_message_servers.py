@@ -15,9 +15,9 @@ import pytest
 from support import stores
 from test_message_sources import shard
 
-from stretto.data.messages import MessageShard
-from stretto.data.messages.redis_stream import RedisStream
 from stretto.errors import DataError, UsageError
+from stretto.streams import MessageShard
+from stretto.streams.redis_stream import RedisStream
 
 pytestmark = pytest.mark.network
 
@@ -88,7 +88,7 @@ def produce(client: Any, numbers: range, **options: Any) -> list[bytes]:
 def test_redis_entries_that_are_trimmed_before_they_are_read_are_counted(
     server: Any, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("stretto.data.messages.redis_stream._COUNT", 50)
+    monkeypatch.setattr("stretto.streams.redis_stream._COUNT", 50)
     produce(server.client, range(-100, 500), maxlen=500)  # (what was removed before the start is no loss)
     first, seen = shard(f"{server.address}/clicks", parse=number), []
     for batch in first:
@@ -205,7 +205,7 @@ def http() -> Iterator[str]:
 def test_lines_and_events_of_an_http_server_are_continued_where_the_connection_broke(
     http: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("stretto.data.messages.http._INTERVAL", 0.05)
+    monkeypatch.setattr("stretto.streams.http._INTERVAL", 0.05)
     assert trained(shard(f"{http}/lines", parse=number, idle_timeout=2.0)) == list(range(20))
     assert trained(shard(f"{http}/events", parse=number, idle_timeout=2.0)) == list(range(10))
 
@@ -213,7 +213,7 @@ def test_lines_and_events_of_an_http_server_are_continued_where_the_connection_b
 def test_a_line_that_a_server_is_still_writing_is_read_when_it_is_complete(
     http: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("stretto.data.messages.http._INTERVAL", 0.05)
+    monkeypatch.setattr("stretto.streams.http._INTERVAL", 0.05)
     monkeypatch.setattr(_Lines, "log", b"1\n2\n34")
     batches = iter(shard(f"{http}/log", 1, parse=number, idle_timeout=None))
     assert [int(next(batches)) for _ in range(2)] == [1, 2]
@@ -225,7 +225,7 @@ def test_a_line_that_a_server_is_still_writing_is_read_when_it_is_complete(
 
 
 def test_a_user_and_a_password_in_an_http_address_are_sent(http: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("stretto.data.messages.http._INTERVAL", 0.05)
+    monkeypatch.setattr("stretto.streams.http._INTERVAL", 0.05)
     monkeypatch.setattr(_Lines, "log", b"1\n2\n")
     assert trained(shard(f"{http.replace('//', '//me:x%40y@')}/private", parse=number, idle_timeout=2.0)) == [1, 2]
 
@@ -242,7 +242,7 @@ def test_a_server_that_sends_the_whole_file_again_repeats_no_message(
 
 def test_a_redis_server_that_is_gone_without_a_word_is_no_quiet_one(monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("redis", reason="the Redis client is not installed")
-    monkeypatch.setattr("stretto.data.messages.redis_stream._TIMEOUT", 0.2)
+    monkeypatch.setattr("stretto.streams.redis_stream._TIMEOUT", 0.2)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         source = f"redis://127.0.0.1:{silent.getsockname()[1]}/clicks"
         with pytest.raises(DataError, match="cannot be read: ConnectionError: Timeout"):

@@ -18,11 +18,11 @@ import pytest
 import torch
 
 from stretto.data import describe_loader
-from stretto.data.messages import MessageCounts, MessageShard, MessageStream, files, reader
-from stretto.data.messages.files import FileLines
-from stretto.data.messages.findings import common_shape, shape_of
-from stretto.data.messages.shard import NoGroup
 from stretto.errors import DataError, UsageError
+from stretto.streams import MessageCounts, MessageShard, MessageStream, files, reader
+from stretto.streams.files import FileLines
+from stretto.streams.findings import common_shape, shape_of
+from stretto.streams.shard import NoGroup
 
 
 class Numbers:
@@ -288,7 +288,7 @@ def test_a_checkpoint_is_requested_once_when_no_message_has_arrived_for_a_moment
                     yield None
                 yield found
 
-    monkeypatch.setattr("stretto.data.messages.intake._QUIET", 0.0)
+    monkeypatch.setattr("stretto.streams.intake._QUIET", 0.0)
     loader = describe_loader(MessageStream(Pausing(6), parse=tensor, max_wait=0.0), 4, shuffle=None)
     for _ in MessageShard(loader, group=Saving()):
         events.append("batch")
@@ -303,7 +303,7 @@ def test_the_others_hear_from_an_agent_that_waits_for_messages(monkeypatch: pyte
                 time.sleep(0.001)
             yield from super().__iter__()
 
-    monkeypatch.setattr("stretto.data.messages.intake._PULSE", 0.0)
+    monkeypatch.setattr("stretto.streams.intake._PULSE", 0.0)
     together = Together()
     assert flat(shard(Slow(4), share=together.first)) == [0, 1, 2, 3]
 
@@ -320,7 +320,7 @@ def test_the_others_hear_from_an_agent_that_waits_for_a_full_batch(monkeypatch: 
                 heard.append(len(together.sent) >= 3)
                 yield found
 
-    monkeypatch.setattr("stretto.data.messages.intake._PULSE", 0.0)
+    monkeypatch.setattr("stretto.streams.intake._PULSE", 0.0)
     together = Together()
     assert flat(shard(Pausing(4), share=together.first)) == [0, 1, 2, 3]
     assert heard[-1]
@@ -338,7 +338,7 @@ def test_a_stream_whose_slow_first_answer_comes_right_after_a_look_has_not_ended
         return looks[-1] if len(looks) > 1 else 0
 
     clock = SimpleNamespace(monotonic=lambda: time.monotonic() - (0.0 if looks else 1000.0))
-    monkeypatch.setattr("stretto.data.messages.intake.time", clock)  # (the stream began long before the first look)
+    monkeypatch.setattr("stretto.streams.intake.time", clock)  # (the stream began long before the first look)
     monkeypatch.setattr(reader.MessageReader, "wait", look)
     assert flat(shard(Numbers(4), idle_timeout=100.0)) == [0, 1, 2, 3]
 
@@ -357,7 +357,7 @@ def test_a_stream_whose_source_opens_slowly_has_not_ended(monkeypatch: pytest.Mo
         looks.append(wait(own, count, until))
         return looks[-1]
 
-    monkeypatch.setattr("stretto.data.messages.intake._CONNECTING", 0.0)
+    monkeypatch.setattr("stretto.streams.intake._CONNECTING", 0.0)
     monkeypatch.setattr(reader.MessageReader, "wait", look)
     assert flat(shard(Slow(4), idle_timeout=0.1)) == [0, 1, 2, 3]
 

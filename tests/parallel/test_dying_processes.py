@@ -14,8 +14,8 @@ from support.split_agents import run_split, whole
 from torch import nn
 
 from stretto.agent.agent import Agent
-from stretto.agent.replica_rounds import WholeRounds
 from stretto.errors import TurnedAway
+from stretto.parallel.replica.rounds import WholeRounds
 
 SAMPLES, EPOCHS = 48, 3
 

@@ -18,10 +18,10 @@ from stretto.parameter_server import Partition, ServerOptions, plan_partitions
 from stretto.parameter_server.client import Client
 from stretto.parameter_server.messages import PUSH, Request
 from stretto.parameter_server.push_codec import PushCodec
+from stretto.parameter_server.training.gradients import ServerGradients
 from stretto.simulation.traffic import bytes_per_step
 from stretto.training.buckets.bucket import BucketOptions
 from stretto.training.buckets.parameters import push_intervals
-from stretto.training.servers.gradients import ServerGradients
 
 
 def allocate(nbytes: int) -> Tensor:

@@ -9,17 +9,17 @@ from typing import Any
 import pytest
 import torch
 
-from stretto.communicator.session.server_traffic import ServerTraffic
 from stretto.core import FIRST_SERVER, Strategy
 from stretto.core.registry import parse
 from stretto.errors import RunLost
 from stretto.parameter_server.client import Client
 from stretto.parameter_server.consistency import PartitionStore
 from stretto.parameter_server.leases import Lease
-from stretto.parameter_server.options import ServerOptions
+from stretto.parameter_server.session.server_traffic import ServerTraffic
 from stretto.simulation import InvariantError, SimulatedCluster, run_one
 from stretto.simulation.faults import Fault
 from stretto.simulation.server_history import History, State
+from stretto.strategies.server_options import ServerOptions
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from stretto.errors import UsageError
 from stretto.parameter_server import Rows
-from stretto.training.servers.sparse_embeddings import RowBuffer, rows_of, sparse_parameters
+from stretto.parameter_server.sparse_embeddings import RowBuffer, rows_of, sparse_parameters
 from stretto.workloads.models import MatrixFactorization
 
 

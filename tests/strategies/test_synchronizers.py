@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from stretto.parameter_server.training.synchronizer import ParameterServerSynchronizer
 from stretto.training.gradients.delayed import DelayedGradientSynchronizer
 from stretto.training.local.synchronizer import LocalTrainingSynchronizer
-from stretto.training.servers.synchronizer import ParameterServerSynchronizer
 
 
 def test_the_names_of_synchronizers_in_checkpoints_never_change() -> None:

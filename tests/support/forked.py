@@ -21,9 +21,9 @@ from contextlib import suppress
 from types import SimpleNamespace
 from typing import IO, Any, Final, NoReturn
 
-from stretto.agent import replica_processes
 from stretto.communicator.fork import fork
 from stretto.launch import process_groups
+from stretto.parallel.replica import processes as replica_processes
 
 PR_SET_NAME: Final = 15
 SERVER: Final = "a server"

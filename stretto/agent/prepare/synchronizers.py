@@ -9,9 +9,9 @@ from typing import Any, Final
 from torch import nn
 
 from stretto.agent.prepare.optimizer_hooks import register_hooks
-from stretto.agent.prepare.server_connection import create_server_synchronizer, start_serving
 from stretto.agent.prepare.unexchanged_parameters import choose_hook
 from stretto.agent.prepare.validation import uses_native_allreduce
+from stretto.agent.servers import load_servers
 from stretto.codecs import Identity
 from stretto.collectives import AllReduce
 from stretto.collectives.allreduce import keeps_mean_encoded
@@ -21,9 +21,9 @@ from stretto.core.allocator import release_freed_memory
 from stretto.core.devices import CPU
 from stretto.core.round import BucketLayout
 from stretto.errors import UsageError
-from stretto.parameter_server import ServerOptions
 from stretto.strategies import allreduce
-from stretto.strategies.traits import averages_in_backward
+from stretto.strategies.server_options import ServerOptions
+from stretto.strategies.traits import averages_in_backward, uses_servers
 from stretto.training.buckets.bucket import (
     MIN_ROUND_BYTES,
     BucketOptions,
@@ -120,8 +120,8 @@ class Synchronizers:
 
     def _needs_no_exchange(self, strategy: Strategy) -> bool:
         """Whether this agent trains alone, and the strategy would only average its gradients."""
-        uses_servers = isinstance(strategy.exchange, ServerOptions) and strategy.signal == "gradient"
-        return self._peers.is_alone and (averages_in_backward(strategy) or uses_servers)
+        pushes_gradients = uses_servers(strategy) and strategy.signal == "gradient"
+        return self._peers.is_alone and (averages_in_backward(strategy) or pushes_gradients)
 
     def start(self, prepared: PreparedModels, strategy: Strategy, *, joining: bool) -> None:
         """Start to exchange ``prepared`` with this strategy.
@@ -174,10 +174,8 @@ class Synchronizers:
             communicator.has_peer_exchanges = strategy.beside is not None or server is not None
             communicator.peers_in_step = server is None or server.staleness == 0
             if server is not None:
-                prepared.synchronizer = synchronizer = create_server_synchronizer(
-                    prepared, options, self._bucket_bytes, communicator, exchanges, step, joining=joining
-                )
-                start_serving(prepared, synchronizer, communicator, step)
+                servers = load_servers()
+                servers.start(prepared, options, self._bucket_bytes, communicator, exchanges, step, joining=joining)
                 return
         with unfrozen(prepared.models.exchanged.values()):
             prepared.synchronizer = self._create(prepared, options, exchanges, joining=joining)

@@ -11,6 +11,7 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
+from stretto.agent.servers import load_servers
 from stretto.checkpoint.state_dict import Stateful, is_dtensor
 from stretto.codecs import Identity
 from stretto.codecs import PerLayer as PerLayerCodec
@@ -19,15 +20,13 @@ from stretto.collectives.topologies import Auto, Native
 from stretto.core import Strategy
 from stretto.core.logging import logger
 from stretto.core.torch_internals import has_step_hooks
-from stretto.data import LeasedShard, Shard
+from stretto.data.shard_tracker import AnyShard
 from stretto.errors import UsageError
-from stretto.parameter_server import ServerOptions
-from stretto.parameter_server.optimizers import OptimizerSpec
 from stretto.strategies.schedules import PerLayer as PerLayerSchedule
+from stretto.strategies.traits import uses_servers
 from stretto.training.buckets.parameters import parameter_infos
 from stretto.training.closures import check_closures
 from stretto.training.prepared_models import PreparedModels
-from stretto.training.servers.sparse_embeddings import sparse_parameters
 
 _DTYPES = (torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.complex64, torch.complex128)
 
@@ -142,34 +141,15 @@ def check_parameter_patterns(strategy: Strategy, models: Sequence[nn.Module]) ->
             part.check(parameter_infos(models).values())
 
 
-def check_devices(strategy: Strategy, models: Sequence[nn.Module]) -> None:
-    """Check that embeddings with sparse gradients are in CPU memory if the strategy uses parameter servers.
-
-    Raises:
-        UsageError: one is on another device.
-    """
-    for table in sparse_parameters(models) if isinstance(strategy.exchange, ServerOptions) else ():
-        if not table.is_cpu:
-            raise UsageError(
-                f"{strategy}: an embedding with sparse=True is on {table.device}, and servers write its rows in CPU "
-                "memory: leave that layer on the CPU and move its output, or use sparse=False"
-            )
+def check_models(strategy: Strategy, models: Sequence[nn.Module], link: str, size: int) -> None:
+    """Raise UsageError if the strategy cannot train these models with this link and this number of agents."""
+    check_native_allreduce(strategy, link, size)
+    check_parameter_patterns(strategy, models)
+    if uses_servers(strategy):
+        load_servers().check_models(strategy, models)
 
 
-def check_sparse_embeddings(strategy: Strategy, models: Sequence[nn.Module]) -> None:
-    """Check that there are sparse embeddings if the strategy fetches their rows.
-
-    Raises:
-        UsageError: there are none.
-    """
-    exchange = strategy.exchange
-    if isinstance(exchange, ServerOptions) and exchange.lazy and not sparse_parameters(models):
-        raise UsageError(
-            f"{strategy}: no embedding here has sparse=True, so there are no rows to fetch: leave out lazy"
-        )
-
-
-def check_switch(strategy: Strategy, prepared: PreparedModels, shards: Sequence[Shard | LeasedShard]) -> None:
+def check_switch(strategy: Strategy, prepared: PreparedModels, shards: Sequence[AnyShard]) -> None:
     """Check that the agents can change to this strategy now.
 
     Args:
@@ -178,28 +158,9 @@ def check_switch(strategy: Strategy, prepared: PreparedModels, shards: Sequence[
     Raises:
         UsageError: they cannot.
     """
-    uses_servers = isinstance(strategy.exchange, ServerOptions)
     check_closures(strategy, prepared.optimizers)
-    if uses_servers and strategy.signal == "gradient" and len(prepared.optimizers) != 1:
-        raise UsageError(
-            f"{strategy}: parameter servers can use one optimizer, and prepare() was given {len(prepared.optimizers)}"
-        )
-    if uses_servers and strategy.signal == "gradient":
-        OptimizerSpec.from_optimizer(prepared.optimizers[0])
-    if not uses_servers and sparse_parameters(prepared.models):
-        raise UsageError(
-            f"{strategy}: this model has sparse gradients, which only parameter servers support: use sparse=False"
-        )
-    if (uses_servers or prepared.parameter_server is not None) and not shards:
-        raise UsageError(
-            f"{strategy}: parameter servers can be used only if the data comes from agent.shard(): call it before "
-            "you change the strategy"
-        )
-    for shard in shards if uses_servers else ():
-        if shard.ledger.samples is None:
-            raise UsageError(
-                f"{strategy}: parameter servers cannot be used with an iterable dataset: use a map-style dataset"
-            )
+    if uses_servers(strategy) or uses_servers(prepared.strategy):
+        load_servers().check_switch(strategy, prepared, shards)
 
 
 def _walk(value: Any) -> Iterator[Any]:

@@ -17,9 +17,9 @@ from torch.optim import Optimizer
 from stretto.checkpoint.state_dict import Stateful
 from stretto.core import random_state
 from stretto.core.torch_internals import tree_leaves
-from stretto.data import LeasedShard, Shard
 from stretto.data.base import parse_shard_state
 from stretto.data.column_dataset import as_column_dataset
+from stretto.data.shard_tracker import AnyShard
 from stretto.errors import DataError
 from stretto.training.buckets.parameters import parameter_infos
 
@@ -57,7 +57,7 @@ def get_optimizer_settings(stateful: Sequence[Stateful]) -> list[dict[str, Any]]
     ]
 
 
-def summarize_first_samples(shards: Sequence[Shard | LeasedShard]) -> list[list[float]]:
+def summarize_first_samples(shards: Sequence[AnyShard]) -> list[list[float]]:
     """Return mean and standard deviation of the tensors in the first sample of each dataset.
 
     They distinguish most datasets of the same length. The list is empty for iterable datasets, for those that worker
@@ -73,7 +73,7 @@ def summarize_first_samples(shards: Sequence[Shard | LeasedShard]) -> list[list[
         random_state.restore(before)
 
 
-def _summarize_first_sample(shard: Shard | LeasedShard) -> list[float]:
+def _summarize_first_sample(shard: AnyShard) -> list[float]:
     if shard.workers or shard.ledger.samples is None:
         return []
     try:
@@ -87,7 +87,7 @@ def _summarize_first_sample(shard: Shard | LeasedShard) -> list[float]:
         return []
 
 
-def first_samples_match(own_states: Sequence[Mapping[str, Any]], shards: Sequence[Shard | LeasedShard]) -> bool:
+def first_samples_match(own_states: Sequence[Mapping[str, Any]], shards: Sequence[AnyShard]) -> bool:
     """Whether the first samples are those of the checkpoint, as far as that is known."""
     before = own_states[0].get("looks", []) if own_states else []
     pairs = [
@@ -107,7 +107,7 @@ def check_compatible(
     parts: list[dict[str, Any]],
     models: Sequence[nn.Module],
     stateful: Sequence[Stateful],
-    shards: Sequence[Shard | LeasedShard],
+    shards: Sequence[AnyShard],
 ) -> None:
     """Check that a saved state can be loaded into the objects of this script.
 
@@ -189,7 +189,7 @@ def _check_names(groups: Sequence[Sequence[str]], part: Mapping[str, Any]) -> No
             )
 
 
-def _check_data(states: Sequence[Any], shards: Sequence[Shard | LeasedShard]) -> None:
+def _check_data(states: Sequence[Any], shards: Sequence[AnyShard]) -> None:
     """Check that the datasets are the same."""
     for state, shard in zip(states, shards, strict=False):
         saved_ledger, current_ledger = parse_shard_state(state).ledger, shard.ledger

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from stretto.agent.saving.compatibility import (
     changed_settings,
@@ -13,6 +13,7 @@ from stretto.agent.saving.compatibility import (
 )
 from stretto.agent.saving.former_defaults import restore_defaults
 from stretto.agent.saving.resized_runs import FormerAgent, FormerAgents
+from stretto.agent.split_models import UndividedLayers, load_split_models
 from stretto.agent.switching.switcher import StrategySwitcher
 from stretto.checkpoint import CheckpointName
 from stretto.checkpoint.saver import Saver
@@ -25,9 +26,6 @@ from stretto.training.local.synchronizer import LocalTrainingSynchronizer
 from stretto.training.peers import Peers
 from stretto.training.position import Position
 from stretto.training.state import TrainingState
-
-if TYPE_CHECKING:
-    from stretto.parallel.earlier_runs import UndividedLayers
 
 
 class CheckpointLoader:
@@ -123,9 +121,7 @@ class CheckpointLoader:
             return *saver.load(*place, wanted), None
         except DataError:
             if state.is_split:
-                from stretto.parallel.earlier_runs import UndividedLayers  # noqa: PLC0415  (few models are split)
-
-                undivided = UndividedLayers(state.models)
+                undivided = load_split_models().undivided_layers(state.models)
                 with suppress(DataError):
                     shared, own_states = saver.load(*place, undivided.with_former_shapes(wanted))
                     undivided.drop_names(shared)

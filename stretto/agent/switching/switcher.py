@@ -14,7 +14,6 @@ When the strategy changes, all agents have just synchronized fully, and have agr
 
 from __future__ import annotations
 
-import hashlib
 import time
 from collections.abc import Sequence
 from typing import Any, Final
@@ -24,15 +23,14 @@ from torch import Tensor
 
 from stretto.agent.loaders import Loaders
 from stretto.agent.prepare.synchronizers import Synchronizers
-from stretto.agent.switching import server_handover
+from stretto.agent.servers import load_servers
 from stretto.agent.switching.state_averaging import average_optimizer_state
-from stretto.checkpoint import as_bytes, packing
-from stretto.checkpoint.state_dict import local_state_dict
+from stretto.checkpoint import as_bytes
 from stretto.codecs import Identity
 from stretto.core import Strategy
 from stretto.core.event_log import EventLog
 from stretto.core.registry import parse
-from stretto.parameter_server import ServerOptions
+from stretto.strategies.server_options import ServerOptions
 from stretto.training.blocking import run_blocking
 from stretto.training.buckets.bucket import exchanged_parameters
 from stretto.training.buckets.residuals import residuals_for, residuals_of
@@ -81,7 +79,8 @@ class StrategySwitcher:
         self._state.requested_strategy = self._state.requested_strategy or requested
         if not self._state.switch_request.strategy:
             self._set_strategy(strategy)
-            self._move_state_to_servers()
+            if self._state.parameter_server is not None:
+                load_servers().send_earlier_state(self._state.only_prepared, self._peers)
 
     def request(self, strategy: str) -> None:
         """Ask all agents to change to this strategy at the next full synchronization."""
@@ -162,32 +161,9 @@ class StrategySwitcher:
         Args:
             partitions: the states of parameter servers in the checkpoint, as far as this agent has loaded them.
         """
-        state, parameter_server = self._state, self._state.parameter_server
-        own_partitions = [part for part in partitions if part]
-        if self._peers.is_alone and own_partitions:
-            slots = {number: partition for part in own_partitions for number, partition in part["slots"].items()}
-            server_handover.load_locally(state.only_prepared.strategy, state.only_prepared, slots, state)
-        elif parameter_server is not None and not parameter_server.trains_locally:
-            prepared = state.only_prepared
-            if any(optimizer.state for optimizer in prepared.optimizers):
-                server_handover.send_to_servers(
-                    parameter_server, prepared.strategy, prepared, Handover(), {}, self._peers
-                )
-
-    def _move_state_to_servers(self) -> None:
-        """Send the states of optimizers that have already made steps before ``prepare()`` to the parameter servers.
-
-        Raises:
-            Disagreement: these states differ between agents.
-        """
-        parameter_server = self._state.parameter_server
-        if parameter_server is None or parameter_server.joining or parameter_server.trains_locally:
-            return
-        states = [packing.pack_new(local_state_dict(o)) for o in self._state.only_prepared.optimizers if o.state]
-        checksums = [hashlib.blake2b(x.numpy().data, digest_size=16).hexdigest() for x in states]
-        self._peers.check_equal("the state of the optimizers given to prepare()", "\n".join(checksums) or "nothing")
-        if states:
-            self.after_resume(())
+        loaded = [part for part in partitions if part]
+        if (self._peers.is_alone and loaded) or self._state.parameter_server is not None:
+            load_servers().after_resume(self._state, loaded, self._peers)
 
     def _compare_trained_parameters(self) -> bool:
         """Check that all agents train the same parameters. Return whether these are others than are exchanged.
@@ -236,7 +212,7 @@ class StrategySwitcher:
         if asynchronous:  # agents have made different numbers of steps
             average_optimizer_state(prepared.others, peers)
         if state.parameter_server is not None:
-            handover, residuals = server_handover.fetch_from_servers(state.parameter_server, before, prepared, peers)
+            handover, residuals = load_servers().fetch_state(prepared, peers)
             self._step.skipped_batches.forget_current_batch()  # (batches of other agents are not skipped ones)
         else:
             residuals = self._get_residuals(before, prepared)
@@ -258,7 +234,7 @@ class StrategySwitcher:
         self._start(prepared, after)
         run_blocking(state.synchronizer.take_over(handover))
         if state.parameter_server is not None:
-            server_handover.send_to_servers(state.parameter_server, after, prepared, handover, pseudo_gradients, peers)
+            load_servers().send_state(prepared, handover, pseudo_gradients, peers)
         elif pseudo_gradients:
             peers.load_codec_state(residuals_for(pseudo_gradients, prepared.buckets, str(after)), 1.0)
         seconds = time.perf_counter() - start_time

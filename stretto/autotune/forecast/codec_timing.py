@@ -12,7 +12,7 @@ from torch import Tensor
 
 from stretto.codecs import Identity
 from stretto.core import Codec, Strategy, TensorInfo
-from stretto.parameter_server.options import ServerOptions
+from stretto.strategies.server_options import ServerOptions
 
 _SIDE: Final = 512
 _REPETITIONS: Final = 5

@@ -19,9 +19,9 @@ from stretto.codecs import Feedback, Identity
 from stretto.core import Codec, CodecState, Groups, ParameterInfo, Payload, Strategy, TensorInfo
 from stretto.parameter_server.messages import Rows, Update
 from stretto.parameter_server.optimizers import OptimizerSpec, ServerOptimizer
-from stretto.parameter_server.options import ServerOptions
 from stretto.parameter_server.partition import PartitionState
 from stretto.parameter_server.partitioning import Partition
+from stretto.strategies.server_options import ServerOptions
 from stretto.training.buckets.bucket import BucketOptions
 from stretto.transport.simulated.fake_tensor import ByteCounter, fake_tensor
 

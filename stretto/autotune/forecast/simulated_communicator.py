@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Sequence
+from functools import partial
 from typing import Any, Final
 
 import torch
@@ -22,6 +23,7 @@ from stretto.core.round import RoundResult
 from stretto.errors import StrettoError
 from stretto.membership import View
 from stretto.parameter_server.model import Factories
+from stretto.parameter_server.session.server_traffic import ServerTraffic
 from stretto.training.buckets.bucket import NO_REQUESTS, Requests
 from stretto.training.interface import BucketExchange
 from stretto.transport.event_loop import Future
@@ -124,7 +126,7 @@ class SimulatedCommunicator:
         self.rank, self.size = link.rank, link.size
         self.network = link.network if len(set(link.hosts)) > 1 else None
         self.batches_drawn: int | None = 0
-        self.session = Session(view.members[link.rank].uid, self, self, makers)
+        self.session = Session(view.members[link.rank].uid, self, self, partial(ServerTraffic, factories=makers))
         self.session.enter_view(view)
         self._last_number = self._rounds = 0
         self._answers_by_number: dict[int, Future] = {}

@@ -25,9 +25,9 @@ from stretto.collectives.topologies.base import Trees, piece_size
 from stretto.core import Network, Strategy
 from stretto.membership import Participant, View
 from stretto.parameter_server.model import Factories
-from stretto.parameter_server.options import ServerOptions
 from stretto.parameter_server.partition import PartitionState
 from stretto.strategies.schedules import Every, repeating_period, steps_until_first_exchange
+from stretto.strategies.server_options import ServerOptions
 from stretto.training.buckets.bucket import plan_buckets
 from stretto.transport.simulated import SimNetwork, SimulatedLink, Simulator
 from stretto.transport.simulated.fake_tensor import ByteCounter

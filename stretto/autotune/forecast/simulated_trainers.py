@@ -22,11 +22,15 @@ from stretto.autotune.forecast.simulated_communicator import SimulatedCommunicat
 from stretto.core import Strategy
 from stretto.core.round import BucketLayout
 from stretto.data import Ledger
-from stretto.parameter_server.options import ServerOptions
 from stretto.parameter_server.placement import ModelSpec
 from stretto.parameter_server.samples import DataOptions
+from stretto.parameter_server.training.gradients import ServerGradients
+from stretto.parameter_server.training.pseudo_gradients import ServerPseudoGradients
+from stretto.parameter_server.training.requests import MESSAGE_BYTES
+from stretto.parameter_server.training.synchronizer import ParameterServerSynchronizer
 from stretto.strategies import allreduce
 from stretto.strategies.schedules import PerLayer
+from stretto.strategies.server_options import ServerOptions
 from stretto.training.buckets.bucket import (
     MIN_ROUND_BYTES,
     Bucket,
@@ -40,10 +44,6 @@ from stretto.training.gradients.delayed import DelayedGradientSynchronizer
 from stretto.training.interface import status_tensors
 from stretto.training.local.pseudo_gradients import PseudoGradients
 from stretto.training.local.synchronizer import LocalTrainingSynchronizer
-from stretto.training.servers.gradients import ServerGradients
-from stretto.training.servers.pseudo_gradients import ServerPseudoGradients
-from stretto.training.servers.requests import MESSAGE_BYTES
-from stretto.training.servers.synchronizer import ParameterServerSynchronizer
 from stretto.transport.simulated import SimulatedLink
 from stretto.transport.simulated.fake_tensor import ByteCounter
 
@@ -209,7 +209,7 @@ class ParameterServerTrainer(Trainer):
         self._communicator.session.configure_group(0, allreduce(), [BucketLayout(0)])
         spec = ModelSpec(str(self._strategy), pushed.served_buckets, pushed.optimizer_spec)
         values = [bucket.values for bucket in pushed.buckets]
-        self._communicator.session.start_serving(spec, pushed.layouts(model.named), values)
+        self._communicator.session.start_serving(msgspec.msgpack.encode(spec), pushed.layouts(model.named), values)
         await self._synchronizer.start()
         data_options = DataOptions(Ledger.initial(1 << 40, 0, shuffle=False), 1, 1)
         await self._synchronizer.start_epoch(msgspec.json.encode(data_options), 1)

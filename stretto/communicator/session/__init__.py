@@ -3,7 +3,6 @@
 from stretto.communicator.session.interfaces import MembershipHandler, SessionContext, TrainerCallbacks
 from stretto.communicator.session.missed_calls import TrainerPosition
 from stretto.communicator.session.rounds import ExchangeRequest, TrainerProgress
-from stretto.communicator.session.server_session import ServerSession
 from stretto.communicator.session.session import Session
 from stretto.communicator.session.step_comparison import FROZEN, StepReport
 from stretto.communicator.session.views import world_of
@@ -12,7 +11,6 @@ __all__ = [
     "FROZEN",
     "ExchangeRequest",
     "MembershipHandler",
-    "ServerSession",
     "Session",
     "SessionContext",
     "StepReport",

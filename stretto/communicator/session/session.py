@@ -39,18 +39,17 @@ from stretto.communicator.session.missed_calls import MissedCalls, TrainerPositi
 from stretto.communicator.session.peer_averaging import PeerAverager
 from stretto.communicator.session.round_exchanges import RoundExchanges
 from stretto.communicator.session.rounds import ExchangeRequest, Result, Round, write_result
-from stretto.communicator.session.server_traffic import ServerTraffic
+from stretto.communicator.session.servers import CreateTraffic, NoTraffic, ServedTraffic
 from stretto.communicator.session.shutdown import Shutdown
 from stretto.communicator.session.state_transfer import StateTransfer
 from stretto.communicator.session.step_comparison import StepComparison
 from stretto.communicator.session.views import BatchHolders
 from stretto.core import Network, Payload, Strategy
+from stretto.core.features import load_feature
 from stretto.core.round import BucketLayout, RoundResult
 from stretto.errors import DataError, StrettoError
 from stretto.membership.interrupted_round import resolve
 from stretto.membership.messages import Report, View
-from stretto.parameter_server.model import DEFAULT_FACTORIES, Factories
-from stretto.parameter_server.placement import ModelSpec
 
 
 class Session:
@@ -60,16 +59,17 @@ class Session:
         uid: the agent's uid.
         context: connects the session to its process.
         trainer: receives results, and requests for the training state.
-        factories: make the parts of a parameter server; the simulation uses its own.
+        create_traffic: replaces the traffic with parameter servers; simulations pass their own.
     """
 
     def __init__(
-        self, uid: int, context: SessionContext, trainer: TrainerCallbacks, factories: Factories = DEFAULT_FACTORIES
+        self, uid: int, context: SessionContext, trainer: TrainerCallbacks, create_traffic: CreateTraffic | None = None
     ) -> None:
         self._uid, self._context, self._trainer = uid, context, trainer
         self._exchange_runner = ExchangeRunner(context)
         self._peer_averager = PeerAverager(context, trainer, self._exchange_runner.meter, self.fail)
-        self._server_traffic = ServerTraffic(uid, context, trainer, self._exchange_runner.meter, self.fail, factories)
+        self._create_traffic = create_traffic
+        self._server_traffic: NoTraffic | ServedTraffic = NoTraffic()
         self._error: StrettoError | None = None
         self._view: View | None = None
         self._rank = 0
@@ -180,14 +180,20 @@ class Session:
         self._peer_averager.configure_group(group, strategy, layouts)
 
     def start_serving(
-        self, spec: ModelSpec, layouts: Sequence[BucketLayout], values: Sequence[Tensor], start_round: int = 0
+        self, spec: bytes, layouts: Sequence[BucketLayout], values: Sequence[Tensor], start_round: int = 0
     ) -> None:
-        """Let parameter servers hold the parameters; see :meth:`ServerTraffic.start_serving`."""
-        self._server_traffic.start_serving(spec, layouts, values, start_round)
+        """Let parameter servers hold the parameters."""
+        if isinstance(before := self._server_traffic, NoTraffic):
+            create: CreateTraffic = self._create_traffic or load_feature("server traffic")
+            self._server_traffic = create(
+                self._uid, self._context, self._trainer, self._exchange_runner.meter, self.fail
+            )
+            before.tell_worlds(self._server_traffic)
+        self._served.start_serving(spec, layouts, values, start_round)
 
     def stop_serving(self) -> None:
         """Let parameter servers forget the parameters."""
-        self._server_traffic.stop_serving()
+        self._served.stop_serving()
 
     def push(
         self,
@@ -197,18 +203,23 @@ class Session:
         hyper: tuple[float, ...],
         parts: Sequence[Payload],
     ) -> None:
-        """Push gradients to parameter servers; see :meth:`ServerTraffic.push`."""
+        """Push gradients to parameter servers."""
         if self._error is not None:
             self._trainer.failed(number, self._error)
         else:
-            self._server_traffic.push(number, weights, lease, hyper, parts)
+            self._served.push(number, weights, lease, hyper, parts)
 
     def ask_servers(self, number: int, operation: str, tensor: Tensor, clock: int = 0) -> None:
-        """Send another request to parameter servers; see :meth:`ServerTraffic.ask_servers`."""
+        """Send another request to parameter servers."""
         if self._error is not None:
             self._trainer.failed(number, self._error)
         else:
-            self._server_traffic.ask_servers(number, operation, tensor, clock)
+            self._served.ask_servers(number, operation, tensor, clock)
+
+    @property
+    def _served(self) -> ServedTraffic:
+        assert not isinstance(self._server_traffic, NoTraffic)
+        return self._server_traffic
 
     def start_transfer(self, number: int, plan: TransferPlan, memory: Tensor) -> None:
         """Send and receive own states for a checkpoint; see :class:`CheckpointTransfer`."""
@@ -221,8 +232,7 @@ class Session:
         self._checkpoint_transfer.hurry()
 
     def _is_exchanging(self) -> bool:
-        client = self._server_traffic.client
-        return self._round is not None or (client is not None and client.is_waiting)
+        return self._round is not None or self._server_traffic.is_waiting
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of codecs, peer averaging and parameter servers, as plain values.

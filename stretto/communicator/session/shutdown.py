@@ -5,7 +5,7 @@ agent dies now, and partitions of the model. So all agents that leave tell each 
 have done so, nobody needs anything.
 
 If some agents continue for a while, they have all results of the last round, and the partitions are handed over to them
-(:meth:`stretto.communicator.session.server_traffic.ServerTraffic.hand_over`). If a world has ended and no other
+(:meth:`stretto.communicator.session.servers.Traffic.hand_over`). If a world has ended and no other
 follows, too few members are left to agree on one, and there is nobody to wait for.
 """
 
@@ -17,7 +17,7 @@ from typing import Any, Final
 from stretto.collectives import check_equal
 from stretto.communicator.session.interfaces import SessionContext
 from stretto.communicator.session.rounds import Cancel, shutdown_number
-from stretto.communicator.session.server_traffic import ServerTraffic
+from stretto.communicator.session.servers import Traffic
 from stretto.core import Link
 
 PATIENCE: Final = 1.0
@@ -29,7 +29,7 @@ NO_VIEW_PATIENCE: Final = 10.0
 class Shutdown:
     """Calls ``on_done()`` once, when this agent may go."""
 
-    def __init__(self, context: SessionContext, server_traffic: ServerTraffic, on_done: Callable[[], object]) -> None:
+    def __init__(self, context: SessionContext, server_traffic: Traffic, on_done: Callable[[], object]) -> None:
         self._context, self._server_traffic, self._on_done = context, server_traffic, on_done
         self._running: list[Cancel] = []
         self._finished = False

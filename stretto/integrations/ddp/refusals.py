@@ -24,7 +24,7 @@ from stretto.core.logging import logger
 from stretto.errors import UsageError
 from stretto.integrations.ddp.own_collectives import OwnCollectives
 from stretto.launch.torchrun import NPROC_PER_AGENT, STRATEGY
-from stretto.parameter_server import ServerOptions
+from stretto.strategies.server_options import ServerOptions
 from stretto.training.local.half_precision import HALF_PRECISION
 
 WAY_OUT: Final = "Or let each machine run the script by itself, and link them: stretto join -- COMMAND"

@@ -24,7 +24,6 @@ from stretto.autotune import parse_strategy_or_auto
 from stretto.core import Strategy
 from stretto.core.frameworks import check_framework
 from stretto.errors import Disagreement, UsageError
-from stretto.parameter_server import ServerOptions
 from stretto.rl.sb3.algorithm import TeamAlgorithm, join_team
 from stretto.rl.sb3.early_end import EarlyEnd
 from stretto.rl.sb3.experience import Experience
@@ -32,6 +31,7 @@ from stretto.rl.sb3.logs import FirstAgentLogs, separate_logs
 from stretto.rl.sb3.normalizer import NormalizerStatistics
 from stretto.rl.sb3.progress import SPACES, LearningProgress
 from stretto.rl.sb3.team import Team
+from stretto.strategies.server_options import ServerOptions
 from stretto.strategies.traits import averages_in_backward, feeds_back_gradients
 
 __all__ = ["prepare"]

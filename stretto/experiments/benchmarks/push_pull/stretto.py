@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from stretto.agent.connect import connect
-from stretto.communicator import Communicator, run_server
+from stretto.communicator import Communicator
 from stretto.communicator.fork import fork
 from stretto.core import ParameterInfo
 from stretto.core.linux import end_with_parent
@@ -24,6 +24,7 @@ from stretto.launch.environment import ProcessIdentity
 from stretto.membership import Coordinator
 from stretto.parameter_server import OptimizerSpec, ServedBucket
 from stretto.parameter_server.placement import ModelSpec
+from stretto.parameter_server.server_process import run_server
 
 STRATEGY: Final = "asp(replicas=1)"
 """Each of n agents contributes one n-th of a step. With a learning rate of n, a push of ones changes a value by -1."""

@@ -1,0 +1,1 @@
+"""Starts the processes of an agent whose model is split, and keeps them in step."""
