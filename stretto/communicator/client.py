@@ -106,8 +106,11 @@ class Communicator:
         self.make_step_report: Callable[[str, int], StepReport] = StepReport
         self.batches_trained: Callable[[], int] = int
         self.after_round: Callable[[], None] = lambda: None
-        self.has_peer_exchanges = self.peers_in_step = self.is_waiting = False
-        self.waiting_seconds = self.waiting_for_numbers = 0.0
+        self.has_peer_exchanges = False
+        self.peers_in_step = False
+        self.is_waiting = False
+        self.waiting_seconds = 0.0
+        self.waiting_for_numbers = 0.0
         self.checkpoint_transfers = CheckpointTransfers(self._connection)
         self.scratch = self.allocate(SCRATCH)
         self._numbers = self.allocate(64)

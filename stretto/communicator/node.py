@@ -64,7 +64,9 @@ class Node(Generic[S]):
         self.loop = EventLoop()
         self.context = NodeContext(self.loop, options, shared_memory, self.event_log.event, self.log_message)
         self.session = session(self.context)
-        self.leaving = self.finished = self._has_refused_note = False
+        self.leaving = False
+        self.finished = False
+        self._has_refused_note = False
         self._membership = MembershipClient(
             options.participant,
             options.secret,

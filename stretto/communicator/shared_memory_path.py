@@ -323,7 +323,8 @@ class SharedMemoryRound:
         )
         self._requests: list[tuple[int, Tensor, Tensor, int]] = []
         self._handles: list[ReduceHandle] = []
-        self._interrupted = self._requested = False
+        self._interrupted = False
+        self._requested = False
 
     def submit(self, group: int, index: int, x: Tensor, out: Tensor, bucket: int) -> Wait:
         self._requests.append((group, x, out, bucket))

@@ -39,7 +39,8 @@ class BatchShare:
     def __init__(self, mesh: DeviceMesh) -> None:
         self._group, self._rank, self._size = mesh.get_group(), mesh.get_local_rank(), mesh.size()
         self.value = 1.0
-        self._has_no_samples = self._is_counted = False
+        self._has_no_samples = False
+        self._is_counted = False
         self._samples = 0
         """The samples of the present batch; 0 if it is not divided."""
         self._untrained = set[int]()

@@ -42,10 +42,6 @@ def check_switch(strategy: Strategy, prepared: PreparedModels, shards: Sequence[
                 f"{len(prepared.optimizers)}"
             )
         OptimizerSpec.from_optimizer(prepared.optimizers[0])
-    if not to_servers and sparse_parameters(prepared.models):
-        raise UsageError(
-            f"{strategy}: this model has sparse gradients, which only parameter servers support: use sparse=False"
-        )
     if (to_servers or prepared.parameter_server is not None) and not shards:
         raise UsageError(
             f"{strategy}: parameter servers can be used only if the data comes from agent.shard(): call it before "

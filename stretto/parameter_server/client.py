@@ -93,7 +93,9 @@ class Client:
         self._on_done = on_done
         self._send: Send | None = None
         self._members: tuple[int, ...] = ()
-        self._clock = self._slowest = self._fastest = 0
+        self._clock = 0
+        self._slowest = 0
+        self._fastest = 0
         self._batch_sizer = BatchSizer(options.staleness)
         self._is_active = options.staleness == 0
         self.values = ReceivedValues(partitions, options, codec, buffers)

@@ -61,7 +61,8 @@ class _Server:
         uid, shared_memory = options.participant.uid, SharedMemoryService(RoundStatus())
         self._is_member = options.in_view
         self._error: StrettoError | None = None
-        self._was_signalled = self._leaving = False
+        self._was_signalled = False
+        self._leaving = False
         self._node = Node(
             options, shared_memory, lambda context: ServerSession(uid, context, self._fail), on_dismissed=self._leave
         )

@@ -13,7 +13,7 @@ Each kind of strategy has a :class:`~stretto.training.synchronizer.Synchronizer`
 * :mod:`stretto.training.gradients.delayed` uses the mean one step later (``delayed``).
 * :mod:`stretto.training.local.synchronizer` lets agents train locally. It averages pseudo-gradients now and then
   (``local_sgd``, ``diloco``), or with some peers (``gossip_sgd``, ``async_easgd``).
-* :mod:`stretto.parameter_server.training.synchronizer` pushes to parameter servers (``bsp``, ``ssp``, ``asp``).
+* :mod:`stretto.training.served` is the base for parameter servers (``bsp``, ``ssp``, ``asp``), which are a feature.
 
 What they exchange lies in flat :mod:`stretto.training.buckets`. Nothing here has a socket, a thread or a clock.
 """

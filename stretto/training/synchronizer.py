@@ -67,7 +67,7 @@ class Synchronizer:
     weight: float = 1.0
     accumulated_share: float | None = None
     backward_ran: bool = False
-    sends_after_backward: Callable[[], bool] = bool
+    sends_after_backward: Callable[[], bool] = staticmethod(lambda: False)
 
     @property
     def in_sync(self) -> bool:

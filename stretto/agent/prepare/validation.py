@@ -159,8 +159,17 @@ def check_switch(strategy: Strategy, prepared: PreparedModels, shards: Sequence[
         UsageError: they cannot.
     """
     check_closures(strategy, prepared.optimizers)
+    if not uses_servers(strategy) and _has_sparse_gradients(prepared.models):
+        raise UsageError(
+            f"{strategy}: this model has sparse gradients, which only parameter servers support: use sparse=False"
+        )
     if uses_servers(strategy) or uses_servers(prepared.strategy):
         load_servers().check_switch(strategy, prepared, shards)
+
+
+def _has_sparse_gradients(models: Sequence[nn.Module]) -> bool:
+    embeddings = (m for model in models for m in model.modules() if isinstance(m, nn.Embedding | nn.EmbeddingBag))
+    return any(m.sparse and m.weight.requires_grad for m in embeddings)
 
 
 def _walk(value: Any) -> Iterator[Any]:

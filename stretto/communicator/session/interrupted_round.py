@@ -32,7 +32,8 @@ class InterruptedRound:
         self._context, self._exchange_runner, self._on_result = context, exchange_runner, on_result
         self._last_results: dict[int, Result] = {}
         self._reusable = False
-        self._first_shared = self._last_shared = 0
+        self._first_shared = 0
+        self._last_shared = 0
         self._running: list[Cancel] = []
 
     def keep_results(self, r: Round) -> None:

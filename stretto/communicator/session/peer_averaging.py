@@ -52,7 +52,8 @@ class PeerAverager:
         self._layouts: Sequence[BucketLayout] = ()
         self._codec_slots: list[CodecSlot] = []
         self._rank_info: RankInfo | None = None
-        self._first_round = self._synchronized_at = 0
+        self._first_round = 0
+        self._synchronized_at = 0
         self._pending: dict[int, Cancel] = {}
         self._answering: list[Cancel] = []
 

@@ -73,7 +73,9 @@ class Session:
         self._error: StrettoError | None = None
         self._view: View | None = None
         self._rank = 0
-        self._frozen = self._agent_waiting_to_join = self._paused = False
+        self._frozen = False
+        self._agent_waiting_to_join = False
+        self._paused = False
         self._round_number = 1
         self._round: Round | None = None
         self._has_state = True

@@ -65,7 +65,11 @@ class ServerTraffic:
         self._client: Client | None = None
         self._placement: Placement | None = None
         self._host = PartitionHost(self, context)
-        self._joined_world = self._agreed_world = self._known_world = self._start_round = self._negotiated_world = 0
+        self._joined_world = 0
+        self._agreed_world = 0
+        self._known_world = 0
+        self._start_round = 0
+        self._negotiated_world = 0
         self._last_members: tuple[Member, ...] = ()
         self._running: list[Cancel] = []
         self._departed: set[int] = set()

@@ -106,8 +106,13 @@ class ParameterServerSynchronizer(ServedSynchronizer):
         self._status, self._communication, self._progress = status, communication, progress
         self._joining = joining
         self._servers = ServerRequests(communication, memory)
-        self._epochs = self._synchronizations = self._steps = self._batch_size = 0
-        self._finished = self._leaving = self._just_joined = False
+        self._epochs = 0
+        self._synchronizations = 0
+        self._steps = 0
+        self._batch_size = 0
+        self._finished = False
+        self._leaving = False
+        self._just_joined = False
         self._answer: Awaitable[bool] | None = None
         self._open_leases: list[int] = []
         """The leases of the batches since the last optimizer step."""
