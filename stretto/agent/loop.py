@@ -88,7 +88,7 @@ class Loop:
 
     def drive(self) -> None:
         """The caller says from now on where steps begin, and when to resume and to save."""
-        self._step.is_driven = True
+        self._step.loops.drive()
 
     def begin_step(self) -> None:
         """The next exchange of gradients begins a step. Other agents can join in it."""

@@ -3,6 +3,17 @@
 Only :class:`Position` changes any of this, and each of its methods is named after the event that causes the change. It
 exchanges nothing. All agents stay at the same position because they see the same events in the same order.
 
+Four counters mean different things:
+
+* ``run_steps``: the steps of the run so far, which ``agent.steps`` shows. The kind of loop says who counts them
+  (:mod:`stretto.training.loops`).
+* ``committed_steps``: what exchanges have put into the weights of all agents. With a loader, local steps are committed
+  batch by batch. Without a loader, each exchange is one.
+* ``batches_drawn``: the batches that each agent has got from its loaders. ``ledger.steps`` of a shard says how many of
+  that shard's batches are committed.
+* ``optimizer_steps``: the calls of ``step()`` of all prepared optimizers in this process. It is not saved, and may
+  differ between agents.
+
 A shard (:mod:`stretto.data`) counts the batches that it hands out. They count as trained when :class:`Position` commits
 them. Only an agent that makes no exchanges lets its shards commit each batch themselves.
 
@@ -28,8 +39,8 @@ from stretto.training.served import TrainingStatus
 class FirstProcess(NamedTuple):
     """The position of the first process of an agent that has several. Only that one has a loader."""
 
-    steps: int = 0
-    script_steps: int = 0
+    committed_steps: int = 0
+    run_steps: int = 0
     catching_up: bool = False
     uncounted_batches: int = 0
     batches_drawn: int | None = None
@@ -51,14 +62,24 @@ class Position:
         self._rank = world.uids.index(uid) if uid in world.uids else 0
         self._data = ShardTracker()
         self._epochs = ScriptEpochs(self._data.shards)
-        self._steps = self._script_steps = self._optimizer_steps = self._passes = 0
-        self._uncounted_batches = self._batches_per_step = 0
-        """The batches since the last of the script's steps, and the most that a step has had."""
-        self._open_exchanges = self._estimated_steps = 0
-        """The script's steps that exchanges have counted for open batches; those that no server has confirmed."""
+        self._committed_steps = 0
+        self._run_steps = 0
+        self._optimizer_steps = 0
+        self._passes = 0
+        self._uncounted_batches = 0
+        """The batches that were drawn since the last step was counted."""
+        self._batches_per_step = 0
+        """The most batches that a step has had."""
+        self._open_exchanges = 0
+        """The steps that exchanges have counted for open batches."""
+        self._estimated_steps = 0
+        """The counted steps that no parameter server has confirmed yet."""
+        self._is_step_begun = False
         self._has_taken_back = False
         self._last_join_step = -1
-        self._joined = self._catching_up = self._is_on_probation = self._is_step_begun = False
+        self._joined = False
+        self._catching_up = False
+        self._is_on_probation = False
         self._first = FirstProcess()
         self._staleness: dict[int, int] = {}
 
@@ -115,18 +136,20 @@ class Position:
     # How far the training is
 
     @property
-    def steps(self) -> int:
+    def committed_steps(self) -> int:
         """The steps of the run that exchanges have committed."""
-        return self._steps
+        return self._committed_steps
 
     @property
-    def script_steps(self) -> int:
+    def run_steps(self) -> int:
         """What ``agent.steps`` shows. It also has the steps since the last exchange."""
-        return self._script_steps
+        return self._run_steps
+
+    steps, script_steps = committed_steps, run_steps
 
     @property
     def has_uncounted_batches(self) -> bool:
-        """Whether batches were drawn since the last of these steps."""
+        """Whether batches were drawn since the last step was counted."""
         return self._uncounted_batches > 0
 
     @property
@@ -148,8 +171,8 @@ class Position:
     def saved_steps(self) -> int:
         """The step by which a checkpoint is named. With a loader it includes the batches since the last exchange."""
         if self._data.ledger is None:
-            return self._script_steps
-        return self._steps if self._is_leased else self._steps + self.pending_batches
+            return self._run_steps
+        return self._committed_steps if self._is_leased else self._committed_steps + self.pending_batches
 
     @property
     def _is_leased(self) -> bool:
@@ -190,7 +213,7 @@ class Position:
     @property
     def samples(self) -> int:
         """The samples that all agents have trained; without ``agent.shard()`` the steps of all agents."""
-        return self._data.samples_trained if self._data.batches_drawn is not None else self._script_steps * self.size
+        return self._data.samples_trained if self._data.batches_drawn is not None else self._run_steps * self.size
 
     @property
     def staleness(self) -> dict[int, int]:
@@ -275,8 +298,8 @@ class Position:
         """The script has ended without the step of its open batches. A resumed run draws them again."""
         for shard in self._lockstep_shards:
             shard.take_back()
-        self._steps = min(self._steps - self._open_exchanges, self._data.batches_trained or 0)
-        self._script_steps -= self._open_exchanges
+        self._committed_steps = min(self._committed_steps - self._open_exchanges, self._data.batches_trained or 0)
+        self._run_steps -= self._open_exchanges
         self._uncounted_batches, self._open_exchanges, self._has_taken_back = 0, 0, True
 
     @property
@@ -288,29 +311,30 @@ class Position:
         self._uncounted_batches += not self._is_step_begun
         self._is_step_begun = True
 
-    def on_step_made(self, steps: int = 1) -> None:
-        """Count one optimizer step as ``steps`` steps of the run. A batch is counted only once."""
+    def on_step_made(self, run_steps: int = 1) -> None:
+        """Count one optimizer step as ``run_steps`` steps of the run. A batch is counted only once."""
         if self._uncounted_batches or self._data.batches_drawn is None:
-            self._script_steps += steps
-            self._estimated_steps += steps if self._is_leased else 0
+            self._run_steps += run_steps
+            self._estimated_steps += run_steps if self._is_leased else 0
         self._batches_per_step, self._uncounted_batches = max(self._batches_per_step, self._uncounted_batches), 0
 
-    def on_batch_finished(self, steps: int, *, is_step_due: bool, is_whole: bool) -> None:
+    def on_batch_finished(self, run_steps: int, *, is_whole: bool) -> None:
         """The script asks for the next batch. If an optimizer step was due and left out, it counts nevertheless.
 
         So all agents count the same, also if one has skipped a batch, or its ``GradScaler`` a step.
 
         Args:
+            run_steps: the steps of the run that the optimizer step counts as; 0 if none was due.
             is_whole: the step has all its batches, even if earlier steps had more.
         """
         self._is_step_begun = False
-        if self._uncounted_batches >= (1 if is_whole else max(1, self._batches_per_step)) and is_step_due:
-            self.on_step_made(steps)
+        if run_steps and self._uncounted_batches >= (1 if is_whole else max(1, self._batches_per_step)):
+            self.on_step_made(run_steps)
 
     def on_step_without_exchange(self) -> None:
         """All agents have made a step that no exchange commits."""
-        self._steps += 1
-        self._script_steps += 1
+        self._committed_steps += 1
+        self._run_steps += 1
 
     def on_own_step_sent(self) -> None:
         """A step of this agent has reached the others, or the parameter servers."""
@@ -329,7 +353,7 @@ class Position:
         Returns:
             For each shard, the indices of the batches that were committed.
         """
-        self._steps += steps
+        self._committed_steps += steps
         self._is_on_probation &= self._uid not in contributors
         data, committed = self._data, {}
         data.commit_future(contributors)
@@ -341,7 +365,7 @@ class Position:
 
     def on_step_committed(self, steps: int) -> None:
         """An exchange has ended ``steps`` steps that no optimizer counts."""
-        self._script_steps += steps
+        self._run_steps += steps
         self._open_exchanges += steps
         self._uncounted_batches = 0
 
@@ -358,8 +382,8 @@ class Position:
             assert status.ledger is not None
             before = self._data.batches_trained or 0
             self._data.set_ledger(status.ledger)
-            self._steps = self._data.batches_trained or 0
-            self._script_steps += round((self._steps - before) * steps_per_batch) - self._estimated_steps
+            self._committed_steps = self._data.batches_trained or 0
+            self._run_steps += round((self._committed_steps - before) * steps_per_batch) - self._estimated_steps
             self._estimated_steps, self._uncounted_batches = 0, min(self._uncounted_batches, open_batches)
 
     def on_samples_skipped(self, samples: int) -> None:
@@ -376,7 +400,7 @@ class Position:
     def on_members_changed(self, world: World, rank: int, *, has_newcomers: bool) -> None:
         """Agents have joined or left. The remaining samples are divided equally among the new members."""
         if has_newcomers:
-            self._last_join_step = self._steps
+            self._last_join_step = self._committed_steps
         self._world, self._rank = world, rank
         for shard in self._data.shards:
             shard.update_members(None, rank, world.size, members=world.uids)
@@ -388,12 +412,16 @@ class Position:
     def for_other_processes(self, *, in_step: bool) -> FirstProcess:
         """Return what the other processes of this agent adopt. Unless ``in_step`` they count their steps themselves."""
         batches = (self.batches_drawn, self.last_batch_drawn, self._data.repeats_samples) if in_step else ()
-        return FirstProcess(self._steps, self.script_steps, self._catching_up, self._uncounted_batches, *batches)
+        return FirstProcess(
+            self._committed_steps, self._run_steps, self._catching_up, self._uncounted_batches, *batches
+        )
 
     def on_first_process_advanced(self, first: FirstProcess) -> None:
         """The first process of this agent, which has the data, is at this position."""
-        self._first, self._steps, self._catching_up = first, first.steps, first.catching_up
-        self._script_steps, self._data.repeats_samples = first.script_steps, first.repeats_samples
+        self._first = first
+        self._committed_steps, self._run_steps = first.committed_steps, first.run_steps
+        self._catching_up = first.catching_up
+        self._data.repeats_samples = first.repeats_samples
         self._uncounted_batches = first.uncounted_batches
 
     # The script is behind the run
@@ -418,7 +446,7 @@ class Position:
 
     def on_local_steps_undone(self, steps: int) -> None:
         """This agent has gone back to the weights of the last exchange, after which it had made ``steps`` steps."""
-        self._script_steps -= min(self._script_steps, steps)
+        self._run_steps -= min(self._run_steps, steps)
         self._uncounted_batches = 0
 
     def on_run_ended(self) -> None:
@@ -431,15 +459,15 @@ class Position:
     def on_saving(self) -> None:
         """A checkpoint needs the step. An agent that trains alone may commit nothing, so its data tells the step."""
         if self._alone:
-            self._steps = self._data.batches_trained or self._steps
+            self._committed_steps = self._data.batches_trained or self._committed_steps
 
     def state_dict(self) -> dict[str, Any]:
         """Return the steps and the place in the data, as plain values."""
-        counted = [self._script_steps, self._uncounted_batches, self._batches_per_step]
+        counted = [self._run_steps, self._uncounted_batches, self._batches_per_step]
         if self._is_leased:  # (each agent draws batches of its own)
             counted[1:] = 0, 0
         return {
-            "steps": self._steps,
+            "steps": self._committed_steps,
             "counted": counted,
             "followed": self._first.batches_drawn,
             "epochs": self._epochs.state_dict(),
@@ -456,11 +484,13 @@ class Position:
             renamed: the present id of each former agent, if a run is resumed with the same number of agents.
         """
         self._joined, self._is_on_probation = self._joined or join, join
-        self._steps = state["steps"]
+        self._committed_steps = state["steps"]
         self._first = FirstProcess(batches_drawn=state.get("followed"))
         self._data.load_state_dict(state, join=join, renamed=renamed)
-        counted = state.get("counted", (self._steps + self.pending_batches, 0, 0))  # (not in earlier releases)
-        self._script_steps, self._uncounted_batches, self._batches_per_step = counted
+        counted = state.get(
+            "counted", (self._committed_steps + self.pending_batches, 0, 0)
+        )  # (not in earlier releases)
+        self._run_steps, self._uncounted_batches, self._batches_per_step = counted
         self._uncounted_batches = min(self._uncounted_batches, self.pending_batches)
         self._open_exchanges, self._estimated_steps = 0, state.get("estimated", 0)
         self._has_taken_back = state.get("taken_back", False)

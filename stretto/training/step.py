@@ -23,9 +23,9 @@ the former, and :class:`stretto.agent.peers.Connected` overrides the latter.
 When an exchange has ended, all agents know whose batches it included. Each agent then commits these batches, and adopts
 the new members if agents have joined or left. Only the first exchange of a step is a *barrier*, where agents can join.
 
-:class:`Step` orders the calls, and remembers only what the script has done in the current step. The position of the
-run belongs to :class:`~stretto.training.position.Position`, and the models to
-:class:`~stretto.training.state.TrainingState`.
+:class:`Step` orders the calls, and remembers only what the script has done in the current step. The kind of loop says
+where a step begins and who counts it (:mod:`stretto.training.loops`). The counters belong to
+:class:`~stretto.training.position.Position`, and the models to :class:`~stretto.training.state.TrainingState`.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Coroutine, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 from torch import Tensor
@@ -56,56 +56,18 @@ from stretto.training.closures import Closure, average_loss, with_first_evaluati
 from stretto.training.followers import LearningRates, average_followers
 from stretto.training.gradient_weight import GradientWeight
 from stretto.training.gradients.delayed import DelayedGradientSynchronizer
-from stretto.training.iteration import Iteration
 from stretto.training.local.weighted_step import WeightedStep
+from stretto.training.loops import Loops
 from stretto.training.peers import Peers
 from stretto.training.position import Position
 from stretto.training.prepared_models import PreparedModels
 from stretto.training.served import TrainingStatus
+from stretto.training.services import Services
 from stretto.training.state import TrainingState
 
 T = TypeVar("T")
 END_OF_TRAINING: Final = "the end of the training"
 """The name of the exchange in which all weights are compared."""
-
-
-class Services(Protocol):
-    """Checkpoints and changes of the strategy, which need a real process.
-
-    :class:`stretto.agent.components.AgentComponents` implements it, and passes each call on to
-    :mod:`stretto.agent.saving` or :mod:`stretto.agent.switching.switcher`.
-    """
-
-    @property
-    def saves_checkpoints(self) -> bool:
-        """Whether this run writes checkpoints."""
-
-    def checkpoint_requests(self) -> Requests:
-        """Return what this agent tells the others about checkpoints in the next exchange."""
-
-    def on_checkpoint_requests(self, requests: Requests) -> None:
-        """An exchange has told all agents the same about checkpoints."""
-
-    def checkpoint_is_worthwhile(self) -> bool:
-        """Return whether to save while there is nothing to train."""
-
-    def resume(self) -> bool:
-        """Load the newest checkpoint, at the first call only. It waits for the other agents."""
-
-    def save_if_due(self, *, within_step: bool = False) -> None:
-        """Save a checkpoint if the agents have agreed on one, unless ``within_step``. It may wait for the others."""
-
-    def after_step_without_loader(self) -> None:
-        """A script that draws its own batches has made a step: save or resume before its next one, if that is due."""
-
-    def add_last_checkpoint(self, error: Diverged) -> Diverged:
-        """Return the error with the name of the last checkpoint in its message."""
-
-    def switch_if_due(self) -> None:
-        """Change the strategy if an agent has asked for that. It may wait for the other agents."""
-
-    def exchange_new_parameters(self, prepared: PreparedModels) -> None:
-        """Lay the buckets out anew, and exchange the parameters that have just got their first gradient."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,6 +88,7 @@ class Step:
 
     Attributes:
         services: checkpoints, and changes of the strategy.
+        loops: has the kind of loop that the script runs.
         weight: the weight of the current batch in the mean over agents.
         balance: gives faster agents more samples.
         skipped_batches: deals with batches for which the script calls no ``backward()``.
@@ -133,7 +96,6 @@ class Step:
         end_of_run: ends the data if the other agents have finished without this one.
         meeting: with parameter servers: what the script wants to do when the agents synchronize.
         is_set_up_by_script: whether the script has made the weights equal, and divides the data, as under DDP.
-        is_driven: whether a framework says where steps begin and when to save. Then exchanges are counted as steps.
     """
 
     def __init__(
@@ -145,29 +107,37 @@ class Step:
         self.skipped_batches = SkippedBatches(position, state, peers)
         self.skipped_epochs = SkippedEpochs(position, state)
         self.end_of_run = EndOfRun(position, state)
+        self.loops = Loops(position, state, services, self.end_of_run)
+        self.meeting = Meeting()
+        self.is_set_up_by_script = False
         self._learning_rates = LearningRates(position, state, peers)
-        self.meeting, self.is_driven = Meeting(), False
+        self._weighted_step = WeightedStep()
+
         self._exchanged: list[int] = []
         """The ``prepare()`` calls whose gradients were exchanged since the batch was drawn, in this order."""
-        self._is_barrier = self._admits_agents = False
-        """Whether the present exchange of gradients is the first one of its step, and whether agents can join in it."""
+        self._is_barrier = False
+        """Whether the present exchange of gradients is the first one of its step."""
         self._next_is_barrier = True
-        """The same for the next one. With a loader, a step begins with each batch. Without one, each backward pass is a
-        step, except that all calls of an optimizer's closure are one step."""
-        self._iteration = Iteration()
-        self._is_accumulating = self._has_accumulated = self._in_closure = self._has_new_parameters = False
+        self._admits_agents = False
+        """Whether agents can join in the present exchange of gradients."""
+        self._is_accumulating = False
+        self._has_accumulated = False
+        """Whether gradients were accumulated for an optimizer step that is still to come."""
         self._has_ended_accumulation = False
-        self._weighted_step = WeightedStep()
+        self._in_closure = False
+        """Whether an optimizer has called its closure. All calls of the closure belong to one step."""
+        self._has_new_parameters = False
         self._hidden_gradients: list[tuple[Tensor, Tensor]] = []
-        self._steps_left_out = self._last_compared_step = 0
-        self._has_checked_sharding = self.is_set_up_by_script = False
+        self._steps_left_out = 0
+        self._last_compared_step = 0
+        self._has_checked_sharding = False
 
     # 1. The loader
 
     def on_shard_created(self, shard: AnyShard) -> None:
         """The script has created a loader. From now on a step begins when a batch is drawn."""
         self._position.on_shard_created(shard)
-        self._next_is_barrier &= self._position.batches_drawn is not None
+        self._next_is_barrier &= not self.loops.current.backward_begins_step
 
     def epochs(self, count: int) -> Iterator[int]:
         """Yield the numbers of the epochs that the run has not finished."""
@@ -205,9 +175,8 @@ class Step:
         self.skipped_epochs.forget_loop()
         if self._position.on_batch_requested(shard):
             synchronizer = self._state.synchronizer
-            is_step_due = not (self._exchanges_count_steps or self._has_accumulated)
             is_whole, self._has_ended_accumulation = self._has_ended_accumulation, False
-            self._position.on_batch_finished(self._run_steps_per_batch, is_step_due=is_step_due, is_whole=is_whole)
+            self.loops.current.on_batch_finished(is_accumulating=self._has_accumulated, is_whole=is_whole)
             if synchronizer.exchanges_between_steps:
                 is_last = end and shard is self._position.data.training_shard
                 self._state.tell_other_processes("last exchange" if is_last else "exchange")
@@ -217,7 +186,7 @@ class Step:
             self.weight.end_pass()
             if shard.lockstep:
                 self._position.on_pass_ended()
-            if self.saves_checkpoints and not self.is_driven:
+            if self.saves_checkpoints and self.loops.current.agent_saves:
                 self.skipped_epochs.on_loop_ended()
             self._state.recorded_means.on_epoch_end(f"{loader}.{shard.epochs_after_pass}")
 
@@ -242,10 +211,13 @@ class Step:
         An agent that has joined with the last batch does not know that it was the last one. Then nobody checks.
         """
         position = self._position
-        if not position.last_batch_drawn or position.steps in (self._last_compared_step, position.last_join_step):
+        if not position.last_batch_drawn or position.committed_steps in (
+            self._last_compared_step,
+            position.last_join_step,
+        ):
             return
         if self._peers.is_connected and self.settled and not self._state.synchronizer.uses_servers:
-            self._last_compared_step = position.steps
+            self._last_compared_step = position.committed_steps
             average_followers(self._state, self._peers)
             self._learning_rates.compare(END_OF_TRAINING)  # (the report of this call has the checksums)
 
@@ -265,32 +237,8 @@ class Step:
     def begin(self) -> None:
         """A step begins: its first exchange is a barrier."""
         self._next_is_barrier, self._has_accumulated = True, False
-        if self._state.prepared and not self._state.has_optimizers:  # (no optimizer step will tell)
-            self._position.on_batch_used()
-            self._count_step()
-
-    @property
-    def _exchanges_count_steps(self) -> bool:
-        """Whether each step has one exchange, which counts it. Otherwise the optimizer does."""
-        synchronizer = self._state.synchronizer
-        exchanges_each_step = synchronizer.averages_gradients and not synchronizer.exchanges_between_steps
-        return self.is_driven or (exchanges_each_step and not (self._has_own_batches and self._state.has_optimizers))
-
-    @property
-    def _has_own_batches(self) -> bool:
-        """Whether only its optimizers tell where the steps of the script end."""
-        return self._position.batches_drawn is None and not self.is_driven
-
-    @property
-    def _run_steps_per_batch(self) -> int:
-        """The steps of the run while this agent trains a batch: asynchronous servers make one for each agent."""
-        synchronizer = self._state.synchronizer
-        takes_turns = synchronizer.uses_servers and not synchronizer.synchronous and self.batches_drawn is not None
-        return self.size if takes_turns else 1
-
-    def _count_step(self) -> None:
-        if not self._exchanges_count_steps:
-            self._position.on_step_made(self._run_steps_per_batch)
+        if self._state.prepared and not self._state.has_optimizers:
+            self.loops.current.on_step_without_optimizer()
 
     def on_epoch_skipped(self, shard: AnyShard, loader: int, *, whole: bool) -> None:
         """A loop yields no batches, because the run has trained its epochs. See :meth:`SkippedEpochs.begin`."""
@@ -344,10 +292,10 @@ class Step:
         if index == 0:
             self._exchanged.append(prepared.index)
             self.on_gradients_sent(prepared)
+            loop = self.loops.current
             self._is_barrier = self._next_is_barrier
-            self._next_is_barrier = self._position.batches_drawn is None and not self._in_closure
-            self._admits_agents = self._is_barrier and self._is_start_of_iteration
-            self._iteration.on_gradients_sent()
+            self._next_is_barrier = loop.backward_begins_step and not self._in_closure
+            self._admits_agents = loop.on_gradients_sent() and self._is_barrier
         prepared.nonfinite_check.before_send(index, bucket)
         wait = self._peers.all_reduce_bucket(prepared.index, index, count, bucket, barrier=self._admits_agents)
 
@@ -357,13 +305,6 @@ class Step:
             return result
 
         return wait_and_check
-
-    @property
-    def _is_start_of_iteration(self) -> bool:
-        """Whether the script is at the same place as one that joins. A GAN without a loader has two backward passes."""
-        if self._position.batches_drawn is not None or self.is_driven:
-            return True
-        return self._iteration.has_ended or len(self._state.optimizers) < 2
 
     def on_gradients_sent(self, prepared: PreparedModels) -> None:
         """The gradients of a backward pass are about to be sent, with all that were accumulated before."""
@@ -428,15 +369,11 @@ class Step:
         if synchronizer.edits is not None:
             synchronizer.edits.compare()
         self._weighted_step.begin(optimizer, self.weight.step_share if synchronizer.trains_locally else 1.0)
-        if self._has_own_batches and self._iteration.on_optimizer_step(optimizer, self._state.optimizers):
-            self._position.on_step_made()
-        if optimizer is prepared.optimizers[-1]:
-            self._position.on_batch_used()
-            if not self._has_own_batches:
-                self._count_step()
-            if synchronizer.exchanges_between_steps:
-                skip, end_run = nonfinite and check.rule != "warn", nonfinite and check.rule == "raise"
-                self.run(synchronizer.before_optimizer_step(skip=skip, end_run=end_run))
+        is_last = optimizer is prepared.optimizers[-1]
+        self.loops.current.before_optimizer_step(optimizer, is_last=is_last)
+        if is_last and synchronizer.exchanges_between_steps:
+            skip, end_run = nonfinite and check.rule != "warn", nonfinite and check.rule == "raise"
+            self.run(synchronizer.before_optimizer_step(skip=skip, end_run=end_run))
         return closure
 
     def _exchange_own_gradients(self, prepared: PreparedModels, optimizer: Optimizer) -> None:
@@ -476,32 +413,30 @@ class Step:
             p.grad = gradient
         self._hidden_gradients.clear()
         last = prepared.optimizers[-1]
-        if optimizer is last or (prepared.synchronizer.trains_locally and self._iteration.ends_without(last)):
+        if optimizer is last or (prepared.synchronizer.trains_locally and self.loops.ends_without(last)):
             self._end()
         else:
             prepared.synchronizer.on_earlier_optimizer_step()
         if prepared.synchronizer.edits is not None:
             prepared.synchronizer.edits.record()
-        if self._has_own_batches and self._iteration.after_optimizer_step():
-            self.services.after_step_without_loader()
+        self.loops.current.after_optimizer_step()
 
     def _end(self) -> None:
         """End the step. Strategies with local steps exchange weights here, if their schedule says so."""
         self.weight.end_step()
-        self._next_is_barrier |= self._in_closure and self._position.batches_drawn is None
+        loop = self.loops.current
+        self._next_is_barrier |= self._in_closure and loop.backward_begins_step
         self._in_closure = self._has_accumulated = False
         synchronizer = self._state.synchronizer
         synchronizer.restore_gradients()
-        if self._has_own_batches:
-            self.end_of_run.after_step_without_loader()
+        loop.before_step_ends()
         if synchronizer.uses_servers and not self._position.catching_up:
             self._position.on_own_step_sent()
         if self._steps_left_out:
             self._steps_left_out -= 1
         elif synchronizer.exchanges_between_steps:
             self.run(synchronizer.on_optimizer_step())
-        if self._position.batches_drawn is None:  # (no loader will do that)
-            self.services.switch_if_due()
+        self.loops.current.after_step()
 
     def leave_out(self, steps: int) -> None:
         """Exchange nothing after ``steps`` optimizer steps: the others have made them before this agent joined."""
@@ -530,15 +465,13 @@ class Step:
         if result.not_in_world:
             return
         self._record_requests(requests)
-        drawn = self._position.batches_drawn
         pending = 0 if result.has_newcomers else pending  # (samples are divided anew only when none is pending)
-        steps = 1 if drawn is None else max(0, drawn - pending - self._position.steps)
-        self.commit(result, steps=steps, pending=pending)
+        self.commit(result, steps=self.loops.current.steps_in_exchange(pending), pending=pending)
 
     def commit(self, result: RoundResult, *, steps: int, pending: int) -> None:
         """Record that an exchange has completed ``steps`` steps, with all batches but the last ``pending`` ones."""
         self._warn_if_unsharded()
-        if self._exchanges_count_steps:
+        if self.loops.current.exchange_counts_steps:
             self._position.on_step_committed(steps)
         committed = self._position.on_round_committed(result.contributors, steps=steps, pending=pending)
         self.on_members_changed(result)
@@ -584,7 +517,7 @@ class Step:
         """This agent joins in the middle of a step, and continues from the state of another one."""
         self.skipped_epochs.end()  # (else it would later restore an older state)
         self._state.load_shared_state(state, join=True)
-        self.weight.ignore_current_step(until_next_batch=self._position.batches_drawn is not None)
+        self.weight.ignore_current_step(until_next_batch=not self.loops.current.backward_begins_step)
         self.skipped_batches.forget_current_batch()
 
     # For the script's own calls, and for synchronizers
@@ -592,7 +525,7 @@ class Step:
     def on_script_ended(self) -> None:
         """The script makes no further step. If it has ended within one, the batches of that step are not trained."""
         servers = self._state.parameter_server
-        if self.is_driven or not (servers.has_open_pass if servers else self._position.awaits_step):
+        if not (self.loops.current.agent_saves and (servers.has_open_pass if servers else self._position.awaits_step)):
             return
         if not (servers or self._has_accumulated) and (self._has_scaler_skipped or not self._state.has_optimizers):
             return
@@ -641,6 +574,10 @@ class Step:
     def is_within_step(self) -> bool:
         """Whether the script has accumulated gradients for an optimizer step that is still to come."""
         return self._has_accumulated and self._position.has_uncounted_batches
+
+    @property
+    def is_driven(self) -> bool:
+        return not self.loops.current.agent_saves
 
     @property
     def open_batches(self) -> int:

@@ -1,0 +1,106 @@
+"""The kinds of training loop. Each says where a step begins, and who counts the step.
+
+=================  ==========================  =========================  ===================================
+kind               the script                  a step begins with         the step is counted by
+=================  ==========================  =========================  ===================================
+``WithLoader``     uses ``agent.shard()``      a batch                    its exchange if each step has one,
+                                                                          and otherwise by the optimizer
+``WithOptimizer``  draws its own batches       a backward pass            the optimizers
+``Driven``         leaves it to a framework    ``loop.begin_step()``      its exchange
+=================  ==========================  =========================  ===================================
+
+A new kind is a module in this package whose class has the members of :class:`LoopKind`, and a case in
+:class:`Loops`. :class:`~stretto.training.step.Step` does not change.
+"""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from torch.optim import Optimizer
+
+from stretto.training.catching_up.end_of_run import EndOfRun
+from stretto.training.loops.driven import Driven
+from stretto.training.loops.iteration import Iteration
+from stretto.training.loops.with_loader import WithLoader
+from stretto.training.loops.with_optimizer import WithOptimizer
+from stretto.training.position import Position
+from stretto.training.services import Services
+from stretto.training.state import TrainingState
+
+
+class LoopKind(Protocol):
+    """What :class:`~stretto.training.step.Step` asks and tells a kind of loop."""
+
+    # Where a step begins
+
+    @property
+    def backward_begins_step(self) -> bool:
+        """Whether each backward pass begins a step. If not, only ``Step.begin()`` does."""
+
+    def on_gradients_sent(self) -> bool:
+        """An exchange of gradients begins. Returns whether a script that joins would be at the same place."""
+
+    # Who counts it
+
+    @property
+    def exchange_counts_steps(self) -> bool:
+        """Whether a step is counted when its exchange ends."""
+
+    def steps_in_exchange(self, pending: int) -> int:
+        """Return how many steps an exchange of weights commits. It leaves out the last ``pending`` batches."""
+
+    def before_optimizer_step(self, optimizer: Optimizer, *, is_last: bool) -> None:
+        """Count the step if it is this optimizer's to count. ``is_last``: among those of its ``prepare()`` call."""
+
+    def on_step_without_optimizer(self) -> None:
+        """A step begins in a script that has prepared no optimizer."""
+
+    def on_batch_finished(self, *, is_accumulating: bool, is_whole: bool) -> None:
+        """The script asks a loader for a batch. Count the last step if the script has left out its optimizer step.
+
+        Args:
+            is_accumulating: whether the last batch belongs to a later step.
+            is_whole: whether the last batch has ended an accumulation.
+        """
+
+    # What follows it
+
+    def before_step_ends(self) -> None:
+        """The last optimizer of a ``prepare()`` call has made its step. An exchange of weights may follow."""
+
+    def after_step(self) -> None:
+        """The step has ended, with its exchange."""
+
+    def after_optimizer_step(self) -> None:
+        """Any prepared optimizer has made a step, and the agent has done all that follows from it."""
+
+    @property
+    def agent_saves(self) -> bool:
+        """Whether the agent decides when to save and to resume."""
+
+
+class Loops:
+    """Chooses the kind of loop. A script changes its kind when it draws its first batch from a loader."""
+
+    def __init__(self, position: Position, state: TrainingState, services: Services, end_of_run: EndOfRun) -> None:
+        self._position = position
+        self._iteration = Iteration()
+        with_loader = WithLoader(position, state)
+        with_optimizer = WithOptimizer(position, state, services, end_of_run, self._iteration)
+        self._with_batches: LoopKind = with_loader
+        self._without_batches: LoopKind = with_optimizer
+        self._driven = Driven(position, with_loader), Driven(position, with_optimizer)
+
+    @property
+    def current(self) -> LoopKind:
+        """The kind of loop now. An exchange can change it: an agent that joins gets the batches of the others."""
+        return self._without_batches if self._position.batches_drawn is None else self._with_batches
+
+    def drive(self) -> None:
+        """A framework runs the loop from now on."""
+        self._with_batches, self._without_batches = self._driven
+
+    def ends_without(self, optimizer: Optimizer) -> bool:
+        """Whether the present step ends without this optimizer, because the script has stopped using it."""
+        return self._iteration.ends_without(optimizer)
