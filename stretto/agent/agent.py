@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from stretto.agent.components import AgentComponents
-from stretto.agent.loaders import ShardOptions
+from stretto.agent.loaders import ShardRequest
 from stretto.agent.logged_values import check_values, flatten
 from stretto.agent.loop import Loop
 from stretto.agent.own_device import warn_if_on_first_gpu
@@ -288,7 +288,7 @@ class Agent:
             loader_options = describe_loader(
                 dataset, batch_size, seed=seed, shuffle=shuffle, workers=workers, collate_fn=collate_fn, **settings
             )
-            options = ShardOptions(loader_options, epochs, balance, Meeting(meet, on_meet), max_batch_size)
+            options = ShardRequest(loader_options, epochs, balance, Meeting(meet, on_meet), max_batch_size)
             return self._components.loaders.shard(options)
 
         replica = self._components.replica

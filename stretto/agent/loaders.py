@@ -19,6 +19,7 @@ from stretto.agent.random_numbers import OwnRandomNumbers
 from stretto.agent.servers import load_servers
 from stretto.core import derive_seed
 from stretto.data import LoaderOptions, Shard, ShardedLoader, ShardHandle
+from stretto.data.listener import ShardListener
 from stretto.data.shard_tracker import AnyShard
 from stretto.errors import UsageError
 from stretto.training.catching_up.left_loop import find_epoch_variable, looks_at_one_batch
@@ -31,7 +32,7 @@ L = TypeVar("L", bound=ShardedLoader)
 
 
 @dataclass(frozen=True, slots=True)
-class ShardOptions:
+class ShardRequest:
     """The arguments of ``agent.shard()``.
 
     Attributes:
@@ -47,13 +48,13 @@ class ShardOptions:
     create_shard: Callable[..., Shard] = Shard
     reads_dataset: bool = True
 
-    def matches(self, other: ShardOptions) -> bool:
+    def matches(self, other: ShardRequest) -> bool:
         """Whether the other loader has the same data and options, so that it continues this one."""
         own, others = ((options.balance, options.meeting.every) for options in (self, other))
         return own == others and self.loader.matches(other.loader)
 
 
-def _check_max_batch_size(options: ShardOptions) -> None:
+def _check_max_batch_size(options: ShardRequest) -> None:
     limit, batch_size = options.max_batch_size, options.loader.part_size
     if limit is not None and not options.balance:
         raise UsageError("agent.shard(): max_batch_size limits the batches of balance=True: pass both, or neither")
@@ -82,15 +83,15 @@ class Loaders:
     """
 
     def __init__(self, position: Position, state: TrainingState, peers: Peers, step: Step) -> None:
-        self._position, self._state, self._peers, self._step = position, state, peers, step
-        self._handles: list[tuple[ShardOptions, ShardHandle]] = []
-        self._looks = 0
-        self._first_look: tuple[int | None, int] = (None, 0)
-        """The batches that were drawn, and the optimizer steps at the first look since."""
+        self.position, self._state, self._peers, self.step = position, state, peers, step
+        self._handles: list[tuple[ShardRequest, ShardHandle]] = []
+        self._peeks = 0
+        self._first_peek: tuple[int | None, int] = (None, 0)
+        """The batches that were drawn, and the optimizer steps at the first peek since."""
         self.meters: list[StepMeter] = []
         self.evaluations, self.random_numbers = Evaluations(position, state), OwnRandomNumbers(position, state)
 
-    def shard(self, options: ShardOptions) -> ShardedLoader:
+    def shard(self, options: ShardRequest) -> ShardedLoader:
         """Return a loader. See :meth:`stretto.agent.Agent.shard`."""
         if self._state.parameter_server is not None and options.balance:
             raise UsageError(
@@ -106,14 +107,14 @@ class Loaders:
         loader.count_evaluation_batches = partial(self.evaluations.count_batches, options.loader, options.epochs)
         return loader
 
-    def create(self, kind: Callable[..., L], options: ShardOptions, without_training: Callable[[], Iterator[Any]]) -> L:
+    def create(self, kind: Callable[..., L], options: ShardRequest, without_training: Callable[[], Iterator[Any]]) -> L:
         """Return a loader of this kind whose batches count as steps. ``without_training`` serves evaluations."""
         loader = kind(lambda: self._find_or_create_handle(options), options.loader, options.epochs, without_training)
         self.random_numbers.add_loader(loader)
-        loader.joint_step, loader.look_aside = self._position.data.joint_step, self._look_aside
+        loader.joint_step, loader.look_aside = self.position.data.joint_step, self._peek_aside
         return loader
 
-    def _find_or_create_handle(self, options: ShardOptions) -> ShardHandle:
+    def _find_or_create_handle(self, options: ShardRequest) -> ShardHandle:
         """Return the shard for a loader.
 
         A script may create a loader for each epoch. If it has the same options as an earlier one that is not in use, it
@@ -121,14 +122,14 @@ class Loaders:
         """
         for other, handle in self._handles:
             if handle.loader is None and options.matches(other) and handle.shard.has_length_of(options.loader):
-                self._step.meeting = options.meeting
+                self.step.meeting = options.meeting
                 return handle
         handle = ShardHandle(self._create_shard(options, len(self._handles)))
         self._handles.append((options, handle))
-        self._step.on_shard_created(handle.shard)
+        self.step.on_shard_created(handle.shard)
         return handle
 
-    def _iterate_without_training(self, options: ShardOptions) -> Iterator[Any]:
+    def _iterate_without_training(self, options: ShardRequest) -> Iterator[Any]:
         """Yield this agent's part of the data, for loops under ``torch.no_grad()``. It does not affect the training.
 
         ``update_bn()`` gets all data, so that the statistics that it computes are the same on all agents.
@@ -147,7 +148,7 @@ class Loaders:
                 or shard.manual_commit != self._commits_after_exchange
             ):
                 handle.replace_shard(self._create_shard(options, index))
-                self._position.on_shard_replaced(index, handle.shard)
+                self.position.on_shard_replaced(index, handle.shard)
 
     @property
     def _commits_after_exchange(self) -> bool:
@@ -156,22 +157,27 @@ class Loaders:
         """
         return not self._peers.is_alone or self._state.synchronizer.exchanges_between_steps
 
-    def _create_shard(self, options: ShardOptions, index: int) -> AnyShard:
+    def _create_shard(self, options: ShardRequest, index: int) -> AnyShard:
         """Create the shard for a loader. ``index``: the number of the loader."""
         shard: AnyShard
+        listen = partial(StepListener, self, index)
         if self._state.parameter_server is not None:
-            self._step.meeting = options.meeting
-            shard = self._create_leased_shard(options, index)
+            self.step.meeting = options.meeting
+            prepared, every = self._state.only_prepared, options.meeting.every
+            shard = load_servers().create_shard(
+                prepared, self.position, self.step, options.loader, options.epochs, every, listen
+            )
         else:
-            shard = self._create_synchronous_shard(options, index)
+            shard = self._create_synchronous_shard(options)
+            shard.listener = listen(shard)
         if options.reads_dataset:
             self.random_numbers.add_shard(shard)
         return shard
 
-    def _create_synchronous_shard(self, options: ShardOptions, index: int) -> Shard:
+    def _create_synchronous_shard(self, options: ShardRequest) -> Shard:
         """Create a shard for agents that draw their batches together."""
-        position, step = self._position, self._step
-        shard: Shard = options.create_shard(
+        position = self.position
+        shard = options.create_shard(
             options.loader,
             epochs=options.epochs,
             rank=position.rank,
@@ -179,72 +185,82 @@ class Loaders:
             members=position.members,
             allows_idle_agents=True,
             manual_commit=self._commits_after_exchange,
-            on_pass_start=lambda: step.before_pass(shard, self._take_epoch(index)),
-            before_batch=lambda end: step.before_batch(shard, index, end=end),
-            on_batch=lambda share: self._on_batch_drawn(shard, share),
-            on_empty_pass=lambda whole: step.on_epoch_skipped(shard, index, whole=whole),
-            on_left=lambda: step.end_of_run.on_loop_left(shard),
-            is_unused=lambda: step.is_unused(shard),
-            is_overtaken=lambda: position.data.is_overtaken(shard),
-            is_behind=lambda: position.is_behind,
-            look_at=lambda: self._look_at(shard, shard.loader_options),
         )
         if options.balance:
-            step.balance.add(shard, options.max_batch_size)
+            self.step.balance.add(shard, options.max_batch_size)
         return shard
 
-    def _take_epoch(self, index: int) -> int | None:
+    def take_epoch(self, index: int) -> int | None:
         """Return the script's number for the epoch of the pass that begins; None if it has none."""
         handle = self._handles[index][1]
         epoch, handle.epoch = handle.epoch, None
         return find_epoch_variable() if epoch is None else epoch
 
-    def _look_aside(self, shard: AnyShard, options: LoaderOptions) -> list[Any]:
-        """Return a batch in a list if the script only looks at one, and a new pass would disturb the present one.
+    def _peek_aside(self, shard: AnyShard, options: LoaderOptions) -> list[Any]:
+        """Return a batch in a list if the script only peeks at one, and a new pass would disturb the present one.
 
-        So a look during a loop leaves that loop alone, and two looks in a row get different batches. If the script
+        So a peek during a loop leaves that loop alone, and two peeks in a row get different batches. If the script
         makes step after step while only such batches are drawn, it trains them: then each begins a pass.
         """
         if not (shard.allows_looks and (shard.in_progress or shard.has_looked)):
             return []
-        drawn, steps = self._position.batches_drawn, self._position.optimizer_steps
-        if self._first_look[0] != drawn:
-            self._first_look = drawn, steps
-        return [] if steps - self._first_look[1] > len(self._state.optimizers) else self._look_at(shard, options)
+        drawn, steps = self.position.batches_drawn, self.position.optimizer_steps
+        if self._first_peek[0] != drawn:
+            self._first_peek = drawn, steps
+        return [] if steps - self._first_peek[1] > len(self._state.optimizers) else self.peek(shard, options)
 
-    def _look_at(self, shard: AnyShard, options: LoaderOptions) -> list[Any]:
-        """Return a batch that counts for nothing, in a list, if the script only wants to look at one."""
+    def peek(self, shard: AnyShard, options: LoaderOptions) -> list[Any]:
+        """Return a batch that counts for nothing, in a list, if the script only peeks at one."""
         if not looks_at_one_batch():
             return []
-        self._looks += 1
-        seed = derive_seed(options.seed, self._position.rank, self._looks) % (1 << 31)
+        self._peeks += 1
+        seed = derive_seed(options.seed, self.position.rank, self._peeks) % (1 << 31)
         return list(islice(shard.around_reading(iter(Shard(options, seed=seed))), 1))
 
-    def _on_batch_drawn(self, shard: AnyShard, share: float) -> None:
-        self._step.on_batch_drawn(shard, share)
+    def on_batch_drawn(self, shard: AnyShard, share: float) -> None:
+        """A shard hands out a batch with this weight."""
+        self.step.on_batch_drawn(shard, share)
         self.evaluations.on_training_batch(shard)
         for meter in self.meters:
             # (With parameter servers it would include the time for requesting samples, which counts as waiting.)
-            read_seconds = sum(one.read_seconds for one in self._position.data.shards if isinstance(one, Shard))
+            read_seconds = sum(one.read_seconds for one in self.position.data.shards if isinstance(one, Shard))
             meter.on_batch_loaded(share, read_seconds)
 
-    def _create_leased_shard(self, options: ShardOptions, index: int) -> AnyShard:
-        """Create a shard whose samples are requested from the parameter servers."""
-        position, step = self._position, self._step
-        shard: AnyShard = load_servers().create_shard(
-            self._state.only_prepared,
-            position,
-            step,
-            options.loader,
-            options.epochs,
-            options.meeting.every,
-            on_pass_start=lambda: step.before_pass(shard, self._take_epoch(index)),
-            before_batch=lambda end: step.before_batch(shard, index, end=end),
-            on_batch=lambda share: self._on_batch_drawn(shard, share),
-            on_empty_pass=lambda whole: step.on_epoch_skipped(shard, index, whole=whole),
-            is_unused=lambda: step.is_unused(shard),
-            is_overtaken=lambda: position.data.is_overtaken(shard),
-            is_behind=lambda: position.is_behind,
-            look_at=lambda: self._look_at(shard, shard.loader_options),
-        )
-        return shard
+
+class StepListener(ShardListener):
+    """Passes the events of one shard on to the step.
+
+    Args:
+        index: the number of the shard's loader.
+    """
+
+    def __init__(self, loaders: Loaders, index: int, shard: AnyShard) -> None:
+        self._loaders, self._shard, self._index = loaders, shard, index
+        self._position, self._step = loaders.position, loaders.step
+
+    def on_pass_start(self) -> None:
+        self._step.before_pass(self._shard, self._loaders.take_epoch(self._index))
+
+    def before_batch(self, end: bool) -> None:
+        self._step.before_batch(self._shard, self._index, end=end)
+
+    def on_batch(self, share: float) -> None:
+        self._loaders.on_batch_drawn(self._shard, share)
+
+    def on_empty_pass(self, whole: bool) -> None:
+        self._step.on_epoch_skipped(self._shard, self._index, whole=whole)
+
+    def on_left(self) -> None:
+        self._step.end_of_run.on_loop_left(self._shard)
+
+    def is_unused(self) -> bool:
+        return self._step.is_unused(self._shard)
+
+    def is_overtaken(self) -> bool:
+        return self._position.data.is_overtaken(self._shard)
+
+    def is_behind(self) -> bool:
+        return self._position.is_behind
+
+    def look_at(self) -> list[Any]:
+        return self._loaders.peek(self._shard, self._shard.loader_options)

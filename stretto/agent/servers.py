@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any, Protocol, Unpack
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol
 
 from torch import Tensor, nn
 
@@ -11,7 +11,7 @@ from stretto.communicator import Communicator
 from stretto.core import Strategy
 from stretto.core.features import load_feature
 from stretto.data import LoaderOptions
-from stretto.data.base import ShardOptions
+from stretto.data.listener import ShardListener
 from stretto.data.shard_tracker import AnyShard
 from stretto.training.buckets.bucket import BucketOptions
 from stretto.training.exchanges import Exchanges
@@ -56,9 +56,9 @@ class Servers(Protocol):
         loader: LoaderOptions,
         epochs: int,
         meet_every: int,
-        **callbacks: Unpack[ShardOptions],
+        listen: Callable[[AnyShard], ShardListener],
     ) -> AnyShard:
-        """Return a shard that requests its samples from the servers."""
+        """Return a shard that requests its samples from the servers. ``listen`` creates the agent's listener."""
         ...
 
     def fetch_state(self, prepared: PreparedModels, peers: Peers) -> tuple[Handover, dict[int, Tensor]]:

@@ -20,6 +20,7 @@ from torch import Tensor
 
 from stretto.data.assignment import Assignment
 from stretto.data.ledger import Ledger, assign
+from stretto.data.listener import Callbacks, ShardListener, split_callbacks
 from stretto.data.loader_options import CollateFunction, LoaderOptions, LoaderSettings, describe_loader
 from stretto.data.plan import PlanOptions
 from stretto.data.sources import SampleRange
@@ -123,25 +124,20 @@ class NextPass(NamedTuple):
     abandons_after: int
 
 
-class ShardOptions(LoaderSettings, total=False):
+class _Settings(LoaderSettings, Callbacks):
+    """The keyword arguments that :class:`BaseShard` passes on."""
+
+
+class ShardOptions(_Settings, total=False):
     """Keyword arguments of :class:`BaseShard`."""
 
     seed: int
     workers: int
     collate_fn: CollateFunction | None
     shuffle: bool
-    on_batch: Callable[[float], None] | None
-    on_pass_start: Callable[[], object]
-    before_batch: Callable[[bool], object]
-    on_empty_pass: Callable[[bool], object]
-    on_left: Callable[[], object]
-    is_unused: Callable[[], bool]
-    is_overtaken: Callable[[], bool]
-    is_behind: Callable[[], bool]
-    look_at: Callable[[], list[Any]]
 
 
-class _Look(NamedTuple):
+class _Peek(NamedTuple):
     """A pass of which the script has drawn only one batch.
 
     Attributes:
@@ -165,7 +161,7 @@ class BaseShard(ABC, Generic[T]):
     reached. The passes of these epochs are empty, so the script quickly gets to where the run is. If a loop is left
     before its end, the next pass begins with a new epoch.
 
-    A script may *look* at the first batch of a pass without training it, as by ``next(iter(loader))``. Then its next
+    A script may *peek* at the first batch of a pass without training it, as by ``next(iter(loader))``. Then its next
     loop continues that pass, and begins with the same batch.
 
     Args:
@@ -179,20 +175,10 @@ class BaseShard(ABC, Generic[T]):
         workers: Number of processes that load samples. Columns need none.
         collate_fn: Merges a list of samples to a batch, as in ``DataLoader``.
         shuffle: Whether each epoch has a new random order.
-        settings: Further arguments of ``DataLoader``.
-        on_batch: Called with the weight of the agent's gradient (:meth:`Assignment.share`) before each batch.
-        on_pass_start: Called when a pass begins. It may call :meth:`load_state_dict`.
-        before_batch: Called with False before each batch is handed out, and with True at the end of a pass. It may
-            commit pending batches or load another state.
-        on_empty_pass: Called when a pass is empty because its epochs were trained before. The argument is False if the
-            script still has to do what follows this pass in the script, and True if that was done before too.
-        on_left: Called when the script leaves a pass before its end.
-        is_unused: Returns whether the script has trained nothing since it drew the latest batch of this shard.
-        is_overtaken: Returns whether it has drawn a batch of another shard since.
-        is_behind: Returns whether the script is in a part of its loop that the run has finished.
-        look_at: Called in a pass that would be empty. Returns a batch in a list if the script only looks at one.
+        settings: Further arguments of ``DataLoader``, and :class:`~stretto.data.listener.Callbacks`.
 
     Attributes:
+        listener: Is told how the script loops over this shard.
         loader_options: What is read, and how.
         ledger: What is trained, as of the last commit.
         epoch: The epoch of the latest batch.
@@ -219,21 +205,14 @@ class BaseShard(ABC, Generic[T]):
         workers: int | None = None,
         collate_fn: CollateFunction | None = None,
         shuffle: bool | None = None,
-        on_batch: Callable[[float], None] | None = None,
-        on_pass_start: Callable[[], object] = lambda: None,
-        before_batch: Callable[[bool], object] = lambda end: None,
-        on_empty_pass: Callable[[bool], object] = lambda finished: None,
-        on_left: Callable[[], object] = lambda: None,
-        is_unused: Callable[[], bool] = lambda: False,
-        is_overtaken: Callable[[], bool] = lambda: False,
-        is_behind: Callable[[], bool] = lambda: False,
-        look_at: Callable[[], list[Any]] = list,
-        **settings: Unpack[LoaderSettings],
+        **settings: Unpack[_Settings],
     ) -> None:
         if epochs < 1:
             raise UsageError(f"epochs must be at least 1; got {epochs}")
+        listener, loader_settings = split_callbacks(settings)
+        self.listener: ShardListener = listener
         self.loader_options = options = describe_loader(
-            dataset, batch_size, seed=seed, shuffle=shuffle, workers=workers, collate_fn=collate_fn, **settings
+            dataset, batch_size, seed=seed, shuffle=shuffle, workers=workers, collate_fn=collate_fn, **loader_settings
         )
         self.epochs = epochs
         self._initial_ledger = Ledger.initial(
@@ -244,16 +223,16 @@ class BaseShard(ABC, Generic[T]):
         self.is_last_batch = False
         self.sample_progress = (0, 0)
         self.read_seconds = 0.0
-        self.closed = self.in_progress = False
+        self.closed = False
+        self.in_progress = False
         self.around_reading: Callable[[Iterator[Any]], Iterator[Any]] = iter
-        self._on_batch = on_batch
         self._source: tuple[LoaderOptions, Any] | None = None
-        self._on_pass_start, self._before_batch, self._on_empty_pass = on_pass_start, before_batch, on_empty_pass
-        self._on_left, self._is_unused, self._is_behind, self._look_at = on_left, is_unused, is_behind, look_at
-        self._look: _Look | None = None
-        self._is_overtaken, self._share = is_overtaken, 1.0
-        self._stale = self._broken_off = False
-        """Whether the batches read ahead are outdated and must be planned again; whether the current pass ends."""
+        self._peek: _Peek | None = None
+        self._share = 1.0
+        self._stale = False
+        """Whether the batches that were read ahead are outdated, and must be planned again."""
+        self._broken_off = False
+        """Whether the current pass ends before its next batch."""
         self._pass_number = 0
         self._pass_complete = True
         self._continues_pass = False
@@ -268,54 +247,54 @@ class BaseShard(ABC, Generic[T]):
 
     def __iter__(self) -> Iterator[Any]:
         self._pass_number = number = self._pass_number + 1
-        self._end_look_if_trained()
-        first, batches, _ = self._look or _Look([], self._iterate_pass())
-        if self._look is None and not self._continues_pass:
+        self._end_peek_if_trained()
+        first, batches, _ = self._peek or _Peek([], self._iterate_pass())
+        if self._peek is None and not self._continues_pass:
             self._begin_pass()
             self._batches_before_pass = self.batches_drawn
-        elif self._look is not None and self._epochs_after_pass != self._epochs_before_pass + self.epochs:
+        elif self._peek is not None and self._epochs_after_pass != self._epochs_before_pass + self.epochs:
             self._epochs_after_pass, self._stale = self._epochs_before_pass + self.epochs, True
         self._continues_pass, self._pass_complete, self.in_progress = False, False, True
         self._broken_off = False
         try:
-            self._on_pass_start()
-            self._look = None
-            if first and self._on_batch is not None and self._is_overtaken():
-                self._on_batch(self._share)
+            self.listener.on_pass_start()
+            self._peek = None
+            if first and self.listener.is_overtaken():
+                self.listener.on_batch(self._share)
             for count, (batch, is_counted) in enumerate(chain(((batch, True) for batch in first), batches)):
                 if not count and self.allows_looks:
-                    self._look = _Look([_copy(batch)] if is_counted else [], batches, is_counted)
+                    self._peek = _Peek([_copy(batch)] if is_counted else [], batches, is_counted)
                 yield batch
                 if self._pass_number != number:
                     raise UsageError(
                         "another loop over this loader has begun: to iterate two at once, call agent.shard() for each "
                         "of them"
                     )
-                self._look = None
+                self._peek = None
         finally:
             if self._pass_number == number and not self._is_finalizing():
                 self.in_progress = False
-                self._end_look_if_trained()
+                self._end_peek_if_trained()
                 if not self._pass_complete:
-                    self._on_left()
-            if self._pass_number == number and self._look is None:
+                    self.listener.on_left()
+            if self._pass_number == number and self._peek is None:
                 batches.close()
 
-    def _end_look_if_trained(self) -> None:
+    def _end_peek_if_trained(self) -> None:
         """If the script has trained the only batch of the latest pass, that pass has ended early."""
-        if self._look is not None and self._look.is_counted and not self._is_unused():
-            look, self._look = self._look, None
-            look.rest.close()
+        if self._peek is not None and self._peek.is_counted and not self.listener.is_unused():
+            peek, self._peek = self._peek, None
+            peek.rest.close()
 
     @property
     def has_looked(self) -> bool:
         """Whether the script has drawn a batch outside of a loop, and has not trained it so far."""
-        return self._look is not None and bool(self._look.first) and not self.in_progress and self._is_unused()
+        return self._peek is not None and bool(self._peek.first) and not self.in_progress and self.listener.is_unused()
 
-    def _forget_look(self) -> None:
-        """Another state was loaded, so the batch that the script has looked at is not the next one."""
-        if self._look is not None:
-            self._look.first.clear()
+    def _forget_peek(self) -> None:
+        """Another state was loaded, so the batch that the script has peeked at is not the next one."""
+        if self._peek is not None:
+            self._peek.first.clear()
 
     def has_length_of(self, options: LoaderOptions) -> bool:
         """Whether the data have as many samples as when this shard was created. A script may have added some."""
@@ -330,8 +309,8 @@ class BaseShard(ABC, Generic[T]):
         self._continues_pass, self._pass_complete = other.in_progress, other._pass_complete
         has_looked = other.has_looked and not self.lockstep  # (then that batch is leased again)
         self._batches_before_pass = self.batches_drawn - (0 if has_looked else other.batches_in_pass)
-        if other.has_looked and self.lockstep and other.lockstep and other._look is not None:
-            self._look = _Look(other._look.first, self._iterate_pass())
+        if other.has_looked and self.lockstep and other.lockstep and other._peek is not None:
+            self._peek = _Peek(other._peek.first, self._iterate_pass())
         other.close()
 
     @property
@@ -345,9 +324,9 @@ class BaseShard(ABC, Generic[T]):
 
     def move_to(self, start: NextPass) -> None:
         """Begins the next pass where an agent with the loaded state began it."""
-        if self._look is not None:
-            look, self._look = self._look, None
-            look.rest.close()
+        if self._peek is not None:
+            peek, self._peek = self._peek, None
+            peek.rest.close()
         self._epochs_before_pass = self._epochs_after_pass = start.epochs
         self._pass_complete = True
         if start.abandons_after == self.batches_drawn:
@@ -378,18 +357,18 @@ class BaseShard(ABC, Generic[T]):
         self._epochs_before_pass, self._epochs_after_pass = before, before + self.epochs
 
     def _iterate_pass(self) -> Generator[tuple[Any, bool], None, None]:
-        """Yields each batch, and whether it counts. One that the script only looks at in an empty pass does not."""
+        """Yields each batch, and whether it counts. One that the script only peeks at in an empty pass does not."""
         waiting_since = time.monotonic()
         read, is_empty = None, True
-        while self.closed and (looked_at := self._look_at()):
-            yield looked_at[0], False
+        while self.closed and (peeked := self.listener.look_at()):
+            yield peeked[0], False
         while not (self.closed or self._broken_off):
-            if self._pass_already_trained or self._is_behind():
-                if looked_at := self._look_at():
-                    yield looked_at[0], False
+            if self._pass_already_trained or self.listener.is_behind():
+                if peeked := self.listener.look_at():
+                    yield peeked[0], False
                     continue
                 self._pass_complete = True
-                self._on_empty_pass(self.finished_by_others or self._is_behind())
+                self.listener.on_empty_pass(self.finished_by_others or self.listener.is_behind())
                 return
             read = read or self._open_reader()
             self._stale = False
@@ -406,8 +385,8 @@ class BaseShard(ABC, Generic[T]):
                         break
                 else:
                     if not self._must_reassign(end=True):
-                        while is_empty and (looked_at := self._look_at()):  # (other agents have got all samples)
-                            yield looked_at[0], False
+                        while is_empty and (peeked := self.listener.look_at()):  # (other agents have got all samples)
+                            yield peeked[0], False
                         self._pass_complete = True
                         return
 
@@ -571,12 +550,11 @@ class BaseShard(ABC, Generic[T]):
     def _on_handed_out(self, assignment: T) -> None:
         """Updates the state when a batch is handed out."""
         self.epoch, self.is_last_batch, self._share = assignment.epoch, assignment.last, assignment.share
-        if self._on_batch:
-            self._on_batch(assignment.share)
+        self.listener.on_batch(assignment.share)
 
     def _must_reassign(self, *, end: bool) -> bool:
-        """Calls ``before_batch``. Returns whether the samples must be assigned again before the next batch."""
-        self._before_batch(end)
+        """Tells the listener. Returns whether the samples must be assigned again before the next batch."""
+        self.listener.before_batch(end)
         return self._stale
 
 

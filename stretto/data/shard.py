@@ -38,10 +38,11 @@ class Shard(BaseShard[PlannedBatch]):
     """One agent's batches, computed locally. All agents compute the same division.
 
     Args:
-        dataset, batch_size, epochs: See :class:`BaseShard`, also for the other options. rank: The rank of this agent.
-        size: The number of agents. manual_commit: Whether the caller calls :meth:`commit`. Otherwise a batch counts as
-        trained by all agents as soon
-            as it is handed out.
+        dataset, batch_size, epochs: See :class:`BaseShard`, also for the other options.
+        rank: The rank of this agent.
+        size: The number of agents.
+        manual_commit: Whether the caller calls :meth:`commit`. Otherwise a batch counts as trained by all agents as
+            soon as it is handed out.
         members: Ids of the agents, by rank, as used in :meth:`commit`; by default the ranks.
         ledger: What was trained before. The first pass continues from there.
         allows_idle_agents: Whether there may be fewer samples than agents, as in a small set for evaluation.
@@ -291,7 +292,7 @@ class Shard(BaseShard[PlannedBatch]):
         self.sample_progress = (self.ledger.trained_samples, self.ledger.trained_samples)
         self._pending, self._order = list(state.pending), state.order
         self._abandoned_at, self._batches_before_pass = None, self.batches_drawn
-        self._forget_look()
+        self._forget_peek()
         self.close_batches()
         self._stale = True
 

@@ -166,7 +166,7 @@ class LeasedShard(BaseShard[Lease]):
         self.epoch = self.ledger.epoch
         self._reset_sample_progress()
         self._leasing_started, self._joined_pass, self._batches_before_pass = False, join, self._drawn
-        self._forget_look()
+        self._forget_peek()
         self.discard_prefetched()
 
     def continue_from(self, other: BaseShard[Any]) -> None:

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 
 from stretto.agent.components import AgentComponents
-from stretto.agent.loaders import ShardOptions
+from stretto.agent.loaders import ShardRequest
 from stretto.data import describe_loader
 from stretto.streams import MessageLoader, MessageShard, MessageStream
 from stretto.training.buckets.bucket import Requests
@@ -38,7 +38,7 @@ def _create_loader(
     stream = MessageStream(source, same_shape=collate_fn is None, **settings)
     components.own_batches.close()
     group = MessageExchange(components.position, components.peers, components.step)
-    options = ShardOptions(
+    options = ShardRequest(
         replace(describe_loader(stream, batch_size, collate_fn=collate_fn), shuffle=False),
         epochs=1,
         balance=False,

@@ -135,7 +135,7 @@ class MessageShard(Shard):
         self._buffer.follow(self.dataset)
         try:
             while not self._is_over:
-                self._before_batch(self._stream_ended)
+                self.listener.before_batch(self._stream_ended)
                 trained = self._trained
                 if self._stream_ended and not self._untrained:
                     self._pass_complete = True
