@@ -84,7 +84,7 @@ class ShardTracker:
     def set_ledger(self, ledger: Ledger) -> None:
         """Sets what is trained, as all agents receive it at a full synchronization with parameter servers."""
         if self._future_training is None:
-            assert self.training_shard is not None
+            assert self.training_shard is not None and not self.training_shard.lockstep
             self.training_shard.set_ledger(ledger)
             return
         before = self._future_training.ledger

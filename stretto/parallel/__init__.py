@@ -35,7 +35,7 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    """Import ``save`` and ``load`` on first use: every agent imports this package, and few need that slow import."""
+    """Import ``save`` and ``load`` on first use: few scripts need that slow import."""
     if name not in ("load", "save"):
         raise AttributeError(f"stretto.parallel has no {name!r}; it has {', '.join(__all__)}")
     return getattr(import_module("stretto.parallel.checkpoint"), name)

@@ -60,25 +60,28 @@ class NoTraffic:
 
     def __init__(self) -> None:
         self._joined: tuple[World, int] | None = None
-        self._current: tuple[World, int] | None = None
+        self._latest: tuple[World, int] | None = None
+        self._has_ended = False
 
     def tell_worlds(self, traffic: Traffic) -> None:
-        """Tell the traffic that replaces this one in which world this process has joined, and in which it is now."""
-        if self._joined is not None:
-            traffic.enter_world(*self._joined)
+        """Tell the traffic that replaces this one in which world this process has joined, and in which it was last."""
+        if self._joined is None or self._latest is None:
+            return
+        traffic.enter_world(*self._joined)
+        traffic.leave_world()
+        traffic.enter_world(*self._latest)
+        if self._has_ended:
             traffic.leave_world()
-        if self._current is not None:
-            traffic.enter_world(*self._current)
 
     def enter_world(self, world: World, rank: int) -> None:
-        self._current = world, rank
-        self._joined = self._joined or self._current
+        self._latest, self._has_ended = (world, rank), False
+        self._joined = self._joined or self._latest
 
     def leave_world(self) -> None:
-        self._current = None
+        self._has_ended = True
 
     def removed_from_view(self) -> None:
-        self._joined = self._current = None
+        self._joined = self._latest = None
 
     def fail(self, error: StrettoError) -> None:
         """Do nothing: there are no requests."""
