@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
-import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
@@ -15,14 +13,14 @@ import torch
 from torch import Tensor, nn
 
 from stretto.agent.components import AgentComponents
+from stretto.agent.leaving import Departure
 from stretto.agent.loaders import ShardRequest
 from stretto.agent.logged_values import check_values, flatten
 from stretto.agent.loop import Loop
 from stretto.agent.own_device import warn_if_on_first_gpu
 from stretto.agent.peers import Connected
 from stretto.agent.preparation import Preparation
-from stretto.agent.probation import ENDED_BEHIND, FAILED_BEHIND, PATIENCE, STALE_RANK
-from stretto.agent.saving.stopping import Terminated, set_exit_code
+from stretto.agent.probation import PATIENCE
 from stretto.agent.split_models import Replica
 from stretto.agent.strategy_choice import StrategyChoice
 from stretto.agent.written_weights import keeps_own_edits, mark_as_written
@@ -32,9 +30,8 @@ from stretto.communicator import CommunicatorOptions
 from stretto.communicator.channel import ProcessChannel
 from stretto.core import Network, Strategy, World
 from stretto.core.features import load_feature
-from stretto.core.logging import logger
 from stretto.data import LoaderSettings, ShardedLoader, describe_loader
-from stretto.errors import DataError, StrettoError, TurnedAway, UsageError
+from stretto.errors import UsageError
 from stretto.training.buckets.bucket import NEGLIGIBLE_WEIGHT, BufferRule
 from stretto.training.buckets.nonfinite import NonFiniteRule
 from stretto.training.model_state import model_tensors
@@ -87,7 +84,7 @@ class Agent:
         """
         channel, track = (ProcessChannel(options), options.track) if options else (None, "")
         components = components or AgentComponents(channel, saver, track=track)
-        self._components, self._on_leave = components, on_leave
+        self._components = components
         self._position, self._state, self._step = components.position, components.state, components.step
         self._strategy_choice = StrategyChoice(components)
         self._preparation = Preparation(components, self._strategy_choice)
@@ -109,11 +106,12 @@ class Agent:
         """Whether rank 0 reports at the end of a run which samples were trained."""
         self.loop = Loop(components)
         """For frameworks that run the training loop themselves. See :class:`stretto.agent.loop.Loop`."""
-        self._start_time, self._last_read_rank = time.monotonic(), 0
+        self._start_time = time.monotonic()
+        self._departure = Departure(components, on_leave, lambda: self.prints_summary)
         if options is not None:
             components.launcher_folder = options.state_path
             components.watch_for_hangs(patience)
-        atexit.register(self._at_exit)
+        self._departure.register_at_exit()
         components.meet_others()
         if options is not None:
             components.take_over_process()
@@ -174,6 +172,7 @@ class Agent:
             UsageError: The strategy cannot be used with these objects.
         """
         warn_if_on_first_gpu(objects, self.device, self.label)
+        self._departure.on_prepare()
         self._state.own_random &= own_random
         self._preparation.prepare(objects, strategy, buffers, grow, nonfinite)
         return objects[0] if len(objects) == 1 else objects
@@ -486,7 +485,7 @@ class Agent:
         restarted agent gets its former rank unless another agent has it now. For seeds and file names use ``label``.
         """
         place = self._components.waiting_place
-        self._last_read_rank = rank = self._position.rank if place is None else place.rank
+        self._departure.last_read_rank = rank = self._position.rank if place is None else place.rank
         return rank
 
     @property
@@ -525,7 +524,7 @@ class Agent:
         With ``shard()`` a run resumes at its first batch. To read the steps before that, call ``resume()`` first.
         """
         self._components.own_batches.on_steps_read()
-        return self._position.script_steps
+        return self._position.run_steps
 
     @property
     def network(self) -> Network:
@@ -828,8 +827,7 @@ class Agent:
     def _split(self, team: ReplicaGroup, create_replica: Callable[[AgentComponents], Replica]) -> None:
         """Make this process one of several that hold the agent's model together."""
         self.team, self._components.replica = team, create_replica(self._components)
-        atexit.unregister(self._at_exit)
-        atexit.register(self._at_exit)  # (functions registered last run first: leave before the group is closed)
+        self._departure.register_at_exit()  # (leave before the group is closed)
 
     # The end
 
@@ -854,78 +852,11 @@ class Agent:
 
         When the process exits, its agent leaves automatically.
         """
-        self._leave(None, finished=False)
+        self._departure.leave(None, finished=False)
 
     def __enter__(self) -> Self:
+        self._departure.is_in_block = True
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
-        has_ended_behind = error is None and self._is_behind
-        self._leave(error)
-        if has_ended_behind:
-            raise TurnedAway(f"agent {self.label} {ENDED_BEHIND}")
-
-    @property
-    def _is_first(self) -> bool:
-        return self._position.rank == 0 and self._components.waiting_place is None
-
-    @property
-    def _is_behind(self) -> bool:
-        """Whether this agent was started during the training, and its script has not reached that of the others."""
-        is_behind = self.is_waiting or self.is_catching_up
-        return is_behind and bool(self._state.prepared) and self._components.peers.is_connected
-
-    def _leave(self, error: BaseException | None, *, finished: bool = True, with_others: bool = True) -> None:
-        """Leave the run. See :meth:`AgentComponents.leave_others` for the arguments.
-
-        Args:
-            with_others: whether the scripts of the other agents end at the same place.
-        """
-        components = self._components
-        atexit.unregister(self._at_exit)
-        components.own_batches.close()
-        error = None if isinstance(error, Terminated) else error
-        failed, finished = error is not None, finished and not components.checkpointer.has_stopped
-        if not failed:
-            self._step.on_script_ended()
-        if not failed and self.prints_summary and components.peers.is_connected and self._is_first:
-            self._print_summary()
-        if components.peers.is_connected:
-            components.tell_launcher(failed=failed)
-        if failed and self.is_catching_up and not isinstance(error, StrettoError):
-            logger.warning(f"agent {self.label} {FAILED_BEHIND}")
-        with components.checkpointer.leaving(failed=failed, finished=finished and with_others):
-            components.metrics_logger.close(error)
-            if components.peers.is_connected:
-                components.leave_others(error, finished=finished, with_others=with_others)
-                self._on_leave()
-
-    def _print_summary(self) -> None:
-        ledger = self._position.data.ledger
-        if ledger is not None and ledger.trained:
-            agents = "1 agent" if self.size == 1 else f"{self.size} agents"
-            proof = ledger.proof()
-            if self._components.step.skipped_batches.is_missing_from_ledger:  # (the script has left its loop before)
-                proof += "; this count includes some of the last batches, which the script skipped"
-            logger.info("%s steps with %s: %s", f"{self.steps:,}", agents, proof)
-
-    def _at_exit(self) -> None:
-        """Leave the run at the end of the process."""
-        error = getattr(sys, "last_value", None)
-        has_ended = error is None and not self._components.checkpointer.has_stopped
-        if has_ended and self._is_first and self._last_read_rank:
-            logger.warning(f"agent {self.label} {STALE_RANK}")
-        if has_ended and self._is_behind:
-            logger.warning(f"agent {self.label} {ENDED_BEHIND}")
-            set_exit_code(TurnedAway.exit_code)
-        if has_ended and self._is_first and self.size > 1 and self._state.synchronizer.weights_differ:
-            logger.warning(
-                "the agents end with different weights, because their last steps were not exchanged. If the script "
-                "leaves its loop early, call agent.synchronize() on all agents before it evaluates or saves the "
-                "model, and before one agent puts other weights into it"
-            )
-        try:
-            self._leave(error, with_others=self._components.step.end_of_run.has_come_to_end)
-        except DataError as e:
-            logger.error(str(e))
-            set_exit_code(e.exit_code)
+        self._departure.at_end_of_block(error)

@@ -10,6 +10,7 @@ from typing import ClassVar
 
 from torch import nn
 
+from stretto.agent import implicit
 from stretto.agent.checks.consistency_reports import ConsistencyReporter
 from stretto.agent.checks.every_step import stop_calling
 from stretto.agent.checks.local_steps import UnpreparedFollowers, UpdatesByHand
@@ -54,7 +55,7 @@ class AgentComponents:
     """Creates the parts of an agent. Each part uses only parts that were created before it.
 
     The exception is the step, which reaches checkpoints and changes of the strategy through this object: it implements
-    :class:`stretto.training.step.Services`.
+    :class:`stretto.training.services.Services`.
 
     Args:
         channel: leads to the communicator; None if there are no other agents.
@@ -99,7 +100,7 @@ class AgentComponents:
         self.communicator = communicator = Communicator(channel) if channel else None
         self.peers = peers = Connected(position, communicator) if communicator else Peers(position)
         self.state = state = TrainingState(position)
-        self.step = step = self.step_class(position, state, peers, self, event_log)
+        self.step = step = self.step_class(position, state, peers, self, implicit, event_log)
         self.loaders = Loaders(position, state, peers, step)
         self.values = Values(position, state, step.weight, self.loaders.evaluations, self.peers_for)
         self.synchronizers = Synchronizers(position, state, peers, step, communicator, self.bucket_bytes)
@@ -126,7 +127,7 @@ class AgentComponents:
             self.same_samples,
             self.optimizer_check,
             MixedResiduals(position, state),
-            UnmarkedAccumulation(position, state, lambda: self.saves_checkpoints and not self.step.is_driven),
+            UnmarkedAccumulation(position, state, lambda: self.saves_checkpoints and step.loops.current.agent_saves),
             UnpreparedTraining(position, self.modules),
         ]
         self._unsynchronized_call: UsageError | None = None
@@ -166,7 +167,7 @@ class AgentComponents:
     def tell_launcher(self, *, failed: bool) -> None:
         """Write how the script leaves the training."""
         position = self.position
-        ending = Ending(position.script_steps, position.world.labels[0], failed, position.joined or position.is_waiting)
+        ending = Ending(position.run_steps, position.world.labels[0], failed, position.joined or position.is_waiting)
         save_ending(self.launcher_folder, self.label, ending)
 
     @property

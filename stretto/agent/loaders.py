@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from inspect import unwrap
 from itertools import islice
-from types import FrameType
 from typing import Any, TypeVar
 
-from torch.optim.swa_utils import update_bn
-
+from stretto.agent import implicit
 from stretto.agent.evaluation import Evaluations
 from stretto.agent.metrics import StepMeter
 from stretto.agent.random_numbers import OwnRandomNumbers
@@ -22,7 +18,6 @@ from stretto.data import LoaderOptions, Shard, ShardedLoader, ShardHandle
 from stretto.data.listener import ShardListener
 from stretto.data.shard_tracker import AnyShard
 from stretto.errors import UsageError
-from stretto.training.catching_up.left_loop import find_epoch_variable, looks_at_one_batch
 from stretto.training.peers import Peers
 from stretto.training.position import Position
 from stretto.training.state import TrainingState
@@ -63,14 +58,6 @@ def _check_max_batch_size(options: ShardRequest) -> None:
             f"agent.shard(): max_batch_size={limit} is below batch_size={batch_size}, which each agent gets until the "
             "speeds are measured: lower batch_size on all agents"
         )
-
-
-def _is_called_by_update_bn() -> bool:
-    """Whether :func:`torch.optim.swa_utils.update_bn` loops over the data."""
-    frame: FrameType | None = sys._getframe()
-    while frame is not None and frame.f_globals.get("__name__", "").startswith("stretto."):
-        frame = frame.f_back
-    return frame is not None and frame.f_code is unwrap(update_bn).__code__
 
 
 class Loaders:
@@ -134,7 +121,7 @@ class Loaders:
 
         ``update_bn()`` gets all data, so that the statistics that it computes are the same on all agents.
         """
-        if _is_called_by_update_bn():
+        if implicit.is_called_by_update_bn():
             return self.evaluations.iterate(options.loader, options.epochs, whole=True)
         return self.random_numbers.in_evaluation(self.evaluations.iterate(options.loader, options.epochs, whole=False))
 
@@ -194,7 +181,8 @@ class Loaders:
         """Return the script's number for the epoch of the pass that begins; None if it has none."""
         handle = self._handles[index][1]
         epoch, handle.epoch = handle.epoch, None
-        return find_epoch_variable() if epoch is None else epoch
+        is_explicit = epoch is not None or self.position.has_epoch_loop
+        return epoch if is_explicit else implicit.find_epoch_variable()
 
     def _peek_aside(self, shard: AnyShard, options: LoaderOptions) -> list[Any]:
         """Return a batch in a list if the script only peeks at one, and a new pass would disturb the present one.
@@ -211,7 +199,7 @@ class Loaders:
 
     def peek(self, shard: AnyShard, options: LoaderOptions) -> list[Any]:
         """Return a batch that counts for nothing, in a list, if the script only peeks at one."""
-        if not looks_at_one_batch():
+        if not implicit.peeks_at_one_batch():
             return []
         self._peeks += 1
         seed = derive_seed(options.seed, self.position.rank, self._peeks) % (1 << 31)

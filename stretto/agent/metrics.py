@@ -258,7 +258,7 @@ class MetricsLogger:
 
     @property
     def _step(self) -> int:
-        return self._position.script_steps
+        return self._position.run_steps
 
     @property
     def _was_trained(self) -> bool:
@@ -277,8 +277,8 @@ class MetricsLogger:
         position, synchronizer, shard = self._position, self._state.synchronizer, self._position.data.training_shard
         if shard is None or not (synchronizer.uses_servers or synchronizer.exchanges_between_steps):
             return 0
-        drawn = (position.batches_drawn or 0) - position.steps
-        batches = max(0, self._step - position.steps if synchronizer.uses_servers else drawn * position.size)
+        drawn = (position.batches_drawn or 0) - position.committed_steps
+        batches = max(0, self._step - position.committed_steps if synchronizer.uses_servers else drawn * position.size)
         return batches * (shard.loader_options.batch_size or max(1, shard.ledger.samples_per_batch))
 
     @property

@@ -218,7 +218,7 @@ class Connected(Peers):
         try:
             return wait()
         except NonFinite as e:
-            raise NonFinite(f"step {self._position.steps + 1}: {e}") from None
+            raise NonFinite(f"step {self._position.committed_steps + 1}: {e}") from None
 
     def average_with_peers(self, group: int, bucket: int, x: Tensor, clock: int) -> Callable[[], bool]:
         return self._communicator.average_with_peers(group, x, bucket=bucket, clock=clock)

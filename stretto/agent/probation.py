@@ -9,13 +9,12 @@ from __future__ import annotations
 import os
 import threading
 import time
-import traceback
 from collections.abc import Callable
 from typing import Final
 
+from stretto.agent import implicit
 from stretto.communicator import Communicator
 from stretto.core.logging import logger
-from stretto.core.stacks import frames_of
 from stretto.errors import ScriptFailed, TurnedAway
 from stretto.training.peers import Peers
 from stretto.training.position import Position
@@ -93,12 +92,10 @@ class HangWatch:
 
     def _exit(self) -> None:
         """End the process. An agent that has trained with the others before may be restarted."""
-        frames = frames_of(self._script)
-        where = "".join(traceback.format_stack(frames[0], limit=3)) if frames else ""
         logger.warning(
             f"{self._name} ends, and the others go on without it, because it joined late and keeps them waiting. If "
             f"its script needs that long, set STRETTO_PATIENCE to more than {self._patience:g} seconds. It is "
-            f"here:\n{where.rstrip()}"
+            f"here:\n{implicit.describe_stack(self._script)}"
         )
         self._before_exit()
         os._exit((TurnedAway if self._position.is_on_probation else ScriptFailed).exit_code)

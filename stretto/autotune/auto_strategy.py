@@ -160,9 +160,11 @@ class AutoStrategy:
 
     def observe_loss(self, loss: float) -> None:
         """Record the loss of a batch. (The number of samples per step is known after the first exchange.)"""
-        if self._position.steps:
+        if self._position.committed_steps:
             position = self._position
-            samples_per_step = position.size if position.batches_drawn is None else position.samples / position.steps
+            samples_per_step = (
+                position.size if position.batches_drawn is None else position.samples / position.committed_steps
+            )
             self.meter.record_loss(loss, round(self._samples_before + self.meter.steps * samples_per_step))
 
     @property
@@ -181,7 +183,7 @@ class AutoStrategy:
 
     @property
     def _batches(self) -> int:
-        return self._position.batches_drawn or self._position.steps + self.meter.steps
+        return self._position.batches_drawn or self._position.committed_steps + self.meter.steps
 
     def on_review_announced(self) -> None:
         """All agents know that a review is due. What they wait from now on is part of the review."""
@@ -254,7 +256,7 @@ class AutoStrategy:
             return None
         all_metrics = tuple(AgentMetrics.from_numbers(numbers[: len(own)]) for numbers in rows)
         strategy, others = self._state.switch_request.strategy, [numbers[len(own) :] for numbers in rows]
-        return ClusterMetrics(position.steps, samples, strategy, all_metrics, position.world.labels), others
+        return ClusterMetrics(position.committed_steps, samples, strategy, all_metrics, position.world.labels), others
 
     def _report_decision(self, decision: Decision, metrics: ClusterMetrics, seconds: float) -> None:
         """Log the decision, and tell the user the first one and each change of the strategy."""

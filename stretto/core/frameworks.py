@@ -1,13 +1,11 @@
-"""Recognizes the training loops of frameworks, and releases of them that Stretto's classes cannot extend."""
+"""Recognizes releases of frameworks that Stretto's classes cannot extend."""
 
 from __future__ import annotations
 
 import dis
 import inspect
 import pkgutil
-import sys
 from collections.abc import Mapping
-from types import FrameType
 from typing import Final
 
 from stretto.errors import UsageError
@@ -19,23 +17,6 @@ TESTED_VERSIONS: Final = {
     "transformers": ("5.27.0", "5.27.1"),
 }
 """The lowest and the newest tested release of each framework."""
-
-_CLASSES: Final = {
-    "transformers.trainer": "`from stretto.integrations.transformers import Trainer`",
-    "lightning.pytorch.trainer.trainer": "`Trainer(strategy=StrettoStrategy())` from stretto.integrations.lightning",
-    "accelerate.optimizer": "`from stretto.integrations.accelerate import Accelerator`",
-}
-"""What a script uses instead, by the module whose code runs the loop."""
-
-
-def find_replacement() -> str:
-    """Return what the script should use instead of the framework that has called this function, or ""."""
-    frame: FrameType | None = sys._getframe(1)
-    modules = set[str]()
-    while frame is not None:
-        modules.add(frame.f_globals.get("__name__", ""))
-        frame = frame.f_back
-    return next((replacement for module, replacement in _CLASSES.items() if module in modules), "")
 
 
 def check_framework(package: str, names: Mapping[type | str, str]) -> None:

@@ -13,7 +13,6 @@ from stretto.data.plan import plan_epoch
 from stretto.data.sample_order import permutation
 from stretto.data.shard import Shard
 from stretto.data.shard_tracker import ShardTracker
-from stretto.data.unsharded_loader import unsharded_loader_warning
 
 __all__ = [
     "UNKNOWN_END",
@@ -35,5 +34,4 @@ __all__ = [
     "permutation",
     "plan_epoch",
     "shares_from_speeds",
-    "unsharded_loader_warning",
 ]

@@ -43,6 +43,11 @@ class ScriptEpochs:
         """Whether the run is in a later epoch of ``agent.epochs()`` than this script."""
         return self._place < self._run_place
 
+    @property
+    def has_loop(self) -> bool:
+        """Whether the run has begun a loop over ``agent.epochs()``. Then the script's own numbers do not matter."""
+        return self._run_place[0] >= 0
+
     def begin_loop(self) -> None:
         """The script calls ``agent.epochs()``."""
         self._place = (self._place[0] + 1, -1)
@@ -74,7 +79,7 @@ class ScriptEpochs:
 
     def on_pass_begun(self, shard: AnyShard, number: int) -> None:
         """A pass over the shard has begun, and the script calls its epoch by this number."""
-        if self._run_place[0] >= 0:
+        if self.has_loop:
             return
         index, first = self._shards.index(shard), number - shard.passes_before
         self._first_numbers[index] = first if self._first_numbers.get(index, first) == first else None

@@ -21,8 +21,8 @@ from zlib import crc32
 
 import msgspec
 
+from stretto.agent.implicit import frames_of
 from stretto.core.logging import logger
-from stretto.core.stacks import frames_of
 from stretto.errors import UsageError
 
 _INTERVAL: Final = 0.5

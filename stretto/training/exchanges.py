@@ -39,6 +39,9 @@ class Exchanges:
         self._step.after_backward(self._prepared)
         refuse_second_derivatives(self._prepared.models.exchanged.values())
 
+    def find_tensors(self) -> list[Tensor]:
+        return self._step.guesses.find_tensors()
+
     # Delayed gradients, weights, and parameter servers
 
     def exchange_delayed(self, synchronizer: DelayedGradientSynchronizer) -> None:

@@ -94,9 +94,9 @@ class LearningRates:
         if differs and self._position.rank == 0 and not self._has_warned:
             self._has_warned = True
             logger.warning(
-                f"after step {self._position.steps:,} the agents have different learning rates. A scheduler that "
-                "follows a loss needs the same one on all agents: scheduler.step(agent.mean(loss)). Give schedulers to "
-                "prepare(), so that an agent that restarts gets their state"
+                f"after step {self._position.committed_steps:,} the agents have different learning rates. A scheduler "
+                "that follows a loss needs the same one on all agents: scheduler.step(agent.mean(loss)). Give "
+                "schedulers to prepare(), so that an agent that restarts gets their state"
             )
 
 

@@ -165,6 +165,10 @@ class GradientCommunication(Protocol):
         """``.grad`` of all parameters is set to the mean, and backward is about to end."""
         ...
 
+    def find_tensors(self) -> list[Tensor]:
+        """Return all tensors of the process. It is called once, if the script has kept a view of a gradient."""
+        ...
+
 
 def status_tensors(options: BucketOptions) -> tuple[Tensor, Tensor]:
     """Allocate the tensors for this agent's status and for the mean of all, in separate cache lines."""

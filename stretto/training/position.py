@@ -129,6 +129,11 @@ class Position:
         return self._epochs.is_behind
 
     @property
+    def has_epoch_loop(self) -> bool:
+        """Whether the run has begun a loop over ``agent.epochs()``."""
+        return self._epochs.has_loop
+
+    @property
     def last_join_step(self) -> int:
         """The step after which an agent has joined or returned last; -1 if none has."""
         return self._last_join_step
@@ -144,8 +149,6 @@ class Position:
     def run_steps(self) -> int:
         """What ``agent.steps`` shows. It also has the steps since the last exchange."""
         return self._run_steps
-
-    steps, script_steps = committed_steps, run_steps
 
     @property
     def has_uncounted_batches(self) -> bool:

@@ -42,14 +42,12 @@ from torch.optim import Optimizer
 from stretto.core.event_log import EventLog
 from stretto.core.logging import logger
 from stretto.core.round import RoundResult
-from stretto.data import unsharded_loader_warning
 from stretto.data.shard_tracker import AnyShard
 from stretto.errors import Diverged
 from stretto.training.balance import Balance
 from stretto.training.blocking import run_blocking
 from stretto.training.buckets.bucket import Bucket, Requests
 from stretto.training.catching_up.end_of_run import EndOfRun
-from stretto.training.catching_up.left_loop import looks_at_one_batch
 from stretto.training.catching_up.skipped_batches import SkippedBatches
 from stretto.training.catching_up.skipped_epochs import SkippedEpochs
 from stretto.training.closures import Closure, average_loss, with_first_evaluation
@@ -62,7 +60,7 @@ from stretto.training.peers import Peers
 from stretto.training.position import Position
 from stretto.training.prepared_models import PreparedModels
 from stretto.training.served import TrainingStatus
-from stretto.training.services import Services
+from stretto.training.services import Guesses, Services
 from stretto.training.state import TrainingState
 
 T = TypeVar("T")
@@ -88,6 +86,7 @@ class Step:
 
     Attributes:
         services: checkpoints, and changes of the strategy.
+        guesses: what only the script's stack or heap can tell.
         loops: has the kind of loop that the script runs.
         weight: the weight of the current batch in the mean over agents.
         balance: gives faster agents more samples.
@@ -99,14 +98,21 @@ class Step:
     """
 
     def __init__(
-        self, position: Position, state: TrainingState, peers: Peers, services: Services, event_log: EventLog
+        self,
+        position: Position,
+        state: TrainingState,
+        peers: Peers,
+        services: Services,
+        guesses: Guesses,
+        event_log: EventLog,
     ) -> None:
-        self._position, self._state, self._peers, self.services = position, state, peers, services
+        self._position, self._state, self._peers = position, state, peers
+        self.services, self.guesses = services, guesses
         self.weight = GradientWeight(state)
         self.balance = Balance(position, peers, event_log)
         self.skipped_batches = SkippedBatches(position, state, peers)
         self.skipped_epochs = SkippedEpochs(position, state)
-        self.end_of_run = EndOfRun(position, state)
+        self.end_of_run = EndOfRun(position, state, guesses)
         self.loops = Loops(position, state, services, self.end_of_run)
         self.meeting = Meeting()
         self.is_set_up_by_script = False
@@ -224,7 +230,7 @@ class Step:
     def on_batch_drawn(self, shard: AnyShard, share: float) -> None:
         """The loader hands out a batch. ``share``: its size, relative to an equal part of the step."""
         self._state.recorded_means.on_batch_drawn()
-        if self._position.data.has_only_looked_at_other(shard) and not looks_at_one_batch():
+        if self._position.data.has_only_looked_at_other(shard) and not self.guesses.peeks_at_one_batch():
             self._position.on_first_look_over()
         weight = self._position.on_batch_drawn(shard, share)
         self.begin()
@@ -480,12 +486,12 @@ class Step:
 
     def _warn_if_unsharded(self) -> None:
         """After the first step: warn if the script seems to give the same samples to all agents."""
-        position, checked, self._has_checked_sharding = self._position, self._has_checked_sharding, True
-        checked |= self.is_set_up_by_script
-        if not checked and position.batches_drawn is None and position.rank == 0 and position.size > 1:
-            warning = unsharded_loader_warning(position.size)
-            if warning:
-                logger.info(warning)
+        position, is_checked = self._position, self._has_checked_sharding or self.is_set_up_by_script
+        self._has_checked_sharding = True
+        if is_checked or position.rank or position.size == 1 or position.batches_drawn:
+            return
+        if warning := self.guesses.unsharded_loader_warning(position.size):
+            logger.info(warning)
 
     def on_servers_stopped(self, result: RoundResult, status: bytes, requests: Requests) -> None:
         """All agents have synchronized with the parameter servers, which report what is trained."""
@@ -574,10 +580,6 @@ class Step:
     def is_within_step(self) -> bool:
         """Whether the script has accumulated gradients for an optimizer step that is still to come."""
         return self._has_accumulated and self._position.has_uncounted_batches
-
-    @property
-    def is_driven(self) -> bool:
-        return not self.loops.current.agent_saves
 
     @property
     def open_batches(self) -> int:

@@ -84,7 +84,7 @@ def train_and_exit(agent: Agent, place: str) -> Any:
     try:
         return train(agent, place, after_step=lambda step: agent.label == 2 and step == 5 and sys.exit())
     except SystemExit:
-        agent._at_exit()
+        agent._departure.at_exit()
 
 
 def test_the_others_train_on_if_one_agent_exits_in_its_loop(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import pytest
 
-from stretto.training.catching_up.left_loop import LeftLoop, draws_by_next
+from stretto.agent.implicit import LeftLoop, draws_by_next
 
 SCRIPTS = {
     "for x in batches(): break": False,

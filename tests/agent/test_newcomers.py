@@ -137,7 +137,7 @@ def keep_the_rank(agent: Agent, life: int):
         agent.event_log.event("stepped")
         time.sleep(600)
     agent.barrier()
-    agent._at_exit()
+    agent._departure.at_exit()
 
 
 @network

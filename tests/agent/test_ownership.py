@@ -36,7 +36,7 @@ def test_only_the_position_changes_the_place_in_the_data() -> None:
     assert writers == {"training/position.py"}
 
 
-@pytest.mark.parametrize("name", ["steps", "world", "rank", "catching_up", "joined", "data"])
+@pytest.mark.parametrize("name", ["run_steps", "committed_steps", "world", "rank", "catching_up", "joined", "data"])
 def test_the_position_is_read_only(name: str) -> None:
     with Agent() as agent, pytest.raises(AttributeError):
         setattr(Position(agent.members, 1, alone=True), name, 0)

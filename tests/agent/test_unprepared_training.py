@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from stretto.agent.checks.unprepared_training import UnpreparedTraining
-from stretto.data import unsharded_loader_warning
+from stretto.agent.implicit import unsharded_loader_warning
 
 LOOP = "def train(step):\n    return step()"
 

@@ -241,7 +241,7 @@ def accumulate(agent: Agent, declares: bool) -> list[list[float]]:
     net, optimizer = agent.prepare(net, torch.optim.SGD(net.parameters(), lr=0.1), strategy="auto(among='diloco(10)')")
     shard = agent.shard(data(), BATCH, epochs=1000, seed=3)
     for x, y, _ in shard:
-        exchanged.append(agent._components.position.steps)
+        exchanged.append(agent._components.position.committed_steps)
         ends_step = shard.batches_drawn % 3 == 0
         with agent.accumulate() if declares and not ends_step else nullcontext():
             functional.cross_entropy(net(x), y).backward()

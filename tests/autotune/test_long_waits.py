@@ -32,7 +32,9 @@ def prepared(agent: Agent) -> Any:
     """Steps seem to take 100 s, with little waiting. Only the first review is a regular one."""
     measure = pace.PaceMeter.pace
     pace.PaceMeter.pace = lambda *args: measure(*args)._replace(work=100.0, waits=(0.01,))
-    pace.PaceMeter.is_review_due = property(lambda meter: meter._steps > 0 and agent._components.position.steps < 3)
+    pace.PaceMeter.is_review_due = property(
+        lambda meter: meter._steps > 0 and agent._components.position.committed_steps < 3
+    )
     net = model()
     return agent.prepare(net, torch.optim.SGD(net.parameters(), lr=0.1), strategy="auto")
 

@@ -251,7 +251,7 @@ def test_the_forecast_of_an_asynchronous_strategy_matches_the_measured_speed() -
 
 def test_the_loss_is_recorded_over_the_samples_trained_so_far() -> None:
     """Between two reviews the samples of the run are updated now and then, and those of an agent at each step."""
-    run = SimpleNamespace(samples=0, steps=0, batches_drawn=1)
+    run = SimpleNamespace(samples=0, committed_steps=0, batches_drawn=1)
     deciding = AutoStrategy.__new__(AutoStrategy)
     deciding._position, deciding.meter, deciding._samples_before = run, StepMeter(), 0
     deciding.meter.on_step(0.0)
@@ -259,7 +259,7 @@ def test_the_loss_is_recorded_over_the_samples_trained_so_far() -> None:
         deciding.observe_loss(math.exp(-16 * step / 1000))
         deciding.meter.on_step(0.0)
         if step % 16 == 15:
-            run.samples, run.steps = 16 * (step + 1), step + 1
+            run.samples, run.committed_steps = 16 * (step + 1), step + 1
     row = deciding.meter.report(Report(), 0.0, 512, (), with_links=False)
     assert row.loss.slope()[0] == pytest.approx(-1.0, rel=0.1)
 

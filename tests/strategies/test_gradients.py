@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
+from stretto.agent import implicit
 from stretto.core.round import RoundResult
 from stretto.errors import UsageError
 from stretto.training.buckets.bucket import (
@@ -54,6 +55,8 @@ class Sends:
 
     def on_gradients_averaged(self, result: RoundResult, requests: Requests) -> None: ...
     def on_gradients_set(self) -> None: ...
+
+    find_tensors = staticmethod(implicit.find_tensors)
 
 
 def memory(nbytes: int) -> Tensor:

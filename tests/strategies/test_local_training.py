@@ -427,7 +427,7 @@ def stop_early(agent: Agent, strategy: str, synchronise: bool) -> str:
     if synchronise:
         agent.synchronise()
     with redirect_stderr(StringIO()) as printed:
-        agent._at_exit()
+        agent._departure.at_exit()
     return printed.getvalue()
 
 

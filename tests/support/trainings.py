@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from stretto.agent import implicit
 from stretto.agent.agent import Agent
 from stretto.communicator.session.bucket_codecs import RankInfo
 from stretto.communicator.session.exchange_runner import ExchangeRunner
@@ -96,6 +97,8 @@ class RecordingCommunication:
 
     def on_gradients_averaged(self, result: RoundResult, requests: Requests) -> None: ...
     def on_gradients_set(self) -> None: ...
+
+    find_tensors = staticmethod(implicit.find_tensors)
 
 
 def train_simulated_agents(

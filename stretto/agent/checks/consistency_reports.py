@@ -101,7 +101,7 @@ class ConsistencyReporter:
         if batches is not None and shard is not None and shard.has_looked:  # (the other agents need not do that)
             batches = batches - 1 or None
         batch, samples_hash = (-1, 0) if batches is None else (batches, crc32(position.data.ledger_checksum.encode()))
-        step = batches if synchronizer.exchanges_between_steps and batches is not None else position.steps
+        step = batches if synchronizer.exchanges_between_steps and batches is not None else position.committed_steps
         if call == END_OF_TRAINING:
             return StepReport(
                 call,
@@ -171,7 +171,7 @@ class ConsistencyReporter:
 
     def _sample_weights(self) -> dict[str, int]:
         """Return checksums of a few elements of a few parameters, different ones each time; {} if no check is due."""
-        check, remainder = divmod(self._position.steps, STEPS_BETWEEN_CHECKS)
+        check, remainder = divmod(self._position.committed_steps, STEPS_BETWEEN_CHECKS)
         if remainder:
             return {}
         parameters, checksums = self._named_parameters(), {}

@@ -10,8 +10,9 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
+from stretto.agent import implicit
 from stretto.agent.checks.every_step import call_before_every_step
-from stretto.agent.prepare.model_copies import find_lookalikes, fingerprint
+from stretto.agent.fingerprint import fingerprint
 from stretto.core.logging import logger
 from stretto.errors import UsageError
 from stretto.training.position import Position
@@ -82,7 +83,7 @@ class UnpreparedFollowers:
         if self._steps >= self._next_search:
             self._next_search *= _SEARCH_INTERVAL
             known = [*self._prepared, *self._state.followers]
-            found = [copy for copy in find_lookalikes(known) if any(True for _ in copy.parameters())]
+            found = [copy for copy in implicit.find_lookalikes(known) if any(True for _ in copy.parameters())]
             self._first_weights = WeakKeyDictionary({copy: _sample(copy) for copy in found})
 
     def _warn(self, copy: nn.Module) -> None:

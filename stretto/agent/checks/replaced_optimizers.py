@@ -11,8 +11,9 @@ from weakref import WeakKeyDictionary
 
 from torch.optim import Optimizer
 
+from stretto.agent import implicit
 from stretto.agent.checks.every_step import call_before_every_step
-from stretto.core.torch_internals import is_in_backward, step_hooks
+from stretto.core.torch_internals import is_in_backward
 from stretto.errors import UsageError
 from stretto.training.peers import Peers
 from stretto.training.prepared_models import PreparedModels
@@ -22,13 +23,6 @@ from stretto.training.state import TrainingState
 def parameter_ids(optimizer: Optimizer) -> set[int]:
     """Return the ``id`` of each parameter of the optimizer."""
     return {id(p) for group in optimizer.param_groups for p in group["params"]}
-
-
-def move_hooks(before: Optimizer, after: Optimizer) -> None:
-    """Move Stretto's step hooks from one optimizer to another. The script's own hooks stay where they are."""
-    for hooks, new_hooks in zip(step_hooks(before), step_hooks(after), strict=True):
-        for key in [key for key, hook in hooks.items() if hook.__module__.startswith("stretto.")]:
-            new_hooks[key] = hooks.pop(key)
 
 
 class OptimizerCheck:
@@ -88,10 +82,7 @@ class OptimizerCheck:
                     f"{prepared.strategy}: servers step with the optimizer that was given to prepare(), and this "
                     f"{type(optimizer).__name__} is another one: change the param groups of the first one, or add some"
                 )
-            replaced = next((o for o in prepared.optimizers if not stepped_ids.isdisjoint(parameter_ids(o))), None)
-            if replaced is not None:
-                move_hooks(replaced, optimizer)
-                prepared.replace_optimizer(replaced, optimizer)
+            implicit.adopt_optimizer(prepared, optimizer)
 
 
 def _whole_ids(prepared: PreparedModels) -> set[int]:

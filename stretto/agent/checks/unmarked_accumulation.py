@@ -38,7 +38,7 @@ class UnmarkedAccumulation:
         position, state = self._position, self._state
         if self._has_warned or position.rank or not self._applies() or optimizer not in state.optimizers:
             return
-        before, self._steps = self._steps, position.script_steps
+        before, self._steps = self._steps, position.run_steps
         if self._steps > before and not state.synchronizer.uses_servers:
             self._batches.append(self._steps - before)
         if len(self._batches) == _OPTIMIZER_STEPS and min(self._batches) == max(self._batches) > 1:

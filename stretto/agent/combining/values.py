@@ -109,10 +109,10 @@ class Values:
         if not self._has_told_of_repeats and any(map(self._may_be_for_loss, tree_leaves(value))):
             self._has_told_of_repeats = True
             logger.warning(
-                f"step {self._position.steps + 1} has too few samples for all agents, so this agent repeats those of "
-                "another one, and a gathered tensor without gradients has them twice. If a loss uses it, as with the "
-                "keys of MoCo v3, call agent.gather(x, for_loss=True); for_loss=False keeps the rows without a "
-                "warning. With a framework, the agent is accelerator.agent or trainer.strategy.agent"
+                f"step {self._position.committed_steps + 1} has too few samples for all agents, so this agent repeats "
+                "those of another one, and a gathered tensor without gradients has them twice. If a loss uses it, as "
+                "with the keys of MoCo v3, call agent.gather(x, for_loss=True); for_loss=False keeps the rows "
+                "without a warning. With a framework, the agent is accelerator.agent or trainer.strategy.agent"
             )
         return value
 

@@ -7,7 +7,7 @@ are sent only if they differ, which is rare.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from itertools import compress
 from typing import Any, Final
 from zlib import crc32
@@ -15,7 +15,8 @@ from zlib import crc32
 import torch
 from torch import Tensor, nn
 
-from stretto.agent.prepare.model_copies import find_copies, fingerprint, own_tensors
+from stretto.agent import implicit
+from stretto.agent.fingerprint import fingerprint
 from stretto.checkpoint import flatten, packing
 from stretto.checkpoint.state_dict import Stateful, load_local_state_dict, local_state_dict
 from stretto.core.storages import byte_view
@@ -51,12 +52,10 @@ def copy_first_state(
     own = [crc32(b"%d" % torch.initial_seed()), fingerprint(models), *map(_state_checksum, parts)]
     rows = _gather_checksums(own, position, peers)
     seeds, weights, *states = (len(set(column)) > 1 for column in zip(*rows, strict=True))
-    copies = _agree_on_copies(models, peers) if weights else []
     skipped = {(x.data_ptr(), x.shape) for x in equal}
     tensors = model_tensors(models, unsaved=True)
-    peers.broadcast_tensors([x for x in tensors if (x.data_ptr(), x.shape) not in skipped] if skipped else tensors)
-    for original, copy in copies:
-        _copy_tensors(original, copy)
+    with implicit.copies_follow(models, peers, _CALL) if weights else nullcontext():
+        peers.broadcast_tensors([x for x in tensors if (x.data_ptr(), x.shape) not in skipped] if skipped else tensors)
     for part in compress(parts, states):
         _broadcast_part(part, position, peers)
     return len(rows) > 1 and not seeds
@@ -81,20 +80,6 @@ def _gather_checksums(own: list[int], position: Position, peers: Peers) -> list[
             return [[round(x) for x in row] for row in rows]
         if position.world is world:
             return [own]
-
-
-def _agree_on_copies(models: Sequence[nn.Module], peers: Peers) -> list[tuple[nn.Module, nn.Module]]:
-    """Return the layers that all agents have copied before ``prepare()``, as for a teacher, with their copies."""
-    found = find_copies(models)
-    counts = zip(*peers.gather([len(copies) for _, copies in found], _CALL), strict=True)
-    agreed = [pair for pair, count in zip(found, counts, strict=True) if len(set(count)) == 1]
-    return [(layer, copy) for layer, copies in agreed for copy in copies]
-
-
-@torch.no_grad()
-def _copy_tensors(original: nn.Module, copy: nn.Module) -> None:
-    for source, target in zip(own_tensors(original), own_tensors(copy), strict=True):
-        target.copy_(source)
 
 
 def _broadcast_part(part: Stateful, position: Position, peers: Peers) -> None:

@@ -116,7 +116,7 @@ class Synchronizers:
     def _get_agent_and_step(self) -> tuple[int, int]:
         """Return the label of this agent, and the current step."""
         position = self._position
-        return position.world.labels[position.rank], position.batches_drawn or position.steps
+        return position.world.labels[position.rank], position.batches_drawn or position.committed_steps
 
     def _needs_no_exchange(self, strategy: Strategy) -> bool:
         """Whether this agent trains alone, and the strategy would only average its gradients."""

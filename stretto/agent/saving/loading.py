@@ -92,7 +92,9 @@ class CheckpointLoader:
         run_blocking(state.synchronizer.after_resume())
         self._switcher.after_resume([own_state["codecs"]["slots"] for own_state in own_states])
         state.request_script_strategy(previous_strategy)
-        self._event_log.event("resume", step=self._position.steps, checkpoint=str(name), digest=state.digest())
+        self._event_log.event(
+            "resume", step=self._position.committed_steps, checkpoint=str(name), digest=state.digest()
+        )
         if tells:
             self._notify(f"{self._describe_progress()} (checkpoint {saver.describe(name, own_states)})")
             if not same_data:

@@ -6,14 +6,12 @@ So the agent waits for the next forward pass. It hooks into modules only for tha
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 from typing import Any
 
-import torch
-from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.utils.hooks import RemovableHandle
 
+from stretto.agent import implicit
 from stretto.agent.saving.checkpointing import RunCheckpointer
 from stretto.core import random_state
 from stretto.core.logging import logger
@@ -33,7 +31,11 @@ class OwnBatches:
         self._position, self._state, self._step, self._checkpointer = position, state, step, checkpointer
         self._hook: RemovableHandle | None = None
         self._random_state: dict[str, Any] = {}
-        self._may_resume = self._was_resumed = self._has_asked = self._has_asked_too_early = False
+        self._may_resume = False
+        self._was_resumed = False
+        self._has_asked = False
+        """Whether the script has read ``agent.steps``."""
+        self._has_asked_too_early = False
         self.warns_if_split = False
 
     @property
@@ -42,8 +44,9 @@ class OwnBatches:
 
     @property
     def _has_to_save(self) -> bool:
-        has_loader = bool(self._position.data.shards) or self._step.is_driven
-        return self._checkpointer.saves_checkpoints and bool(self._state.prepared) and not has_loader
+        if self._position.data.shards or not self._checkpointer.saves_checkpoints:
+            return False
+        return bool(self._state.prepared) and self._step.loops.current.agent_saves
 
     def on_prepared(self) -> None:
         """A model is prepared. Unless the script creates a loader, its first forward pass begins the training."""
@@ -60,10 +63,10 @@ class OwnBatches:
     def on_resumed(self) -> None:
         """A checkpoint was loaded."""
         has_asked, self._has_asked_too_early = self._has_asked_too_early, False
-        if has_asked and self._position.rank == 0 and self._position.script_steps:
+        if has_asked and self._position.rank == 0 and self._position.run_steps:
             logger.warning(
                 f"the script has read agent.steps before its first batch, and got 0, but the run resumes only now, at "
-                f"step {self._position.script_steps:,}. If the script counts from there, call agent.resume() on "
+                f"step {self._position.run_steps:,}. If the script counts from there, call agent.resume() on "
                 "all agents before it reads agent.steps"
             )
 
@@ -101,16 +104,9 @@ class OwnBatches:
             )
 
     def _before_next_forward(self, call: Callable[[], None]) -> None:
-        script = threading.get_ident()
-
-        @torch.compiler.disable  # type: ignore[untyped-decorator]
-        def before_forward(*_: object) -> None:
-            if threading.get_ident() == script and torch.is_grad_enabled():
-                call()
-
         if self._hook is not None:
             self._hook.remove()
-        self._hook = register_module_forward_pre_hook(before_forward)
+        self._hook = implicit.call_before_next_forward(call)
 
     def close(self) -> None:
         """Wait for no forward pass."""

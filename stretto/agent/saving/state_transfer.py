@@ -60,7 +60,7 @@ class StateTransfer:
         with hide_writes(x for model in models for x in (*model.parameters(), *model.buffers())):
             self._step.on_state_received(state)
         self._checkpointer.join_run(state["run"], state["lineage"])
-        logger.info(f"this agent has joined the run after step {self._position.script_steps:,}")
+        logger.info(f"this agent has joined the run after step {self._position.run_steps:,}")
 
     def on_members_changed(self, result: RoundResult) -> None:
         """Agents have joined or left in a round that belongs to no training step."""

@@ -185,7 +185,7 @@ class StrategySwitcher:
             if self._postponed < _MAX_POSTPONED:
                 return False  # (the others may reach the same change some steps later)
         self._postponed = 0
-        self._peers.check_equal(f"which parameters train at step {self._position.steps}", description)
+        self._peers.check_equal(f"which parameters train at step {self._position.committed_steps}", description)
         return changed
 
     @torch.no_grad()
@@ -239,7 +239,7 @@ class StrategySwitcher:
             peers.load_codec_state(residuals_for(pseudo_gradients, prepared.buckets, str(after)), 1.0)
         seconds = time.perf_counter() - start_time
         self._event_log.event(
-            "switch", step=self._position.steps, before=str(before), strategy=str(after), seconds=seconds
+            "switch", step=self._position.committed_steps, before=str(before), strategy=str(after), seconds=seconds
         )
 
     @torch.no_grad()

@@ -31,13 +31,13 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from stretto.agent.fingerprint import fingerprint
+from stretto.agent.implicit import find_replacement
 from stretto.agent.own_device import keep_backward_in_this_thread
-from stretto.agent.prepare.model_copies import fingerprint
 from stretto.autotune import Auto
 from stretto.checkpoint.state_dict import load_local_state_dict
 from stretto.core import Strategy
 from stretto.core.devices import check_not_captured
-from stretto.core.frameworks import find_replacement
 from stretto.core.logging import logger
 from stretto.core.torch_internals import call_after_backward, has_storage, tree_leaves
 from stretto.errors import Disagreement, NetworkError, StrettoError

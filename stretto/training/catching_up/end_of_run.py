@@ -20,8 +20,8 @@ from stretto.checkpoint import packing
 from stretto.core.logging import logger
 from stretto.data.shard_tracker import AnyShard
 from stretto.errors import TurnedAway, UsageError
-from stretto.training.catching_up.left_loop import LeftLoop, RunningScript, draws_by_next
 from stretto.training.position import Position
+from stretto.training.services import Guesses, LoopExit
 from stretto.training.state import TrainingState
 
 _MAX_EMPTY_PASSES: Final = 100
@@ -32,14 +32,16 @@ _ADVICE: Final = "a counter of the script's own starts at 0 when an agent restar
 class EndOfRun:
     """Notices that the other agents have ended their loops, and ends that of this one."""
 
-    def __init__(self, position: Position, state: TrainingState) -> None:
-        self._position, self._state = position, state
-        self._others_finished = self._has_ended = self._loop_ended = False
-        self._left_loop: LeftLoop | None = None
-        self._script = RunningScript()
+    def __init__(self, position: Position, state: TrainingState, guesses: Guesses) -> None:
+        self._position, self._state, self._guesses = position, state, guesses
+        self._others_finished = False
+        self._has_ended = False
+        self._loop_ended = False
+        self._left_loop: LoopExit | None = None
         self._final_state: Tensor | None = None
         self._counters: list[tuple[Tensor, Tensor]] = []
-        self._empty_passes = self._local_steps = 0
+        self._empty_passes = 0
+        self._local_steps = 0
 
     def on_others_finished(self, *, trains: bool = False) -> None:
         """Only agents that joined late are left.
@@ -75,7 +77,7 @@ class EndOfRun:
             position.on_loop_broken_off()
             logger.warning(
                 f"the other agents have ended their loop over the data, so that of this one ends, too, after step "
-                f"{position.steps:,} ({_ADVICE})"
+                f"{position.committed_steps:,} ({_ADVICE})"
             )
             return True
         shard = position.data.training_shard
@@ -85,15 +87,15 @@ class EndOfRun:
             self._has_ended, is_within_loop = True, shard.batches_in_pass > 0
             self._restore_final_state()
             self._position.on_run_ended()
-            if is_within_loop and draws_by_next():
+            if is_within_loop and self._guesses.draws_by_next():
                 raise TurnedAway(
-                    f"all other agents have finished, so this one ends, too, after step {position.steps:,}. Its script "
-                    "draws batches by next(), so it does not go on after its loop: use `for batch in loader` for that. "
-                    f"({_ADVICE})"
+                    f"all other agents have finished, so this one ends, too, after step {position.committed_steps:,}. "
+                    "Its script draws batches by next(), so it does not go on after its loop: use `for batch in "
+                    f"loader` for that. ({_ADVICE})"
                 )
             logger.warning(
-                f"all other agents have finished, so the data of this one ends, too, after step {position.steps:,} "
-                f"({_ADVICE})"
+                f"all other agents have finished, so the data of this one ends, too, after step "
+                f"{position.committed_steps:,} ({_ADVICE})"
             )
         return self._has_ended
 
@@ -124,19 +126,15 @@ class EndOfRun:
         return self._position.data.training_shard is not None and not left_by_exception
 
     @property
-    def has_come_to_end(self) -> bool:
-        """At the end of the process: whether the script has ended where those of the other agents end.
-
-        It has if it has run to its last line. ``sys.exit()`` may be that line, too, or end this agent alone: it counts
-        only after a loop over the data that has ended, or was left by ``break``.
-        """
+    def is_after_loop(self) -> bool:
+        """Whether the script's last loop over the data has ended, or was left by ``break``."""
         shard = self._position.data.training_shard
-        return self._script.has_returned or (self.has_finished and shard is not None and not shard.in_progress)
+        return self.has_finished and shard is not None and not shard.in_progress
 
     def on_loop_left(self, shard: AnyShard) -> None:
         """The script has left its loop over this shard early."""
         if shard is self._position.data.training_shard:
-            self._left_loop = LeftLoop()
+            self._left_loop = self._guesses.LeftLoop()
 
     def before_pass(self) -> None:
         """The script begins a loop over the data. It ends at once if the others have finished.

@@ -188,8 +188,9 @@ class SkippedBatches:
     def _check_can_skip(self) -> None:
         if self._state.is_split:
             raise UsageError(
-                f"step {self._position.steps + 1}: the script skipped a batch, and agents of several processes must "
-                "train every batch: clean bad samples before the model sees them, as with torch.nan_to_num(x)"
+                f"step {self._position.committed_steps + 1}: the script skipped a batch, and agents of several "
+                "processes must train every batch: clean bad samples before the model sees them, as with "
+                "torch.nan_to_num(x)"
             )
 
     def _miss_step(self, indices: Sequence[int], *, send_accumulated: bool) -> None:

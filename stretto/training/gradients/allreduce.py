@@ -80,7 +80,8 @@ class GradientSynchronizer(Synchronizer):
         self._accumulates = self._running = self._skips_batch = False
         self._backward_end = BackwardEnd(self.finish)
         self._next_bucket = 0
-        self._kept = KeptGradients([mean for bucket in self.buckets for mean in bucket.mean_views])
+        means = [mean for bucket in self.buckets for mean in bucket.mean_views]
+        self._kept = KeptGradients(means, communication.find_tensors)
         self._waits: list[Callable[[], RoundResult | None]] = []
         self._hooks = [
             parameter.register_post_accumulate_grad_hook(self._make_hook(number, index))

@@ -6,9 +6,8 @@ tensor of its own; here its values are copied to new memory before the next back
 
 from __future__ import annotations
 
-import gc
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
 from torch import Tensor, nn
@@ -27,9 +26,11 @@ class KeptGradients:
 
     Args:
         means: the views of the buckets. No other tensors use their storages.
+        find_tensors: returns all tensors of the process.
     """
 
-    def __init__(self, means: Sequence[Tensor]) -> None:
+    def __init__(self, means: Sequence[Tensor], find_tensors: Callable[[], Sequence[Tensor]]) -> None:
+        self._find_tensors = find_tensors
         self._given: list[ParameterAndGradient] = []
         (self._unshared_count,) = _reference_counts([(nn.Parameter(), Tensor())])
         self._means, self._copies = means, False
@@ -60,8 +61,8 @@ class KeptGradients:
     def _move_other_tensors(self, known: set[int]) -> None:
         """Copy all tensors that use these storages to new memory, except those whose ``id`` is ``known``."""
         storages = {storage_id(storage) for storage in self._storages}
-        for x in gc.get_objects():
-            if type(x) is not Tensor or id(x) in known or not has_storage(x):
+        for x in self._find_tensors():
+            if id(x) in known or not has_storage(x):
                 continue
             if storage_id(x.untyped_storage()) in storages:
                 x.data = x.detach().clone()

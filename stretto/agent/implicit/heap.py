@@ -1,29 +1,21 @@
-"""Finds copies of the prepared models that a script keeps beside them, such as a teacher or an average of weights."""
+"""Searches the heap for what a script keeps besides the prepared models: copies of them, and views of gradients."""
 
 from __future__ import annotations
 
 import gc
 from collections import defaultdict
 from collections.abc import Sequence
-from typing import Any, Final
-from zlib import crc32
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from stretto.core.devices import to_cpu
-from stretto.core.storages import byte_view
-
-_SAMPLED: Final = 64
-"""How many elements of a parameter its fingerprint covers."""
+from stretto.agent.fingerprint import is_plain
 
 
-def fingerprint(models: Sequence[nn.Module]) -> int:
-    """Return a checksum of the first elements of each parameter."""
-    checksum = 0
-    for p in (p for model in models for p in model.parameters() if _is_plain(p)):
-        checksum = crc32(byte_view(to_cpu(p.detach().reshape(-1)[:_SAMPLED])).numpy().data, checksum)
-    return checksum
+def find_tensors() -> list[Tensor]:
+    """Return all tensors of the process, without parameters and other subclasses."""
+    return [x for x in gc.get_objects() if type(x) is Tensor]
 
 
 def find_copies(models: Sequence[nn.Module]) -> list[tuple[nn.Module, list[nn.Module]]]:
@@ -47,11 +39,7 @@ def _other_modules(models: Sequence[nn.Module], classes: set[type]) -> list[nn.M
     """Return the modules of these classes that have plain parameters, and none of those of the models."""
     own = {id(getattr(x, "whole", x)) for model in models for x in (*model.parameters(), *model.buffers())}
     found = [x for x in gc.get_objects() if type(x) in classes and "_modules" in vars(x)]
-    return [one for one in found if all(_is_plain(x) and id(x) not in own for x in (*one.parameters(), *one.buffers()))]
-
-
-def _is_plain(x: Tensor) -> bool:
-    return type(x) in (nn.Parameter, Tensor) and not x.is_meta and x.layout == torch.strided
+    return [one for one in found if all(is_plain(x) and id(x) not in own for x in (*one.parameters(), *one.buffers()))]
 
 
 def own_tensors(layer: nn.Module) -> list[Tensor]:
@@ -64,4 +52,4 @@ def _describe(layer: nn.Module) -> tuple[Any, ...]:
 
 def _are_equal(layer: nn.Module, other: nn.Module) -> bool:
     pairs = zip(own_tensors(layer), own_tensors(other), strict=True)
-    return all(_is_plain(x) and torch.equal(x, y.to(x.device)) for x, y in pairs)
+    return all(is_plain(x) and torch.equal(x, y.to(x.device)) for x, y in pairs)

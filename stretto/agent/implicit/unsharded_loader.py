@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from torch.utils.data import DataLoader, IterableDataset, Subset
 
-from stretto.core.frameworks import find_replacement
+from stretto.agent.implicit.frames import find_replacement
 
 _FOR_LOOP: Final = re.compile(r"\s*(?:async\s+)?for\s+(?P<target>.+?)\s+in\s+(?P<iterable>.+?):\s*(?:#.*)?$")
 _NAME: Final = re.compile(r"[A-Za-z_][\w.]*")

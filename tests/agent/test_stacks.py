@@ -3,7 +3,7 @@
 import gc
 import threading
 
-from stretto.core.stacks import frames_of
+from stretto.agent.implicit import frames_of
 
 
 def test_no_collection_runs_while_frames_are_read() -> None:

@@ -10,7 +10,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset
 from torch.utils.data.distributed import DistributedSampler
 
-from stretto.data import unsharded_loader_warning
+from stretto.agent.implicit import unsharded_loader_warning
 
 DATA = TensorDataset(torch.arange(100))
 

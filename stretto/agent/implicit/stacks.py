@@ -1,9 +1,10 @@
-"""Reads the stack of another thread."""
+"""Reads the stack of any thread."""
 
 from __future__ import annotations
 
 import gc
 import sys
+import traceback
 from types import FrameType
 
 
@@ -24,3 +25,9 @@ def frames_of(thread: int) -> list[FrameType]:
     finally:
         if was_enabled:
             gc.enable()
+
+
+def describe_stack(thread: int) -> str:
+    """Return the three innermost calls of the thread with this identifier, as in a traceback."""
+    frames = frames_of(thread)
+    return "".join(traceback.format_stack(frames[0], limit=3)).rstrip() if frames else ""

@@ -5,13 +5,24 @@ from __future__ import annotations
 import contextlib
 import dis
 import sys
-from inspect import CO_GENERATOR
+from inspect import CO_GENERATOR, unwrap
 from numbers import Integral
 from types import FrameType
 from typing import Final
 
+from torch.optim.swa_utils import update_bn
+
+from stretto.agent.implicit.stacks import frames_of
+
 _FRAMEWORKS: Final = tuple(f"stretto.integrations.{name}" for name in ("lightning", "trainer_data", "transformers"))
 """They loop over the data, and end the training with it. The frameworks themselves call ``next()``."""
+
+_CLASSES: Final = {
+    "transformers.trainer": "`from stretto.integrations.transformers import Trainer`",
+    "lightning.pytorch.trainer.trainer": "`Trainer(strategy=StrettoStrategy())` from stretto.integrations.lightning",
+    "accelerate.optimizer": "`from stretto.integrations.accelerate import Accelerator`",
+}
+"""What a script uses instead, by the module whose code runs the loop."""
 
 
 class LeftLoop:
@@ -34,17 +45,17 @@ class LeftLoop:
 
 
 class RunningScript:
-    """The outermost function of the present call, which is the script's module."""
+    """The outermost function of the thread with this identifier, which is the script's module."""
 
-    def __init__(self) -> None:
-        self._frame = sys._getframe()
-        while self._frame.f_back is not None:
-            self._frame = self._frame.f_back
+    def __init__(self, thread: int) -> None:
+        frames = frames_of(thread)
+        self._outermost = frames[-1:]
+        frames.clear()  # (the list is a variable of its first frame, and this cycle would keep all frames alive)
 
     @property
     def has_returned(self) -> bool:
         """Whether the script has run to its last line. It has not after ``sys.exit()``."""
-        return _current_operation(self._frame).startswith("RETURN")
+        return all(_current_operation(frame).startswith("RETURN") for frame in self._outermost)
 
 
 def _find_function_with_loop() -> FrameType | None:
@@ -63,7 +74,7 @@ def draws_by_next() -> bool:
     return frame is not None and _current_operation(frame).startswith(calls)
 
 
-def looks_at_one_batch() -> bool:
+def peeks_at_one_batch() -> bool:
     """Whether the batch that is being drawn was asked for by ``next(iter(loader))``, so that no second one follows."""
     frame = _find_script()
     if frame is None or "iter" not in frame.f_code.co_names or not draws_by_next():
@@ -84,6 +95,24 @@ def find_epoch_variable() -> int | None:
                 return int(epoch)
         frame = frame.f_back
     return None
+
+
+def is_called_by_update_bn() -> bool:
+    """Whether :func:`torch.optim.swa_utils.update_bn` loops over the data."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and frame.f_globals.get("__name__", "").startswith("stretto."):
+        frame = frame.f_back
+    return frame is not None and frame.f_code is unwrap(update_bn).__code__
+
+
+def find_replacement() -> str:
+    """Return what the script should use instead of the framework that has called this function, or ""."""
+    frame: FrameType | None = sys._getframe(1)
+    modules = set[str]()
+    while frame is not None:
+        modules.add(frame.f_globals.get("__name__", ""))
+        frame = frame.f_back
+    return next((replacement for module, replacement in _CLASSES.items() if module in modules), "")
 
 
 def _find_script() -> FrameType | None:

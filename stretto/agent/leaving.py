@@ -1,0 +1,136 @@
+"""How an agent leaves its run: by ``leave()``, at the end of a ``with`` block, or when the process exits."""
+
+from __future__ import annotations
+
+import atexit
+import sys
+import threading
+from collections.abc import Callable
+
+from stretto.agent import implicit
+from stretto.agent.components import AgentComponents
+from stretto.agent.probation import ENDED_BEHIND, FAILED_BEHIND, STALE_RANK
+from stretto.agent.saving.stopping import Terminated, set_exit_code
+from stretto.core.logging import logger
+from stretto.errors import DataError, StrettoError, TurnedAway
+
+
+class Departure:
+    """Leaves the run, and tells the user if the script has ended in a way that it may not expect.
+
+    Args:
+        on_leave: called when the agent has left the other agents.
+        prints_summary: returns whether rank 0 reports which samples were trained.
+
+    Attributes:
+        last_read_rank: what ``agent.rank`` has returned last.
+        is_in_block: whether the script has entered ``with agent:``, which tells how the script ends.
+    """
+
+    def __init__(
+        self, components: AgentComponents, on_leave: Callable[[], None], prints_summary: Callable[[], bool]
+    ) -> None:
+        self._components, self._position, self._state = components, components.position, components.state
+        self._on_leave, self._prints_summary = on_leave, prints_summary
+        self._thread = threading.get_ident()
+        self._script: implicit.RunningScript | None = None
+        self.last_read_rank = 0
+        self.is_in_block = False
+
+    def register_at_exit(self) -> None:
+        """Leave when the process exits, before all functions that ``atexit`` has so far."""
+        atexit.unregister(self.at_exit)
+        atexit.register(self.at_exit)
+
+    def on_prepare(self) -> None:
+        """A training begins, so it will matter whether the script runs to its last line."""
+        if self._script is None and not self.is_in_block:
+            self._script = implicit.RunningScript(self._thread)
+
+    def at_end_of_block(self, error: BaseException | None) -> None:
+        """Leave at the end of ``with agent:``.
+
+        Raises:
+            TurnedAway: the script has ended before it has caught up with the other agents.
+        """
+        has_ended_behind = error is None and self._is_behind
+        self.leave(error)
+        if has_ended_behind:
+            raise TurnedAway(f"agent {self._components.label} {ENDED_BEHIND}")
+
+    def at_exit(self) -> None:
+        """Leave at the end of the process."""
+        error = getattr(sys, "last_value", None)
+        if error is None and not self._components.checkpointer.has_stopped:
+            self._check_end()
+        try:
+            self.leave(error, with_others=self._has_come_to_end)
+        except DataError as e:
+            logger.error(str(e))
+            set_exit_code(e.exit_code)
+
+    def leave(self, error: BaseException | None, *, finished: bool = True, with_others: bool = True) -> None:
+        """Leave the run. See :meth:`AgentComponents.leave_others` for the arguments."""
+        components = self._components
+        atexit.unregister(self.at_exit)
+        components.own_batches.close()
+        error = None if isinstance(error, Terminated) else error
+        failed, finished = error is not None, finished and not components.checkpointer.has_stopped
+        if not failed:
+            components.step.on_script_ended()
+        if not failed and self._prints_summary() and components.peers.is_connected and self._is_first:
+            self._print_summary()
+        if components.peers.is_connected:
+            components.tell_launcher(failed=failed)
+        if failed and self._position.catching_up and not isinstance(error, StrettoError):
+            logger.warning(f"agent {components.label} {FAILED_BEHIND}")
+        with components.checkpointer.leaving(failed=failed, finished=finished and with_others):
+            components.metrics_logger.close(error)
+            if components.peers.is_connected:
+                components.leave_others(error, finished=finished, with_others=with_others)
+                self._on_leave()
+
+    @property
+    def _is_first(self) -> bool:
+        return self._position.rank == 0 and self._components.waiting_place is None
+
+    @property
+    def _is_behind(self) -> bool:
+        """Whether this agent was started during the training, and its script has not reached that of the others."""
+        is_behind = self._position.is_waiting or self._position.catching_up
+        return is_behind and bool(self._state.prepared) and self._components.peers.is_connected
+
+    @property
+    def _has_come_to_end(self) -> bool:
+        """At the end of the process: whether the script has ended where the scripts of the other agents end.
+
+        It has if it has run to its last line, or has never begun a training. ``sys.exit()`` may be the last line too,
+        or may end this agent alone. So it counts only after a loop over the data has ended, or was left by ``break``.
+        """
+        has_returned = not self.is_in_block if self._script is None else self._script.has_returned
+        return has_returned or self._components.step.end_of_run.is_after_loop
+
+    def _check_end(self) -> None:
+        """Warn if the script has ended without an error, but may not have saved the final model."""
+        label = self._components.label
+        if self._is_first and self.last_read_rank:
+            logger.warning(f"agent {label} {STALE_RANK}")
+        if self._is_behind:
+            logger.warning(f"agent {label} {ENDED_BEHIND}")
+            set_exit_code(TurnedAway.exit_code)
+        if self._is_first and self._position.size > 1 and self._state.synchronizer.weights_differ:
+            logger.warning(
+                "the agents end with different weights, because their last steps were not exchanged. If the script "
+                "leaves its loop early, call agent.synchronize() on all agents before it evaluates or saves the "
+                "model, and before one agent puts other weights into it"
+            )
+
+    def _print_summary(self) -> None:
+        position = self._position
+        ledger = position.data.ledger
+        if ledger is not None and ledger.trained:
+            agents = "1 agent" if position.size == 1 else f"{position.size} agents"
+            proof = ledger.proof()
+            if self._components.step.skipped_batches.is_missing_from_ledger:  # (the script has left its loop before)
+                proof += "; this count includes some of the last batches, which the script skipped"
+            logger.info("%s steps with %s: %s", f"{position.run_steps:,}", agents, proof)
