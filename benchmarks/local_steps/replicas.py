@@ -21,6 +21,7 @@ from stretto.codecs import Identity
 from stretto.core import Codec, Strategy, TensorInfo
 from stretto.errors import DataError
 from stretto.strategies.isotropic_outer import update_for
+from stretto.training.local.pseudo_gradients import _divide
 from stretto.workloads import shakespeare
 from stretto.workloads.base import Split
 from stretto.workloads.models import Block
@@ -47,6 +48,9 @@ class Task:
     steps: int
     optimizers: Callable[[list[nn.Parameter]], list[Optimizer]] = lambda parameters: [AdamW(parameters, fused=True)]
 
+    def lr_at(self, step: int) -> float:
+        return self.lr * min(step / _WARM_UP, 0.55 + 0.45 * math.cos(math.pi * step / self.steps))
+
 
 def train(task: Task, strategy: Strategy, agents: int, seed: int, data: Path | None, batch_size: int = BATCH) -> float:
     """Returns the test loss at the end. The ``batch_size`` samples of a step are divided among the agents."""
@@ -57,8 +61,9 @@ def train(task: Task, strategy: Strategy, agents: int, seed: int, data: Path | N
     models = [copy.deepcopy(first) for _ in range(agents if is_local or strategy.codec != Identity() else 1)]
     trained = [[p for p in model.parameters() if p.requires_grad] for model in models]
     optimizers = [optimizer for parameters in trained for optimizer in task.optimizers(parameters)]
-    shared = parameters_to_vector(trained[0]).detach()
-    average, outer_state = _CodedMean(strategy.codec, shared, len(models)), strategy.outer.init(shared)
+    average = _CodedMean(strategy.codec, parameters_to_vector(trained[0]), len(models))
+    divided = [_divide(parameters, strategy.schedule.fragments, str(strategy)) for parameters in trained]
+    fragments = [_Fragment(strategy, replicas) for replicas in zip(*divided, strict=True) if is_local]
     for step, batch in enumerate(batches, 1):
         for model, part in zip(models, batch.chunk(len(models)), strict=True):
             _loss(model, x[part], y[part]).backward()
@@ -66,16 +71,12 @@ def train(task: Task, strategy: Strategy, agents: int, seed: int, data: Path | N
             gradients = [[p.grad for p in parameters if p.grad is not None] for parameters in trained]
             _assign(gradients, average([parameters_to_vector(own) for own in gradients]))
         for optimizer in optimizers:
-            cosine = 0.55 + 0.45 * math.cos(math.pi * step / task.steps)
-            optimizer.param_groups[0]["lr"] = task.lr * min(step / _WARM_UP, cosine)
+            optimizer.param_groups[0]["lr"] = task.lr_at(step)
             optimizer.step()
             optimizer.zero_grad()
-        if is_local and (strategy.schedule.due(step - 1) or step == task.steps):
-            change = average([shared - parameters_to_vector(parameters).detach() for parameters in trained])
-            if strategy.schedule.due(step - 1):
-                change, outer_state = update_for(agents, strategy.outer, change, outer_state, trained[0])
-            shared = shared - change
-            _assign(trained, shared)
+        for index, fragment in enumerate(fragments):
+            is_due = strategy.schedule.due(step - 1) and strategy.schedule.fragment_at(step - 1) == index
+            fragment.after_step(step, is_due=is_due, is_last=step == task.steps)
     with torch.no_grad():
         return float(_loss(models[0], *test))
 
@@ -89,6 +90,43 @@ def _assign(replicas: Sequence[Sequence[Tensor]], values: Tensor) -> None:
     for tensors in replicas:
         for x, piece in zip(tensors, values.split([x.numel() for x in tensors]), strict=True):
             x.copy_(piece.view_as(x))
+
+
+class _Fragment:
+    """Some parameters of all replicas, which are exchanged together. Only ``streaming_diloco`` has several."""
+
+    def __init__(self, strategy: Strategy, replicas: Sequence[Sequence[Tensor]]) -> None:
+        self._strategy, self._replicas = strategy, replicas
+        self._shared = self._weights()[0]
+        self._average = _CodedMean(strategy.codec, self._shared, len(replicas))
+        self._outer_state = strategy.outer.init(self._shared)
+        self._sent: list[Tensor] = []
+        self._arrival = 0
+
+    def after_step(self, step: int, *, is_due: bool, is_last: bool) -> None:
+        """The training ends with the plain mean, unless an exchange is due that no replica would train beside."""
+        behind = self._strategy.landing.behind
+        if self._sent and (step == self._arrival or is_last):
+            self._apply(outer_step=True)
+        if is_due or is_last:
+            self._sent, self._arrival = self._weights(), step + behind
+            if is_last or not behind:
+                self._apply(outer_step=is_due and not behind)
+        if is_last:
+            _assign(self._replicas, self._shared)
+
+    def _apply(self, *, outer_step: bool) -> None:
+        before, outer, agents = self._shared, self._strategy.outer, len(self._replicas)
+        change = self._average([before - sent for sent in self._sent])
+        if outer_step:
+            change, self._outer_state = update_for(agents, outer, change, self._outer_state, self._replicas[0])
+        self._shared = before - change
+        for parameters, own, sent in zip(self._replicas, self._weights(), self._sent, strict=True):
+            _assign([parameters], self._strategy.landing.apply(own, sent, before, self._shared))
+        self._sent = []
+
+    def _weights(self) -> list[Tensor]:
+        return [parameters_to_vector(parameters).detach() for parameters in self._replicas]
 
 
 class _CodedMean:

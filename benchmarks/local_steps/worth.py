@@ -38,6 +38,7 @@ SEEDS: Final = (1, 2)
 _SEARCH_STEPS: Final = 1024
 """Learning rates are compared after twice the steps of a task, unless that is more than this."""
 RECOMMENDED, ADAPTIVE = (f"diloco(16, outer={outer}, codec=int4)" for outer in ("isotropic", "adaptive"))
+STREAMING: Final = "streaming_diloco(16, overlap=4, outer=isotropic, codec=int4)"
 ABOUT: Final = f"""\
 Each machine trains {BATCH} samples in a step. All use the learning rate that is best for one machine, among three that
 differ by factors of 2, with the first seed. One machine trains for up to 8 times the steps, each time with a whole
@@ -139,20 +140,20 @@ def measure(trainings: Trainings, task: Task, seeds: Sequence[int]) -> Section:
     alone = {seed: [trainings.loss(replace(task, steps=task.steps * n), seed=seed) for n in MACHINES] for seed in seeds}
 
     def cell(strategy: str, machines: int, seed: int) -> str:
-        if strategy == ADAPTIVE and (machines, seed) != (4, SEEDS[0]):
+        if strategy in (STREAMING, ADAPTIVE) and (machines, seed) != (4, SEEDS[0]):
             return ""
         loss = trainings.loss(task, strategy, machines, seed)
         return worth(loss, alone[seed]) + ("" if math.isnan(loss) else f" ({loss:.4f})")
 
     def row(machines: int, seed: int) -> tuple[str, ...]:
-        worths = (cell(strategy, machines, seed) for strategy in ("allreduce", RECOMMENDED, ADAPTIVE))
+        worths = (cell(strategy, machines, seed) for strategy in ("allreduce", RECOMMENDED, STREAMING, ADAPTIVE))
         return str(seed), str(machines), f"{alone[seed][MACHINES.index(machines)]:.4f}", *worths
 
     place = ("lowest", "middle", "highest")[rates.index(task.lr)]
     return Section(
         title=f"{task.title}, {task.steps:,} steps",
         about=f"Worth, and test loss. The learning rate is {task.lr:g} (the {place}).",
-        headers=("seed", "N", "one machine, N times the steps", "`allreduce`", "`isotropic`", "`adaptive`"),
+        headers=("seed", "N", "one machine, N times the steps", "`allreduce`", "`isotropic`", "streaming", "`adaptive`"),
         cells=tuple(row(machines, seed) for seed in seeds if not math.isnan(alone[seed][0]) for machines in MACHINES),
     )
 
