@@ -43,10 +43,10 @@ class RecordedDecision(NamedTuple):
 class Auto:
     """Chooses the strategy during training.
 
-    By default it takes the most exact strategy that fits into memory, and with which agents wait for the network at
-    most a tenth of the time: ``allreduce``, then ``allreduce(codec=int8)``, then ``diloco(2, outer=isotropic,
-    codec=int4)``. A longer interval, up to 512, learns less. So agents may wait longer before they double it: from 16
-    steps on, a third of the time.
+    By default it takes the most exact strategy that fits into memory, and whose exchanges take at most a tenth of
+    the time: ``allreduce``, then ``allreduce(codec=int8)``, then ``diloco(2, outer=isotropic, codec=int4)``. A longer
+    interval, up to 512, learns less. So exchanges may take longer before agents double the interval: from 32 steps on,
+    a third of the time.
 
     Args:
         policy: how to choose, a policy or its text: ``ladder(0.05)`` allows less waiting. ``bandit`` and ``greedy``

@@ -2,7 +2,9 @@
 
 The strategies are the *rungs* of a ladder. The top rung is ``allreduce``, and each rung below it sends fewer bytes. At
 each review the agents know how long their latest exchanges took. An exchange of another rung takes as long, except that
-the time on the wire follows its bytes. The policy never looks at the loss: see :meth:`Ladder.allowed`.
+the time on the wire follows its bytes. All time that an exchange adds to a step counts as waiting: also the outer step,
+and the time in which the exchange has the training's core. The policy never looks at the loss: see
+:meth:`Ladder.allowed`.
 
 All agents have the same measurements, so they make the same decision. This module has no clock and no network.
 """
@@ -34,8 +36,10 @@ RUNGS: Final = ("allreduce", "allreduce(codec=int8)", *LOCAL_RUNGS.values())
 
 _FIRST_WAIT: Final = 1.0
 """Before a step is measured, agents take the most exact rung that makes a step wait at most this many seconds."""
-_LONG_INTERVAL: Final = 16
-"""From this interval on, doubling it costs about a fifth more steps to the same loss, in the benchmarks."""
+_LONG_INTERVAL: Final = 32
+"""From this interval on, doubling it costs about a fifth more steps to the same loss, with the isotropic outer step.
+
+Doubling a shorter interval costs less, about in proportion to the interval (``python -m benchmarks auto.ladder``)."""
 _LONG_FACTOR: Final = 4.5
 """With a long interval, the allowed waiting for each second of work grows by this factor: from 1/9 s to 1/2 s.
 
@@ -56,6 +60,8 @@ _REQUEST: Final = 1e-3
 _CODING_FACTOR: Final = 4.0
 """What the rate of the links does not explain counts as coding, up to this multiple of the codec's CPU time. Copies
 and waiting for a core are not in that time. The limit protects against a rate that is out of date."""
+_FAIR_SHARE: Final = 0.5
+"""The training keeps at least this part of a core that it shares with the communicator."""
 _USABLE_MEMORY: Final = 0.8
 """A rung may take this part of the free memory."""
 _TRAINING_COPIES: Final = 3
@@ -87,8 +93,8 @@ class Ladder:
     def allowed(self, interval: int) -> float:
         """Return the share of the time that agents may wait with ``interval`` local steps; 0 stands for none.
 
-        >>> [round(Ladder().allowed(interval), 2) for interval in (0, 4, 16, 512)]
-        [0.1, 0.17, 0.33, 0.33]
+        >>> [round(Ladder().allowed(interval), 2) for interval in (0, 4, 16, 32, 512)]
+        [0.1, 0.14, 0.23, 0.33, 0.33]
         """
         waiting = self.waiting * (1 + (_LONG_FACTOR - 1) * min(1.0, interval / _LONG_INTERVAL))
         return waiting / (waiting + (1 - self.waiting))
@@ -102,7 +108,7 @@ def interval_for(step_seconds: float, exchange_seconds: float, current: int | No
         exchange_seconds: how long an exchange holds up the agent that arrives last, with the outer step.
         current: the interval in use. A shorter one is taken only with a margin, so that agents do not alternate.
 
-    >>> [interval_for(1.0, seconds) for seconds in (0.1, 0.5, 2.0, 7.0, 1e6)], interval_for(1.0, 7.0, current=32)
+    >>> [interval_for(1.0, seconds) for seconds in (0.1, 0.5, 1.5, 4.0, 1e6)], interval_for(1.0, 4.0, current=32)
     ([2, 4, 8, 16, 512], 32)
     """
     for interval in LOCAL_RUNGS:
@@ -289,17 +295,22 @@ class _Exchange:
 
     @classmethod
     def of(cls, metrics: ClusterMetrics, paces: Sequence[Pace], rung: Rung) -> _Exchange:
-        """The agent that arrives last waits only for the network. No rung shortens the waiting for a slow agent."""
+        """The agent that arrives last waits only for the network. No rung shortens the waiting for a slow agent.
+
+        With local steps, ``work`` is measured in steps that have no exchange. So nothing displaces it.
+        """
         least = [min(waits) for waits in zip(*(pace.waits for pace in paces), strict=False)]
         batches, passes = max(pace.batches for pace in paces), max(pace.passes for pace in paces)
         per_step, links = rung.exchanges_per_step(batches, passes), metrics.links().values()
-        seconds = median_low(least or [0.0]) / max(1.0, per_step)
+        slowest = max(1e-6, *(pace.work for pace in paces))
+        undisturbed = max(_FAIR_SHARE * slowest, *(pace.work - pace.displaced for pace in paces))
+        work = slowest if rung.interval else undisturbed
+        seconds = (median_low(least or [0.0]) + (slowest - work)) / max(1.0, per_step)
         latency = min(seconds, _latency(metrics))
         coding = min(agent.coding / max(1.0, agent.steps * per_step) for agent in metrics.agents)
         on_wire = rung.sent / min((link.rate for link in links), default=math.inf)
         coding = max(0.0, min(_CODING_FACTOR * coding, seconds - latency - on_wire))
         hidden = max(0.0, on_wire - seconds) * rung.overlaps
-        work = max(1e-6, *(pace.work for pace in paces))
         outer = max(pace.outer for pace in paces) if rung.interval else 0.0
         return cls(rung, seconds, latency, coding, hidden, work, batches, passes, outer)
 
@@ -332,7 +343,7 @@ def _in_order(rungs: Sequence[Rung]) -> list[Rung]:
 def _reason(metrics: ClusterMetrics, measured: _Exchange, chosen: Rung, wanted: Rung, *, has_choice: bool) -> str:
     """Return the reason as a sentence for the user. ``wanted`` would have been chosen with more memory."""
     current = measured.rung
-    reasons = [f"agents waited {measured.share(current):.0%} of the time for exchanges"]
+    reasons = [f"exchanges took {measured.share(current):.0%} of the time"]
     if chosen != current:
         reasons.append(f"expected now: {measured.share(chosen):.0%}")
     if wanted != chosen:

@@ -16,6 +16,7 @@ from stretto.autotune.ladder import LadderTuner, Rung, fits_at_start, model_byte
 from stretto.autotune.long_waits import LongWaits
 from stretto.autotune.pace import WAITS, Pace, PaceMeter
 from stretto.autotune.progress_model import local_steps
+from stretto.autotune.shared_cores import SharedCores
 from stretto.core.linux import free_memory
 from stretto.core.logging import logger
 from stretto.errors import UsageError
@@ -45,7 +46,7 @@ class LadderReviews:
         self._free_at_start = self._free_memory()
         self._tuner = LadderTuner(auto.policy, balance=auto.balance)
         self._meter = PaceMeter(auto.policy.waiting, FIRST_PAUSE, 0.0)
-        self._long_waits = LongWaits(position, peers)
+        self._cores, self._long_waits = SharedCores(peers), LongWaits(position, peers)
         self._models: Sequence[nn.Module] = ()
         self._possible: Callable[[str], bool] = bool
         self._has_warned = False
@@ -106,6 +107,7 @@ class LadderReviews:
 
     def on_step(self) -> None:
         self._meter.on_step(time.monotonic(), self._peers.strategy_seconds, self._position.batches_drawn or 0)
+        self._cores.on_step()
 
     def is_due(self, batches: int) -> bool:
         return self._meter.is_review_due
@@ -115,17 +117,16 @@ class LadderReviews:
 
     def own_numbers(self) -> list[float]:
         room = self._free_memory() - _SWITCH_COPIES * self._nbytes
-        work, batches, free, waits, passes, outer = self._meter.pace(self._peers.strategy_seconds, room)
-        if (
-            wait := self._long_waits.pop_seconds()
-        ):  # (the exchanges before it say nothing about the network as it is now)
-            work, waits = self._tuner.checked_work, (wait * passes,)
-        return [work, batches, free, passes, outer, *waits, *[0.0] * (WAITS - len(waits))]
+        work, batches, free, waits, passes, outer, _ = self._meter.pace(self._peers.strategy_seconds, room)
+        displaced = self._cores.seconds_per_step()
+        if wait := self._long_waits.pop_seconds():  # (earlier exchanges say nothing about the network as it is now)
+            work, waits, displaced = self._tuner.checked_work, (wait * passes,), 0.0
+        return [work, batches, free, passes, outer, displaced, *waits, *[0.0] * (WAITS - len(waits))]
 
     def decide(self, metrics: ClusterMetrics, numbers: Sequence[Sequence[float]], seconds: float) -> Decision:
         paces = [
-            Pace(work, batches, free, tuple(filter(None, waits)), passes, outer)
-            for work, batches, free, passes, outer, *waits in numbers
+            Pace(work, batches, free, tuple(filter(None, waits)), passes, outer, displaced)
+            for work, batches, free, passes, outer, displaced, *waits in numbers
         ]
         current = Rung.of(metrics.strategy, *shapes_of(*self._models), self._position.size)
         rungs = self._rungs()
@@ -140,6 +141,7 @@ class LadderReviews:
             remedy = "free some memory" if len(rungs) > 1 else "give one call of prepare() all models"
             logger.warning(f"auto: {decision.why}; {remedy}")
         self._meter = PaceMeter(self._auto.policy.allowed(local_steps(decision.strategy)), decision.pause, seconds)
+        self._cores = SharedCores(self._peers)
         self._long_waits.restart()
         return decision
 
@@ -148,4 +150,5 @@ class LadderReviews:
 
     def load(self, state: Any) -> None:
         self._tuner.load(state)
+        self._cores = SharedCores(self._peers)
         self._meter = PaceMeter(self._auto.policy.waiting, FIRST_PAUSE, 0.0)

@@ -30,12 +30,13 @@ class Pace(NamedTuple):
     """What one agent has measured since the last review.
 
     Attributes:
-        work: the usual seconds of a step, without its exchange.
+        work: the usual seconds of a step, without the wait for its exchange.
         batches: batches in a step; above 1 if gradients are accumulated.
         free: bytes of memory that another strategy can take; negative if there are too few for a switch.
         waits: seconds that it waited in the latest steps that had an exchange, the last one first.
         passes: backward passes in a step outside ``agent.accumulate()``. With ``allreduce``, each has an exchange.
         outer: how much longer it works in a step with an exchange than in the other steps, as for an outer step.
+        displaced: the part of ``work`` in which exchanges kept it from a core (:mod:`stretto.autotune.shared_cores`).
     """
 
     work: float
@@ -44,6 +45,7 @@ class Pace(NamedTuple):
     waits: tuple[float, ...]
     passes: float = 1.0
     outer: float = 0.0
+    displaced: float = 0.0
 
 
 class PaceMeter:
@@ -58,7 +60,7 @@ class PaceMeter:
     >>> for step in range(1, 4):
     ...     meter.on_step(now=step * 0.5, waited=step * 0.125, batches=step)
     >>> meter.pace(waited=0.375, free=0.0), meter.is_review_due
-    (Pace(work=0.375, batches=1.0, free=0.0, waits=(0.125, 0.125), passes=1.0, outer=0.0), False)
+    (Pace(work=0.375, batches=1.0, free=0.0, waits=(0.125, 0.125), passes=1.0, outer=0.0, displaced=0.0), False)
     """
 
     def __init__(self, allowed: float, pause: float, review_seconds: float) -> None:

@@ -130,6 +130,15 @@ def _left_in_cgroup(group: Path, controller: str) -> list[int]:
         return []
 
 
+def seconds_without_core(root: Path = Path("/")) -> float:
+    """Return how long the threads of this process have waited for a core, in sum; 0 if the kernel does not count it."""
+    nanoseconds = 0
+    for thread in (root / "proc/self/task").glob("*"):
+        with suppress(OSError):
+            nanoseconds += int((thread / "schedstat").read_bytes().split()[1])
+    return nanoseconds / 1e9
+
+
 def peak_memory() -> int:
     """Return the most bytes that this process has had in memory at a time. Works on every system."""
     try:

@@ -33,12 +33,13 @@ def decide(
     passes: float = 1.0,
     coding: float = 0.0,
     outer: float = 0.0,
+    displaced: float = 0.0,
     link: LinkMetrics = LinkMetrics(),  # noqa: B008
     rungs: tuple[Rung, ...] = (LONG, EXACT, SHORT, INT8),
 ) -> Decision:
     """Decides after 32 steps of one second. Each agent has its latest ``waits``; only the last has little memory."""
-    paces = [Pace(1.0, batches, math.inf, own, passes) for own in waits[:-1]]
-    paces.append(Pace(1.0, batches, free, waits[-1], passes, outer))
+    paces = [Pace(1.0, batches, math.inf, own, passes, displaced=displaced) for own in waits[:-1]]
+    paces.append(Pace(1.0, batches, free, waits[-1], passes, outer, displaced))
     row = AgentMetrics(steps=32, seconds=32.0, computing=32.0, coding=coding, links=(link,) * len(waits))
     metrics = ClusterMetrics(32, 32, current.strategy, (row,) * len(waits))
     return (tuner or LadderTuner(Ladder())).decide(metrics, paces, rungs, current)
@@ -49,14 +50,21 @@ def test_agents_take_the_most_exact_rung_at_which_they_wait_little(wait: float, 
     assert decide(EXACT, (wait,), (wait,)).strategy == rung.strategy
 
 
-def test_agents_rather_wait_a_quarter_of_the_time_than_take_a_longer_interval() -> None:
-    assert [decide(SHORT, (wait,), (wait,)).strategy for wait in (5.3, 9.0)] == [SHORT.strategy, LONG.strategy]
-    assert decide(LONG, (4.0,), (4.0,)).strategy == SHORT.strategy
+def test_agents_rather_wait_a_fifth_of_the_time_than_take_a_longer_interval() -> None:
+    assert [decide(SHORT, (wait,), (wait,)).strategy for wait in (4.0, 6.0)] == [SHORT.strategy, LONG.strategy]
+    assert decide(LONG, (3.0,), (3.0,)).strategy == SHORT.strategy
 
 
 def test_waiting_for_a_slow_agent_or_one_slow_exchange_changes_nothing() -> None:
     assert decide(EXACT, (5.0, 0.01, 5.0), (0.01, 5.0, 0.01)).strategy == "allreduce"
     assert decide(EXACT, (9.0, 0.01, 0.01), (9.0, 0.01, 0.01)).strategy == "allreduce"
+
+
+def test_time_in_which_exchanges_have_the_core_of_the_training_counts_as_waiting() -> None:
+    cheap, costly = (decide(INT8, (0.05,), (0.05,), displaced=seconds) for seconds in (0.0, 0.25))
+    assert (cheap.strategy, costly.strategy) == (INT8.strategy, SHORT.strategy)
+    assert "exchanges took 29% of the time" in costly.why  # (0.3 of 1.05 s)
+    assert "took 52%" in decide(INT8, (0.05,), (0.05,), displaced=9.0).why, "the training keeps half of its core"
 
 
 def test_agents_climb_only_with_a_margin() -> None:
