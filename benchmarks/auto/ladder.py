@@ -20,8 +20,8 @@ from statistics import fmean
 from typing import Final
 
 from benchmarks import pages
-from benchmarks.local_steps.outer import Trainings
 from benchmarks.local_steps.replicas import TASKS
+from benchmarks.local_steps.worth import Trainings
 from stretto.autotune import Ladder
 from stretto.autotune.forecast import Costs, Situation, forecast
 from stretto.autotune.ladder import RUNGS, LadderTuner, Rung, model_bytes
@@ -75,8 +75,8 @@ The ladder's limit for local steps was chosen from these same trainings, so the 
 def measure_worth(trainings: Trainings, steps: int) -> dict[str, float]:
     """Returns, for each rung that exchanges several times in ``steps`` steps, its step in steps of ``allreduce``."""
     task = replace(TASKS[0], steps=steps)
-    exact = trainings.loss(task, "allreduce", 1)
-    power = math.log2(trainings.loss(replace(task, steps=steps // 2), "allreduce", 1) / exact)
+    exact = trainings.loss(task, "allreduce", AGENTS)
+    power = math.log2(trainings.loss(replace(task, steps=steps // 2), "allreduce", AGENTS) / exact)
     lower = [text for text in (*RUNGS[1:], OTHER) if rung_of(text).interval <= steps // 4]
     losses = {RUNGS[0]: exact} | {text: trainings.loss(task, text, AGENTS) for text in lower}
     return {text: min(1.0, (exact / loss) ** (1 / power)) for text, loss in losses.items() if not math.isnan(loss)}

@@ -153,7 +153,15 @@ def measure(trainings: Trainings, task: Task, seeds: Sequence[int]) -> Section:
     return Section(
         title=f"{task.title}, {task.steps:,} steps",
         about=f"Worth, and test loss. The learning rate is {task.lr:g} (the {place}).",
-        headers=("seed", "N", "one machine, N times the steps", "`allreduce`", "`isotropic`", "streaming", "`adaptive`"),
+        headers=(
+            "seed",
+            "N",
+            "one machine, N times the steps",
+            "`allreduce`",
+            "`isotropic`",
+            "streaming",
+            "`adaptive`",
+        ),
         cells=tuple(row(machines, seed) for seed in seeds if not math.isnan(alone[seed][0]) for machines in MACHINES),
     )
 
