@@ -117,7 +117,7 @@ class LocalTrainingSynchronizer(Synchronizer):
         """Whether all agents have the same weights now."""
         self._replaces_weights = False
         """Whether all agents continue from the shared weights after the full synchronization in progress."""
-        self._own_steps = self._last_step = 0
+        self._steps_without_loader = self._last_step = 0
         self._had_no_loader = False
         self._exchanged_at = [0] * len(pseudo_gradients.fragments)
         """For each fragment, the last batch that was in its weights when it was sent."""
@@ -165,7 +165,7 @@ class LocalTrainingSynchronizer(Synchronizer):
         """An optimizer has made a step."""
         self.script.on_optimizer_step()
         has_no_loader = self._progress.batches_drawn is None
-        self._own_steps += has_no_loader
+        self._steps_without_loader += has_no_loader
         if self._had_no_loader and not has_no_loader:  # Steps count from the loader's first batch from now on.
             self._equal_weights = False
             await self.synchronize()
@@ -263,7 +263,7 @@ class LocalTrainingSynchronizer(Synchronizer):
 
     def handover(self) -> Handover:
         """Return what the next strategy needs."""
-        return Handover(self._own_steps, self.pseudo_gradients.momentum, self._strategy.schedule)
+        return Handover(self._steps_without_loader, self.pseudo_gradients.momentum, self._strategy.schedule)
 
     async def take_over(self, handover: Handover) -> None:
         """Continue from the state of the last strategy. All agents have equal weights.
@@ -274,7 +274,7 @@ class LocalTrainingSynchronizer(Synchronizer):
         if handover.momentum and self._strategy.schedule.fragments:
             scale = steps_between(self._strategy.schedule) / steps_between(handover.schedule)
             self.pseudo_gradients.load_momentum({key: x * scale for key, x in handover.momentum.items()})
-        self._own_steps = handover.steps
+        self._steps_without_loader = handover.steps
         self._last_step = self.count_steps()
         self._exchanged_at = [self._last_step] * len(self._exchanged_at)
         await self.peers.restart()
@@ -496,12 +496,12 @@ class LocalTrainingSynchronizer(Synchronizer):
         These are the number of steps, whether agents continue from the shared weights after the full synchronization in
         progress, the state of the outer optimizer, and what rounding has taken from half-precision weights.
         """
-        return [self._own_steps, self._replaces_weights, *self.pseudo_gradients.shared_state()]
+        return [self._steps_without_loader, self._replaces_weights, *self.pseudo_gradients.shared_state()]
 
     @torch.no_grad()
     def load_shared_state(self, state: list[Any]) -> None:
         """Load :meth:`shared_state`. The models have the shared weights already."""
-        self._own_steps, self._replaces_weights, *shared = state
+        self._steps_without_loader, self._replaces_weights, *shared = state
         self.pseudo_gradients.load_shared(shared)
         self._last_step, self._equal_weights = self.count_steps(), True
         self._exchanged_at = [self._last_step] * len(self._exchanged_at)
@@ -552,4 +552,4 @@ class LocalTrainingSynchronizer(Synchronizer):
     def count_steps(self) -> int:
         """Return the number of batches drawn so far, or of optimizer steps if batches are not drawn from a shard."""
         batches = self._progress.batches_drawn
-        return self._own_steps if batches is None else batches
+        return self._steps_without_loader if batches is None else batches
