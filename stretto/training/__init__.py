@@ -2,6 +2,7 @@
 
 Begin with :mod:`stretto.training.step`, which shows a step from top to bottom. It works with:
 
+* :mod:`stretto.training.loops`: where a step begins and who counts it, for each kind of loop.
 * :mod:`stretto.training.position`: the step counter, the members, and the place in the data.
 * :mod:`stretto.training.state`: the prepared models and optimizers, and their state as a dictionary.
 * :mod:`stretto.training.peers`: the other agents, if there are any.
