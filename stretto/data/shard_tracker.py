@@ -141,7 +141,7 @@ class ShardTracker:
         """Whether the batch that ``shard`` has just handed out is weighted together with the latest one.
 
         Unlike in :meth:`continues_step`, the training shard may come second, as in ``zip(other, loader)`` after epochs
-        over ``loader`` alone. The loop over the other shard is then in progress, which it is not after a look.
+        over ``loader`` alone. The loop over the other shard is then in progress, which it is not after a peek.
         """
         other = self._last_drawn
         if other is None or shard in self.joint_step.shards:
@@ -158,12 +158,12 @@ class ShardTracker:
         """Whether another shard has handed out a batch after this one."""
         return self._last_drawn is not shard
 
-    def has_only_looked_at_other(self, shard: AnyShard) -> bool:
+    def has_only_peeked_at_other(self, shard: AnyShard) -> bool:
         """Whether the script has only peeked at another shard, by ``next(iter(loader))``, and has trained nothing."""
         first = self._training
         return self._before_first_batch is not None and first is not None and first is not shard and first.has_looked
 
-    def forget_first_look(self) -> None:
+    def forget_first_peek(self) -> None:
         """Undoes the choice of the training shard: the script has only peeked at that shard."""
         assert self._before_first_batch is not None
         self._earlier_totals, self._future_training = self._before_first_batch

@@ -158,7 +158,7 @@ class Position:
     @property
     def open_batches(self) -> int:
         """How many of the last batches belong to an optimizer step that is still to come; 0 without a loader."""
-        return 0 if self.batches_drawn is None else self._uncounted_batches
+        return self._uncounted_batches if self._uncounted_batches and self.batches_drawn is not None else 0
 
     @property
     def awaits_step(self) -> bool:
@@ -210,7 +210,7 @@ class Position:
     def last_batch_drawn(self) -> bool:
         """Whether the last batch of the data was drawn, as far as that is known."""
         shard = self._data.training_shard
-        is_last = self._data.batches_drawn is not None and shard is not None and shard.is_last_batch
+        is_last = shard is not None and shard.is_last_batch and self._data.batches_drawn is not None
         return is_last or self._first.last_batch_drawn
 
     @property
@@ -264,9 +264,9 @@ class Position:
             logger.warning(warning)
         return not (shard.lockstep and self._data.continues_step(shard))
 
-    def on_first_look_over(self) -> None:
-        """The script has only looked at its first batch, and begins to train with another loader."""
-        self._data.forget_first_look()
+    def on_first_peek_over(self) -> None:
+        """The script has only peeked at its first batch, and begins to train with another loader."""
+        self._data.forget_first_peek()
 
     def on_batch_drawn(self, shard: AnyShard, share: float) -> float:
         """The shard has handed out a batch with this weight. Returns the weight of the step, which may have others."""

@@ -175,10 +175,7 @@ class Step:
 
     def before_batch(self, shard: AnyShard, loader: int, *, end: bool) -> None:
         """The script asks for the next batch of the loader with this index. ``end``: there is none."""
-        if self._position.has_taken_back:  # (the script repeats the end of its last loop, and what follows that loop)
-            self.skipped_epochs.begin(whole=False)
-        self.skipped_epochs.end()
-        self.skipped_epochs.forget_loop()
+        self.skipped_epochs.before_batch()
         if self._position.on_batch_requested(shard):
             synchronizer = self._state.synchronizer
             is_whole, self._has_ended_accumulation = self._has_ended_accumulation, False
@@ -202,14 +199,15 @@ class Step:
             return
         self.skipped_batches.before_batch(self._exchanged)
         self._exchanged.clear()
-        if not self.open_batches:
+        if not self._position.open_batches:
             self._position.on_step_over()
         if self.settled:
             self.skipped_batches.report_if_announced()
         self.services.switch_if_due()  # (before the comparison: a switch also exchanges newly trained parameters)
         self._compare_final_weights()
         # A checkpoint holds no gradients. Parameter servers leave the open batches of all agents out of it.
-        self.services.save_if_due(within_step=self.open_batches > 0 and not self._state.synchronizer.uses_servers)
+        within_step = self._position.open_batches > 0 and not self._state.synchronizer.uses_servers
+        self.services.save_if_due(within_step=within_step)
 
     def _compare_final_weights(self) -> None:
         """After the last batch: check once that all agents have the same weights, if the strategy keeps them equal.
@@ -217,10 +215,9 @@ class Step:
         An agent that has joined with the last batch does not know that it was the last one. Then nobody checks.
         """
         position = self._position
-        if not position.last_batch_drawn or position.committed_steps in (
-            self._last_compared_step,
-            position.last_join_step,
-        ):
+        if not position.last_batch_drawn:
+            return
+        if position.committed_steps in (self._last_compared_step, position.last_join_step):
             return
         if self._peers.is_connected and self.settled and not self._state.synchronizer.uses_servers:
             self._last_compared_step = position.committed_steps
@@ -230,8 +227,8 @@ class Step:
     def on_batch_drawn(self, shard: AnyShard, share: float) -> None:
         """The loader hands out a batch. ``share``: its size, relative to an equal part of the step."""
         self._state.recorded_means.on_batch_drawn()
-        if self._position.data.has_only_looked_at_other(shard) and not self.guesses.peeks_at_one_batch():
-            self._position.on_first_look_over()
+        if self._position.data.has_only_peeked_at_other(shard) and not self.guesses.peeks_at_one_batch():
+            self._position.on_first_peek_over()
         weight = self._position.on_batch_drawn(shard, share)
         self.begin()
         if shard.lockstep:
@@ -372,8 +369,8 @@ class Step:
         )
         if nonfinite and check.rule == "skip":
             self._hide_gradients(optimizer)
-        if synchronizer.edits is not None:
-            synchronizer.edits.compare()
+        if (edits := synchronizer.edits) is not None:
+            edits.compare()
         self._weighted_step.begin(optimizer, self.weight.step_share if synchronizer.trains_locally else 1.0)
         is_last = optimizer is prepared.optimizers[-1]
         self.loops.current.before_optimizer_step(optimizer, is_last=is_last)
@@ -423,8 +420,8 @@ class Step:
             self._end()
         else:
             prepared.synchronizer.on_earlier_optimizer_step()
-        if prepared.synchronizer.edits is not None:
-            prepared.synchronizer.edits.record()
+        if (edits := prepared.synchronizer.edits) is not None:
+            edits.record()
         self.loops.current.after_optimizer_step()
 
     def _end(self) -> None:

@@ -62,13 +62,20 @@ class SkippedEpochs:
             _restore(self._state.stateful, self._skipped_models, saved)
             random_state.restore(self._saved_random_state)
 
+    def before_batch(self) -> None:
+        """The script asks for a batch, so it has passed all trained epochs."""
+        if self._position.has_taken_back:  # (the script repeats the end of its last loop, and what follows that loop)
+            self.begin(whole=False)
+        self.end()
+        self._state.at_end_of_loop = None
+
     def on_loop_ended(self) -> None:
         """A loop over a loader has ended, in a run with checkpoints. The script may end before another batch."""
         if not self._state.is_split:  # (only its first process learns of that)
             self._state.at_end_of_loop = _copy(*self._schedulers_and_averages())
 
     def forget_loop(self) -> None:
-        """The script goes on to another batch, or to another epoch of ``agent.epochs()``."""
+        """The script goes on to another epoch of ``agent.epochs()``."""
         self._state.at_end_of_loop = None
 
     def _schedulers_and_averages(self) -> tuple[list[Stateful], list[nn.Module]]:
