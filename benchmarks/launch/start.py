@@ -15,10 +15,12 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
+
+import psutil
 
 from benchmarks import pages
 from benchmarks.launch import cpu_time
@@ -53,14 +55,34 @@ def ray_cluster(home: Path) -> Iterator[None]:
     if not _RAY_PROGRAM.exists():
         yield
         return
-    usual, environ = ["--num-cpus", "2"], os.environ | private_ray.variables(home)
-    head = [str(_RAY_PROGRAM), "start", "--head", f"--port={PORT}", "--include-dashboard=false", *usual]
-    try:
-        for command in (head, [str(_RAY_PROGRAM), "start", f"--address=127.0.0.1:{PORT}", *usual]):
-            subprocess.run(command, check=True, capture_output=True, env=environ)
-        yield
-    finally:
-        subprocess.run([str(_RAY_PROGRAM), "stop", "--force"], capture_output=True, check=False)
+    environ = os.environ | private_ray.variables(home)
+    with TemporaryDirectory(prefix="ray-", ignore_cleanup_errors=True) as folder:  # (sockets need a short path)
+        head = ("--head", f"--port={PORT}", "--include-dashboard=false", f"--temp-dir={folder}")
+        with _ray_node(head, environ), _ray_node((f"--address=127.0.0.1:{PORT}",), environ):
+            yield
+
+
+@contextmanager
+def _ray_node(options: Sequence[str], environ: Mapping[str, str]) -> Iterator[None]:
+    """Runs one node, and ends only its processes: ``ray stop`` would end every Ray on the machine."""
+    command = [str(_RAY_PROGRAM), "start", "--block", "--num-cpus=2", *options]
+    environ = {**environ, "PYTHONUNBUFFERED": "1"}
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, env=environ) as node:
+        assert node.stdout is not None
+        try:
+            output = ""
+            while "Ray runtime started" not in output:
+                if not (line := node.stdout.readline()):
+                    raise ScriptFailed(f"Ray did not start: {output}")
+                output += line
+            yield
+        finally:
+            children = psutil.Process(node.pid).children(recursive=True)
+            node.terminate()
+            node.wait()
+            for child in children:
+                with suppress(psutil.NoSuchProcess):
+                    child.kill()
 
 
 def main() -> None:
