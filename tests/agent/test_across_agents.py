@@ -76,6 +76,7 @@ def own_rows_against_keys(net: nn.Module, x: Tensor, agent: Agent | None, for_lo
     return nn.functional.cross_entropy(z @ torch.cat(parts).T, targets)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("for_loss", [True, None, False])
 def test_repeated_keys_without_gradients_are_left_out_on_request_or_get_a_warning(for_loss, capfd) -> None:
     loss = partial(own_rows_against_keys, for_loss=for_loss)

@@ -154,7 +154,7 @@ def test_a_death_costs_no_step_with_any_topology(topology: str, tmp_path: Path) 
         check_survivors(run, {1})
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.proof
 @every_link
 def test_several_agents_may_die_one_after_the_other(link: str, tmp_path: Path) -> None:
     deaths = [(3, 1, "before backward"), (0, 2, "within backward"), (1, 4, "after the step")]

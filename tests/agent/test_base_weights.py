@@ -96,6 +96,7 @@ def test_checkpoints_share_the_base_model_and_resume_exactly(strategy: str, fold
     assert agents(2, train, strategy, f"{place}/{folder}", 1) == agents(2, train, strategy, str(tmp_path / "whole"), 0)
 
 
+@pytest.mark.proof
 def test_a_checkpoint_with_the_base_model_among_the_other_tensors_resumes_exactly(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

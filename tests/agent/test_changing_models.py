@@ -122,7 +122,7 @@ def test_a_layer_added_by_one_agent_only_is_an_error_that_names_it(strategy: str
         assert "agent 1 differs" in str(error) and "5.weight [1, 1] trains" in str(error)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.proof
 @pytest.mark.parametrize(
     ("strategy", "change", "link"),
     [
@@ -187,7 +187,7 @@ def stay(agent: Agent, life: int, stop: str, strategy: str, change: str) -> Any:
     return {"digest": agent.digest(), "ledger": batches.proof(), "labels": list(agent.epoch.labels)}
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.proof
 @pytest.mark.parametrize(
     ("strategy", "change", "link"),
     [("allreduce", "thaw", "tcp"), ("allreduce", "add", "shm"), ("diloco(3)", "unfreeze", "tcp")],

@@ -99,6 +99,7 @@ def train_until_stopped(agent: Agent, life: int, stop: str) -> tuple[str, int]:
     return agent.digest(), agent.steps
 
 
+@pytest.mark.proof
 def test_an_agent_that_rejoins_takes_the_same_lbfgs_steps(tmp_path: Path) -> None:
     """It joins during its first backward pass, and its optimizer must continue from the others' state."""
     with running(3, train_until_stopped, str(tmp_path / "stop"), folder=tmp_path) as run:

@@ -97,6 +97,7 @@ def test_if_one_agent_diverges_all_agents_end(strategy: str) -> None:
     assert str(ends[0]).endswith("or the outer learning rate; the run writes no checkpoints")
 
 
+@pytest.mark.proof
 @pytest.mark.usefixtures("forked_agents")
 def test_the_command_reports_divergence_in_one_line(tmp_path: Path) -> None:
     asked = ["--agents", "2", "--strategy", "diloco(2, 1e30)", "--epochs", "2", "--checkpoint", str(tmp_path)]

@@ -284,7 +284,7 @@ def test_an_agent_may_rejoin_with_the_last_batch_of_an_epoch(tmp_path: Path) -> 
     assert ends[0] == ends[1]
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.proof
 @pytest.mark.network
 @pytest.mark.parametrize(
     ("strategy", "link", "seeds"),

@@ -89,7 +89,7 @@ def run_with_return(
     return ends
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.proof
 @pytest.mark.network
 @pytest.mark.parametrize(("link", "returning"), [("tcp", 2), ("shm", 1)])
 def test_agents_that_count_their_own_steps_end_with_the_others_after_their_return(
@@ -148,6 +148,7 @@ def test_a_step_with_several_backward_passes_is_undone_as_a_whole() -> None:
         assert agent.digest() == before
 
 
+@pytest.mark.proof
 @pytest.mark.network
 def test_an_agent_that_has_returned_trains_on_if_the_others_call_leave(tmp_path: Path) -> None:
     first, second, returned = run_with_return(tmp_path, "tcp", "leave")
@@ -195,6 +196,7 @@ def draw_by_next(agent: Agent, life: int, joined: str) -> int:
     return agent.steps
 
 
+@pytest.mark.proof
 @pytest.mark.network
 def test_an_agent_that_has_returned_and_draws_by_next_ends_with_a_hint(tmp_path: Path) -> None:
     with running(3, draw_by_next, str(tmp_path / "joined"), folder=tmp_path) as run:

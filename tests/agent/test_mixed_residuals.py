@@ -33,6 +33,7 @@ def train_in_turns(agent: Agent, strategy: str, how: str) -> float:
     return critic[0].mean().item()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("how", ["together", "apart"])
 def test_the_first_agent_warns_once_of_optimizers_that_take_turns(how: str, capfd: pytest.CaptureFixture[str]) -> None:
     ended, _ = agents(2, train_in_turns, FEEDBACK, how)
@@ -40,6 +41,7 @@ def test_the_first_agent_warns_once_of_optimizers_that_take_turns(how: str, capf
     assert capfd.readouterr().err.count(WARNING) == 1
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("strategy", "how"), [(FEEDBACK, "frozen"), ("allreduce(codec=int8)", "together")])
 def test_the_advice_of_the_warning_helps(strategy: str, how: str, capfd: pytest.CaptureFixture[str]) -> None:
     ended, _ = agents(2, train_in_turns, strategy, how)

@@ -70,7 +70,7 @@ def train_gan(agent: Agent, life: int, stop: str) -> dict[str, Any]:
     return {"digest": agent.digest(), "ledger": shard.proof(), "labels": list(agent.epoch.labels)}
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.proof
 @every_link
 def test_an_agent_may_join_between_the_two_losses_of_a_step(link: str, tmp_path: Path) -> None:
     stop = tmp_path / "stop"
@@ -108,7 +108,7 @@ def test_with_a_codec_survivors_and_joining_agents_stay_equal(codec: str, link: 
     check_equal_ends(ends, [0, 1, 2])
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.proof
 @every_link
 def test_two_agents_may_join_at_once(link: str, tmp_path: Path) -> None:
     stop = tmp_path / "stop"
@@ -126,7 +126,7 @@ def test_two_agents_may_join_at_once(link: str, tmp_path: Path) -> None:
     check_equal_ends(ends[:3] + ends[5:], [0, 1, 2, 3, 4])
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.proof
 @every_link
 def test_an_agent_that_dies_while_it_joins_costs_nothing(link: str, tmp_path: Path) -> None:
     stop = tmp_path / "stop"
@@ -163,7 +163,7 @@ def test_the_agent_that_sends_the_state_may_die(link: str, tmp_path: Path) -> No
     check_equal_ends([ends[1], ends[2], ends[4]], [1, 2, 3])
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.proof
 @every_link
 @pytest.mark.parametrize("rule", ["mean", "broadcast"])
 def test_buffers_stay_equal_when_the_first_agent_dies(rule: str, link: str, tmp_path: Path) -> None:
@@ -186,7 +186,7 @@ def leave_early(agent: Agent, life: int, stop: str) -> Any:
     return "went on"
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.proof
 @every_link
 def test_a_script_may_continue_after_its_agent_has_left(link: str, tmp_path: Path) -> None:
     stop = tmp_path / "stop"

@@ -152,6 +152,7 @@ def part_files(place: Path) -> Iterator[Path]:
     yield from sorted(place.glob("*/*/part-*.safetensors"))
 
 
+@pytest.mark.proof
 def test_a_damaged_checkpoint_is_skipped_for_the_one_before(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     place = tmp_path / "saved"
     agents(2, train, str(place), RING, 6)

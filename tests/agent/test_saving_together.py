@@ -87,6 +87,7 @@ agent.checkpoint(sys.argv[1])
 """
 
 
+@pytest.mark.proof
 @pytest.mark.slow
 def test_a_script_whose_end_is_not_saved_exits_with_an_error_and_loses_nothing_else(tmp_path: Path) -> None:
     ended = subprocess.run([sys.executable, "-c", SCRIPT, tmp_path], capture_output=True, text=True, check=False)

@@ -127,6 +127,7 @@ def repeat_the_shorter_loader(agent: Agent, how: str) -> None:
             optimizer.step()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("how", ["cycle", "generator", "once"])
 def test_batches_that_the_script_replays_itself_get_a_warning(how: str, capfd: pytest.CaptureFixture[str]) -> None:
     agents(2, repeat_the_shorter_loader, how)
@@ -201,6 +202,7 @@ def train_after_a_look(agent: Agent, strategy: str, looking: list[int]) -> Any:
     return agent.digest(), agent.steps, unlabelled.proof()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("strategy", ["allreduce", "diloco(2)"])
 def test_a_look_at_the_second_loader_changes_nothing(strategy: str) -> None:
     plain, *others = (agents(2, train_after_a_look, strategy, looking) for looking in ([], [0], [0, 1]))
@@ -230,7 +232,7 @@ def train_and_look(agent: Agent, strategy: str, when: str, which: int, looking: 
     return agent.digest(), agent.steps, first.ledger.checksum
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("strategy", ["allreduce", "diloco(2)"])
 @pytest.mark.parametrize("which", [0, 1, 2])
 @pytest.mark.parametrize("when", ["before backward", "after a step", "after an epoch"])

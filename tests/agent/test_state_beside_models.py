@@ -237,6 +237,7 @@ def follow_with_an_object(agent: Agent, place: str, stop: int = 0) -> Any:
     return [x.tolist() for x in average.shadow]
 
 
+@pytest.mark.proof
 def test_a_moving_average_that_is_no_module_ends_equal_and_resumes_exactly(tmp_path: Path) -> None:
     first, second = agents(2, follow_with_an_object, str(tmp_path / "whole"))
     agents(2, follow_with_an_object, str(tmp_path / "resumed"), 4)

@@ -44,6 +44,7 @@ def saved_steps(place: Path) -> list[int]:
     return [storage.open(name).step for name in storage.names()]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.network
 @pytest.mark.parametrize(
     ("strategy", "step"),

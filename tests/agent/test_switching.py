@@ -61,7 +61,7 @@ def train(
     }
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.proof
 @every_link
 @pytest.mark.parametrize("between", ["local_sgd(1)", "bsp"])
 def test_switching_between_equivalent_strategies_changes_nothing(between: str, link: str) -> None:
@@ -146,7 +146,7 @@ def test_an_agent_that_got_no_batch_from_servers_has_skipped_none() -> None:
 SEEDS = 12
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.proof
 @pytest.mark.parametrize("first", ["allreduce", "local_sgd(3)", "async_gossip(settle=3)"])
 def test_if_an_agent_fails_during_a_switch_all_others_change_or_none(first: str) -> None:
     """In simulated runs whose agents ask for another strategy all the time. A failure names its seed."""
@@ -249,7 +249,7 @@ PAIRS = [
 ]
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.proof
 @pytest.mark.parametrize(("before", "after"), PAIRS)
 def test_an_agent_that_joins_after_a_switch_uses_the_new_strategy(before: str, after: str, tmp_path: Path) -> None:
     """Its script names the first strategy."""
@@ -269,6 +269,7 @@ def test_an_agent_that_joins_after_a_switch_uses_the_new_strategy(before: str, a
     assert ends[0]["strategy"] == after
 
 
+@pytest.mark.proof
 def test_an_agent_that_was_suspended_during_a_switch_uses_the_new_strategy(tmp_path: Path) -> None:
     stop = tmp_path / "stop"
     with running(3, stay, str(stop), "allreduce", "diloco(5)", folder=tmp_path) as run:

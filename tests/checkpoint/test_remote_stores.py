@@ -73,6 +73,7 @@ atexit.register(lambda: print(storage.names()))
 """
 
 
+@pytest.mark.proof
 @pytest.mark.slow
 def test_an_object_store_can_be_reached_while_the_process_ends() -> None:
     ended = subprocess.run([sys.executable, "-c", AT_EXIT], capture_output=True, text=True, check=True)

@@ -73,8 +73,8 @@ def test_gradient_descent_reaches_the_optimum_only_with_feedback(text: str) -> N
     assert with_ < 2e-2
 
 
+@pytest.mark.proof
 @pytest.mark.slow
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("text", ["lowrank(1)", "randomk(0.2, scaled=false)"])
 def test_with_feedback_around_a_summable_codec_the_last_iterate_reaches_the_optimum(text: str) -> None:
     last, _ = descend(parse(f"feedback({text})", "codec"), 300)

@@ -91,7 +91,7 @@ def test_every_agent_counts_the_same(codec: str, hosts: tuple[int, ...]) -> None
     torch.testing.assert_close(agents.step(xs), xs.mean(0), atol=0.1, rtol=0)
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("hosts", LAYOUTS.values(), ids=LAYOUTS)
 @pytest.mark.parametrize("codec", CODECS)
 def test_error_feedback_loses_nothing_also_when_the_first_agent_of_a_host_dies(

@@ -55,6 +55,7 @@ print(agent.gather(agent.rank))
 """
 
 
+@pytest.mark.proof
 @pytest.mark.slow
 @pytest.mark.network
 def test_two_agents_run_on_a_python_without_pidfd_open_and_memfd_create(tmp_path: Path) -> None:

@@ -35,6 +35,7 @@ def test_a_topic_is_continued_and_knows_what_is_trained(broker: KafkaBroker) -> 
     assert trained(shard(source, start="committed", **PATIENT)) == []
 
 
+@pytest.mark.proof
 def test_a_topic_that_was_created_anew_is_read_from_its_beginning(
     broker: KafkaBroker, capsys: pytest.CaptureFixture[str]
 ) -> None:

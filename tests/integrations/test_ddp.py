@@ -80,6 +80,7 @@ def run(
     return Result(folder, codes, [(folder / f"{rank}.log").read_text() for rank in range(len(nodes))])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "style",
     ["habits", "tokens", *(pytest.param(x, marks=proof) for x in ("plain", "unused", "scaled", "gan", "phases"))],

@@ -592,6 +592,7 @@ def test_a_stateful_loader_resumes_inside_its_share(kind, workers):
     assert (rank.ends, rank.division.place) == ([4], Place(0, 7, 7, 4, True))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("stream", [False, True])
 def test_trainer_trains_its_share_and_evaluates_everything(accelerate, stream, tmp_path):

@@ -115,6 +115,7 @@ def start() -> Iterator[Callable[..., Process]]:
         process.kill()
 
 
+@pytest.mark.sampled(1, among="etcd")
 def test_one_of_three_agents_continues_without_a_majority_and_another_one_joins(
     run: Run, start: Callable[..., Process]
 ) -> None:

@@ -109,6 +109,7 @@ def run(
     return found, json.loads((place / "plain.json").read_text())
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.network
 @pytest.mark.parametrize(
@@ -129,16 +130,12 @@ def test_tied_weights_dropout_attention_and_clipping_work_as_in_one_process(
         assert one["found"] == pytest.approx(wanted, rel=1e-4)
 
 
+@pytest.mark.proof
 @pytest.mark.slow
 @pytest.mark.network
 @pytest.mark.parametrize(
     "strategy",
-    [
-        "allreduce(codec=feedback(topk(0.1)))",
-        pytest.param("diloco(3, codec=int4)", marks=pytest.mark.proof),
-        pytest.param("streaming_diloco(4, codec=int4)", marks=pytest.mark.proof),
-        pytest.param("gossip_sgd", marks=pytest.mark.proof),
-    ],
+    ["allreduce(codec=feedback(topk(0.1)))", "diloco(3, codec=int4)", "streaming_diloco(4, codec=int4)", "gossip_sgd"],
 )
 def test_copies_of_parameters_stay_equal_with_any_strategy(strategy: str, tmp_path: Path) -> None:
     processes, _ = run(tmp_path, 2, "tensor=2", strategy=strategy, tied="tied", dropout="0.2")

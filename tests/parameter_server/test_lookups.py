@@ -149,7 +149,7 @@ def test_all_agents_end_with_all_rows(strategy: str, link: str) -> None:
     assert all(life == first for life in others)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.proof
 @pytest.mark.network
 @pytest.mark.parametrize("strategy", ["asp", "bsp"])
 def test_a_lost_table_is_put_together_from_the_rows_of_all_agents(strategy: str) -> None:
@@ -174,7 +174,7 @@ def dies(agent: Agent, life: int, strategy: str) -> dict[str, Any]:
     return {"digest": agent.digest(), "proof": shard.proof()}
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.proof
 @pytest.mark.network
 @pytest.mark.parametrize("strategy", ["asp(lazy=true, slot=256)", "bsp(lazy=true, slot=256)"])
 def test_a_restarted_agent_has_all_rows(strategy: str, tmp_path: Path) -> None:

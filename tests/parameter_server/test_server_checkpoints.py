@@ -58,7 +58,7 @@ def test_a_run_resumes_with_any_number_of_agents(before: int, after: int, strate
     assert samples(first, lives) == Counter(list(range(SAMPLES)) * 2)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.proof
 @pytest.mark.parametrize("strategy", ["bsp", "asp", "delayed_nesterov(3)"])
 def test_frequent_checkpoints_do_not_stop_training(strategy: str, tmp_path: Path) -> None:
     """A checkpoint needs one barrier, and the request for it is then done."""
@@ -68,7 +68,7 @@ def test_frequent_checkpoints_do_not_stop_training(strategy: str, tmp_path: Path
     assert resumed["begun"]["digest"] == lives[0]["digest"]
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.proof
 @pytest.mark.parametrize("size", [3, 2])
 @pytest.mark.parametrize("strategies", [("bsp", "allreduce"), ("allreduce", "bsp"), ("asp", "bsp"), ("bsp", "asp")])
 def test_another_strategy_resumes_or_reports_why_not(strategies: tuple[str, str], size: int, tmp_path: Path) -> None:

@@ -204,7 +204,7 @@ def take_turns(agent: Agent, life: int, strategy: str, stop: str) -> dict[str, A
     return {"digest": agent.digest(), "proofs": [first.proof(), second.proof()]}
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.proof
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_an_agent_that_returns_while_others_train_another_dataset_trains_it_too(strategy: str, tmp_path: Path) -> None:
     stop = tmp_path / "stop"
@@ -221,7 +221,7 @@ def test_an_agent_that_returns_while_others_train_another_dataset_trains_it_too(
         assert f"{samples} samples, each exactly once" in proof and "left out" not in proof
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.proof
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_two_agents_may_die_at_once_if_a_third_has_copies(strategy: str, tmp_path: Path) -> None:
     many = strategy.replace("slot", "replicas=3, slot")
@@ -258,7 +258,7 @@ def test_if_all_replicas_of_a_partition_die_agents_continue_from_values_they_rec
     once_an_epoch(ends[1], 2)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.proof
 @every_link
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_agents_that_leave_together_hand_over_their_partitions(strategy: str, link: str, tmp_path: Path) -> None:
@@ -306,7 +306,7 @@ def stand_at_the_end(agent: Agent, life: int) -> dict[str, Any]:
     return {"digest": agent.digest(), "proof": shard.proof(), "mean": agent.mean(float(agent.rank))}
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.proof
 @every_link
 def test_an_agent_that_joins_after_training_ends_with_the_others(link: str, tmp_path: Path) -> None:
     """It takes part in whatever the others do next."""

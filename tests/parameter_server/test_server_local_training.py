@@ -251,7 +251,7 @@ def test_agents_that_die_and_restart_in_turn_continue_to_train(link: str, tmp_pa
 # Checkpoints
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.proof
 @network
 @pytest.mark.parametrize(("before", "after"), [(3, 3), (3, 2), (1, 3)])
 def test_a_run_resumes_where_all_agents_had_stopped(before: int, after: int, tmp_path: Path) -> None:
@@ -265,7 +265,7 @@ def test_a_run_resumes_where_all_agents_had_stopped(before: int, after: int, tmp
     assert all(f"{SAMPLES} samples, each exactly once in each of 2 epochs" in life["proof"] for life in lives)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.proof
 @network
 @pytest.mark.parametrize(("before", "after"), [(3, 3), (2, 3), (3, 1)])
 def test_an_agent_that_stops_within_a_window_pushes_it(before: int, after: int, tmp_path: Path) -> None:

@@ -127,7 +127,7 @@ def test_asp_supports_every_training_loop(loop: str) -> None:
     assert nearly_equal(served[0]["weights"], alone[0]["weights"])
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.proof
 @pytest.mark.parametrize(("tied", "groups"), [(True, False), (False, True), (True, True)])
 def test_tied_weights_frozen_parameters_and_groups_work_as_with_all_reduce(tied: bool, groups: bool) -> None:
     served, reduced = (agents(3, train, s, "plain", tied, groups) for s in ("bsp(slot=64)", "allreduce"))
@@ -143,6 +143,7 @@ def left_out(agent: Agent, strategy: str) -> dict[str, Any]:
     return {"digest": agent.digest(), "weights": weights(net)}
 
 
+@pytest.mark.proof
 def test_parameters_that_are_not_in_the_optimizer_do_not_change() -> None:
     served, reduced = (agents(3, left_out, s) for s in ("bsp", "allreduce"))
     assert len({life["digest"] for life in served}) == 1
@@ -162,6 +163,7 @@ def in_bfloat16(agent: Agent, strategy: str) -> dict[str, Any]:
     return {"digest": agent.digest(), "weights": weights(net), "dtype": str(next(net.parameters()).dtype)}
 
 
+@pytest.mark.proof
 def test_autocast_works_as_with_all_reduce() -> None:
     served, reduced = (agents(2, in_bfloat16, s) for s in ("bsp", "allreduce"))  # the sum of two has no order
     assert len({life["digest"] for life in served}) == 1 and served[0]["dtype"] == "torch.float32"

@@ -63,6 +63,7 @@ def learn_until_back(agent: Agent, life: int) -> dict[str, Any]:
     return {"weight": model.weight.flatten().tolist(), "steps": search.steps}
 
 
+@pytest.mark.proof
 @pytest.mark.network
 def test_an_agent_that_returns_learns_on_with_the_others(tmp_path: Path) -> None:
     with running(3, learn_until_back, folder=tmp_path) as run:

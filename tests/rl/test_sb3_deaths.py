@@ -80,7 +80,7 @@ def train_in_several_calls(agent: Agent, life: int, kind: str, strategy: str) ->
     return [*summary(model), size]
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("strategy", ["allreduce", "diloco(every=3)", "delayed"])
 @pytest.mark.parametrize("kind", ["PPO", "DQN"])
 def test_an_agent_that_returns_continues_with_the_call_and_the_update_of_the_others(

@@ -89,6 +89,7 @@ def train(agent: Agent, last: int, place: str = "", then: str = "") -> dict[str,
     return {"digest": agent.digest(), **state, "velocity": state["velocity"].tolist()}
 
 
+@pytest.mark.proof
 @pytest.mark.network
 def test_a_resumed_run_has_the_state_of_an_uninterrupted_one_on_all_agents(tmp_path: Path) -> None:
     agents(2, train, 10, str(tmp_path))

@@ -78,7 +78,7 @@ def test_delayed_works_with_a_single_agent() -> None:
     assert "exactly once" in alone[0]["proof"]
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.proof
 @pytest.mark.parametrize("strategy", ["delayed(allreduce(topology=star, codec=int8))", "delayed(demo)"])
 def test_delayed_works_with_every_gradient_strategy(strategy: str) -> None:
     lives = agents(3, train, strategy)
@@ -99,7 +99,7 @@ def stay_late(agent: Agent, life: int, stop: str) -> dict[str, Any]:
     return train_until_stopped(agent, life, stop, strategy="delayed")
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.proof
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "stopped"])
 def test_a_returning_agent_joins_when_no_exchange_is_pending(how: signal.Signals, tmp_path: Path) -> None:
     stop = tmp_path / "stop"

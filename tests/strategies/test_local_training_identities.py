@@ -56,7 +56,7 @@ def near(one: Lives, other: Lives, within: float = 1e-6) -> bool:
 # 1. Compared with each other and with a reference
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, among="sim")
 @everywhere
 def test_streaming_diloco_with_one_fragment_and_no_overlap_equals_diloco(play: Callable[..., Lives]) -> None:
     diloco = play("diloco(4, topology=ring)")
@@ -64,19 +64,19 @@ def test_streaming_diloco_with_one_fragment_and_no_overlap_equals_diloco(play: C
         assert same(play(f"streaming_diloco(4, 1, 0{mix}, topology=ring)"), diloco)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, among="sim")
 @everywhere
 def test_diloco_without_outer_momentum_at_every_step_equals_local_sgd(play: Callable[..., Lives]) -> None:
     assert same(play("diloco(1, 1.0, 0.0, topology=ring)"), play("local_sgd(1, topology=ring)"))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, among="sim")
 @everywhere
 def test_sparse_loco_that_sends_everything_equals_diloco_without_momentum(play: Callable[..., Lives]) -> None:
     assert near(play("sparse_loco(4, 1.0, 0.7, values=fp16, topology=ring)"), play("diloco(4, 0.7, 0.0)"), 1e-4)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, among="sim")
 @everywhere
 def test_gossip_on_the_complete_graph_equals_local_sgd_and_all_reduce(play: Callable[..., Lives]) -> None:
     lives = play("gossip_sgd(complete, settle=4)", 0.0)
@@ -88,6 +88,7 @@ def test_demo_that_sends_all_coefficients_equals_all_reduce() -> None:
     assert near(on_processes("demo(1.0, 1.0)"), on_processes("allreduce"))
 
 
+@pytest.mark.proof
 def test_hierarchical_local_sgd_with_one_agent_per_machine_equals_local_sgd(monkeypatch: pytest.MonkeyPatch) -> None:
     """Up to rounding: agents that are alone on their machine still compute their pseudo-gradient."""
     hierarchical, local = "hierarchical_local_sgd(2, 6)", "local_sgd(6)"

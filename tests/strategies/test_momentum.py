@@ -207,6 +207,7 @@ def test_asynchronous_local_sgd_with_plain_nesterov_is_worse_than_synchronous(ap
     assert best("naive", apart=apart) > 2 * best("synchronous", apart=apart)
 
 
+@pytest.mark.proof
 @same_worker
 @pytest.mark.slow
 @every_deal

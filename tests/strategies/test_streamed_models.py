@@ -75,6 +75,7 @@ def test_two_agents_get_the_same_bits_as_with_one_round(strategy: str, link: str
     assert agents(2, train, strategy, STREAMED, link=link) == agents(2, train, strategy, WHOLE, link=link)
 
 
+@pytest.mark.proof
 @network
 @pytest.mark.parametrize(
     "strategy",
@@ -98,6 +99,7 @@ def test_a_run_that_was_saved_with_whole_buckets_resumes_exactly(strategy: str, 
     assert agents(2, train, strategy, STREAMED, str(tmp_path)) == agents(2, train, strategy, WHOLE)
 
 
+@pytest.mark.proof
 @network
 @pytest.mark.parametrize("strategy", ["diloco(3, codec=feedback(int4))", proof("streaming_diloco(6, 3, 2)")])
 def test_merged_rounds_give_the_same_bits(strategy: str, monkeypatch: pytest.MonkeyPatch) -> None:

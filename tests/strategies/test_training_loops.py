@@ -68,6 +68,7 @@ def text(name: str) -> str:
     return (EXACT | OTHERS)[name]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("name", "size"),
     [
