@@ -41,22 +41,30 @@ class Schedule(Protocol):
 
 
 class OuterOptimizer(Protocol):
-    """Applies the mean over agents to the shared weights, as in DiLoCo."""
+    """Computes from the mean over agents what to subtract from the shared weights, as in DiLoCo.
+
+    It works on flat pieces of the model, each with a state of its own. It is not told the shapes of the parameters. An
+    optimizer of this package that needs them gets them through ``update_for()`` in ``strategies/isotropic_outer.py``.
+    All agents compute the step, so equal arguments must give equal bits.
+    """
 
     kind: ClassVar[str] = "outer"
 
-    def init(self, like: Tensor) -> CodecState: ...
+    def init(self, like: Tensor) -> CodecState:
+        """Return the first state for a piece with the size and dtype of ``like``; None if there is nothing to keep."""
+        ...
+
     def update(self, mean: Tensor, state: CodecState, part: float = 1.0) -> tuple[Tensor, CodecState]:
         """Return the step to subtract from the weights, and the new state.
 
         Args:
-            mean: the mean gradient or pseudo-gradient.
+            mean: the mean gradient or pseudo-gradient of one piece, in one dimension.
             part: below 1 if ``mean`` comes from only some agents: their fraction of a full round.
         """
         ...
 
     def momentum_of(self, state: CodecState) -> Tensor | None:
-        """Return the momentum in ``state``, in the scale of a mean, or None if there is none."""
+        """Return the momentum in ``state``, scaled like a mean, for the next strategy; None if there is none."""
         ...
 
     def state_from_momentum(self, velocity: Tensor) -> CodecState:

@@ -30,8 +30,8 @@ def diloco(
     With ``outer_lr=1`` and ``outer_momentum=0``, this is ``local_sgd``. Pseudo-gradients tolerate codecs with few bits.
 
     The default rates are the paper's, and suit thousands of exchanges. ``outer="isotropic"``
-    (:class:`~stretto.strategies.isotropic_outer.Isotropic`) replaces the Nesterov step. It learns much more in a
-    shorter training, and has no rates to tune. ``outer="adaptive"``
+    (:class:`~stretto.strategies.isotropic_outer.Isotropic`) replaces the Nesterov step. It reaches a lower loss
+    in short runs, and has no rates to tune. ``outer="adaptive"``
     (:class:`~stretto.strategies.adaptive_outer.Adaptive`) learns less than that, and multiplies no matrices.
 
     If an agent fails, its updates since the last exchange are lost, and other agents train these samples. The survivors
@@ -49,7 +49,7 @@ def diloco(
         outer_lr: the learning rate of the outer Nesterov step.
         outer_momentum: its momentum.
         outer: another outer optimizer in place of that step, such as ``"isotropic"``.
-        topology: the way of the all-reduce between the agents.
+        topology: which agents send to which in the all-reduce.
         codec: compresses the pseudo-gradients.
 
     Raises:
