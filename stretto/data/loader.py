@@ -52,7 +52,7 @@ class ShardedLoader:
     Attributes:
         transform: Applied to the iterator over the batches.
         around_training: Applied to it before, if the loop trains.
-        look_aside: Returns a batch in a list if the script only looks at one, and no pass is to begin for that.
+        look_aside: Returns a batch in a list if the script only peeks at one, and no pass is to begin for that.
         count_evaluation_batches: Returns the number of this agent's batches in an evaluation, if that is known.
         joint_step: The batches of all loaders of the agent in the present step.
     """
@@ -82,8 +82,8 @@ class ShardedLoader:
     def _batches(self) -> Iterator[Any]:
         if not torch.is_grad_enabled():
             yield from self._counted(self._evaluation_batches())
-        elif looked_at := self.look_aside(self.shard, self._options):
-            yield from looked_at
+        elif peeked := self.look_aside(self.shard, self._options):
+            yield from peeked
         else:
             with closing(self._training_batches()) as batches:
                 yield from self.around_training(batches)

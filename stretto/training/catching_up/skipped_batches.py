@@ -48,14 +48,17 @@ class SkippedBatches:
         """Samples that this agent has skipped, and has not reported yet."""
         self._is_announced = False
         """Whether all agents know that one of them has something to report."""
-        self._steps_before = self._handed_out_before = 0
+        self._steps_before = 0
+        self._handed_out_before = 0
         self._gradients_seen: list[bool] = []
         self._hooked_parameters = set[int]()
         self._drawn_before: int | None = None  # (a resumed run has drawn batches before)
         self._batches_since_exchange = 0
         self._batches_per_exchange, self._exchanged_indices = 1, [0]
         """How many batches lie between two exchanges, and the indices of the ``prepare()`` calls exchanged then."""
-        self._has_accumulated = self._missed_step = self._has_told_of_drawing_ahead = False
+        self._has_accumulated = False
+        self._missed_step = False
+        self._has_told_of_drawing_ahead = False
         self._skipped_first: tuple[AnyShard, int] | None = None
         """The latest pass whose first batch was skipped: its shard, and the epochs at its end."""
 
