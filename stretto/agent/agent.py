@@ -172,7 +172,6 @@ class Agent:
             UsageError: The strategy cannot be used with these objects.
         """
         warn_if_on_first_gpu(objects, self.device, self.label)
-        self._departure.on_prepare()
         self._state.own_random &= own_random
         self._preparation.prepare(objects, strategy, buffers, grow, nonfinite)
         return objects[0] if len(objects) == 1 else objects
@@ -855,7 +854,6 @@ class Agent:
         self._departure.leave(None, finished=False)
 
     def __enter__(self) -> Self:
-        self._departure.is_in_block = True
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import atexit
 import sys
-import threading
 from collections.abc import Callable
 
 from stretto.agent import implicit
@@ -24,7 +23,6 @@ class Departure:
 
     Attributes:
         last_read_rank: what ``agent.rank`` has returned last.
-        is_in_block: whether the script has entered ``with agent:``, which tells how the script ends.
     """
 
     def __init__(
@@ -32,20 +30,13 @@ class Departure:
     ) -> None:
         self._components, self._position, self._state = components, components.position, components.state
         self._on_leave, self._prints_summary = on_leave, prints_summary
-        self._thread = threading.get_ident()
-        self._script: implicit.RunningScript | None = None
+        self._script = implicit.RunningScript()
         self.last_read_rank = 0
-        self.is_in_block = False
 
     def register_at_exit(self) -> None:
         """Leave when the process exits, before all functions that ``atexit`` has so far."""
         atexit.unregister(self.at_exit)
         atexit.register(self.at_exit)
-
-    def on_prepare(self) -> None:
-        """A training begins, so it will matter whether the script runs to its last line."""
-        if self._script is None and not self.is_in_block:
-            self._script = implicit.RunningScript(self._thread)
 
     def at_end_of_block(self, error: BaseException | None) -> None:
         """Leave at the end of ``with agent:``.
@@ -104,11 +95,10 @@ class Departure:
     def _has_come_to_end(self) -> bool:
         """At the end of the process: whether the script has ended where the scripts of the other agents end.
 
-        It has if it has run to its last line, or has never begun a training. ``sys.exit()`` may be the last line too,
-        or may end this agent alone. So it counts only after a loop over the data has ended, or was left by ``break``.
+        It has if it has run to its last line. ``sys.exit()`` may be the last line too, or may end this agent alone. So
+        it counts only after a loop over the data has ended, or was left by ``break``.
         """
-        has_returned = not self.is_in_block if self._script is None else self._script.has_returned
-        return has_returned or self._components.step.end_of_run.is_after_loop
+        return self._script.has_returned or self._components.step.end_of_run.is_after_loop
 
     def _check_end(self) -> None:
         """Warn if the script has ended without an error, but may not have saved the final model."""

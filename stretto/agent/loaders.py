@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from functools import partial
-from itertools import islice
+from functools import cached_property, partial
 from typing import Any, TypeVar
 
 from stretto.agent import implicit
@@ -13,7 +12,6 @@ from stretto.agent.evaluation import Evaluations
 from stretto.agent.metrics import StepMeter
 from stretto.agent.random_numbers import OwnRandomNumbers
 from stretto.agent.servers import load_servers
-from stretto.core import derive_seed
 from stretto.data import LoaderOptions, Shard, ShardedLoader, ShardHandle
 from stretto.data.listener import ShardListener
 from stretto.data.shard_tracker import AnyShard
@@ -72,9 +70,6 @@ class Loaders:
     def __init__(self, position: Position, state: TrainingState, peers: Peers, step: Step) -> None:
         self.position, self._state, self._peers, self.step = position, state, peers, step
         self._handles: list[tuple[ShardRequest, ShardHandle]] = []
-        self._peeks = 0
-        self._first_peek: tuple[int | None, int] = (None, 0)
-        """The batches that were drawn, and the optimizer steps at the first peek since."""
         self.meters: list[StepMeter] = []
         self.evaluations, self.random_numbers = Evaluations(position, state), OwnRandomNumbers(position, state)
 
@@ -184,26 +179,15 @@ class Loaders:
         is_explicit = epoch is not None or self.position.has_epoch_loop
         return epoch if is_explicit else implicit.find_epoch_variable()
 
+    @cached_property
+    def peeks(self) -> implicit.Peeks:
+        """Serves ``next(iter(loader))``. Most scripts never need it."""
+        return implicit.Peeks(self.position, self._state)
+
     def _peek_aside(self, shard: AnyShard, options: LoaderOptions) -> list[Any]:
-        """Return a batch in a list if the script only peeks at one, and a new pass would disturb the present one.
-
-        So a peek during a loop leaves that loop alone, and two peeks in a row get different batches. If the script
-        makes step after step while only such batches are drawn, it trains them: then each begins a pass.
-        """
-        if not (shard.allows_looks and (shard.in_progress or shard.has_looked)):
-            return []
-        drawn, steps = self.position.batches_drawn, self.position.optimizer_steps
-        if self._first_peek[0] != drawn:
-            self._first_peek = drawn, steps
-        return [] if steps - self._first_peek[1] > len(self._state.optimizers) else self.peek(shard, options)
-
-    def peek(self, shard: AnyShard, options: LoaderOptions) -> list[Any]:
-        """Return a batch that counts for nothing, in a list, if the script only peeks at one."""
-        if not implicit.peeks_at_one_batch():
-            return []
-        self._peeks += 1
-        seed = derive_seed(options.seed, self.position.rank, self._peeks) % (1 << 31)
-        return list(islice(shard.around_reading(iter(Shard(options, seed=seed))), 1))
+        """Return a batch in a list if the script only peeks at one, and a new pass would disturb the present one."""
+        is_in_pass = shard.allows_looks and (shard.in_progress or shard.has_looked)
+        return self.peeks.during_pass(shard, options) if is_in_pass else []
 
     def on_batch_drawn(self, shard: AnyShard, share: float) -> None:
         """A shard hands out a batch with this weight."""
@@ -251,4 +235,4 @@ class StepListener(ShardListener):
         return self._position.is_behind
 
     def look_at(self) -> list[Any]:
-        return self._loaders.peek(self._shard, self._shard.loader_options)
+        return self._loaders.peeks.draw(self._shard, self._shard.loader_options)

@@ -60,7 +60,7 @@ class Loop:
 
     @property
     def exchanges_between_steps(self) -> bool:
-        """Whether the strategy exchanges outside of the backward pass, as all do except ``allreduce`` and its kin."""
+        """Whether the strategy exchanges outside of the backward pass, as ``diloco`` does."""
         return self._state.synchronizer.exchanges_between_steps
 
     @property

@@ -3,12 +3,11 @@
 Only :class:`Position` changes any of this, and each of its methods is named after the event that causes the change. It
 exchanges nothing. All agents stay at the same position because they see the same events in the same order.
 
-Four counters mean different things:
+Four counters mean different things. ``docs/architecture.md`` has examples.
 
-* ``run_steps``: the steps of the run so far, which ``agent.steps`` shows. The kind of loop says who counts them
-  (:mod:`stretto.training.loops`).
-* ``committed_steps``: what exchanges have put into the weights of all agents. With a loader, local steps are committed
-  batch by batch. Without a loader, each exchange is one.
+* ``run_steps``: what ``agent.steps`` shows. The kind of loop says who counts it (:mod:`stretto.training.loops`).
+* ``committed_steps``: the batches of each agent that exchanges have put into the weights of all agents. Without a
+  loader, the number of exchanges.
 * ``batches_drawn``: the batches that each agent has got from its loaders. ``ledger.steps`` of a shard says how many of
   that shard's batches are committed.
 * ``optimizer_steps``: the calls of ``step()`` of all prepared optimizers in this process. It is not saved, and may
@@ -321,17 +320,17 @@ class Position:
             self._estimated_steps += run_steps if self._is_leased else 0
         self._batches_per_step, self._uncounted_batches = max(self._batches_per_step, self._uncounted_batches), 0
 
-    def on_batch_finished(self, run_steps: int, *, is_whole: bool) -> None:
+    def on_batch_finished(self, run_steps: int, *, ends_accumulation: bool) -> None:
         """The script asks for the next batch. If an optimizer step was due and left out, it counts nevertheless.
 
         So all agents count the same, also if one has skipped a batch, or its ``GradScaler`` a step.
 
         Args:
             run_steps: the steps of the run that the optimizer step counts as; 0 if none was due.
-            is_whole: the step has all its batches, even if earlier steps had more.
+            ends_accumulation: the step has all its batches, even if earlier steps had more.
         """
         self._is_step_begun = False
-        if run_steps and self._uncounted_batches >= (1 if is_whole else max(1, self._batches_per_step)):
+        if run_steps and self._uncounted_batches >= (1 if ends_accumulation else max(1, self._batches_per_step)):
             self.on_step_made(run_steps)
 
     def on_step_without_exchange(self) -> None:

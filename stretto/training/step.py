@@ -21,7 +21,8 @@ The methods of ``Synchronizer`` and ``Peers`` are those of an agent that trains 
 the former, and :class:`stretto.agent.peers.Connected` overrides the latter.
 
 When an exchange has ended, all agents know whose batches it included. Each agent then commits these batches, and adopts
-the new members if agents have joined or left. Only the first exchange of a step is a *barrier*, where agents can join.
+the new members if agents have joined or left. Only the first exchange of a step is a *barrier*: it commits the
+batch, and agents can join in it if the kind of loop allows that.
 
 :class:`Step` orders the calls, and remembers only what the script has done in the current step. The kind of loop says
 where a step begins and who counts it (:mod:`stretto.training.loops`). The counters belong to
@@ -55,7 +56,7 @@ from stretto.training.followers import LearningRates, average_followers
 from stretto.training.gradient_weight import GradientWeight
 from stretto.training.gradients.delayed import DelayedGradientSynchronizer
 from stretto.training.local.weighted_step import WeightedStep
-from stretto.training.loops import Loops
+from stretto.training.loops import LoopSelector
 from stretto.training.peers import Peers
 from stretto.training.position import Position
 from stretto.training.prepared_models import PreparedModels
@@ -87,7 +88,7 @@ class Step:
     Attributes:
         services: checkpoints, and changes of the strategy.
         guesses: what only the script's stack or heap can tell.
-        loops: has the kind of loop that the script runs.
+        loops: selects the kind of loop that the script runs.
         weight: the weight of the current batch in the mean over agents.
         balance: gives faster agents more samples.
         skipped_batches: deals with batches for which the script calls no ``backward()``.
@@ -113,7 +114,7 @@ class Step:
         self.skipped_batches = SkippedBatches(position, state, peers)
         self.skipped_epochs = SkippedEpochs(position, state)
         self.end_of_run = EndOfRun(position, state, guesses)
-        self.loops = Loops(position, state, services, self.end_of_run)
+        self.loops = LoopSelector(position, state, services, self.end_of_run)
         self.meeting = Meeting()
         self.is_set_up_by_script = False
         self._learning_rates = LearningRates(position, state, peers)
@@ -141,7 +142,7 @@ class Step:
     # 1. The loader
 
     def on_shard_created(self, shard: AnyShard) -> None:
-        """The script has created a loader. From now on a step begins when a batch is drawn."""
+        """The script has created a loader. The next exchange is no barrier, unless a batch is drawn first."""
         self._position.on_shard_created(shard)
         self._next_is_barrier &= not self.loops.current.backward_begins_step
 
@@ -178,8 +179,10 @@ class Step:
         self.skipped_epochs.before_batch()
         if self._position.on_batch_requested(shard):
             synchronizer = self._state.synchronizer
-            is_whole, self._has_ended_accumulation = self._has_ended_accumulation, False
-            self.loops.current.on_batch_finished(is_accumulating=self._has_accumulated, is_whole=is_whole)
+            ends_accumulation, self._has_ended_accumulation = self._has_ended_accumulation, False
+            self.loops.current.on_batch_finished(
+                is_accumulating=self._has_accumulated, ends_accumulation=ends_accumulation
+            )
             if synchronizer.exchanges_between_steps:
                 is_last = end and shard is self._position.data.training_shard
                 self._state.tell_other_processes("last exchange" if is_last else "exchange")

@@ -17,6 +17,7 @@ from stretto.agent.implicit.frames import (
     peeks_at_one_batch,
 )
 from stretto.agent.implicit.heap import find_lookalikes, find_tensors
+from stretto.agent.implicit.peeks import Peeks
 from stretto.agent.implicit.repairs import adopt_optimizer, call_before_next_forward, copies_follow
 from stretto.agent.implicit.stacks import describe_stack, frames_of
 from stretto.agent.implicit.unsharded_loader import unsharded_loader_warning
@@ -34,6 +35,7 @@ __all__ = [  # noqa: RUF022  (by topic)
     "find_lookalikes",
     "find_tensors",
     # Repairs
+    "Peeks",
     "adopt_optimizer",
     "call_before_next_forward",
     "copies_follow",

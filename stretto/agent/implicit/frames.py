@@ -12,8 +12,6 @@ from typing import Final
 
 from torch.optim.swa_utils import update_bn
 
-from stretto.agent.implicit.stacks import frames_of
-
 _FRAMEWORKS: Final = tuple(f"stretto.integrations.{name}" for name in ("lightning", "trainer_data", "transformers"))
 """They loop over the data, and end the training with it. The frameworks themselves call ``next()``."""
 
@@ -45,17 +43,17 @@ class LeftLoop:
 
 
 class RunningScript:
-    """The outermost function of the thread with this identifier, which is the script's module."""
+    """The outermost function of the present call, which is the script's module. Only ``has_returned`` reads it."""
 
-    def __init__(self, thread: int) -> None:
-        frames = frames_of(thread)
-        self._outermost = frames[-1:]
-        frames.clear()  # (the list is a variable of its first frame, and this cycle would keep all frames alive)
+    def __init__(self) -> None:
+        self._frame = sys._getframe()
+        while self._frame.f_back is not None:
+            self._frame = self._frame.f_back
 
     @property
     def has_returned(self) -> bool:
         """Whether the script has run to its last line. It has not after ``sys.exit()``."""
-        return all(_current_operation(frame).startswith("RETURN") for frame in self._outermost)
+        return _current_operation(self._frame).startswith("RETURN")
 
 
 def _find_function_with_loop() -> FrameType | None:

@@ -1,4 +1,4 @@
-"""Reads the stack of any thread."""
+"""Reads the stack of another thread."""
 
 from __future__ import annotations
 

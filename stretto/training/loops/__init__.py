@@ -1,16 +1,15 @@
 """The kinds of training loop. Each says where a step begins, and who counts the step.
 
-=================  ==========================  =========================  ===================================
-kind               the script                  a step begins with         the step is counted by
-=================  ==========================  =========================  ===================================
-``WithLoader``     uses ``agent.shard()``      a batch                    its exchange if each step has one,
-                                                                          and otherwise by the optimizer
-``WithOptimizer``  draws its own batches       a backward pass            the optimizers
-``Driven``         leaves it to a framework    ``loop.begin_step()``      its exchange
-=================  ==========================  =========================  ===================================
+``docs/architecture.md`` compares the kinds, and has examples. To add a kind:
 
-A new kind is a module in this package whose class has the members of :class:`LoopKind`, and a case in
-:class:`Loops`. :class:`~stretto.training.step.Step` does not change.
+1. Write a class with the members of :class:`LoopKind`, in a module of this package. It calls two methods of
+   ``Position``: ``on_batch_used()`` when the script trains its batch, and ``on_step_made()`` to count a step that no
+   exchange counts. It passes ``on_batch_finished()`` on.
+2. Let :class:`LoopSelector` choose the class. If the caller has to ask for it, add a method like ``drive()`` there and
+   in :mod:`stretto.agent.loop`. The latest such call holds.
+3. Add a row to the examples, which ``tests/simulation/test_kinds_of_loop.py`` runs.
+
+:class:`~stretto.training.step.Step` does not change.
 """
 
 from __future__ import annotations
@@ -30,16 +29,25 @@ from stretto.training.state import TrainingState
 
 
 class LoopKind(Protocol):
-    """What :class:`~stretto.training.step.Step` asks and tells a kind of loop."""
+    """What :class:`~stretto.training.step.Step` asks and tells a kind of loop.
+
+    A step calls these methods in this order, where they apply::
+
+        the loader          on_batch_finished(), on_step_without_optimizer()
+        backward()          on_gradients_sent()
+        optimizer.step()    before_optimizer_step(), before_step_ends(), after_step(), after_optimizer_step()
+
+    ``before_step_ends()`` and ``after_step()`` follow only the last optimizer that was given to a ``prepare()`` call.
+    """
 
     # Where a step begins
 
     @property
     def backward_begins_step(self) -> bool:
-        """Whether each backward pass begins a step. If not, only ``Step.begin()`` does."""
+        """Whether each exchange of gradients commits a step. If not, only the first after ``Step.begin()`` does."""
 
     def on_gradients_sent(self) -> bool:
-        """An exchange of gradients begins. Returns whether a script that joins would be at the same place."""
+        """An exchange of gradients begins. Return whether a new agent may join in it, if it is a barrier."""
 
     # Who counts it
 
@@ -56,12 +64,12 @@ class LoopKind(Protocol):
     def on_step_without_optimizer(self) -> None:
         """A step begins in a script that has prepared no optimizer."""
 
-    def on_batch_finished(self, *, is_accumulating: bool, is_whole: bool) -> None:
+    def on_batch_finished(self, *, is_accumulating: bool, ends_accumulation: bool) -> None:
         """The script asks a loader for a batch. Count the last step if the script has left out its optimizer step.
 
         Args:
             is_accumulating: whether the last batch belongs to a later step.
-            is_whole: whether the last batch has ended an accumulation.
+            ends_accumulation: whether the last batch has ended an accumulation.
         """
 
     # What follows it
@@ -80,7 +88,7 @@ class LoopKind(Protocol):
         """Whether the agent decides when to save and to resume."""
 
 
-class Loops:
+class LoopSelector:
     """Chooses the kind of loop. A script changes its kind when it draws its first batch from a loader."""
 
     def __init__(self, position: Position, state: TrainingState, services: Services, end_of_run: EndOfRun) -> None:

@@ -17,7 +17,8 @@ class Driven:
     """Implements :class:`stretto.training.loops.LoopKind`.
 
     Args:
-        undriven: the kind that the loop would have without the framework. It decides where the framework says nothing.
+        undriven: the kind that the loop would have without the framework. It says how many steps an exchange of weights
+            commits, when the strategy changes, and whether a backward pass begins a step without ``begin_step()``.
     """
 
     exchange_counts_steps = True
@@ -40,8 +41,8 @@ class Driven:
     def on_step_without_optimizer(self) -> None:
         self._position.on_batch_used()
 
-    def on_batch_finished(self, *, is_accumulating: bool, is_whole: bool) -> None:
-        self._position.on_batch_finished(0, is_whole=is_whole)
+    def on_batch_finished(self, *, is_accumulating: bool, ends_accumulation: bool) -> None:
+        self._position.on_batch_finished(0, ends_accumulation=ends_accumulation)
 
     def before_step_ends(self) -> None:
         pass

@@ -45,13 +45,15 @@ class WithLoader:
         if not self.exchange_counts_steps:
             self._position.on_step_made(self._run_steps_per_batch)
 
-    def on_batch_finished(self, *, is_accumulating: bool, is_whole: bool) -> None:
+    def on_batch_finished(self, *, is_accumulating: bool, ends_accumulation: bool) -> None:
         is_step_due = not (is_accumulating or self.exchange_counts_steps)
-        self._position.on_batch_finished(self._run_steps_per_batch if is_step_due else 0, is_whole=is_whole)
+        self._position.on_batch_finished(
+            self._run_steps_per_batch if is_step_due else 0, ends_accumulation=ends_accumulation
+        )
 
     @property
     def _run_steps_per_batch(self) -> int:
-        """The steps of the run while this agent trains a batch: asynchronous servers make one for each agent."""
+        """How much one batch adds to ``run_steps``. Asynchronous servers make a step for each agent's batch."""
         synchronizer = self._state.synchronizer
         return self._position.size if synchronizer.uses_servers and not synchronizer.synchronous else 1
 

@@ -1,6 +1,6 @@
-"""A loop that draws its own batches. A step begins with each backward pass, and the optimizers count the steps.
+"""A loop that draws its own batches. Each exchange commits a step, and the optimizers count ``run_steps``.
 
-Optimizers that step one after the other make one step together (:class:`Iteration`). If the script has prepared no
+Different optimizers share one step, until one of them steps again (:class:`Iteration`). If the script has prepared no
 optimizer, each exchange of gradients counts as a step.
 
 No loader tells when the script is between two steps. So the strategy changes after a step, and checkpoints are saved
@@ -56,10 +56,10 @@ class WithOptimizer:
         if not self.exchange_counts_steps:
             self._position.on_step_made()
 
-    def on_batch_finished(self, *, is_accumulating: bool, is_whole: bool) -> None:
+    def on_batch_finished(self, *, is_accumulating: bool, ends_accumulation: bool) -> None:
         """The script asks for the first batch of a loader."""
         is_step_due = not (is_accumulating or self.exchange_counts_steps)
-        self._position.on_batch_finished(1 if is_step_due else 0, is_whole=is_whole)
+        self._position.on_batch_finished(1 if is_step_due else 0, ends_accumulation=ends_accumulation)
 
     def before_step_ends(self) -> None:
         self._end_of_run.after_step_without_loader()
