@@ -34,6 +34,7 @@ def _no_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("stretto.agent.saving.checkpointing._INTERVAL_PER_COST", 0)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("strategy", "lost"),
     [
@@ -102,6 +103,7 @@ for _ in range(3):
 """
 
 
+@pytest.mark.proof
 @pytest.mark.slow
 def test_a_script_without_a_shard_saves_its_end_on_each_host(tmp_path: Path) -> None:
     """Reinforcement learning has no shard either."""
@@ -118,6 +120,7 @@ def train_with_unreadable_folder(agent: Agent, place: str) -> Any:
     return train(agent, place)
 
 
+@pytest.mark.proof
 def test_a_folder_that_cannot_be_read_stops_the_run_and_a_damaged_copy_is_named(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -134,6 +137,7 @@ def train_on_two_hosts(agent: Agent, folder: Path) -> Any:
     return train(agent, str(folder / "ab"[agent.label // 2]))
 
 
+@pytest.mark.proof
 def test_agents_of_one_host_write_one_copy(tmp_path: Path) -> None:
     agents(3, train_on_two_hosts, tmp_path)
     for host in "ab":
@@ -239,6 +243,7 @@ def train_and_move(agent: Agent, starts: int, folder: Path, place: str, strategy
     return train(agent, f"{folder}/{'new' if starts else place}", strategy, 1e-9, 6, after_step)
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize(
     ("place", "strategy"),
     [

@@ -131,6 +131,7 @@ def learn(agent: Agent, life: int, stop: str, strategy: str) -> dict[str, Any]:
     }
 
 
+@pytest.mark.proof
 def test_the_tuner_state_survives_a_death_and_reaches_joining_agents(tmp_path: Path) -> None:
     replay, stop = write_decisions(tmp_path / "decided", {0: "allreduce", 5: "local_sgd(4)"}), tmp_path / "stop"
     with running(3, learn, str(stop), replay, folder=tmp_path) as run:

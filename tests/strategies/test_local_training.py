@@ -147,7 +147,7 @@ def test_resuming_from_a_checkpoint_gives_exactly_the_same_result(
     assert lives == whole
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.proof
 @pytest.mark.parametrize(
     "strategy", ["async_gossip(settle=4)", "async_easgd(2, settle=4)", "decoupled_diloco(2, settle=4)"]
 )
@@ -298,7 +298,7 @@ def test_a_restarted_agent_gets_the_shared_weights_and_joins_at_an_exchange(stra
     check_equal_ends(ends, [0, 1, 2])
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.proof
 @every_strategy
 def test_a_suspended_agent_returns_with_the_shared_weights(strategy: str, tmp_path: Path) -> None:
     """Others train the samples that it had trained since the last exchange."""
@@ -314,7 +314,7 @@ def test_a_suspended_agent_returns_with_the_shared_weights(strategy: str, tmp_pa
         check_equal_ends(run.results(), [0, 1, 2])
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.proof
 @every_link
 def test_training_survives_the_death_of_the_coordinator_and_then_of_an_agent(link: str, tmp_path: Path) -> None:
     stop = tmp_path / "stop"
@@ -352,7 +352,7 @@ def stay_undealt(agent: Agent, life: int, stop: str, strategy: str) -> dict[str,
     return {"digest": agent.digest(), "steps": agent.steps, "labels": sorted(agent.epoch.labels)}
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.proof
 @pytest.mark.parametrize("strategy", ["local_sgd(5)", "gossip_sgd(settle=5)"])
 def test_an_agent_can_join_a_run_without_a_shard(strategy: str, tmp_path: Path) -> None:
     """It cannot count batches, so it takes over the step count of the others."""
