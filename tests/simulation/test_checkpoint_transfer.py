@@ -53,8 +53,9 @@ def check_last_checkpoint(folder, run):
     storage = CheckpointStorage(folder)
     last = storage.latest()
     assert (last.step, last.name.parts) == (run.ends[0].steps, len(run.ends))
-    for end in run.ends:
-        *_, own = unflatten(*storage.own(last, end.rank))["local"]["parts"]  # (local steps add the optimizer)
+    # Ranks change after the end of the scripts if an agent is lost before the last checkpoint.
+    for part, end in enumerate(sorted(run.ends, key=lambda end: end.rank)):
+        *_, own = unflatten(*storage.own(last, part))["local"]["parts"]  # (local steps add the optimizer)
         torch.testing.assert_close(own, OwnState(end.label).state_dict())
 
 
