@@ -21,6 +21,8 @@ _MAX_UNSENT_BYTES_HERE: Final = 2 << 20
 """The same within a machine, where they are sent in no time: fewer, larger writes take less of the processor."""
 CONGESTION_CONTROL: Final = b"bbr"
 """BBR does not mistake a lost packet for a full network (Cardwell et al., ACM Queue 14(5), 2016)."""
+_CONGESTION_HERE: Final = b"reno"
+"""Within a machine no packet is lost. If BBR is the system's default, its pacing only takes time of the processor."""
 _WAKES_WHEN_FULL: Final = 5, 12
 """The version of Linux from which on a process is woken if fewer bytes than ``SO_RCVLOWAT`` fit into the buffer."""
 
@@ -80,9 +82,8 @@ def configure(sock: socket.socket) -> None:
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 7000)
     here = is_this_machine(sock.getpeername()[0])
     sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, _MAX_UNSENT_BYTES_HERE if here else _MAX_UNSENT_BYTES)
-    if not here:
-        with suppress(OSError):  # (`stretto doctor` reports machines without it)
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, CONGESTION_CONTROL)
+    with suppress(OSError):  # (`stretto doctor` reports machines without BBR)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, _CONGESTION_HERE if here else CONGESTION_CONTROL)
 
 
 @cache

@@ -26,6 +26,8 @@ MIN_PIECE, MAX_PIECE = 16 * 1024, 2 * 1024 * 1024
 """Limits of the size of a piece (bytes). Smaller ones cost more time for messages than for bytes; larger ones leave the
 cache.
 """
+_MAX_PIECE_HERE = 4 * 1024 * 1024
+"""The limit on one machine with several trees. So the part of one tree in a usual bucket is one message."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -189,7 +191,7 @@ def piece_size(nbytes: int, trees: int, edges: int, network: Network, *, same_ma
         same_machine: whether all agents are on one machine.
     """
     if same_machine and trees > 1:
-        return max(1, min(-(-nbytes // trees), MAX_PIECE))
+        return max(1, min(-(-nbytes // trees), _MAX_PIECE_HERE))
     best = int(math.sqrt(nbytes * network.rate * MESSAGE_SECONDS / max(1, edges)))
     best *= SAME_MACHINE_FACTOR if same_machine else 1
     return max(1, min(-(-nbytes // trees), max(MIN_PIECE, min(MAX_PIECE, best))))
