@@ -59,6 +59,7 @@ from stretto.core import (
     TensorInfo,
     Topology,
 )
+from stretto.core.kernels import is_finite
 from stretto.errors import UsageError
 
 
@@ -227,7 +228,7 @@ class AllReduce:
     async def _mean_in_levels(self, link: Link, x: Tensor, codec: Codec, codec_slot: CodecSlot) -> Tensor:
         """Average within each host. Its first agent compresses that for the other hosts, and passes the result on."""
         like, state = codec_slot.like, codec_slot.state
-        if not x.isfinite().all():  # (the agent that has these values is to get the error, not the first of its host)
+        if not is_finite(x):  # (the agent that has these values is to get the error, not the first of its host)
             codec.encode(x, like, codec.init(like))
         teams, (inside, across) = _teams(link.hosts), self._levels
         team = next(ranks for ranks in teams if link.rank in ranks)
