@@ -26,7 +26,9 @@ _TRUSTED_AGENTS: Final = 4
 _QUIET: Final = 16
 """A row or column is not raised if it is this many times smaller than the largest element of its block."""
 _MAX_COLUMNS: Final = 16384
-"""Of a block. Smaller blocks are stacked up to the size of the largest one, so that a GPU has enough to do."""
+"""Of a block. Smaller blocks are stacked up to the size of the largest one."""
+_LARGER_ON_GPU: Final = 2
+"""A stack on a GPU is this many times larger, because starting its kernels takes longer than running them."""
 
 
 @register("isotropic", kind="outer")
@@ -104,7 +106,7 @@ def _step_matrix(parameter: Tensor, step: Tensor, velocity: Tensor, trust: float
     if not step.any():
         return trust
     device = parameter.device if step.is_cpu and not parameter.is_mps else step.device  # (MPS has no float64)
-    for blocks in _stacks_of_blocks(step.view(_matrix_shape(parameter))):
+    for blocks in _stacks_of_blocks(step.view(_matrix_shape(parameter)), device):
         mean = blocks.float().to(device)
         blocks.copy_(torch.where(_is_unused(mean), mean, equalize(mean)))
     trust = min(trust + _TRUST_GAIN, max(2, agents) / _TRUSTED_AGENTS, trust_at(cosine_between(step, velocity)))
@@ -142,12 +144,13 @@ def _matrix_shape(parameter: Tensor) -> tuple[int, int]:
     return max(((math.prod(shape[:i]), math.prod(shape[i:])) for i in range(len(shape) + 1)), key=min)
 
 
-def _stacks_of_blocks(matrix: Tensor) -> Iterator[Tensor]:
+def _stacks_of_blocks(matrix: Tensor, device: torch.device) -> Iterator[Tensor]:
     """Divide a matrix into blocks of about equal size. Yield views of several blocks, for :func:`equalize`."""
     wide = matrix.T if matrix.shape[0] > matrix.shape[1] else matrix
     rows = math.ceil(len(wide) / math.ceil(len(wide) / MAX_ROWS))
     whole = len(wide) - len(wide) % rows
+    columns = _MAX_COLUMNS * (1 if device.type == "cpu" else _LARGER_ON_GPU)
     for part in wide.tensor_split(math.ceil(wide.shape[1] / _MAX_COLUMNS), dim=1):
-        yield from part[:whole].unflatten(0, (-1, rows)).split(_MAX_COLUMNS // part.shape[1])
+        yield from part[:whole].unflatten(0, (-1, rows)).split(columns // part.shape[1])
         if whole < len(wide):
             yield part[None, whole:]

@@ -149,6 +149,19 @@ def test_a_device_without_room_leaves_the_exchange_to_the_cpu_and_says_so_once()
     assert not nothing and "so the CPU computes pieces of that size" in line
 
 
+def train_and_listen(agent: Agent) -> list[str]:
+    device_arithmetic.logger.info = (lines := list[str]()).append
+    train(agent, [DEVICE] * 2, USUAL)
+    return [line for line in lines if "pinned" in line]
+
+
+@proof
+@network
+def test_the_first_agent_says_once_where_the_outer_step_and_its_memory_are() -> None:
+    (line,), nothing = agents(2, train_and_listen)
+    assert not nothing and line.startswith(f"{DEVICE}:0 computes the outer step; shared weights and momentum stay")
+
+
 def train_and_save(agent: Agent, strategy: str, folder: str, batches: int | None = None) -> str:
     training = Training(agent, DEVICE, strategy, "bfloat16")
     agent.checkpoint(folder, every=1000.0)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from functools import cache
 from typing import Final
 
 import torch
@@ -31,7 +32,7 @@ _MAX_NUMEL: Final = 1 << 27
 """A larger piece is computed on the CPU."""
 COPIES: Final = 8
 """The arithmetic of a piece takes at most the memory of this number of copies in float32."""
-_BLOCKS_BYTES: Final = 128 << 20
+_BLOCKS_BYTES: Final = 256 << 20
 """The isotropic step takes this in addition, for the blocks that it equalizes together."""
 _ON_HOST: Final = ("cpu", "meta", "mps")
 """MPS flushes subnormal numbers to zero."""
@@ -42,6 +43,7 @@ class DeviceArithmetic:
 
     def __init__(self, strategy: Strategy, options: BucketOptions) -> None:
         self._exchange, self._hosts, self._default = strategy.exchange, options.hosts, options.device
+        self._is_first_agent = options.is_first_agent
         outer, codec = strategy.outer, strategy.codec
         self._knows_outer = rates_of(outer) is not None or type(outer) in (Adaptive, Isotropic)
         self._codec: Int8 | Int4 | None = None
@@ -61,7 +63,11 @@ class DeviceArithmetic:
         if not self._knows_outer or len(devices) != 1 or not MIN_NUMEL <= numel <= _MAX_NUMEL:
             return CPU
         (device,), nbytes = devices, COPIES * numel * max(4, parameters[0].dtype.itemsize) + _BLOCKS_BYTES
-        return device if device.type not in _ON_HOST and self._has_room(device, nbytes) else CPU
+        if device.type in _ON_HOST or not self._has_room(device, nbytes):
+            return CPU
+        if self._is_first_agent():
+            _announce(device)
+        return device
 
     def _has_room(self, device: torch.device, nbytes: int) -> bool:
         """PyTorch keeps the memory that is freed here, and hands it out again. A failure empties its cache."""
@@ -102,3 +108,9 @@ class DeviceArithmetic:
         for shard, payload in zip(encoded.ranges, encoded.payloads, strict=True):
             self._codec.unpack(payload, elements[shard])
         return elements
+
+
+@cache
+def _announce(device: torch.device) -> None:
+    """Say once in each process where the work and the memory are."""
+    logger.info(f"{device} computes the outer step; shared weights and momentum stay in pinned CPU memory")
