@@ -2,8 +2,8 @@
 
     python -m benchmarks.large_models.devices        without a GPU it needs g++
 
-Two agents exchange matrices of 2,048 by 2,048 over tcp, with ``diloco(codec=int4)``. Each matrix is a piece and a
-round, as in a large model. Writes results/devices.md.
+Two agents exchange matrices of 2,048 by 2,048 over tcp, with ``diloco(codec=int4)``. Each matrix is a piece, as in
+a large model. Writes results/devices.md.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from importlib import import_module
-from pathlib import Path
 from typing import Any, Final
 
 import torch
@@ -23,11 +22,12 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from benchmarks import pages
-from stretto.agent.agent import Agent
+from benchmarks.large_models import communicators
 from stretto.agent.prepare import synchronizers
 from stretto.core.devices import device_name
 from stretto.experiments.benchmarks.processes import BenchmarkGroup, run_group
 from stretto.experiments.benchmarks.tables import Section, machine, number
+from stretto.strategies.isotropic_outer import Isotropic
 from stretto.training.local import transfers
 from stretto.training.local.device_arithmetic import DeviceArithmetic
 
@@ -42,6 +42,8 @@ SECONDS: Final = {
     "float64 flops": 1 / 8e12,
 }
 """The assumed time of each thing that is counted: about that of an A100 with PCIe 4."""
+TRAINING_STEP_SECONDS: Final = 6e9 * 8192 / 150e12
+"""Of a billion parameters: 6 operations for each parameter and token, 8,192 tokens, and 150 TFLOP/s in bfloat16."""
 
 
 class Work(TorchDispatchMode):
@@ -62,21 +64,23 @@ class Work(TorchDispatchMode):
         return result
 
 
-def count(agent: Agent, exchange: Callable[[], None]) -> dict[str, float]:
-    communicator = agent._components.communicator
-    assert communicator is not None
-    statistic = Path(f"/proc/{communicator.pid}/schedstat")
-    before = int(statistic.read_text().split()[0])
+def count(function: Callable[[], object]) -> dict[str, float]:
     with import_module("tests.support.standin").count() as counts, Work() as work:
-        exchange()
+        function()
     return {
         **work.counts,
         "kernels": counts.calls["kernel"] + counts.calls["to_host"] + counts.calls["to_device"],
         "waits": counts.calls["wait"],
         "pinned bytes": counts.bytes["to_host"] + counts.bytes["to_device"] - counts.bytes["pageable"],
         "pageable bytes": counts.bytes["pageable"],
-        "communicator": 1e-9 * (int(statistic.read_text().split()[0]) - before),
     }
+
+
+def count_isotropic_step(side: int) -> dict[str, float]:
+    """Count the outer step of one matrix, whose mean and momentum are on the device."""
+    outer, mean = Isotropic(), torch.randn(side**2).to("standin")
+    state = outer.state_from_momentum(mean)
+    return count(lambda: outer.update(mean, state, parameters=[mean.view(side, side)]))
 
 
 def measure(group: BenchmarkGroup, exchange: Callable[[], None]) -> float:
@@ -109,7 +113,7 @@ def run_process(group: BenchmarkGroup, options: dict[str, Any]) -> None:
     for _ in range(2):
         train()()
     if options["counts"]:
-        group.report(count(agent, train()))
+        group.report(count(train()))
     else:
         choose, seconds = DeviceArithmetic.choose, {"GPU": list[float](), "CPU": list[float]()}
         for place in [*seconds] * 5:
@@ -120,28 +124,41 @@ def run_process(group: BenchmarkGroup, options: dict[str, Any]) -> None:
     agent.leave()
 
 
-def forecast(found: dict[str, dict[str, float]], numel: int) -> list[Section]:
+def scale(counts: dict[str, float], numel: int) -> dict[str, float]:
+    """Return the counts for a billion parameters."""
+    return {key: counts.get(key, 0) * 1e9 / numel for key in SECONDS}
+
+
+def device_seconds(counts: dict[str, float]) -> float:
+    return sum(counts[key] * seconds for key, seconds in SECONDS.items())
+
+
+def forecast(found: dict[str, dict[str, float]], side: int, matrices: int) -> list[Section]:
     """Return the counts for a billion parameters, and the times that follow from them."""
-    scaled = {case: Counter({key: x * 1e9 / numel for key, x in one.items()}) for case, one in found.items()}
-    counts = tuple(
-        (case, *(number(one[key] / (1e9 if " " in key else 1)) for key in SECONDS)) for case, one in scaled.items()
-    )
+    scaled = {case: scale(one, matrices * side**2) for case, one in found.items()}
+    cpu_seconds = {dtype: communicators.measure(2, 1, dtype, side).cpu_seconds for dtype in ("float32", "bfloat16")}
     times = []
-    for case, one in scaled.items():
-        parts = sum(one[key] * seconds for key, seconds in SECONDS.items()), one["communicator"]
+    for (case, one), (_, dtype) in zip(scaled.items(), CASES, strict=True):
+        parts = device_seconds(one), cpu_seconds[dtype]
         times.append((case, *map(number, (*parts, sum(parts), 7 * sum(parts)))))
+    scaled["the isotropic step alone"] = alone = scale(count_isotropic_step(side), side**2)
+    counts = (
+        (case, *(number(x / (1e9 if " " in key else 1)) for key, x in one.items())) for case, one in scaled.items()
+    )
     return [
         Section(
             title="Counts",
-            about=f"One exchange of {numel / 1e6:.0f} M parameters on the stand-in, scaled to a billion.",
+            about=f"One exchange of {matrices * side**2 / 1e6:.0f} M parameters on the stand-in, scaled to a billion.",
             headers=("outer, dtype", *(f"{key}, 10⁹" if " " in key else key for key in SECONDS)),
-            cells=counts,
+            cells=tuple(counts),
         ),
         Section(
             title="Forecast",
             about="Seconds of an exchange without the network. The time of the device is not measured: it assumes "
             f"{', '.join(f'{1 / seconds:.2g} {key}' for key, seconds in SECONDS.items())} in a second, one after the "
-            "other. The CPU time of the communicator is measured. The sum ignores that the two overlap.",
+            "other. The CPU time of the communicator is measured, as in `communicators.md`. The sum ignores that the "
+            f"two overlap. The isotropic step alone takes {device_seconds(alone):.2f} s for 1 B. That is "
+            f"{device_seconds(alone) / TRAINING_STEP_SECONDS:.1f} training steps of {TRAINING_STEP_SECONDS:.2f} s.",
             headers=("outer, dtype", "device, 1 B", "communicator, 1 B", "sum, 1 B", "sum, 7 B"),
             cells=tuple(times),
         ),
@@ -168,7 +185,7 @@ def main() -> None:
     for outer, dtype in CASES:
         settings = {"side": side, "matrices": matrices, "outer": outer, "dtype": dtype, "counts": counts}
         (found[f"{outer}, {dtype}"],) = run_group(2, run_process, settings, runs=("devices",))
-    sections = (forecast if counts else describe_times)(found, matrices * side**2)
+    sections = forecast(found, side, matrices) if counts else describe_times(found, matrices * side**2)
     pages.write(options.folder, "devices", "An exchange of a model on a device", "", sections, where)
 
 
