@@ -8,12 +8,12 @@ training is a line of end-to-end.jsonl, and is not repeated. Delete that file on
 
 from __future__ import annotations
 
+import copy
 import math
 import os
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from statistics import mode
@@ -24,6 +24,7 @@ import msgspec
 import torch
 from msgspec import Struct
 from torch import Tensor, nn
+from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from benchmarks import pages
 from benchmarks.finished_runs import FinishedRuns
@@ -120,6 +121,7 @@ class Comparison:
         if contender in (DILOCO, TORCHFT, CONTROL):
             interval = max(2, self.training(AUTO, [*RATES][-1]).interval)
         model, batches, test = self.task.load(self.data, size)
+        test_loss = _TestOfMean(model, test, size)
         with TemporaryDirectory() as folder, Laboratory(self.hosts, rate=setting.rate or "1gbit", delay=DELAY) as lab:
             addresses = [lab.address(host) for host in range(size)]
 
@@ -127,13 +129,34 @@ class Comparison:
                 optimizer = torch.optim.AdamW(model.parameters(), task.lr, fused=True)
                 with joined(contender, group, model, optimizer, addresses, folder, interval) as (wrapped, strategy):
                     trainer = _Trainer(task, group, wrapped, optimizer, self.slowdown if is_alone else 1.0)
-                    test_loss = partial(loss_of, model, test)
                     curve = trainer.train(batches[:, group.rank], test_loss, target, strategy)
                 group.report(Training(setting, curve, interval or mode(trainer.intervals)))
 
             (report,) = run_group(size, work, {}, runs=[RUN] * (contender in ON_STRETTO), lab=lab)
         print(setting, flush=True)
         return msgspec.convert(report, Training)
+
+
+class _TestOfMean:
+    """The test loss of the mean of all hosts' weights, with which a training would end now. It changes no weights.
+
+    Between two exchanges, the weights of a single host are worse. Create it before the hosts' processes are forked.
+    """
+
+    def __init__(self, model: nn.Module, windows: Tensor, hosts: int) -> None:
+        self._model, self._mean, self._windows = model, copy.deepcopy(model), windows
+        self._weights = parameters_to_vector(model.parameters()).detach().repeat(hosts, 1)
+        self._weights.share_memory_()  # type: ignore[no-untyped-call]
+
+    @torch.no_grad()
+    def __call__(self, group: BenchmarkGroup) -> float:
+        self._weights[group.rank] = parameters_to_vector(self._model.parameters())
+        group.barrier()
+        loss = 0.0
+        if group.rank == 0:
+            vector_to_parameters(self._weights.mean(0), self._mean.parameters())
+            loss = float(loss_of(self._mean, self._windows))
+        return group.gather([loss])[0][0]
 
 
 class _Trainer:
@@ -146,9 +169,9 @@ class _Trainer:
         self.intervals: list[int] = []
 
     def train(
-        self, batches: Tensor, test: Callable[[], Tensor], target: float, strategy: Callable[[], str]
+        self, batches: Tensor, test: _TestOfMean, target: float, strategy: Callable[[], str]
     ) -> list[tuple[float, float]]:
-        """Trains until the first host's own weights reach the target. The clock stops during the tests."""
+        """Trains until the test loss reaches the target. The clock stops during the tests."""
         curve, seconds = [], 0.0
         for first in range(0, len(batches), self._task.test_every):
             self._group.barrier()
@@ -158,8 +181,7 @@ class _Trainer:
                 self.intervals.append(local_steps(strategy()) if strategy() else 0)
             self._group.barrier()
             seconds += time.perf_counter() - begin
-            with torch.no_grad():
-                (loss,), *_ = self._group.gather([float(test()) if self._group.rank == 0 else 0.0])
+            loss = test(self._group)
             curve.append((round(seconds, 2), round(loss, 4)))
             if loss <= target:
                 break
@@ -215,8 +237,9 @@ def about(comparison: Comparison) -> str:
         f"{task.title}, on emulated hosts with a delay of {DELAY} ({machine().processor}).{sleeps} Each host trains "
         f"{WINDOWS * CONTEXT} tokens in a step, with float32, AdamW, and one seed. The constant learning rate is "
         f"{comparison.lr:g}, the best for one machine of {', '.join(f'{task.lr * x:g}' for x in RATE_FACTORS)}. The "
-        f"target is the lowest test loss of one machine in {task.steps} steps. Each system trains until the first host "
-        f"has that loss, and is tested every {task.test_every} steps. The times leave out the start and the tests.\n\n"
+        f"target is the lowest test loss of one machine in {task.steps} steps. Each system trains until the mean of "
+        f"its hosts' weights has that loss, and is tested every {task.test_every} steps. The times leave out the start "
+        "and the tests.\n\n"
         f"`auto` has no arguments. PowerSGD has rank {POWERSGD_RANK} and one bucket. torchft's DiLoCo sends float32, "
         "and has the paper's outer optimizer. Neither was tuned. Stretto's DiLoCo has `outer=isotropic` and `int4`. "
         "Both have the interval that `auto` used most on the slowest network. The second "

@@ -45,7 +45,7 @@ class Auto:
 
     By default it takes the most exact strategy that fits into memory, and whose exchanges take at most a tenth of
     the time: ``allreduce``, then ``allreduce(codec=int8)``, then ``diloco(2, outer=isotropic, codec=int4)``. A longer
-    interval, up to 512, learns less. So exchanges may take longer before agents double the interval: from 32 steps on,
+    interval, up to 512, learns less. So exchanges may take longer before agents double the interval: from 16 steps on,
     a third of the time.
 
     Args:

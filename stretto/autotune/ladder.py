@@ -36,10 +36,8 @@ RUNGS: Final = ("allreduce", "allreduce(codec=int8)", *LOCAL_RUNGS.values())
 
 _FIRST_WAIT: Final = 1.0
 """Before a step is measured, agents take the most exact rung that makes a step wait at most this many seconds."""
-_LONG_INTERVAL: Final = 32
-"""From this interval on, doubling it costs about a fifth more steps to the same loss, with the isotropic outer step.
-
-Doubling a shorter interval costs less, about in proportion to the interval (``python -m benchmarks auto.ladder``)."""
+_LONG_INTERVAL: Final = 16
+"""From this interval on, doubling it costs about a fifth more steps to the same loss, in the benchmarks."""
 _LONG_FACTOR: Final = 4.5
 """With a long interval, the allowed waiting for each second of work grows by this factor: from 1/9 s to 1/2 s.
 
@@ -93,8 +91,8 @@ class Ladder:
     def allowed(self, interval: int) -> float:
         """Return the share of the time that agents may wait with ``interval`` local steps; 0 stands for none.
 
-        >>> [round(Ladder().allowed(interval), 2) for interval in (0, 4, 16, 32, 512)]
-        [0.1, 0.14, 0.23, 0.33, 0.33]
+        >>> [round(Ladder().allowed(interval), 2) for interval in (0, 4, 16, 512)]
+        [0.1, 0.17, 0.33, 0.33]
         """
         waiting = self.waiting * (1 + (_LONG_FACTOR - 1) * min(1.0, interval / _LONG_INTERVAL))
         return waiting / (waiting + (1 - self.waiting))
@@ -108,7 +106,7 @@ def interval_for(step_seconds: float, exchange_seconds: float, current: int | No
         exchange_seconds: how long an exchange holds up the agent that arrives last, with the outer step.
         current: the interval in use. A shorter one is taken only with a margin, so that agents do not alternate.
 
-    >>> [interval_for(1.0, seconds) for seconds in (0.1, 0.5, 1.5, 4.0, 1e6)], interval_for(1.0, 4.0, current=32)
+    >>> [interval_for(1.0, seconds) for seconds in (0.1, 0.5, 2.0, 7.0, 1e6)], interval_for(1.0, 7.0, current=32)
     ([2, 4, 8, 16, 512], 32)
     """
     for interval in LOCAL_RUNGS:

@@ -50,9 +50,9 @@ def test_agents_take_the_most_exact_rung_at_which_they_wait_little(wait: float, 
     assert decide(EXACT, (wait,), (wait,)).strategy == rung.strategy
 
 
-def test_agents_rather_wait_a_fifth_of_the_time_than_take_a_longer_interval() -> None:
-    assert [decide(SHORT, (wait,), (wait,)).strategy for wait in (4.0, 6.0)] == [SHORT.strategy, LONG.strategy]
-    assert decide(LONG, (3.0,), (3.0,)).strategy == SHORT.strategy
+def test_agents_rather_wait_a_quarter_of_the_time_than_take_a_longer_interval() -> None:
+    assert [decide(SHORT, (wait,), (wait,)).strategy for wait in (5.3, 9.0)] == [SHORT.strategy, LONG.strategy]
+    assert decide(LONG, (4.0,), (4.0,)).strategy == SHORT.strategy
 
 
 def test_waiting_for_a_slow_agent_or_one_slow_exchange_changes_nothing() -> None:
