@@ -45,6 +45,7 @@ differ by factors of 2, with the first seed. One machine trains for up to 8 time
 schedule of the learning rate. The worth is interpolated between the trainings with the same seed.
 
 `isotropic` and `adaptive` exchange every 16 steps with `int4`, which is 120 times fewer bytes than `allreduce` sends.
+The column "streaming" is `{STREAMING}`, which sends as many bytes as they do.
 The row with one machine is the control: it shows what the outer step of two machines gains without a second machine.
 Four or more machines take a longer outer step, so more of their worth may be due to the optimizer. `allreduce`
 would gain from a higher learning rate, so a worth above that of `allreduce` does not show that local steps are better.
