@@ -146,7 +146,7 @@ class _TestOfMean:
     def __init__(self, model: nn.Module, windows: Tensor, hosts: int) -> None:
         self._model, self._mean, self._windows = model, copy.deepcopy(model), windows
         self._weights = parameters_to_vector(model.parameters()).detach().repeat(hosts, 1)
-        self._weights.share_memory_()  # type: ignore[no-untyped-call]
+        self._weights.share_memory_()
 
     @torch.no_grad()
     def __call__(self, group: BenchmarkGroup) -> float:
