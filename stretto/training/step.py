@@ -372,7 +372,7 @@ class Step:
         )
         if nonfinite and check.rule == "skip":
             self._hide_gradients(optimizer)
-        if (edits := synchronizer.edits) is not None:
+        if (edits := synchronizer.edits) is not None and _has_parameters(optimizer):
             edits.compare()
         self._weighted_step.begin(optimizer, self.weight.step_share if synchronizer.trains_locally else 1.0)
         is_last = optimizer is prepared.optimizers[-1]
@@ -423,7 +423,7 @@ class Step:
             self._end()
         else:
             prepared.synchronizer.on_earlier_optimizer_step()
-        if (edits := prepared.synchronizer.edits) is not None:
+        if (edits := prepared.synchronizer.edits) is not None and _has_parameters(optimizer):
             edits.record()
         self.loops.current.after_optimizer_step()
 
@@ -614,3 +614,8 @@ class Step:
     @property
     def saves_checkpoints(self) -> bool:
         return self.services.saves_checkpoints
+
+
+def _has_parameters(optimizer: Optimizer) -> bool:
+    """One without parameters only counts the steps of an unchanged script, and writes no weights."""
+    return any(group["params"] for group in optimizer.param_groups)
