@@ -2,9 +2,13 @@
 
 ``docs/architecture.md`` compares the kinds, and has examples. To add a kind:
 
-1. Write a class with the members of :class:`LoopKind`, in a module of this package. It calls two methods of
-   ``Position``: ``on_batch_used()`` when the script trains its batch, and ``on_step_made()`` to count a step that no
-   exchange counts. It passes ``on_batch_finished()`` on.
+1. Write a class with the members of :class:`LoopKind`, in a module of this package. Without a loader, the class must
+   also start saves and changes of strategy, as ``WithOptimizer`` does. The class calls these methods of ``Position``:
+
+   * ``on_batch_used()`` when the script trains its batch;
+   * ``on_step_made()`` to count a step that no exchange counts;
+   * ``on_batch_finished()`` with the steps to count if the script has left out its optimizer step, or with 0.
+
 2. Let :class:`LoopSelector` choose the class. If the caller has to ask for it, add a method like ``drive()`` there and
    in :mod:`stretto.agent.loop`. The latest such call holds.
 3. Add a row to the examples, which ``tests/simulation/test_kinds_of_loop.py`` runs.
@@ -38,6 +42,7 @@ class LoopKind(Protocol):
         optimizer.step()    before_optimizer_step(), before_step_ends(), after_step(), after_optimizer_step()
 
     ``before_step_ends()`` and ``after_step()`` follow only the last optimizer that was given to a ``prepare()`` call.
+    With local steps, they follow an earlier optimizer if the script has stopped using the last one.
     """
 
     # Where a step begins
