@@ -73,6 +73,16 @@ def evaluation():
     return {"peak": counts.peak}
 
 
+def local_step():
+    """DDP has one bucket. Its hook divides each bucket with a kernel of its own."""
+    model = DDP(nn.Sequential(nn.Linear(256, 8), *(nn.Linear(8, 8) for _ in range(8))).to(DEVICE))
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    train(model, optimizer, 3)
+    with standin.count() as counts:
+        train(model, optimizer, 1)
+    return {"kernels": counts.calls["kernel"], "waits": counts.calls["wait"]}
+
+
 def common_optimizers():
     """``auto`` returns to gradients, and all ranks get the optimizer of rank 0."""
     broadcasts.PIECE_BYTES = 1 << 16

@@ -38,6 +38,13 @@ def test_an_evaluation_takes_a_bounded_piece_of_device_memory(tmp_path: Path) ->
 
 @proof
 @standin_only
+def test_a_local_step_adds_fewer_than_ten_kernels_and_no_wait(tmp_path: Path) -> None:
+    plain, found = (run(tmp_path / str(one), one, "local_step").weights() for one in (None, "diloco(16)"))
+    assert found["kernels"] - plain["kernels"] < 10 and found["waits"] == plain["waits"], (plain, found)
+
+
+@proof
+@standin_only
 def test_the_optimizer_of_rank_0_reaches_a_device_without_a_second_copy_there(tmp_path: Path) -> None:
     decisions = enumerate([(0, "diloco(2)"), (3, "allreduce")])
     events = [{"event": "decide", "review": i, "called": at, "strategy": s, "shares": []} for i, (at, s) in decisions]
