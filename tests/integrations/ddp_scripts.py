@@ -52,6 +52,19 @@ def plain():
     return model.module
 
 
+def manual():
+    """Updates the weights without an optimizer."""
+    model = DDP(network())
+    for step in range(10):
+        x, y = batch(step)
+        model.zero_grad()
+        F.mse_loss(model(x), y).backward()
+        with torch.no_grad():
+            for p in model.parameters():
+                p.sub_(0.1 * p.grad)
+    return save(model.module)
+
+
 def always():
     """Saves after every step."""
     model = DDP(network())

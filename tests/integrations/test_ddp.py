@@ -114,6 +114,12 @@ def test_the_model_that_rank_0_saves_between_two_exchanges_is_the_one_that_all_r
     assert [event["agents"] for event in events if event["event"] == "join"] == [2, 2]
 
 
+def test_a_script_without_an_optimizer_saves_the_common_model_before_its_first_exchange(tmp_path: Path) -> None:
+    result = run(tmp_path, "diloco(500)", "manual")
+    result.assert_ranks_are_equal()
+    assert_equal(result.weights("saved"), result.weights(1))
+
+
 @proof
 @pytest.mark.parametrize("style", ["plain", "closure"])
 def test_diloco_gives_the_weights_of_the_algorithm_written_by_hand(tmp_path: Path, style: str) -> None:

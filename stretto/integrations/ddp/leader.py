@@ -63,6 +63,8 @@ class Leader:
         self._labels = range(int(machine.agent_environment["STRETTO_SIZE"]))
         self.steps = self._looked_for_frozen = 0
         self._frozen_edits = ManualEdits([])
+        self._has_stepped = False
+        """Whether an optimizer of the script has made a step since the last call of :meth:`end_steps`."""
         self._start_time = self._waited_before = 0.0
         self._check_members()
 
@@ -125,9 +127,16 @@ class Leader:
     def end_steps(self, steps: int) -> None:
         """Make the exchanges that the strategy has until the script has made ``steps`` steps."""
         while self.steps < steps:
+            # Without an optimizer, only the clock shows that the script changes its weights in each step.
+            edits = None if self._has_stepped else self.agent.loop.edits
+            if edits is not None:
+                edits.compare()
             self._clock.step()
+            if edits is not None and edits is self.agent.loop.edits:  # (``auto`` may have changed the strategy)
+                edits.record()
             self.steps += 1
             self._check_members()
+        self._has_stepped = False
 
     def synchronize(self, steps: int) -> bool:
         """Give all machines the same weights, after this number of steps. Return False if nothing may be exchanged.
@@ -178,6 +187,7 @@ class Leader:
 
     def after_optimizer_step(self) -> None:
         """Whatever changes weights from now until the next step is an edit."""
+        self._has_stepped = True
         for edits in self._edits:
             edits.count_step()
             edits.record()
