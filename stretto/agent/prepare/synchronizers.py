@@ -168,6 +168,7 @@ class Synchronizers:
             network=self._network_between_hosts,
             hosts=lambda: self._position.world.agents.hosts,
             device=self.device,
+            has_stand_ins=step.is_set_up_by_script,
         )
         exchanges = Exchanges(step, self._peers, prepared)
         if communicator is not None:

@@ -102,6 +102,8 @@ class BucketOptions:
         network: returns the measurement that all agents have; None if they are on one host.
         hosts: returns the host of each agent.
         device: where pseudo-gradients of parameters in CPU memory are computed.
+        has_stand_ins: whether the models only stand in for those of a script. Their owner then finds the tensors that
+            an exchange has written by their version counters.
     """
 
     allocate: Callable[[int], Tensor]
@@ -113,6 +115,7 @@ class BucketOptions:
     network: Callable[[], Network | None] = lambda: None
     hosts: Callable[[], tuple[int, ...]] = tuple
     device: torch.device = CPU
+    has_stand_ins: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from stretto.core.devices import copy_each, each_to_cpu
-from stretto.core.torch_internals import own_buffers
+from stretto.core.torch_internals import NormBase, own_buffers
 from stretto.training.buckets.bucket import BucketOptions
 
 _ZERO: Final = 2.0**-100
@@ -45,6 +45,7 @@ class ModelBuffers:
             if b is not None and (b.is_floating_point() or (counts and b.dtype == torch.int64 and not b.dim()))
         }
         self._places = [] if self._rule == "local" else list(places.values())
+        self._statistics = [] if options.has_stand_ins else [at for at in self._places if isinstance(at[0], NormBase)]
         self.mark_shared()
 
     @property
@@ -99,6 +100,7 @@ class ModelBuffers:
             share = float(mean[-1])  # the first agent's share of the mean; 0 if it was lost before it sent its buffers
             mean = mean / share if share > 0 else torch.zeros_like(mean)
         at, buffers = 0, self.buffers
+        statistics = {id(own_buffers(module)[name]) for module, name in self._statistics}
         changed, values = list[Tensor](), list[Tensor]()
         for buffer, b, shared, sent in zip(buffers, each_to_cpu(buffers), self._shared, self._sent, strict=True):
             change = mean[at : at + b.numel()].view(b.shape)
@@ -109,7 +111,9 @@ class ModelBuffers:
             shared.copy_(torch.where(shared.isinf() & (change != 0), rounded, shared + rounded))
             own = torch.where(b == sent, shared, torch.where(sent.isinf(), b, b - sent + shared))
             pending = shared.isinf() & sent.isfinite()  # a change from infinity that was sent, and is not in a mean yet
-            changed.append(buffer)
+            # Batch norm writes its statistics without a new version, so that a graph that has saved them stays valid.
+            # A GAN needs the same here: its generator's graph outlives the backward pass of the discriminator.
+            changed.append(buffer.data if id(buffer) in statistics else buffer)
             values.append(torch.where(pending, b, own))
             sent.copy_(torch.where(pending, sent, shared))
         copy_each(changed, values)
