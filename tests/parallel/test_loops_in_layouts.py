@@ -108,7 +108,6 @@ def run(place: Path, replica: str, loop: str, strategy: str) -> Any:
     return load_file(place / "model.safetensors"), results[0]
 
 
-@pytest.mark.proof
 @pytest.mark.slow
 @pytest.mark.network
 @pytest.mark.parametrize(("replica", "loop", "strategy"), cases())
