@@ -70,6 +70,7 @@ class Connection:
         self._state_has_pages = False
         self._responses: dict[int, Done | Failed] = {}
         self._last_request = 0
+        self._turned_away: errors.TurnedAway | None = None
         self.state_provider: StateProvider | None = None
 
     # Requests and responses
@@ -105,6 +106,7 @@ class Connection:
         if isinstance(response, Failed):
             error = _to_exception(response)
             if isinstance(error, errors.TurnedAway):
+                self._turned_away = error
                 self._channel.hang_up()  # (the others wait until this agent is gone)
             raise error
         if response.result is not None and response.result.strategy and self.state_provider is not None:
@@ -112,6 +114,8 @@ class Connection:
         return response.result
 
     def _receive(self) -> Response:
+        if self._turned_away is not None:  # (code that cleans up after that error may still make a request)
+            raise self._turned_away
         response = self._channel.receive()
         if response is None:
             last = self._responses.get(LAST_RESPONSE)

@@ -126,6 +126,12 @@ def test_the_agents_train_during_a_transfer_and_save_again_if_one_is_lost_in_it(
     assert any(run.files["sending"]) and any("an agent was lost before its part" in text for text in run.warnings)
 
 
+@pytest.mark.usefixtures("_in_small_pieces")
+def test_an_agent_that_is_turned_away_with_a_lease_ends_and_says_why(tmp_path):
+    run = with_faults(tmp_path, "bsp", [Accident("pause", 0, 6)])
+    assert len(run.ends) == 2 and "the others go on without it" in run.turned_away[0]
+
+
 @pytest.mark.proof
 @pytest.mark.parametrize("strategy", ["allreduce", "diloco(2)", "bsp"])
 @pytest.mark.parametrize("kind", ["kill", "pause"])
