@@ -6,6 +6,7 @@ tell how often each sample has entered them.
 
 from __future__ import annotations
 
+import gc
 import itertools
 import random
 from collections import Counter
@@ -247,6 +248,7 @@ class ScriptRun(SimulatedCluster):
         self.give_up(agent)
 
     def run(self):
+        gc.collect()  # (prepare() searches the heap, and the remains of earlier runs would make that ever slower)
         with self.running():
             self.clock.run(300.0)
         assert self.clock.halted, f"the run hangs after {self.hits}"
