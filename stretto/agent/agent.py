@@ -734,6 +734,7 @@ class Agent:
         Call it on all agents, after ``prepare()`` and before the first batch. Models and optimizers are loaded before
         ``prepare()``. If the strategy has changed, the new one starts without momentum.
         """
+        self._step.wait_for_exchange()
         own = self._state.progress_state()
         if state_dict["strategies"] != own["strategies"]:
             state_dict = {**state_dict, "outers": own["outers"], "beside": own["beside"]}

@@ -318,6 +318,10 @@ class DelayedGradientSynchronizer(Synchronizer):
             batches = self._progress.batches_drawn or 0
             self._handle_result(pending.result, max(0, batches - pending.trained_until))
 
+    async def synchronize(self) -> None:
+        """Weights are equal already. Wait for the exchange, so that :meth:`shared_state` has the last gradients."""
+        await self.wait_for_exchange()
+
     def _handle_result(self, result: RoundResult, not_included: int) -> None:
         """Read what an exchange has told about the other agents.
 
