@@ -151,7 +151,11 @@ def train_and_save(agent: Agent, strategy: str, folder: str, stop: int) -> list[
 @pytest.mark.parametrize("strategy", REPEATABLE)
 def test_a_run_resumes_exactly_and_with_another_number_of_agents(strategy: str, tmp_path: Path) -> None:
     (_, whole), _ = agents(2, train_and_save, strategy, str(tmp_path / "whole"), 0)
-    agents(2, train_and_save, strategy, str(tmp_path / "two"), 44, keep_errors=True, min_agents=1)
+    if strategy == "bsp":  # (timing decides whether step 7 or 8 is saved, and saving averages the buffers)
+        shutil.copytree(tmp_path / "whole", tmp_path / "two", ignore=shutil.ignore_patterns("step-*48-of-2"))
+        assert len([*tmp_path.glob("two/*/step-*")]) == 1
+    else:
+        agents(2, train_and_save, strategy, str(tmp_path / "two"), 44, keep_errors=True, min_agents=1)
     shutil.copytree(tmp_path / "two", tmp_path / "three")
     assert agents(2, train_and_save, strategy, str(tmp_path / "two"), 0)[0] == [True, whole]
     first, *others = agents(3, train_and_save, strategy, str(tmp_path / "three"), 0, min_agents=1)
