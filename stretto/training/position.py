@@ -202,8 +202,11 @@ class Position:
 
     @property
     def pending_batches(self) -> int:
-        """How many batches were drawn, and are not committed."""
-        return (self._data.batches_drawn or 0) - (self._data.batches_trained or 0)
+        """How many batches were drawn, and are not committed.
+
+        With parameter servers more may be committed than this agent has drawn.
+        """
+        return max(0, (self._data.batches_drawn or 0) - (self._data.batches_trained or 0))
 
     @property
     def last_batch_drawn(self) -> bool:
