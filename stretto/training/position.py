@@ -76,6 +76,7 @@ class Position:
         self._is_step_begun = False
         self._has_taken_back = False
         self._last_join_step = -1
+        self._joins = 0
         self._joined = False
         self._catching_up = False
         self._is_on_probation = False
@@ -136,6 +137,11 @@ class Position:
     def last_join_step(self) -> int:
         """The step after which an agent has joined or returned last; -1 if none has."""
         return self._last_join_step
+
+    @property
+    def joins(self) -> int:
+        """How many exchanges of this agent have let agents in, this one included."""
+        return self._joins
 
     # How far the training is
 
@@ -405,7 +411,7 @@ class Position:
     def on_members_changed(self, world: World, rank: int, *, has_newcomers: bool) -> None:
         """Agents have joined or left. The remaining samples are divided equally among the new members."""
         if has_newcomers:
-            self._last_join_step = self._committed_steps
+            self._last_join_step, self._joins = self._committed_steps, self._joins + 1
         self._world, self._rank = world, rank
         for shard in self._data.shards:
             shard.update_members(None, rank, world.size, members=world.uids)

@@ -15,10 +15,13 @@ from stopped_runs import SavingRun
 from stretto.agent.saving import checkpointing, schedule
 from stretto.checkpoint import CheckpointStorage, saver, unflatten
 from stretto.communicator.session.checkpoint_transfer import CheckpointTransfer
+from stretto.training.buckets.bucket import Requests
 
 pytestmark = pytest.mark.slow
 
 OWN_BYTES = 1 << 19
+LAST_STEP = range(25, 29)
+"""The positions of the script from its last batch on."""
 
 
 @pytest.fixture
@@ -43,6 +46,7 @@ class OwnState:
 def script(s, own_bytes=OWN_BYTES):
     s.prepare()
     s.agent.loop.keep(OwnState(s.agent.label, own_bytes))
+    s.components.checkpointer._notify = s.files.setdefault("messages", []).append
     loader = s.shard(epochs=EPOCHS)
     for x in loader:
         s.train(loader.epoch, x)
@@ -113,8 +117,13 @@ def test_checkpoints_that_are_always_due_take_at_most_a_tenth_and_say_so_once(tm
 
 
 def with_faults(folder, strategy, accidents):
+    """Check the folder of each agent. The others do not wait for one that is paused in the last step, which says so."""
     run = SavingRun(script, strategy, lambda label: str(folder / str(label)), every=0.0, accidents=accidents)
     run.run().check()
+    for accident in accidents:
+        if any(text.startswith(f"agent {accident.label} was cut off at the end") for text in run.files["messages"]):
+            assert accident.kind == "pause" and accident.position in LAST_STEP
+            run.ends = [end for end in run.ends if end.label != accident.label]
     for end in run.ends:
         check_last_checkpoint(folder / str(end.label), run)
     return run
@@ -127,8 +136,26 @@ def test_the_agents_train_during_a_transfer_and_save_again_if_one_is_lost_in_it(
 
 
 @pytest.mark.usefixtures("_in_small_pieces")
+def test_an_agent_that_is_cut_off_at_the_end_leaves_the_last_checkpoint_to_the_others(tmp_path):
+    assert len(with_faults(tmp_path, "allreduce", [Accident("pause", 2, 26)]).ends) == 2
+
+
+@pytest.mark.usefixtures("_in_small_pieces")
+def test_with_servers_an_agent_that_returns_while_a_checkpoint_is_due_saves_with_the_others(tmp_path):
+    assert len(with_faults(tmp_path, "bsp", [Accident("pause", 0, 6)]).ends) == 3
+
+
 def test_an_agent_that_is_turned_away_with_a_lease_ends_and_says_why(tmp_path):
-    run = with_faults(tmp_path, "bsp", [Accident("pause", 0, 6)])
+    def loop(s):
+        s.prepare()
+        loader = s.shard(epochs=EPOCHS)
+        for x in loader:
+            s.train(loader.epoch, x)
+            if s.life:  # (it alone saves, when it has the lease of its next batch)
+                s.components.on_checkpoint_requests(Requests(checkpoint=True))
+
+    run = SavingRun(loop, "bsp", lambda label: str(tmp_path / str(label)), accidents=[Accident("kill", 0, 4)])
+    run.run().check()
     assert len(run.ends) == 2 and "the others go on without it" in run.turned_away[0]
 
 

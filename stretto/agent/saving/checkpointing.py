@@ -93,8 +93,8 @@ class RunCheckpointer:
         self._schedule = SavingSchedule()
         self._signal = StopSignal(self._name, notify, lambda: not position.is_waiting)
         self._copies = HostCopies(position, peers, communicator, event_log.agent, notify)
-        self._resume_tried = self._has_just_joined = self._has_told_of_pauses = self._waits_for_step = False
-        self._last_join_step = position.last_join_step
+        self._resume_tried = self._has_told_of_pauses = self._waits_for_step = False
+        self._settled_joins = position.joins
         self._stateful_info: list[dict[str, Any]] = []
         self._first_samples: list[list[float]] | None = None
         self._process_group: ProcessGroupInfo | None = None
@@ -203,7 +203,6 @@ class RunCheckpointer:
 
     def join_run(self, run: str, lineage: Lineage) -> None:
         """This agent has joined others, whose checkpoints have this name."""
-        self._has_just_joined = True
         if self._saver is not None and run:
             self._saver.join_run(run, lineage)
             self._saver.return_to(self._steps)
@@ -240,8 +239,20 @@ class RunCheckpointer:
 
     def on_checkpoint_requests(self, requests: Requests) -> None:
         """An exchange has ended, with what any agent has said about checkpoints."""
+        if self._state.synchronizer.uses_servers:
+            self._settle_joins()  # (a newcomer has done that since the last exchange, and the others may not have)
         self._copies.is_needed |= requests.separate_folder
         self._schedule.on_requests(requests)
+
+    @property
+    def _has_newcomers(self) -> bool:
+        return self._settled_joins != self._position.joins
+
+    def _settle_joins(self) -> None:
+        """A newcomer may miss the announced checkpoint. If the others would wait for its part, all leave that out."""
+        if self._has_newcomers and self._copies.is_needed:
+            self._schedule.is_announced = False
+        self._settled_joins = self._position.joins
 
     def checkpoint_is_worthwhile(self) -> bool:
         """Whether to save while there is nothing to train: something was trained since the last checkpoint."""
@@ -256,8 +267,7 @@ class RunCheckpointer:
             return True
         self.resume()  # (an agent that has joined listens to signals from now on)
         self._on_step()
-        has_new_members = self._has_just_joined or self._last_join_step != self._position.last_join_step
-        return self._schedule.is_announced or self._signal.is_pending or has_new_members
+        return self._schedule.is_announced or self._signal.is_pending or self._has_newcomers
 
     def _on_step(self) -> None:
         self._signal.on_batch()
@@ -275,13 +285,13 @@ class RunCheckpointer:
         """
         self._on_step()
         had_waited, self._waits_for_step = self._waits_for_step, within_step and self._schedule.is_announced
-        if had_waited and self._last_join_step != self._position.last_join_step:
+        if had_waited and self._has_newcomers:
             self._schedule.is_announced = False  # (a newcomer has missed the announcement, so it is made again)
         if within_step:
             return
+        self._settle_joins()
         is_stopping = self._signal.is_pending
         has_saved = self._schedule.is_announced and self.save_now()
-        self._has_just_joined, self._last_join_step = False, self._position.last_join_step
         if is_stopping and (has_saved or not self._has_unsaved_steps):
             self._signal.stop()
 
@@ -332,8 +342,7 @@ class RunCheckpointer:
             self._save(lambda: int(self._broadcast_text(str(self._steps))), last=True)
         elif finished and self._state.synchronizer.is_consistent:
             try:
-                if not any(self._save(lambda: self._steps, last=True) for _ in range(self._position.size)):
-                    return "agents were lost while they exchanged their parts"
+                self._save_last_copies()
             except StrettoError as e:
                 return str(e)
         elif self._has_unsaved_steps:
@@ -342,6 +351,19 @@ class RunCheckpointer:
                 "must end together"
             )
         return ""
+
+    def _save_last_copies(self) -> None:
+        """Save with the agents that are left, again each time one is lost. They save without one that is cut off."""
+        while not self._save(lambda: self._steps, last=True):
+            if not self._copies.is_member():
+                if self._saver is not None:
+                    self._saver.close()
+                self._saver = None
+                self._notify(
+                    f"{self._name} was cut off at the end of the run, so only the other agents save the last "
+                    "checkpoint. A resumed run needs the directory of one of them"
+                )
+                return
 
     def _finish(self, saver: Saver, problem: str) -> None:
         try:
@@ -414,8 +436,6 @@ class RunCheckpointer:
 
     def _save_copies(self, step: int, own_state: dict[str, Any] | None, *, last: bool) -> bool:
         """Write the whole checkpoint to the folder of each host."""
-        if not last and (self._has_just_joined or self._last_join_step != self._position.last_join_step):
-            return False  # (an agent that has just joined may not know that a checkpoint was announced)
         saver, began, rank = self._saver, time.monotonic(), self._position.rank
         self._copies.wait()
         if saver is not None:

@@ -33,6 +33,7 @@ from stretto.training.position import Position
 
 _SEARCH: Final = "the search for a checkpoint"
 _SAVING: Final = "a checkpoint for hosts without a shared folder"
+_SENT: Final = f"the end of {_SAVING}"
 
 
 class Exchange(NamedTuple):
@@ -120,7 +121,7 @@ class HostCopies:
         assert self._communicator is not None
         members, rank = self._position.members, self._position.rank
         stream = [] if own_state is None else to_stream(flatten(own_state))
-        offers = self._gather_among(members, [folder_id, is_new, sum(map(len, stream))])
+        offers = self._gather_among(members, [folder_id, is_new, sum(map(len, stream))], _SAVING)
         if offers is None:
             return None
         folder_ids, are_new, sizes = zip(*offers, strict=True)
@@ -153,7 +154,11 @@ class HostCopies:
         """Wait until all agents have done that. Return False if an agent was lost."""
         members = self._position.members
         self.wait()
-        return self._gather_among(members, None) is not None
+        return self._gather_among(members, None, _SENT) is not None
+
+    def is_member(self) -> bool:
+        """Return False if the others have gone on without this agent. All agents call this together."""
+        return self._peers.sum([0], _SAVING) is not None
 
     def release(self) -> float:
         """The exchange has ended, and its states were read. Return for how many seconds it has used the network."""
@@ -165,8 +170,8 @@ class HostCopies:
         if self._communicator is not None:
             self._communicator.checkpoint_transfers.abandon()
 
-    def _gather_among(self, members: tuple[int, ...], value: Any) -> list[Any] | None:
-        parts = self._peers.gather_bytes(packing.pack_new(value), _SAVING)
+    def _gather_among(self, members: tuple[int, ...], value: Any, call: str) -> list[Any] | None:
+        parts = self._peers.gather_bytes(packing.pack_new(value), call)
         if parts is None or len(parts) != len(members) or self._position.members != members:
             return None
         return [*map(packing.unpack, parts)]
