@@ -7,7 +7,8 @@
 * ``saving/`` writes and loads checkpoints, and sends the state to agents that join.
 * ``switching/`` changes the strategy during the training.
 * ``checks/`` notices scripts that differ between agents, or that would train something else than they expect.
-* ``implicit/`` has all guesses about the script. ``leaving`` ends an agent's part in the run.
+* ``implicit/`` has all guesses about the script. ``explicit`` replaces them if the script asks for that.
+* ``leaving`` ends an agent's part in the run.
 * ``loop`` is the interface for frameworks that run the training loop themselves.
 * ``servers``, ``split_models`` and ``strategy_choice`` say what an agent asks of features.
 """

@@ -82,8 +82,9 @@ class Agent:
             patience: Seconds for which this agent may keep the others waiting if it has joined them later.
             components: The parts of the agent, in place of ``options`` and ``saver``. The simulator passes its own.
         """
-        channel, track = (ProcessChannel(options), options.track) if options else (None, "")
-        components = components or AgentComponents(channel, saver, track=track)
+        if components is None:
+            channel, track = (ProcessChannel(options), options.track) if options else (None, "")
+            components = AgentComponents(channel, saver, track=track)
         self._components = components
         self._position, self._state, self._step = components.position, components.state, components.step
         self._strategy_choice = StrategyChoice(components)
@@ -171,6 +172,7 @@ class Agent:
                 differ, and where.
             UsageError: The strategy cannot be used with these objects.
         """
+        self._departure.check_end_is_known()
         warn_if_on_first_gpu(objects, self.device, self.label)
         self._state.own_random &= own_random
         self._preparation.prepare(objects, strategy, buffers, grow, nonfinite)
@@ -523,6 +525,7 @@ class Agent:
         With ``shard()`` a run resumes at its first batch. To read the steps before that, call ``resume()`` first.
         """
         self._components.own_batches.on_steps_read()
+        self._components.early_steps.on_steps_read()
         return self._position.run_steps
 
     @property
@@ -855,6 +858,7 @@ class Agent:
         self._departure.leave(None, finished=False)
 
     def __enter__(self) -> Self:
+        self._departure.is_in_block = True
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:

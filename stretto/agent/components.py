@@ -10,10 +10,11 @@ from typing import ClassVar
 
 from torch import nn
 
-from stretto.agent import implicit
+from stretto.agent import explicit, implicit
 from stretto.agent.checks.consistency_reports import ConsistencyReporter
+from stretto.agent.checks.early_steps import EarlySteps
 from stretto.agent.checks.every_step import stop_calling
-from stretto.agent.checks.local_steps import UnpreparedFollowers, UpdatesByHand
+from stretto.agent.checks.local_steps import UpdatesByHand
 from stretto.agent.checks.mixed_residuals import MixedResiduals
 from stretto.agent.checks.replaced_optimizers import OptimizerCheck
 from stretto.agent.checks.same_samples import SameSamples
@@ -27,7 +28,6 @@ from stretto.agent.peers import Connected
 from stretto.agent.prepare.synchronizers import Synchronizers
 from stretto.agent.probation import HangWatch
 from stretto.agent.saving.checkpointing import RunCheckpointer
-from stretto.agent.saving.own_batches import OwnBatches
 from stretto.agent.saving.state_transfer import StateTransfer
 from stretto.agent.setup_values import SetupValues
 from stretto.agent.split_models import Replica
@@ -44,6 +44,7 @@ from stretto.errors import Disagreement, Diverged, UsageError
 from stretto.launch.endings import Ending, save_ending
 from stretto.membership.next_view import WaitingPlace, waiting_place
 from stretto.training.buckets.bucket import BUCKET_BYTES, Requests
+from stretto.training.guesses import Guesses
 from stretto.training.peers import Peers
 from stretto.training.position import Position
 from stretto.training.prepared_models import PreparedModels
@@ -62,8 +63,10 @@ class AgentComponents:
         saver: writes checkpoints, if the launcher asked for them.
         trace: the event log of an agent without a channel.
         track: the trackers that the run writes to, as text.
+        is_explicit: whether the script has asked the agent to guess nothing.
 
     Attributes:
+        guesses: answers what only the stack or the heap of the script could tell.
         link: how the agents communicate; ``"none"`` if there are no others.
         label: the number that the launcher gave to this agent.
         server_count: the number of parameter servers that the run was started with.
@@ -78,8 +81,16 @@ class AgentComponents:
     step_class: ClassVar[type[Step]] = Step
 
     def __init__(
-        self, channel: Channel | None, saver: Saver | None, trace: Path | None = None, track: str = ""
+        self,
+        channel: Channel | None,
+        saver: Saver | None,
+        trace: Path | None = None,
+        track: str = "",
+        *,
+        is_explicit: bool = False,
     ) -> None:
+        self.is_explicit = is_explicit
+        self.guesses: Guesses = explicit if is_explicit else implicit
         self.link, self.label = (channel.link, channel.participant.label) if channel else ("none", 0)
         world = world_of(channel.view).agents if channel else World(0, (Member(0, "here", 0, ()),))
         self.server_count = len(channel.view.members) - world.size if channel else 0
@@ -100,7 +111,7 @@ class AgentComponents:
         self.communicator = communicator = Communicator(channel) if channel else None
         self.peers = peers = Connected(position, communicator) if communicator else Peers(position)
         self.state = state = TrainingState(position)
-        self.step = step = self.step_class(position, state, peers, self, implicit, event_log)
+        self.step = step = self.step_class(position, state, peers, self, self.guesses, event_log)
         self.loaders = Loaders(position, state, peers, step)
         self.values = Values(position, state, step.weight, self.loaders.evaluations, self.peers_for)
         self.synchronizers = Synchronizers(position, state, peers, step, communicator, self.bucket_bytes)
@@ -117,18 +128,20 @@ class AgentComponents:
             self._on_resumed,
         )
         self.setup_values = SetupValues(position, communicator)
-        self.own_batches = OwnBatches(position, state, step, self.checkpointer)
+        create_own_batches = explicit.OwnBatches if is_explicit else implicit.OwnBatches
+        self.own_batches = create_own_batches(position, state, step, self.checkpointer)
         self.state_transfer = StateTransfer(position, state, step, self.checkpointer)
 
         self.consistency_reporter = ConsistencyReporter(position, state)
-        self.optimizer_check = OptimizerCheck(state, peers)
+        self.optimizer_check = OptimizerCheck(state, peers, self.guesses)
+        self.early_steps = EarlySteps(position, self.checkpointer)
         self.same_samples, self.updates_by_hand = SameSamples(position, state), UpdatesByHand(position, state)
         self._checks: list[object] = [
             self.same_samples,
             self.optimizer_check,
             MixedResiduals(position, state),
             UnmarkedAccumulation(position, state, lambda: self.saves_checkpoints and step.loops.current.agent_saves),
-            UnpreparedTraining(position, self.modules),
+            UnpreparedTraining(position, self.modules, self.guesses),
         ]
         self._unsynchronized_call: UsageError | None = None
         self.loss_observers: list[Callable[[float], None]] = []
@@ -141,7 +154,8 @@ class AgentComponents:
         """This process is one of several agents: its random generators, layers and metrics depend on that."""
         self.loaders.random_numbers.has_others = True
         patches.start(self.values)
-        self._checks.append(UnpreparedFollowers(self.position, self.state, self.modules))
+        if not self.is_explicit:
+            self._checks.append(implicit.UnpreparedFollowers(self.position, self.state, self.modules))
 
     def leave_process_to_script(self) -> None:
         """Undo :meth:`take_over_process`, and check nothing of the script's loop: it is distributed by itself."""
@@ -161,7 +175,7 @@ class AgentComponents:
         """End this process if it joins the others later, and then hangs. See :class:`HangWatch`."""
         assert self.communicator is not None
         name, before_exit = name_of(self.label), partial(self.tell_launcher, failed=True)
-        watch = HangWatch(name, self.position, self.peers, self.communicator, patience, before_exit)
+        watch = HangWatch(name, self.position, self.peers, self.communicator, self.guesses, patience, before_exit)
         self.state_transfer.on_first_join = watch.start
 
     def tell_launcher(self, *, failed: bool) -> None:
@@ -229,7 +243,7 @@ class AgentComponents:
 
     def _on_resumed(self) -> None:
         self.step.skipped_batches.forget_current_batch()
-        self.own_batches.on_resumed()
+        self.early_steps.on_resumed()
 
     def checkpoint_is_worthwhile(self) -> bool:
         return self.checkpointer.checkpoint_is_worthwhile()

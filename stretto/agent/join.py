@@ -18,6 +18,7 @@ from stretto.agent.probation import PATIENCE
 from stretto.agent.split_models import load_split_models
 from stretto.checkpoint import Keep
 from stretto.checkpoint.saver import DEFAULT_INTERVAL, Saver
+from stretto.communicator.channel import ProcessChannel
 from stretto.core.linux import require_linux
 from stretto.core.logging import logger
 from stretto.errors import TurnedAway, UnknownName, UsageError
@@ -38,6 +39,7 @@ def join(
     replica: str | None = None,
     spread: bool = False,
     gpus: bool = False,
+    explicit: bool = False,
     environ: Mapping[str, str] | None = None,
 ) -> Agent:
     """Join the run, and return the agent of this process.
@@ -59,6 +61,9 @@ def join(
             new ones. Consecutive processes form one agent.
         gpus: With ``replica``: give each process a GPU of its own, as ``agent.device``, if the machine has GPUs.
             Otherwise a split model trains on the CPU.
+        explicit: Never read the script's stack, bytecode or heap. The script then uses the agent in a ``with`` block,
+            takes its epochs from ``agent.epochs()``, gives every copy of the model to ``prepare()``, and gives
+            ``update_bn()`` a plain ``DataLoader``. The page "Hooks and patches" has all rules. Not with ``replica``.
         environ: Environment variables to use instead of ``os.environ``.
 
     Raises:
@@ -75,8 +80,13 @@ def join(
         raise UsageError(
             "stretto.join(): spread=True needs replica, which says how the model is split, such as replica='tensor=2'"
         )
+    if explicit and replica is not None:
+        raise UsageError(
+            "stretto.join(): explicit=True is only for agents of one process, since the processes of a split model "
+            "read their stacks to report a deadlock: leave explicit or replica out"
+        )
     if replica is None:
-        agent = join_as_agent(read_identity(environ), link)
+        agent = join_as_agent(read_identity(environ), link, is_explicit=explicit)
         agent.local_rank = read_local_rank(environ)
         agent.device = choose_device(agent.local_rank, environ)
     else:
@@ -97,7 +107,11 @@ def join_once() -> Agent:
 
 
 def join_as_agent(
-    identity: ProcessIdentity, link: str | None, *, if_late: Callable[[int | None], Agent] | None = None
+    identity: ProcessIdentity,
+    link: str | None,
+    *,
+    if_late: Callable[[int | None], Agent] | None = None,
+    is_explicit: bool = False,
 ) -> Agent:
     """Join the run.
 
@@ -111,7 +125,7 @@ def join_as_agent(
     saver = _make_saver(identity)
     is_alone = identity.size == 1 and not identity.servers
     if is_alone or identity.coordinator is None or identity.secret is None:
-        return Agent(components=AgentComponents(None, saver, identity.trace, identity.track))
+        return Agent(components=AgentComponents(None, saver, identity.trace, identity.track, is_explicit=is_explicit))
     require_linux("training with several agents")
     key = os.getpid(), identity.coordinator, identity.rank
     if key in _joined:
@@ -152,7 +166,9 @@ def join_as_agent(
         for coordinator in started:
             coordinator.release()
 
-    agent = _joined[key] = Agent(options, saver=saver, on_leave=on_leave, patience=identity.patience or PATIENCE)
+    components = AgentComponents(ProcessChannel(options), saver, track=options.track, is_explicit=is_explicit)
+    patience = identity.patience or PATIENCE
+    agent = _joined[key] = Agent(options, on_leave=on_leave, patience=patience, components=components)
     agent.launched_size = identity.size
     agent.prints_summary = identity.prints_summary
     return agent

@@ -6,12 +6,11 @@ import atexit
 import sys
 from collections.abc import Callable
 
-from stretto.agent import implicit
 from stretto.agent.components import AgentComponents
 from stretto.agent.probation import ENDED_BEHIND, FAILED_BEHIND, STALE_RANK
 from stretto.agent.saving.stopping import Terminated, set_exit_code
 from stretto.core.logging import logger
-from stretto.errors import DataError, StrettoError, TurnedAway
+from stretto.errors import DataError, StrettoError, TurnedAway, UsageError
 
 
 class Departure:
@@ -22,6 +21,7 @@ class Departure:
         prints_summary: returns whether rank 0 reports which samples were trained.
 
     Attributes:
+        is_in_block: whether the script has entered ``with agent:``.
         last_read_rank: what ``agent.rank`` has returned last.
     """
 
@@ -30,13 +30,22 @@ class Departure:
     ) -> None:
         self._components, self._position, self._state = components, components.position, components.state
         self._on_leave, self._prints_summary = on_leave, prints_summary
-        self._script = implicit.RunningScript()
+        self._script = components.guesses.RunningScript()
+        self.is_in_block = False
         self.last_read_rank = 0
 
     def register_at_exit(self) -> None:
         """Leave when the process exits, before all functions that ``atexit`` has so far."""
         atexit.unregister(self.at_exit)
         atexit.register(self.at_exit)
+
+    def check_end_is_known(self) -> None:
+        """Raise ``UsageError`` if the agent could not tell whether the script has finished."""
+        if self._components.is_explicit and not self.is_in_block:
+            raise UsageError(
+                "with explicit=True only a `with` block tells whether the script has finished: write "
+                "`with stretto.join(explicit=True) as agent:`, and train inside that block"
+            )
 
     def at_end_of_block(self, error: BaseException | None) -> None:
         """Leave at the end of ``with agent:``.

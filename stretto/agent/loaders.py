@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Any, TypeVar
 
-from stretto.agent import implicit
 from stretto.agent.evaluation import Evaluations
 from stretto.agent.metrics import StepMeter
 from stretto.agent.random_numbers import OwnRandomNumbers
@@ -16,6 +15,7 @@ from stretto.data import LoaderOptions, Shard, ShardedLoader, ShardHandle
 from stretto.data.listener import ShardListener
 from stretto.data.shard_tracker import AnyShard
 from stretto.errors import UsageError
+from stretto.training.guesses import PeekedBatches
 from stretto.training.peers import Peers
 from stretto.training.position import Position
 from stretto.training.state import TrainingState
@@ -116,7 +116,7 @@ class Loaders:
 
         ``update_bn()`` gets all data, so that the statistics that it computes are the same on all agents.
         """
-        if implicit.is_called_by_update_bn():
+        if self.step.guesses.is_called_by_update_bn():
             return self.evaluations.iterate(options.loader, options.epochs, whole=True)
         return self.random_numbers.in_evaluation(self.evaluations.iterate(options.loader, options.epochs, whole=False))
 
@@ -177,12 +177,12 @@ class Loaders:
         handle = self._handles[index][1]
         epoch, handle.epoch = handle.epoch, None
         is_explicit = epoch is not None or self.position.has_epoch_loop
-        return epoch if is_explicit else implicit.find_epoch_variable()
+        return epoch if is_explicit else self.step.guesses.find_epoch_variable()
 
     @cached_property
-    def peeks(self) -> implicit.Peeks:
+    def peeks(self) -> PeekedBatches:
         """Serves ``next(iter(loader))``. Most scripts never need it."""
-        return implicit.Peeks(self.position, self._state)
+        return self.step.guesses.Peeks(self.position, self._state)
 
     def _peek_aside(self, shard: AnyShard, options: LoaderOptions) -> list[Any]:
         """Return a batch in a list if the script only peeks at one, and a new pass would disturb the present one."""

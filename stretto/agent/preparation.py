@@ -88,7 +88,7 @@ class Preparation:
             state.network = self._components.measure_network()
             if not self._components.step.is_set_up_by_script:
                 equal = equal_base_weights(base, self._components.position, peers)
-                if copy_first_state(models, others, self._components.position, peers, equal):
+                if copy_first_state(models, others, self._components.position, peers, self._components.guesses, equal):
                     self._components.same_samples.common_seed = torch.initial_seed()
         state.base_weights.add(base)
         digest = model_digest([*state.models, *models])

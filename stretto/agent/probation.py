@@ -12,10 +12,10 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from stretto.agent import implicit
 from stretto.communicator import Communicator
 from stretto.core.logging import logger
 from stretto.errors import ScriptFailed, TurnedAway
+from stretto.training.guesses import Guesses
 from stretto.training.peers import Peers
 from stretto.training.position import Position
 
@@ -57,11 +57,13 @@ class HangWatch:
         position: Position,
         peers: Peers,
         communicator: Communicator,
+        guesses: Guesses,
         patience: float,
         before_exit: Callable[[], object],
     ) -> None:
         self._name, self._position, self._peers, self._communicator = name, position, peers, communicator
         self._patience, self._before_exit, self._script = patience, before_exit, threading.get_ident()
+        self._guesses = guesses
 
     def start(self) -> None:
         threading.Thread(target=self._watch, name="stretto probation", daemon=True).start()
@@ -92,10 +94,11 @@ class HangWatch:
 
     def _exit(self) -> None:
         """End the process. An agent that has trained with the others before may be restarted."""
+        stack = self._guesses.describe_stack(self._script)
         logger.warning(
             f"{self._name} ends, and the others go on without it, because it joined late and keeps them waiting. If "
-            f"its script needs that long, set STRETTO_PATIENCE to more than {self._patience:g} seconds. It is "
-            f"here:\n{implicit.describe_stack(self._script)}"
+            f"its script needs that long, set STRETTO_PATIENCE to more than {self._patience:g} seconds"
+            + (f". It is here:\n{stack}" if stack else "")
         )
         self._before_exit()
         os._exit((TurnedAway if self._position.is_on_probation else ScriptFailed).exit_code)

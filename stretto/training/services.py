@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Protocol
-
-from torch import Tensor
 
 from stretto.errors import Diverged
 from stretto.training.buckets.bucket import Requests
@@ -49,31 +46,3 @@ class Services(Protocol):
 
     def exchange_new_parameters(self, prepared: PreparedModels) -> None:
         """Lay the buckets out anew, and exchange the parameters that have just got their first gradient."""
-
-
-class LoopExit(Protocol):
-    """How a script has left a loop early."""
-
-    @property
-    def by_exception(self) -> bool:
-        """Whether an exception has ended the loop, such as that of ``sys.exit()``, and no ``break``."""
-
-
-class Guesses(Protocol):
-    """What only the script's stack or heap can tell. The package :mod:`stretto.agent.implicit` has these names."""
-
-    @property
-    def LeftLoop(self) -> Callable[[], LoopExit]:
-        """Call it while Python closes the iterators of a loop that the script has left."""
-
-    def draws_by_next(self) -> bool:
-        """Whether ``next()`` has asked for the batch that is being drawn, and no ``for`` loop."""
-
-    def peeks_at_one_batch(self) -> bool:
-        """Whether ``next(iter(loader))`` has asked for the batch that is being drawn."""
-
-    def unsharded_loader_warning(self, num_agents: int) -> str:
-        """Return a warning if the script's own ``DataLoader`` gives all agents the same samples; otherwise ""."""
-
-    def find_tensors(self) -> list[Tensor]:
-        """Return all tensors of the process."""

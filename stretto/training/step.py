@@ -55,13 +55,14 @@ from stretto.training.closures import Closure, average_loss, with_first_evaluati
 from stretto.training.followers import LearningRates, average_followers
 from stretto.training.gradient_weight import GradientWeight
 from stretto.training.gradients.delayed import DelayedGradientSynchronizer
+from stretto.training.guesses import Guesses
 from stretto.training.local.weighted_step import WeightedStep
 from stretto.training.loops import LoopSelector
 from stretto.training.peers import Peers
 from stretto.training.position import Position
 from stretto.training.prepared_models import PreparedModels
 from stretto.training.served import TrainingStatus
-from stretto.training.services import Guesses, Services
+from stretto.training.services import Services
 from stretto.training.state import TrainingState
 
 T = TypeVar("T")

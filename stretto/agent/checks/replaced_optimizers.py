@@ -11,10 +11,10 @@ from weakref import WeakKeyDictionary
 
 from torch.optim import Optimizer
 
-from stretto.agent import implicit
 from stretto.agent.checks.every_step import call_before_every_step
 from stretto.core.torch_internals import is_in_backward
 from stretto.errors import UsageError
+from stretto.training.guesses import Guesses
 from stretto.training.peers import Peers
 from stretto.training.prepared_models import PreparedModels
 from stretto.training.state import TrainingState
@@ -28,8 +28,8 @@ def parameter_ids(optimizer: Optimizer) -> set[int]:
 class OptimizerCheck:
     """Checks each optimizer that makes a step. If it is new, it may take the place of one that was prepared."""
 
-    def __init__(self, state: TrainingState, peers: Peers) -> None:
-        self._prepared, self._peers = state.prepared, peers
+    def __init__(self, state: TrainingState, peers: Peers, guesses: Guesses) -> None:
+        self._prepared, self._peers, self._guesses = state.prepared, peers, guesses
         self._known = WeakKeyDictionary[Optimizer, set[int]]()
         """The ``id`` s of the parameters of each optimizer, when it was checked last."""
 
@@ -82,7 +82,7 @@ class OptimizerCheck:
                     f"{prepared.strategy}: servers step with the optimizer that was given to prepare(), and this "
                     f"{type(optimizer).__name__} is another one: change the param groups of the first one, or add some"
                 )
-            implicit.adopt_optimizer(prepared, optimizer)
+            self._guesses.adopt_optimizer(prepared, optimizer)
 
 
 def _whole_ids(prepared: PreparedModels) -> set[int]:

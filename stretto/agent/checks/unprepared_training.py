@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from torch import nn
 from torch.optim import Optimizer
 
-from stretto.agent import implicit
 from stretto.agent.checks.every_step import call_before_every_step
 from stretto.core.logging import logger
+from stretto.training.guesses import Guesses
 from stretto.training.position import Position
 
 
@@ -23,8 +23,8 @@ class UnpreparedTraining:
         prepared: the models given to ``prepare()``, also later.
     """
 
-    def __init__(self, position: Position, prepared: Sequence[nn.Module]) -> None:
-        self._position, self._prepared = position, prepared
+    def __init__(self, position: Position, prepared: Sequence[nn.Module], guesses: Guesses) -> None:
+        self._position, self._prepared, self._guesses = position, prepared, guesses
         self._is_checked = False
         call_before_every_step(self, UnpreparedTraining._before_step)
 
@@ -34,7 +34,7 @@ class UnpreparedTraining:
         self._is_checked = True
         rank, size = self._position.rank, self._position.size
         if not self._prepared and rank == 0 and size > 1:
-            advice = implicit.find_replacement() or "`agent.prepare(model, optimizer)` before the training loop"
+            advice = self._guesses.find_replacement() or "`agent.prepare(model, optimizer)` before the training loop"
             logger.warning(
                 f"{type(optimizer).__name__} makes a step, and nothing was given to agent.prepare(): each of {size} "
                 f"agents trains a model of its own. To train one together, use {advice}"

@@ -3,10 +3,12 @@
 Released scripts rely on these guesses, so they stay. Add none: prefer an explicit call or a clear error.
 ``docs/hooks-and-patches.md`` says when each one runs, and which explicit call replaces it.
 
-The names in ``__all__`` are the whole interface. Other modules import this package, and none of its modules. The layers
-below get the package handed in, as :class:`stretto.training.services.Guesses`.
+The names in ``__all__`` are the whole interface. In the core only :mod:`stretto.agent.components` imports this package,
+and hands it on as :class:`stretto.training.guesses.Guesses`. With ``stretto.join(explicit=True)`` it hands on
+:mod:`stretto.agent.explicit` instead, and nothing in this package runs.
 """
 
+from stretto.agent.implicit.followers import UnpreparedFollowers
 from stretto.agent.implicit.frames import (
     LeftLoop,
     RunningScript,
@@ -16,9 +18,10 @@ from stretto.agent.implicit.frames import (
     is_called_by_update_bn,
     peeks_at_one_batch,
 )
-from stretto.agent.implicit.heap import find_lookalikes, find_tensors
+from stretto.agent.implicit.heap import find_tensors
+from stretto.agent.implicit.own_batches import OwnBatches
 from stretto.agent.implicit.peeks import Peeks
-from stretto.agent.implicit.repairs import adopt_optimizer, call_before_next_forward, copies_follow
+from stretto.agent.implicit.repairs import adopt_optimizer, copies_follow
 from stretto.agent.implicit.stacks import describe_stack, frames_of
 from stretto.agent.implicit.unsharded_loader import unsharded_loader_warning
 
@@ -32,12 +35,12 @@ __all__ = [  # noqa: RUF022  (by topic)
     "LeftLoop",
     "RunningScript",
     # What it keeps besides the prepared objects
-    "find_lookalikes",
+    "UnpreparedFollowers",
     "find_tensors",
     # Repairs
+    "OwnBatches",
     "Peeks",
     "adopt_optimizer",
-    "call_before_next_forward",
     "copies_follow",
     # Only for messages
     "describe_stack",

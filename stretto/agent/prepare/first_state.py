@@ -15,7 +15,6 @@ from zlib import crc32
 import torch
 from torch import Tensor, nn
 
-from stretto.agent import implicit
 from stretto.agent.fingerprint import fingerprint
 from stretto.checkpoint import flatten, packing
 from stretto.checkpoint.state_dict import Stateful, load_local_state_dict, local_state_dict
@@ -23,6 +22,7 @@ from stretto.core.storages import byte_view
 from stretto.errors import UsageError
 from stretto.training.base_weights import Key
 from stretto.training.checksum import checksum
+from stretto.training.guesses import Guesses
 from stretto.training.model_state import model_tensors
 from stretto.training.peers import Peers
 from stretto.training.position import Position
@@ -38,7 +38,12 @@ def equal_base_weights(base: Mapping[Key, Tensor], position: Position, peers: Pe
 
 
 def copy_first_state(
-    models: Sequence[nn.Module], others: Sequence[Any], position: Position, peers: Peers, equal: Sequence[Tensor] = ()
+    models: Sequence[nn.Module],
+    others: Sequence[Any],
+    position: Position,
+    peers: Peers,
+    guesses: Guesses,
+    equal: Sequence[Tensor] = (),
 ) -> bool:
     """Overwrite the state of these objects, and that of copies of the models, with the first agent's.
 
@@ -54,7 +59,7 @@ def copy_first_state(
     seeds, weights, *states = (len(set(column)) > 1 for column in zip(*rows, strict=True))
     skipped = {(x.data_ptr(), x.shape) for x in equal}
     tensors = model_tensors(models, unsaved=True)
-    with implicit.copies_follow(models, peers, _CALL) if weights else nullcontext():
+    with guesses.copies_follow(models, peers, _CALL) if weights else nullcontext():
         peers.broadcast_tensors([x for x in tensors if (x.data_ptr(), x.shape) not in skipped] if skipped else tensors)
     for part in compress(parts, states):
         _broadcast_part(part, position, peers)

@@ -20,8 +20,8 @@ from stretto.checkpoint import packing
 from stretto.core.logging import logger
 from stretto.data.shard_tracker import AnyShard
 from stretto.errors import TurnedAway, UsageError
+from stretto.training.guesses import Guesses, LoopExit
 from stretto.training.position import Position
-from stretto.training.services import Guesses, LoopExit
 from stretto.training.state import TrainingState
 
 _MAX_EMPTY_PASSES: Final = 100

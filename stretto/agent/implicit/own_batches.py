@@ -11,7 +11,7 @@ from typing import Any
 
 from torch.utils.hooks import RemovableHandle
 
-from stretto.agent import implicit
+from stretto.agent.implicit.repairs import call_before_next_forward
 from stretto.agent.saving.checkpointing import RunCheckpointer
 from stretto.core import random_state
 from stretto.core.logging import logger
@@ -35,7 +35,6 @@ class OwnBatches:
         self._was_resumed = False
         self._has_asked = False
         """Whether the script has read ``agent.steps``."""
-        self._has_asked_too_early = False
         self.warns_if_split = False
 
     @property
@@ -57,23 +56,12 @@ class OwnBatches:
     def on_steps_read(self) -> None:
         """The script asks how far the run is, so it must be resumed now."""
         self._has_asked = True
-        self._resume_early()
-        self._has_asked_too_early |= self._checkpointer.must_resume
-
-    def on_resumed(self) -> None:
-        """A checkpoint was loaded."""
-        has_asked, self._has_asked_too_early = self._has_asked_too_early, False
-        if has_asked and self._position.rank == 0 and self._position.run_steps:
-            logger.warning(
-                f"the script has read agent.steps before its first batch, and got 0, but the run resumes only now, at "
-                f"step {self._position.run_steps:,}. If the script counts from there, call agent.resume() on "
-                "all agents before it reads agent.steps"
-            )
+        if self._may_resume:
+            self._resume_early()
 
     def _resume_early(self) -> None:
-        if self._may_resume:
-            self.close()
-            self._was_resumed = self._applies and self._checkpointer.resume_early()
+        self.close()
+        self._was_resumed = self._applies and self._checkpointer.resume_early()
 
     def after_step(self) -> None:
         """An iteration has ended."""
@@ -106,7 +94,7 @@ class OwnBatches:
     def _before_next_forward(self, call: Callable[[], None]) -> None:
         if self._hook is not None:
             self._hook.remove()
-        self._hook = implicit.call_before_next_forward(call)
+        self._hook = call_before_next_forward(call)
 
     def close(self) -> None:
         """Wait for no forward pass."""
