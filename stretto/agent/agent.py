@@ -632,8 +632,7 @@ class Agent:
         The embedding layer fetches the rows that a batch needs. Call this if you need more, such as all rows of a table
         with the option ``lazy``. Without parameter servers it does nothing.
         """
-        if self._state.parameter_server is not None:
-            self._step.run(self._state.parameter_server.pull())
+        self._step.run(self._state.synchronizer.pull())
 
     def synchronize(self) -> None:
         """Give all agents the same weights now.

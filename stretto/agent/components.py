@@ -205,7 +205,7 @@ class AgentComponents:
         if not self.peers.is_connected or self.position.catching_up:
             return Peers(self.position)
         synchronizer = self.state.synchronizer
-        if synchronizer.uses_servers and synchronizer.weights_differ:
+        if synchronizer.asynchronous and synchronizer.weights_differ:
             self._unsynchronized_call = UsageError(f"{call}: {NOT_SYNCHRONIZED}")
             raise self._unsynchronized_call
         self.step.wait_for_exchange()

@@ -275,7 +275,7 @@ class MetricsLogger:
     def _uncounted_samples(self) -> int:
         """About how many samples all agents have trained since the last exchange that counted them."""
         position, synchronizer, shard = self._position, self._state.synchronizer, self._position.data.training_shard
-        if shard is None or not (synchronizer.uses_servers or synchronizer.exchanges_between_steps):
+        if shard is None or not synchronizer.exchanges_between_steps:
             return 0
         drawn = (position.batches_drawn or 0) - position.committed_steps
         batches = max(0, self._step - position.committed_steps if synchronizer.uses_servers else drawn * position.size)

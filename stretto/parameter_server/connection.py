@@ -40,6 +40,7 @@ def start(
     """Give ``prepared`` its synchronizer, and send the weights to the servers."""
     synchronizer = _create_synchronizer(prepared, options, bucket_bytes, communicator, exchanges, step, joining=joining)
     prepared.synchronizer = synchronizer
+    communicator.has_peer_exchanges, communicator.peers_in_step = True, synchronizer.synchronous
     _start_serving(prepared, synchronizer, communicator, step)
 
 

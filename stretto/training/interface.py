@@ -102,6 +102,10 @@ class Progress(Protocol):
         """An exchange round has ended that is no full synchronization. The members may have changed."""
         ...
 
+    def on_own_step_sent(self) -> None:
+        """A step of this agent has ended, and no exchange round will list this agent as its contributor."""
+        ...
+
     def on_servers_stopped(self, result: RoundResult, status: bytes, requests: Requests) -> None:
         """All agents are synchronized.
 

@@ -32,12 +32,10 @@ class ServedSynchronizer(Synchronizer, ABC):
 
     Attributes:
         steps_per_batch: of all agents, between the last two synchronizations. Below 1 if scripts accumulate gradients.
-        has_open_pass: whether the last pass has ended within a step of any agent, as of the last synchronization.
     """
 
     uses_servers = True
     steps_per_batch = 1.0
-    has_open_pass = False
 
     @property
     @abstractmethod
@@ -48,11 +46,3 @@ class ServedSynchronizer(Synchronizer, ABC):
     @abstractmethod
     def open_batches(self) -> int:
         """How many batches this agent has drawn for an optimizer step that is still to come."""
-
-    @abstractmethod
-    async def close_pass(self) -> None:
-        """All agents go on to other data within a step."""
-
-    @abstractmethod
-    async def pull(self) -> None:
-        """Pull all values between two steps of this agent, whatever the others do."""

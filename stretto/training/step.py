@@ -166,9 +166,9 @@ class Step:
         """The script begins a loop over a loader. ``epoch``: its own number for that epoch, if it has one."""
         self.services.resume()
         self._position.on_pass_begun(shard, epoch)
-        servers, is_trained = self._state.parameter_server, shard.finished_by_others or self._position.is_behind
-        if servers and servers.has_open_pass and shard is not self._position.data.training_shard and not is_trained:
-            self.run(servers.close_pass())
+        synchronizer, is_trained = self._state.synchronizer, shard.finished_by_others or self._position.is_behind
+        if synchronizer.has_open_pass and shard is not self._position.data.training_shard and not is_trained:
+            self.run(synchronizer.close_pass())
         self.end_of_run.before_pass()
 
     def is_unused(self, shard: AnyShard) -> bool:
@@ -437,8 +437,6 @@ class Step:
         synchronizer = self._state.synchronizer
         synchronizer.restore_gradients()
         loop.before_step_ends()
-        if synchronizer.uses_servers and not self._position.catching_up:
-            self._position.on_own_step_sent()
         if self._steps_left_out:
             self._steps_left_out -= 1
         elif synchronizer.exchanges_between_steps:
@@ -493,6 +491,11 @@ class Step:
             return
         if warning := self.guesses.unsharded_loader_warning(position.size):
             logger.info(warning)
+
+    def on_own_step_sent(self) -> None:
+        """A step of this agent has ended, and no exchange round will list this agent as its contributor."""
+        if not self._position.catching_up:
+            self._position.on_own_step_sent()
 
     def on_servers_stopped(self, result: RoundResult, status: bytes, requests: Requests) -> None:
         """All agents have synchronized with the parameter servers, which report what is trained."""

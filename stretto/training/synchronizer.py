@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
 from torch import Tensor
+from torch.optim import Optimizer
 
 from stretto.core import Schedule
 from stretto.core.round import BACKWARD
@@ -47,6 +48,8 @@ class Synchronizer:
         keeps_weights_equal: whether all agents have equal weights after each step of the optimizer.
         averages_gradients: whether ``.grad`` is a mean over agents after ``backward()``.
         synchronous: whether agents wait for each other in every step.
+        asynchronous: whether agents make different numbers of steps between two synchronizations.
+        has_open_pass: whether the last pass has ended within a step whose samples this strategy still holds.
         buckets: the buckets that are exchanged; empty with parameter servers, which have others.
         model_buffers: the model buffers that are exchanged.
         weight: the weight of this agent's next gradients in the mean.
@@ -62,6 +65,8 @@ class Synchronizer:
     keeps_weights_equal: ClassVar[bool] = True
     averages_gradients: ClassVar[bool] = False
     synchronous: bool = False
+    asynchronous: bool = False
+    has_open_pass: bool = False
     buckets: Sequence[Bucket] = ()
     model_buffers: ModelBuffers | BufferAverage | None = None
     weight: float = 1.0
@@ -130,6 +135,9 @@ class Synchronizer:
 
     # Around the optimizer step
 
+    def check_new_optimizer(self, optimizer: Optimizer) -> None:
+        """Raise ``UsageError`` if this optimizer cannot take the place of a prepared one."""
+
     async def before_optimizer_step(self, *, skip: bool = False, end_run: bool = False) -> None:
         """The last optimizer is about to make a step.
 
@@ -151,6 +159,12 @@ class Synchronizer:
 
     async def before_batch(self, end: bool) -> None:
         """The next batch is about to be drawn. ``end``: there is none."""
+
+    async def close_pass(self) -> None:
+        """All agents go on to other data, although the last pass is open."""
+
+    async def pull(self) -> None:
+        """Fetch the weights that are kept elsewhere, whatever the other agents do."""
 
     async def wait_for_exchange(self) -> None:
         """Wait for the exchange in progress."""

@@ -77,11 +77,7 @@ class OptimizerCheck:
         for prepared in self._prepared:
             if stepped_ids.isdisjoint(_whole_ids(prepared)):
                 continue
-            if prepared.parameter_server is not None and not prepared.parameter_server.trains_locally:
-                raise UsageError(
-                    f"{prepared.strategy}: servers step with the optimizer that was given to prepare(), and this "
-                    f"{type(optimizer).__name__} is another one: change the param groups of the first one, or add some"
-                )
+            prepared.synchronizer.check_new_optimizer(optimizer)
             self._guesses.adopt_optimizer(prepared, optimizer)
 
 

@@ -55,7 +55,7 @@ class GradientFlow:
         if not state.prepared:
             return
         is_auto, synchronizer = state.switch_request.chooser is not None, state.synchronizer
-        if is_auto or not state.steps_together or (synchronizer.uses_servers and not synchronizer.synchronous):
+        if is_auto or not state.steps_together or synchronizer.asynchronous:
             strategy = "auto" if is_auto else state.prepared[0].strategy
             raise UsageError(
                 f"{call} needs agents that make each step together, and with {strategy} each may make steps of its "

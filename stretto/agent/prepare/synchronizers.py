@@ -22,7 +22,6 @@ from stretto.core.devices import CPU
 from stretto.core.round import BucketLayout
 from stretto.errors import UsageError
 from stretto.strategies import allreduce
-from stretto.strategies.server_options import ServerOptions
 from stretto.strategies.traits import averages_in_backward, uses_servers
 from stretto.training.buckets.bucket import (
     MIN_ROUND_BYTES,
@@ -157,7 +156,6 @@ class Synchronizers:
     def _connect(self, prepared: PreparedModels, *, joining: bool) -> None:
         """Create the synchronizer, and configure the communicator for it."""
         strategy, communicator, step = prepared.strategy, self._communicator, self._step
-        server = strategy.exchange if isinstance(strategy.exchange, ServerOptions) else None
         options = BucketOptions(
             prepared.memory.allocate,
             separate_mean=communicator is not None and (self._state.is_split or _writes_apart(prepared, communicator)),
@@ -172,12 +170,11 @@ class Synchronizers:
         )
         exchanges = Exchanges(step, self._peers, prepared)
         if communicator is not None:
-            communicator.has_peer_exchanges = strategy.beside is not None or server is not None
-            communicator.peers_in_step = server is None or server.staleness == 0
-            if server is not None:
+            if uses_servers(strategy):
                 servers = load_servers()
                 servers.start(prepared, options, self._bucket_bytes, communicator, exchanges, step, joining=joining)
                 return
+            communicator.has_peer_exchanges, communicator.peers_in_step = strategy.beside is not None, True
         with unfrozen(prepared.models.exchanged.values()):
             prepared.synchronizer = self._create(prepared, options, exchanges, joining=joining)
         prepared.synchronizer.weight = step.weight.value

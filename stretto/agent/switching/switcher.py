@@ -30,7 +30,6 @@ from stretto.codecs import Identity
 from stretto.core import Strategy
 from stretto.core.event_log import EventLog
 from stretto.core.registry import parse
-from stretto.strategies.server_options import ServerOptions
 from stretto.training.blocking import run_blocking
 from stretto.training.buckets.bucket import exchanged_parameters
 from stretto.training.buckets.residuals import residuals_for, residuals_of
@@ -176,11 +175,7 @@ class StrategySwitcher:
         description = "\n".join(
             trained_parameters(prepared.models, prepared.models.next_exchanged()) for prepared in all_prepared
         )
-        asynchronous = any(
-            isinstance(prepared.strategy.exchange, ServerOptions) and prepared.strategy.exchange.staleness != 0
-            for prepared in all_prepared
-        )
-        if asynchronous and not self._peers.are_equal(description.encode()):
+        if self._state.synchronizer.asynchronous and not self._peers.are_equal(description.encode()):
             self._postponed += 1
             if self._postponed < _MAX_POSTPONED:
                 return False  # (the others may reach the same change some steps later)
@@ -208,7 +203,7 @@ class StrategySwitcher:
         before: Strategy = parse(state.switch_request.strategy, "strategy")
         prepared = state.only_prepared
         handover = state.synchronizer.handover() or Handover(state.local_steps)
-        asynchronous = isinstance(before.exchange, ServerOptions) and before.exchange.staleness != 0
+        asynchronous = state.synchronizer.asynchronous
         if asynchronous:  # agents have made different numbers of steps
             average_optimizer_state(prepared.others, peers)
         if state.parameter_server is not None:

@@ -31,6 +31,7 @@ from typing import Any
 
 import msgspec
 from torch import Tensor
+from torch.optim import Optimizer
 
 from stretto.core.logging import logger
 from stretto.core.round import RoundResult
@@ -101,6 +102,7 @@ class ParameterServerSynchronizer(ServedSynchronizer):
     ) -> None:
         self._gradient_changes, self._name = gradient_changes, name
         self.gradients, self.synchronous, self._loss_scales = gradients, synchronous, loss_scales
+        self.asynchronous = not synchronous
         self._buffer_average = self.model_buffers = buffers
         self._diverged, self._scales_at_start = False, loss_scales()
         self._status, self._communication, self._progress = status, communication, progress
@@ -268,6 +270,13 @@ class ParameterServerSynchronizer(ServedSynchronizer):
         if not self.gradients.push_due:  # no push will follow with which the next samples could be requested
             self._answer = self._answer or self._request_samples(prefetch=True)
 
+    def check_new_optimizer(self, optimizer: Optimizer) -> None:
+        if not self.trains_locally:
+            raise UsageError(
+                f"{self._name}: servers step with the optimizer that was given to prepare(), and this "
+                f"{type(optimizer).__name__} is another one: change the param groups of the first one, or add some"
+            )
+
     async def before_optimizer_step(self, *, skip: bool = False, end_run: bool = False) -> None:
         """Push gradients. The agent's own optimizer then has none, and changes nothing.
 
@@ -297,6 +306,7 @@ class ParameterServerSynchronizer(ServedSynchronizer):
 
     async def on_optimizer_step(self) -> None:
         """Push pseudo-gradients, if it is time to."""
+        self._progress.on_own_step_sent()
         if self.trains_locally:
             await self._push_if_due(skip=False)
 

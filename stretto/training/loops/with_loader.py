@@ -53,9 +53,8 @@ class WithLoader:
 
     @property
     def _run_steps_per_batch(self) -> int:
-        """How much one batch adds to ``run_steps``. Asynchronous servers make a step for each agent's batch."""
-        synchronizer = self._state.synchronizer
-        return self._position.size if synchronizer.uses_servers and not synchronizer.synchronous else 1
+        """How much one batch adds to ``run_steps``. If agents are asynchronous, each agent's batch is a step."""
+        return self._position.size if self._state.synchronizer.asynchronous else 1
 
     # The loader saves checkpoints and changes the strategy before the next batch, so nothing follows the step here.
 
