@@ -27,7 +27,6 @@ from stretto.agent.prepare.validation import (
     check_switch,
 )
 from stretto.autotune import Auto, Decision, Ladder
-from stretto.autotune.forecast_reviews import ForecastReviews
 from stretto.autotune.ladder_reviews import LadderReviews
 from stretto.core import Strategy
 from stretto.core.event_log import EventLog
@@ -108,11 +107,13 @@ class AutoStrategy:
         self._position, self._state, self._peers = position, state, peers
         self._event_log, self._notify, self._balance = event_log, notify, step.balance
         self.meter = StepMeter()
-        self.reviews: Reviews = (
-            LadderReviews(auto, position, state, peers, step, processes)
-            if isinstance(auto.policy, Ladder) and not auto.recorded
-            else ForecastReviews(auto, position, state, peers, self.meter)
-        )
+        self.reviews: Reviews
+        if isinstance(auto.policy, Ladder) and not auto.recorded:
+            self.reviews = LadderReviews(auto, position, state, peers, step, processes)
+        else:
+            from stretto.autotune.forecast_reviews import ForecastReviews  # noqa: PLC0415  (few scripts need it)
+
+            self.reviews = ForecastReviews(auto, position, state, peers, self.meter)
         self._called_at = self._samples_before = 0
         self._models: Sequence[nn.Module] = ()
         self._waited_before_review: float | None = None

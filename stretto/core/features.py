@@ -20,8 +20,8 @@ _MODULES: Final[dict[FeatureName, str]] = {
     "streams": "stretto.streams.feature",
 }
 
-_BY_KIND: Final = {"auto": "stretto.autotune", "policy": "stretto.autotune"}
-"""The packages that register the parts of these kinds with :mod:`stretto.core.registry`."""
+_BY_KIND: Final = {"auto": "stretto.autotune", "policy": "stretto.autotune.policies"}
+"""The modules that register the parts of these kinds with :mod:`stretto.core.registry`."""
 
 
 def load_feature(name: FeatureName) -> Any:

@@ -136,7 +136,6 @@ def parse(text: str, kind: str) -> Any:
     """
     if len(text) > MAX_LENGTH:
         raise UsageError(f"a {kind} of {len(text)} characters is too long; the maximum is {MAX_LENGTH}")
-    load_parts(kind)
     reader = _Reader(text)
     value = reader.value(kind, 0)
     reader.end()
@@ -270,6 +269,8 @@ class _Reader:
         return self.part(token, kind, depth)
 
     def part(self, name: str, kind: str, depth: int) -> Any:
+        if kind not in _parts.get(name, ()):
+            load_parts(kind)
         by_kind = _parts.get(name)
         if by_kind is None:
             raise UnknownName(kind if depth == 0 else "part", name, names(kind) if depth == 0 else _parts)
