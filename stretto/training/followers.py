@@ -24,6 +24,7 @@ from stretto.training.peers import MAX_NUMBERS, Peers
 from stretto.training.position import Position
 from stretto.training.prepared_models import PreparedModels
 from stretto.training.state import TrainingState
+from stretto.training.step_unit import name_step
 
 _CALL: Final = "the average of frozen weights"
 
@@ -93,8 +94,9 @@ class LearningRates:
         differs = self._state.synchronizer.trains_locally and not math.isclose(own * share, total, rel_tol=1e-9)
         if differs and self._position.rank == 0 and not self._has_warned:
             self._has_warned = True
+            step = name_step(self._position.committed_steps, self._position)
             logger.warning(
-                f"after step {self._position.committed_steps:,} the agents have different learning rates. A scheduler "
+                f"after {step} the agents have different learning rates. A scheduler "
                 "that follows a loss needs the same one on all agents: scheduler.step(agent.mean(loss)). Give "
                 "schedulers to prepare(), so that an agent that restarts gets their state"
             )

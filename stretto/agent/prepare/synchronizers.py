@@ -47,6 +47,7 @@ from stretto.training.position import Position
 from stretto.training.prepared_models import PreparedModels
 from stretto.training.state import TrainingState
 from stretto.training.step import Step
+from stretto.training.step_unit import step_unit
 from stretto.training.synchronizer import Synchronizer
 
 _LARGE_MODEL_BYTES: Final = 32 << 20
@@ -103,7 +104,13 @@ class Synchronizers:
             )
         memory = BucketMemory(models, communicator.allocate if communicator is not None else private_memory)
         residuals = ResidualGradients(exchanged_parameters(models), lambda: self._step.weight.value)
-        nonfinite_check = NonFiniteCheck(nonfinite, models, lambda: parameter_infos(models), self._get_agent_and_step)
+        nonfinite_check = NonFiniteCheck(
+            nonfinite,
+            models,
+            lambda: parameter_infos(models),
+            self._get_agent_and_step,
+            lambda count: step_unit(count, self._position),
+        )
         prepared = PreparedModels(
             len(state.prepared), ExchangedModels(models), others, buffers, memory, residuals, strategy, nonfinite_check
         )

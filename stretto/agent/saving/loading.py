@@ -26,6 +26,7 @@ from stretto.training.local.synchronizer import LocalTrainingSynchronizer
 from stretto.training.peers import Peers
 from stretto.training.position import Position
 from stretto.training.state import TrainingState
+from stretto.training.step_unit import step_unit
 
 
 class CheckpointLoader:
@@ -146,24 +147,27 @@ class CheckpointLoader:
     def _describe_progress(self) -> str:
         """Describe where the training continues, for the user."""
         self._position.on_saving()
-        steps = self._position.saved_steps
+        saved = self._position.saved_steps
+        has_batches = step_unit(saved, self._position) == "batch"
+        steps = self._position.run_steps if has_batches else saved
+        resumes = f"resumes at step {steps:,}" + (f" (batch {saved:,})" if has_batches else "")
         if not self._position.data.shards:
             ledger = self._position.data.ledger
-            return f"resumes at step {steps:,}" + (f", in epoch {ledger.epoch + 1}" if ledger is not None else "")
+            return resumes + (f", in epoch {ledger.epoch + 1}" if ledger is not None else "")
         shard_state = parse_shard_state(self._position.data.shards[0].state_dict())
         epoch = shard_state.ledger.epoch
         script_loops_over_epochs = (
             shard_state.ledger.completed_epochs > shard_state.epochs or len(self._position.data.shards) > 1
         )
         if script_loops_over_epochs:
-            return f"resumes at step {steps:,}, in epoch {epoch + 1}"
+            return f"{resumes}, in epoch {epoch + 1}"
         if epoch >= shard_state.epochs and not shard_state.pending:
             if epoch == 1:  # (the script may loop over more)
-                return f"resumes at step {steps:,}, after its first epoch; without more epochs, this run is finished"
+                return f"{resumes}, after its first epoch; without more epochs, this run is finished"
             trained = f"{epoch} epochs are trained, in {steps:,} steps"
             return f"this run is finished: {trained}; to continue, ask for more epochs"
         total = f" of {shard_state.epochs}" if shard_state.epochs > 1 else ""  # (else the script may loop over more)
-        return f"resumes at step {steps:,}, in epoch {epoch + 1}{total}"
+        return f"{resumes}, in epoch {epoch + 1}{total}"
 
 
 def _count_pending(shared: dict[str, Any]) -> int:

@@ -90,8 +90,11 @@ class NonFiniteCheck:
         models: Sequence[nn.Module],
         infos: Callable[[], Mapping[int, ParameterInfo]],
         agent_and_step: Callable[[], tuple[int, int]],
+        unit: Callable[[int], str],
     ) -> None:
         self.rule, self._models, self._infos, self._agent_and_step = rule, models, infos, agent_and_step
+        self._unit = unit
+        """Returns whether such a number counts a "step" or a "batch"."""
         self._checks = 0
         self._sent: set[int] = set()
         self._local: set[int] = set()
@@ -173,11 +176,13 @@ class NonFiniteCheck:
             step, local = self._check_local(parameters, step)
             found = local
         if local and not self._warned:
-            logger.warning(f"agent {agent}, step {step}: {self._describe(local)}; {_CONSEQUENCES[self.rule]}")
+            logger.warning(
+                f"agent {agent}, {self._unit(step)} {step}: {self._describe(local)}; {_CONSEQUENCES[self.rule]}"
+            )
         self._warned = bool(found)
         if found and self.rule == "raise" and (averaged or alone):
             source = f"at agent {agent}" if local else "at another agent: see its log"
-            raise Diverged(f"step {step}: {self._describe(found)} ({source})")
+            raise Diverged(f"{self._unit(step)} {step}: {self._describe(found)} ({source})")
         return bool(found)
 
     def _describe(self, keys: Sequence[int]) -> str:

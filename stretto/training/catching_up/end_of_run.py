@@ -23,6 +23,7 @@ from stretto.errors import TurnedAway, UsageError
 from stretto.training.guesses import Guesses, LoopExit
 from stretto.training.position import Position
 from stretto.training.state import TrainingState
+from stretto.training.step_unit import name_step
 
 _MAX_EMPTY_PASSES: Final = 100
 """How many loops without a batch a script may begin after the end. A ``while`` loop would never end."""
@@ -76,8 +77,8 @@ class EndOfRun:
             self._restore_final_state()
             position.on_loop_broken_off()
             logger.warning(
-                f"the other agents have ended their loop over the data, so that of this one ends, too, after step "
-                f"{position.committed_steps:,} ({_ADVICE})"
+                f"the other agents have ended their loop over the data, so that of this one ends, too, after "
+                f"{self._last_step} ({_ADVICE})"
             )
             return True
         shard = position.data.training_shard
@@ -89,15 +90,19 @@ class EndOfRun:
             self._position.on_run_ended()
             if is_within_loop and self._guesses.draws_by_next():
                 raise TurnedAway(
-                    f"all other agents have finished, so this one ends, too, after step {position.committed_steps:,}. "
+                    f"all other agents have finished, so this one ends, too, after {self._last_step}. "
                     "Its script draws batches by next(), so it does not go on after its loop: use `for batch in "
                     f"loader` for that. ({_ADVICE})"
                 )
             logger.warning(
-                f"all other agents have finished, so the data of this one ends, too, after step "
-                f"{position.committed_steps:,} ({_ADVICE})"
+                f"all other agents have finished, so the data of this one ends, too, after "
+                f"{self._last_step} ({_ADVICE})"
             )
         return self._has_ended
+
+    @property
+    def _last_step(self) -> str:
+        return name_step(self._position.committed_steps, self._position)
 
     @property
     def has_ended(self) -> bool:
