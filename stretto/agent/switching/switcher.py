@@ -80,6 +80,7 @@ class StrategySwitcher:
             self._set_strategy(strategy)
             if self._state.parameter_server is not None:
                 load_servers().send_earlier_state(self._state.only_prepared, self._peers)
+                self._loaders.rebuild()  # (those that the script has created before)
 
     def request(self, strategy: str) -> None:
         """Ask all agents to change to this strategy at the next full synchronization."""
