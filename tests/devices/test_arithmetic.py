@@ -120,6 +120,36 @@ def test_only_payloads_pass_through_the_cpu_and_the_device_holds_one_piece(
         assert found["pageable"] == pytest.approx(2 * (0.5 + 4 / 128), abs=0.01), found
 
 
+def count_copies_outside_of_rounds(agent: Agent) -> list[float]:
+    """Return the pinned bytes of an exchange for each parameter: all, and those while the communicator has no round."""
+    from support import standin
+
+    training, peers = Training(agent, DEVICE, USUAL), agent._components.peers
+    start_round, during_rounds = peers.all_reduce, []
+
+    def pinned_bytes() -> int:
+        return counts.bytes["to_host"] + counts.bytes["to_device"] - counts.bytes["pageable"]
+
+    def start_counted_round(*arguments: Any, **options: Any) -> Any:
+        wait, before = start_round(*arguments, **options), pinned_bytes()
+        return lambda: during_rounds.append(pinned_bytes() - before) or wait()
+
+    for number, batch in enumerate(islice(training.loader, 6), 1):
+        peers.all_reduce = start_counted_round if number == 6 else start_round
+        with standin.count() as counts:
+            training.step(batch)
+    peers.all_reduce, numel = start_round, sum(p.numel() for p in training.model)
+    return [pinned_bytes() / numel, (pinned_bytes() - sum(during_rounds)) / numel]
+
+
+@network
+@standin_only
+@proof
+def test_shared_weights_and_momentum_are_copied_while_the_communicator_works() -> None:
+    total, outside_of_rounds = agents(2, count_copies_outside_of_rounds)[0]
+    assert total == pytest.approx(20, abs=0.1) and outside_of_rounds < 2.5
+
+
 def train_without_room(agent: Agent) -> list[Any]:
     """Agent 1 runs out of memory after it has encoded a round of the second exchange."""
     from support import standin
@@ -149,17 +179,22 @@ def test_a_device_without_room_leaves_the_exchange_to_the_cpu_and_says_so_once()
     assert not nothing and "so the CPU computes pieces of that size" in line
 
 
-def train_and_listen(agent: Agent) -> list[str]:
+def train_and_listen(agent: Agent, strategy: str, streams: bool) -> list[str]:
     device_arithmetic.logger.info = (lines := list[str]()).append
-    train(agent, [DEVICE] * 2, USUAL)
+    training = Training(agent, DEVICE, strategy, streams=streams)
+    training.run(4)
     return [line for line in lines if "pinned" in line]
 
 
 @proof
 @network
-def test_the_first_agent_says_once_where_the_outer_step_and_its_memory_are() -> None:
-    (line,), nothing = agents(2, train_and_listen)
-    assert not nothing and line.startswith(f"{DEVICE}:0 computes the outer step; shared weights and momentum stay")
+@pytest.mark.parametrize(
+    ("strategy", "streams", "rest"),
+    [(USUAL, True, "the pseudo-gradient"), (USUAL, False, "and the CPU"), ("diloco(2)", True, "and the CPU")],
+)
+def test_the_first_agent_says_once_what_the_device_computes(strategy: str, streams: bool, rest: str) -> None:
+    (line,), nothing = agents(2, train_and_listen, strategy, streams)
+    assert not nothing and line.startswith(f"{DEVICE}:0 computes the outer step, {rest}")
 
 
 def train_and_save(agent: Agent, strategy: str, folder: str, batches: int | None = None) -> str:

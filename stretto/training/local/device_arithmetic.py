@@ -50,6 +50,7 @@ class DeviceArithmetic:
         if (type(codec) is Int8 or type(codec) is Int4) and not (codec.random or codec.allows_nonfinite):
             self._codec = codec
         self._too_many_bytes = math.inf
+        self._has_encoded = False
 
     @property
     def lacks_room(self) -> bool:
@@ -63,11 +64,12 @@ class DeviceArithmetic:
         if not self._knows_outer or len(devices) != 1 or not MIN_NUMEL <= numel <= _MAX_NUMEL:
             return CPU
         (device,), nbytes = devices, COPIES * numel * max(4, parameters[0].dtype.itemsize) + _BLOCKS_BYTES
-        if device.type in _ON_HOST or not self._has_room(device, nbytes):
-            return CPU
-        if self._is_first_agent():
-            _announce(device)
-        return device
+        return CPU if device.type in _ON_HOST or not self._has_room(device, nbytes) else device
+
+    def before_outer_step(self, device: torch.device) -> None:
+        """If a GPU computes this outer step, the first agent says how the GPU and the CPU divide the work."""
+        if device.type not in _ON_HOST and self._is_first_agent():
+            _announce(device, self._has_encoded)
 
     def _has_room(self, device: torch.device, nbytes: int) -> bool:
         """PyTorch keeps the memory that is freed here, and hands it out again. A failure empties its cache."""
@@ -95,6 +97,7 @@ class DeviceArithmetic:
     def encode(self, elements: Tensor, memory: Tensor) -> bool:
         """Write the payloads of ``elements`` (1-d) into the memory of their bucket. Return whether all is finite."""
         assert self._codec is not None
+        self._has_encoded = True
         encoded = EncodedShards.lay_out(memory, self._codec, self.count_shards(memory))
         pairs = zip(encoded.ranges, encoded.payloads, strict=True)
         return all(self._codec.pack(elements[shard], payload, 0) for shard, payload in pairs)
@@ -111,6 +114,7 @@ class DeviceArithmetic:
 
 
 @cache
-def _announce(device: torch.device) -> None:
-    """Say once in each process where the work and the memory are."""
-    logger.info(f"{device} computes the outer step; shared weights and momentum stay in pinned CPU memory")
+def _announce(device: torch.device, encodes: bool) -> None:
+    """Say where the work and the memory are. A process says each line once."""
+    rest = "the pseudo-gradient and its encoding" if encodes else "and the CPU does the rest of an exchange"
+    logger.info(f"{device} computes the outer step, {rest}; shared weights and momentum stay in pinned CPU memory")

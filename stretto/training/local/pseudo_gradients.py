@@ -467,6 +467,7 @@ class PseudoGradients:
     def _apply(self, piece: Piece, mean: _Mean, step: int, update: WeightUpdate, *, outer_step: bool) -> None:
         """Update a piece of the shared weights by its ``mean``, and then the agent's own weights."""
         self.edits.clear()
+        self.on_device.before_outer_step(mean.elements.device)
         index = piece.bucket
         parameters, shared = piece.select(self.buckets[index].parameters), piece.select(self._shared_weights[index])
         on_cpu = all(p.is_cpu for p in parameters)
