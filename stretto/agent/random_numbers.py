@@ -44,7 +44,8 @@ _MARK: Final = 1 << 63
 """Set in all seeds of this module. Their upper half stands for the script's seed."""
 _SLOW_RNNS: Final = (
     "Stretto seeds the GPU for each batch, so cuDNN rebuilds the dropout state of the model's RNNs each time. If steps "
-    "are slow, pass own_random=False to prepare(), and call torch.manual_seed(seed + agent.label) after it"
+    "are slow, stack RNNs of one layer with nn.Dropout between them. Or pass own_random=False to prepare(), and call "
+    "torch.manual_seed(seed + agent.label) after it"
 )
 
 
@@ -83,7 +84,7 @@ class OwnRandomNumbers:
 
     def add_models(self, models: Sequence[nn.Module]) -> None:
         layers = (layer for model in models for layer in model.modules())
-        self._rnns += [one for one in layers if isinstance(one, nn.RNNBase) and one.dropout and one.num_layers > 1]
+        self._rnns += [one for one in layers if isinstance(one, nn.RNNBase) and one.dropout]
 
     def _warn_of_rnns(self) -> None:
         rnns, self._rnns = self._rnns, []

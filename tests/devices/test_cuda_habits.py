@@ -38,11 +38,11 @@ def test_a_captured_optimizer_step_is_refused(strategy: str) -> None:
         agents(2, capture_a_step, strategy)
 
 
-def train_beside_an_rnn(*, own_random: bool) -> list[object]:
+def train_beside_an_rnn(*layers: nn.Module, own_random: bool = True) -> list[object]:
     """Return whether the generators of the device were set, and the warnings."""
     agent = stretto.join()
     agent._components.loaders.random_numbers.has_others = True
-    model = nn.ModuleList([nn.Linear(1, 1), nn.RNN(1, 1, num_layers=2, dropout=0.5)]).to(DEVICE)
+    model = nn.ModuleList([nn.Linear(1, 1), *layers]).to(DEVICE)
     _, optimizer = agent.prepare(model, torch.optim.SGD(model.parameters(), 0.1), own_random=own_random)
     calls, lines = [], []
     torch.standin.manual_seed_all = torch.standin.set_rng_state = lambda *_: calls.append(None)
@@ -54,10 +54,13 @@ def train_beside_an_rnn(*, own_random: bool) -> list[object]:
 
 
 @in_fork
-def test_an_rnn_with_dropout_gets_one_warning_whose_advice_leaves_the_generators_alone() -> None:
-    is_set, (line,) = train_beside_an_rnn(own_random=True)
-    assert is_set and "own_random=False" in line
-    assert train_beside_an_rnn(own_random=False) == [False, []]
+@pytest.mark.filterwarnings("ignore:dropout option adds dropout after all but last")
+def test_an_rnn_with_dropout_gets_one_warning_and_its_remedies_none() -> None:
+    for layers in 1, 2:  # (PyTorch rebuilds the state also for one layer, which has no dropout)
+        is_set, (line,) = train_beside_an_rnn(nn.RNN(1, 1, layers, dropout=0.5))
+        assert is_set and "nn.Dropout" in line and "own_random=False" in line
+    assert train_beside_an_rnn(nn.RNN(1, 1), nn.Dropout(0.5), nn.RNN(1, 1)) == [True, []]
+    assert train_beside_an_rnn(nn.RNN(1, 1, 2, dropout=0.5), own_random=False) == [False, []]
 
 
 @in_fork
