@@ -70,11 +70,11 @@ def copies_follow(models: Sequence[nn.Module], peers: Peers, call: str) -> Abstr
     return nullcontext()
 
 
-def adopt_optimizer(prepared: PreparedModels, optimizer: Optimizer) -> None:
+def adopt_optimizer(prepared: PreparedModels, replaced: Optimizer, optimizer: Optimizer) -> None:
     raise UsageError(
-        f"this {type(optimizer).__name__} steps prepared parameters, and was not given to prepare(). With "
-        "explicit=True it does not replace the prepared optimizer: change the param groups of that one, or call its "
-        "add_param_group()"
+        f"this {type(optimizer).__name__} steps parameters of the {type(replaced).__name__} that was given to "
+        "prepare(). With explicit=True it does not replace that optimizer: change the param groups of the prepared "
+        "one, call its add_param_group(), or give both to prepare()"
     )
 
 

@@ -80,7 +80,7 @@ class Guesses(Protocol):
     def find_tensors(self) -> list[Tensor]:
         """Return all tensors of the process. The script holds a view of a gradient that is about to be overwritten."""
 
-    def adopt_optimizer(self, prepared: PreparedModels, optimizer: Optimizer) -> None:
+    def adopt_optimizer(self, prepared: PreparedModels, replaced: Optimizer, optimizer: Optimizer) -> None:
         """Use a new optimizer in place of a prepared one."""
 
     def copies_follow(self, models: Sequence[nn.Module], peers: Peers, call: str) -> AbstractContextManager[None]:

@@ -168,6 +168,16 @@ def test_an_explicit_script_cannot_replace_its_optimizer() -> None:
         torch.optim.Adam(model.parameters()).step()
 
 
+def test_an_explicit_script_may_have_an_optimizer_for_other_layers() -> None:
+    model = nn.Linear(1, 1)
+    with join_alone() as agent:
+        agent.prepare(model, torch.optim.SGD([model.weight], 0.1))
+        before = model.bias.item()
+        model(torch.ones(1)).sum().backward()
+        torch.optim.SGD([model.bias], 1.0).step()
+    assert model.bias.item() == pytest.approx(before - 1)
+
+
 def test_an_explicit_script_needs_a_loader_only_for_checkpoints(tmp_path: Path) -> None:
     def make_step(checkpoint, *, has_loader=False):
         model = nn.Linear(1, 1)

@@ -78,7 +78,9 @@ class OptimizerCheck:
             if stepped_ids.isdisjoint(_whole_ids(prepared)):
                 continue
             prepared.synchronizer.check_new_optimizer(optimizer)
-            self._guesses.adopt_optimizer(prepared, optimizer)
+            replaced = next((old for old in prepared.optimizers if stepped_ids & parameter_ids(old)), None)
+            if replaced is not None:
+                self._guesses.adopt_optimizer(prepared, replaced, optimizer)
 
 
 def _whole_ids(prepared: PreparedModels) -> set[int]:

@@ -18,23 +18,15 @@ from stretto.training.peers import Peers
 from stretto.training.prepared_models import PreparedModels
 
 
-def adopt_optimizer(prepared: PreparedModels, optimizer: Optimizer) -> None:
-    """Use a new optimizer in place of the first prepared one that has parameters in common with it.
+def adopt_optimizer(prepared: PreparedModels, replaced: Optimizer, optimizer: Optimizer) -> None:
+    """Use a new optimizer in place of a prepared one.
 
     The new optimizer gets Stretto's step hooks. The script's own hooks stay where they are.
     """
-    replaced = next((old for old in prepared.optimizers if _share_parameters(old, optimizer)), None)
-    if replaced is None:
-        return
     for hooks, new_hooks in zip(step_hooks(replaced), step_hooks(optimizer), strict=True):
         for key in [key for key, hook in hooks.items() if hook.__module__.startswith("stretto.")]:
             new_hooks[key] = hooks.pop(key)
     prepared.replace_optimizer(replaced, optimizer)
-
-
-def _share_parameters(*optimizers: Optimizer) -> bool:
-    first, second = ({id(p) for group in one.param_groups for p in group["params"]} for one in optimizers)
-    return not first.isdisjoint(second)
 
 
 @contextmanager
