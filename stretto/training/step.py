@@ -566,13 +566,15 @@ class Step:
 
     def synchronize(self, *, followers: bool = True) -> None:
         """Give all agents the same weights now. ``followers``: also frozen ones that the script changes."""
+        self.wait_for_exchange()  # (so that the state of the run has the last batch, also with delayed gradients)
         self.run(self._state.synchronizer.synchronize())
         if followers and not self._position.catching_up:
             average_followers(self._state, self._peers)
 
     def wait_for_exchange(self) -> None:
         """Wait for the exchange in the background, if there is one. Only one exchange can run at a time."""
-        if self._state.synchronizer.exchanges_between_steps:
+        has_left = not (self._peers.is_connected or self._peers.is_alone)
+        if self._state.synchronizer.exchanges_between_steps and not has_left:
             self.run(self._state.synchronizer.wait_for_exchange())
 
     @property

@@ -55,3 +55,18 @@ def test_a_run_that_saves_its_own_files_continues_with_the_samples_that_are_left
     if strategy == "allreduce":
         whole = agents(2, lambda agent: train(agent, strategy, file, resume=False))
         assert whole[0][0] == second[0][0]
+
+
+def leave_during_an_exchange(agent: Agent) -> int:
+    model = nn.Linear(3, 1)
+    _, optimizer = agent.prepare(model, torch.optim.SGD(model.parameters(), 0.1), strategy="delayed")
+    model(DATA[0]).sum().backward()
+    optimizer.step()
+    agent.leave()
+    agent.synchronize()
+    agent.load_state_dict(agent.state_dict())
+    return agent.steps
+
+
+def test_an_agent_that_has_left_does_not_wait_for_delayed_gradients() -> None:
+    assert agents(2, leave_during_an_exchange) == [1, 1]

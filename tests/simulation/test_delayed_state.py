@@ -43,3 +43,15 @@ def test_after_synchronize_the_state_has_the_gradients_that_were_on_their_way() 
 
 def test_a_state_may_be_loaded_during_an_exchange() -> None:
     assert train(reload)["num_batches_tracked"] == 7  # (of six batches; the state lacks the third one)
+
+
+def test_later_steps_do_not_change_a_state() -> None:
+    kept = []
+
+    def keep(agent):
+        agent.synchronize()
+        state = agent.state_dict()["outers"]
+        kept.append((state, repr(state)))
+
+    train(keep)
+    assert all("tensor" in text and repr(state) == text for state, text in kept)

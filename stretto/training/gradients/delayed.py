@@ -318,10 +318,6 @@ class DelayedGradientSynchronizer(Synchronizer):
             batches = self._progress.batches_drawn or 0
             self._handle_result(pending.result, max(0, batches - pending.trained_until))
 
-    async def synchronize(self) -> None:
-        """Weights are equal already. Wait for the exchange, so that :meth:`shared_state` has the last gradients."""
-        await self.wait_for_exchange()
-
     def _handle_result(self, result: RoundResult, not_included: int) -> None:
         """Read what an exchange has told about the other agents.
 
@@ -361,7 +357,7 @@ class DelayedGradientSynchronizer(Synchronizer):
         pending, result = self._pending, self._pending.result if self._pending is not None else None
         received = None
         if pending is not None and result is not None and not result.not_in_world:
-            means = [bucket.mean for bucket in self.buckets]
+            means = [bucket.mean.clone() for bucket in self.buckets]  # (the next exchange overwrites the buckets)
             received = [pending.backward, pending.loss_scale, result.complete, means]
         if received is None and not self._means:
             return []
