@@ -191,6 +191,10 @@ def test_with_bsp_an_agent_counts_its_first_step_after_a_return():
     assert check(script_loops.number_of_steps, "bsp", [Accident("pause", 2, 15)])
 
 
+def test_delayed_means_arrive_with_an_accumulated_step_whose_last_batch_has_no_samples():
+    assert check(script_loops.several_accumulated_steps_an_epoch, "delayed", [Accident("pause", 2, 2)])
+
+
 def test_with_servers_a_newcomer_can_look_at_a_batch_when_the_others_have_taken_all_samples():
     assert check(script_loops.look_before_each_epoch, "bsp", [Accident("kill", 2, 6), Accident("kill", 1, 10)])
 

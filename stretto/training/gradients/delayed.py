@@ -237,17 +237,20 @@ class DelayedGradientSynchronizer(Synchronizer):
             for index in range(len(bucket.parameters)):
                 bucket.copy_gradient(index)
             bucket.copy_missing()
-            weight = self.weight
+            weight, share = self.weight, self.accumulated_share
             if self._waits and means is not None:
                 if not weight:  # (if all agents with samples are lost, the means must still arrive)
-                    weight = NEGLIGIBLE_WEIGHT
+                    weight, share = NEGLIGIBLE_WEIGHT, None
                     bucket.local_elements.zero_()
-                bucket.local_elements.add_(means.buckets[number], alpha=loss_scale / means.loss_scale)
+                # The means get the weight of the whole step, by which the result is divided if an agent is lost.
+                share = share or weight
+                alpha = loss_scale / means.loss_scale * (share / weight)
+                bucket.local_elements.add_(means.buckets[number], alpha=alpha)
                 for index, flag in enumerate(means.flags[number]):
                     bucket.flags[index] = max(flag, float(bucket.flags[index]))
             if bucket.buffer_elements.numel():
                 bucket.buffer_elements.copy_(self._buffer_changes)
-            bucket.prepare_to_send(weight, share=self.accumulated_share)
+            bucket.prepare_to_send(weight, share=share)
         own, mean = self._status
         write_status(own, self._progress.requests())
         exchanges = [BucketExchange(len(self.buckets), own, mean)]
