@@ -178,10 +178,11 @@ class AgentComponents:
         watch = HangWatch(name, self.position, self.peers, self.communicator, self.guesses, patience, before_exit)
         self.state_transfer.on_first_join = watch.start
 
-    def tell_launcher(self, *, failed: bool) -> None:
+    def tell_launcher(self, *, failed: bool, is_turned_away: bool = False) -> None:
         """Write how the script leaves the training."""
         position = self.position
-        ending = Ending(position.run_steps, position.world.labels[0], failed, position.joined or position.is_waiting)
+        is_outside = position.is_waiting or self.waiting_place is not None or is_turned_away
+        ending = Ending(position.run_steps, position.world.labels[0], failed, position.joined or is_outside)
         save_ending(self.launcher_folder, self.label, ending)
 
     @property

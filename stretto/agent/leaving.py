@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable
 
 from stretto.agent.components import AgentComponents
-from stretto.agent.probation import ENDED_BEHIND, FAILED_BEHIND, STALE_RANK
+from stretto.agent.probation import ENDED_BEHIND, ENDED_CUT_OFF, FAILED_BEHIND, STALE_RANK
 from stretto.agent.saving.stopping import Terminated, set_exit_code
 from stretto.core.logging import logger
 from stretto.errors import DataError, StrettoError, TurnedAway, UsageError
@@ -51,12 +51,12 @@ class Departure:
         """Leave at the end of ``with agent:``.
 
         Raises:
-            TurnedAway: the script has ended before it has caught up with the other agents.
+            TurnedAway: the script has ended without the model of the other agents.
         """
-        has_ended_behind = error is None and self._is_behind
+        problem = self._why_model_is_stale() if error is None else ""
         self.leave(error)
-        if has_ended_behind:
-            raise TurnedAway(f"agent {self._components.label} {ENDED_BEHIND}")
+        if problem:
+            raise TurnedAway(problem)
 
     def at_exit(self) -> None:
         """Leave at the end of the process."""
@@ -81,7 +81,7 @@ class Departure:
         if not failed and self._prints_summary() and components.peers.is_connected and self._is_first:
             self._print_summary()
         if components.peers.is_connected:
-            components.tell_launcher(failed=failed)
+            components.tell_launcher(failed=failed, is_turned_away=isinstance(error, TurnedAway))
         if failed and self._position.catching_up and not isinstance(error, StrettoError):
             logger.warning(f"agent {components.label} {FAILED_BEHIND}")
         with components.checkpointer.leaving(failed=failed, finished=finished and with_others):
@@ -94,11 +94,16 @@ class Departure:
     def _is_first(self) -> bool:
         return self._position.rank == 0 and self._components.waiting_place is None
 
-    @property
-    def _is_behind(self) -> bool:
-        """Whether this agent was started during the training, and its script has not reached that of the others."""
-        is_behind = self._position.is_waiting or self._position.catching_up
-        return is_behind and bool(self._state.prepared) and self._components.peers.is_connected
+    def _why_model_is_stale(self) -> str:
+        """Return why this agent does not have the model of the others, or "" if it does."""
+        components = self._components
+        if not (self._state.prepared and components.peers.is_connected):
+            return ""
+        if self._position.is_waiting or self._position.catching_up:
+            return f"agent {components.label} {ENDED_BEHIND}"
+        if components.waiting_place is not None and self._state.synchronizer.weights_differ:
+            return f"agent {components.label} {ENDED_CUT_OFF}"
+        return ""
 
     @property
     def _has_come_to_end(self) -> bool:
@@ -114,8 +119,8 @@ class Departure:
         label = self._components.label
         if self._is_first and self.last_read_rank:
             logger.warning(f"agent {label} {STALE_RANK}")
-        if self._is_behind:
-            logger.warning(f"agent {label} {ENDED_BEHIND}")
+        if problem := self._why_model_is_stale():
+            logger.warning(problem)
             set_exit_code(TurnedAway.exit_code)
         if self._is_first and self._position.size > 1 and self._state.synchronizer.weights_differ:
             logger.warning(

@@ -29,6 +29,10 @@ ENDED_BEHIND: Final = (
     "joined during the run, and its script ended before it caught up with the other agents, so its model is not the "
     "final one. Loop with `while agent.steps < n`, or over agent.epochs(n) and agent.shard()"
 )
+ENDED_CUT_OFF: Final = (
+    "was cut off before the last exchange, and its script ended before it could rejoin, so its model is not the final "
+    "one. Use the model of the other agents when they have finished"
+)
 FAILED_BEHIND: Final = (
     "failed after an empty epoch: the other agents had already finished that epoch. Put code that needs batches, "
     "such as `total / count`, under `if not agent.is_catching_up:`"

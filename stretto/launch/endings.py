@@ -22,7 +22,7 @@ class Ending(msgspec.Struct, frozen=True):
     Attributes:
         steps: the steps of the run until then.
         first: the label of the agent with rank 0 then.
-        joined_late: whether the agent has received the model from the others.
+        joined_late: whether the agent has received the model from the others, or they train without it.
     """
 
     steps: int

@@ -101,11 +101,12 @@ class Script:
                 self.agent.launched_size = self._run.size
                 self._create_model()
                 self._run_script()
-                self._run.ends.append(self._describe_end(components))
+                end = self._describe_end(components)
         except TurnedAway as e:
             self._run.turned_away.append(str(e))
             self._run.clock.after(0.0, None, partial(self._run.give_up, self._process))
         else:
+            self._run.ends.append(end)
             self.finished = True
         finally:
             self.channel.hang_up()

@@ -195,6 +195,12 @@ def test_delayed_means_arrive_with_an_accumulated_step_whose_last_batch_has_no_s
     assert check(script_loops.several_accumulated_steps_an_epoch, "delayed", [Accident("pause", 2, 2)])
 
 
+def test_an_agent_that_is_cut_off_before_the_last_synchronization_does_not_end_as_if_it_had_the_model():
+    run = ScriptRun(script_loops.own_batches, "diloco(2)", [Accident("pause", 2, 27), Accident("pause", 1, 28)]).run()
+    assert sorted(end.label for end in run.check(0, CELLS).ends) == [0, 1]
+    assert run.turned_away[0].startswith("agent 2 was cut off before the last exchange")
+
+
 def test_with_servers_a_newcomer_can_look_at_a_batch_when_the_others_have_taken_all_samples():
     assert check(script_loops.look_before_each_epoch, "bsp", [Accident("kill", 2, 6), Accident("kill", 1, 10)])
 
