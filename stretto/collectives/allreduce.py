@@ -15,7 +15,8 @@ Small tensors use recursive doubling, which needs the fewest messages in sequenc
 (top-k, quantized) are averaged by :mod:`stretto.collectives.reduce_scatter`.
 
 If several hosts have several agents, those of a host are averaged without compression, and only that mean is
-compressed. So a host sends as much as one agent would. The topologies ``auto`` and ``hierarchical`` do that.
+compressed. So a host sends as much as one agent would. The topologies ``auto`` and ``hierarchical`` do that, in
+shared memory where they can (:mod:`stretto.collectives.within_host`).
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ import torch
 from torch import Tensor
 
 from stretto.collectives import pipeline as plans
+from stretto.collectives import within_host
 from stretto.collectives.broadcast import RECEIVES_AHEAD, broadcast, scatter_down
 from stretto.collectives.pipeline import PipelinePlan
 from stretto.collectives.reduce_scatter import (
@@ -60,6 +62,7 @@ from stretto.core import (
     Topology,
 )
 from stretto.core.kernels import is_finite
+from stretto.core.link import HostMemory
 from stretto.errors import UsageError
 
 
@@ -172,8 +175,8 @@ class AllReduce:
         if link.size == 1:
             return x
         if self._has_levels(link.hosts, codec, codec_slot.like):
-            return await self._mean_in_levels(link, x, codec, codec_slot)
-        return await self._mean(link, x, codec, codec_slot)
+            return _decoded(await self._mean_in_levels(link, x, codec, codec_slot), x)
+        return _decoded(await self._mean(link, x, codec, codec_slot), x)
 
     async def mean_apart(self, link: Link, x: Tensor, codec: Codec, codec_slot: CodecSlot) -> Tensor | EncodedMean:
         """Return the :meth:`mean` of ``x`` (1-d) in other memory, still encoded if possible. ``x`` stays as it is."""
@@ -199,13 +202,12 @@ class AllReduce:
 
     async def _mean(
         self, link: Link, x: Tensor, codec: Codec, codec_slot: CodecSlot, *, groups: bool = False
-    ) -> Tensor:
+    ) -> Tensor | EncodedMean:
         """Return the mean of what all agents of the link encode. ``groups``: whether many agents may form groups."""
         like = codec_slot.like
         if not codec.summable:
             route = self._route(link.hosts, link.rank, like, groups=groups)
-            encoded = await mean_by_shard_owner(link, flat := x.reshape(-1), codec, codec_slot, route)
-            return encoded.decode_into(torch.empty_like(flat)).view(x.shape)
+            return await mean_by_shard_owner(link, x.reshape(-1), codec, codec_slot, route)
         state = codec.init(like) if codec_slot.state is None else codec_slot.state
         payload, state = codec.encode(x, like, state)
         for number in range(codec.passes):
@@ -225,7 +227,7 @@ class AllReduce:
             return isinstance(self.topology, Auto | Hierarchical)
         return isinstance(self.topology, Auto) and not codec.summable and len(hosts) > GROUP_SIZE
 
-    async def _mean_in_levels(self, link: Link, x: Tensor, codec: Codec, codec_slot: CodecSlot) -> Tensor:
+    async def _mean_in_levels(self, link: Link, x: Tensor, codec: Codec, codec_slot: CodecSlot) -> Tensor | EncodedMean:
         """Average within each host. Its first agent compresses that for the other hosts, and passes the result on."""
         like, state = codec_slot.like, codec_slot.state
         if not is_finite(x):  # (the agent that has these values is to get the error, not the first of its host)
@@ -239,19 +241,24 @@ class AllReduce:
             if (held_back := self.residual(codec, codec_slot, link.hosts)) is not None:
                 x = x + (held_back * (1 - keeps * link.size / len(teams))).view(x.shape).to(x.dtype)
             state = {_LEVELS: state if keeps else None}
-        here, mean = SubgroupLink(link, team, Network()), x
-        if len(team) > 1:
-            await inside.reduce(here, x.contiguous(), out=(mean := torch.empty_like(x.contiguous())))
-        slot = CodecSlot(like, state and state[_LEVELS])
+        here, firsts = SubgroupLink(link, team, Network()), tuple(ranks[0] for ranks in teams)
+        mean = x if len(team) == 1 else await _mean_at_first(inside, here, x, getattr(link, "host_memory", None))
+        slot, passes_payloads = CodecSlot(like, state and state[_LEVELS]), within_host.can_pass_on_payloads(codec, like)
+        result: Tensor | EncodedMean = mean
         if link.rank == team[0]:
-            weight = len(team) * len(teams) / link.size
-            firsts = SubgroupLink(link, tuple(ranks[0] for ranks in teams), link.network)
-            mean = await AllReduce._mean(
-                across, firsts, mean if weight == 1 else mean * weight, codec, slot, groups=True
+            weight, between = len(team) * len(teams) / link.size, SubgroupLink(link, firsts, link.network)
+            result = await AllReduce._mean(
+                across, between, mean if weight == 1 else mean * weight, codec, slot, groups=True
             )
         codec_slot.state = {_LEVELS: slot.state}
-        await broadcast(here, mean := mean.contiguous())
-        return mean
+        if not passes_payloads:
+            await broadcast(here, mean := _decoded(result, x).contiguous())
+            return mean
+        if isinstance(result, EncodedMean):
+            await within_host.send_payloads(here, result)
+            return result
+        route = AllReduce._route(across, tuple(link.hosts[rank] for rank in firsts), 0, like, groups=True)
+        return await within_host.receive_payloads(here, codec, like, route.shards)
 
     @property
     def _levels(self) -> tuple[AllReduce, AllReduce]:
@@ -341,6 +348,22 @@ def keeps_mean_encoded(strategy: Strategy) -> bool:
     Then a mean may replace what was sent, since the round will not be repeated.
     """
     return isinstance(strategy.exchange, AllReduce) and not strategy.codec.summable
+
+
+async def _mean_at_first(inside: AllReduce, link: Link, x: Tensor, memory: HostMemory | None) -> Tensor:
+    """Return the mean of the agents of one host at rank 0. The others get memory with any values."""
+    mean = torch.empty_like(x := x.contiguous())
+    if (
+        memory is None
+        or isinstance(inside.topology, Native)
+        or not await within_host.mean_in_shared_memory(link, memory, inside.topology, x.view(-1), mean.view(-1))
+    ):
+        await inside.reduce(link, x, out=mean)
+    return mean
+
+
+def _decoded(mean: Tensor | EncodedMean, like: Tensor) -> Tensor:
+    return mean if isinstance(mean, Tensor) else mean.decode_into(like.new_empty(like.numel())).view(like.shape)
 
 
 def _is_in_levels(state: CodecState) -> bool:

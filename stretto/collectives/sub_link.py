@@ -9,6 +9,7 @@ from typing import Any, Final
 from torch import Tensor
 
 from stretto.core import ANY, Link, Message, Network, Payload
+from stretto.core.link import HostMemory
 from stretto.errors import UsageError
 
 
@@ -66,6 +67,7 @@ class TaggedLink:
     def __init__(self, link: Link, number: int) -> None:
         self._link, self._base = link, number * _TAGS_PER_LINK
         self.rank, self.size, self.hosts = link.rank, link.size, link.hosts
+        self.host_memory: HostMemory | None = getattr(link, "host_memory", None)
         self.sleep, self.gather, self.flush, self.now = link.sleep, link.gather, link.flush, link.now
 
     @property

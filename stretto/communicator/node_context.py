@@ -192,7 +192,9 @@ class NodeContext:
         return self._connector.relay
 
     def link(self, exchange: int, *, whole: bool = False) -> Link:
-        return self.mesh.open_channel(exchange, include_servers=whole)
+        channel = self.mesh.open_channel(exchange, include_servers=whole)
+        channel.host_memory = self.shared_tensors
+        return channel
 
     def forget(self, exchange: int) -> None:
         self.mesh.close_channel(exchange)

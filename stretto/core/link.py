@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, runtime_checkable
 
 if TYPE_CHECKING:
+    import torch
     from torch import Tensor
 
 Payload: TypeAlias = "tuple[Tensor, ...]"
@@ -93,6 +94,22 @@ class AddsArrivals(Link, Protocol):
 
         Raises:
             PeerLost: as :meth:`Link.recv` does.
+        """
+        ...
+
+
+class HostMemory(Protocol):
+    """The tensors that the agents of one host can read from each other. A link may have it as ``host_memory``."""
+
+    def share(self, x: Tensor) -> Tensor | None:
+        """Return the location by which other agents can open ``x``, or None if they cannot."""
+        ...
+
+    def open(self, location: Tensor, dtype: torch.dtype) -> Tensor:
+        """Return the tensor that another agent has shared (1-d).
+
+        Raises:
+            UsageError: this process may not read it, or that agent has ended.
         """
         ...
 

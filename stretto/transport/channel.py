@@ -19,6 +19,7 @@ from typing import Any, Protocol
 from torch import Tensor
 
 from stretto.core import ANY, Message, Network, Payload
+from stretto.core.link import HostMemory
 from stretto.errors import PeerLost, ProtocolError
 from stretto.transport import framing
 from stretto.transport.connection import BaseConnection
@@ -56,6 +57,7 @@ class Channel:
         self.mesh, self.number = mesh, number
         self.rank = self.size = 0
         self.hosts: tuple[int, ...] = ()
+        self.host_memory: HostMemory | None = None
         self._includes_servers = False
         self.pending_writes = 0
         self._receives: dict[tuple[int, int], deque[PendingReceive]] = {}
