@@ -75,22 +75,23 @@ class BucketMean:
     """The mean of a bucket of ``numel`` elements: that of each part, and that of what is sent along with them.
 
     Attributes:
-        sent: the payloads that the training process has encoded itself. It decodes those of the mean too.
+        stays_encoded: whether the training process has encoded its payloads itself. It decodes those of the mean too.
     """
 
     numel: int
     parts: tuple[tuple[_CodecPart, Tensor | EncodedMean], ...]
     extras: Tensor
-    sent: EncodedShards | None = None
+    stays_encoded: bool = False
 
     def write_to(self, bucket: Tensor) -> None:
-        """Replace what was sent by the mean, in the same form."""
-        if self.sent is None:
+        """Write the mean in the form of what was sent."""
+        if not self.stays_encoded:
             self.decode_into(bucket)
             return
         ((part, mean),) = self.parts
         shards = sorted(cast(EncodedMean, mean).shards, key=lambda entry: entry[0].start)
-        for place, (_, payload, _, _) in zip(self.sent.payloads, shards, strict=True):
+        encoded = EncodedShards.lay_out(bucket[: self.numel - len(self.extras)], part.codec, len(shards))
+        for place, (_, payload, _, _) in zip(encoded.payloads, shards, strict=True):
             place.copy_(expect_one_tensor(payload, len(place), part.codec))
         bucket[self.numel - len(self.extras) :].copy_(self.extras)
 
@@ -141,7 +142,7 @@ class BucketCodecs:
                     TaggedLink(link, 1), gradients, part.codec, part.codec_slot, sent.payloads
                 )
                 *_, mean = await link.gather(*self._reduce_extras(link, extras), own)
-                return BucketMean(len(x), ((part, mean),), extras, sent)
+                return BucketMean(len(x), ((part, mean),), extras, stays_encoded=True)
             gradients = sent.decode(codec, x.dtype)
         if residual is not None:
             gradients = gradients + residual

@@ -311,7 +311,7 @@ class LocalTrainingSynchronizer(Synchronizer):
             await self._restart_from_shared(self.count_steps(), 0.0)
         else:
             await self._apply_pending()
-            for index in () if transfers.is_streamed else every:
+            for index in () if transfers.rounds else every:
                 self.pseudo_gradients.write_bucket(index)
         rounds = transfers.rounds  # (they depend on the members, which all agents know when no exchange is pending)
         last, switch = self._progress.last_batch_drawn, self._progress.switch_pending

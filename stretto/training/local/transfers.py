@@ -5,6 +5,9 @@ is exchanged in consecutive rounds of about a sixteenth each. While one round is
 before is applied, and the next one is written. So three buffers of the size of a round are enough, and they take turns.
 Two are enough where the mean stays encoded until the round ends, and then replaces what was sent.
 
+A split model is never streamed. If its codec keeps the mean encoded, its GPU writes all buckets as the only round. Then
+only the pages that hold payloads are touched.
+
 Each round waits for two or three delays of the network. Between distant agents rounds are therefore merged, which takes
 more memory. The pieces stay the same, and so do the results.
 
@@ -113,10 +116,14 @@ class Transfers:
             bucket.piece_stops = tuple(piece.stop for piece in pieces) if len(pieces) > 1 else ()
         self._planned = self._plan_rounds(round_bytes) if is_streamed else []
         self._laid_out: tuple[list[int], list[list[Transfer]]] = [], []
+        on_device = any(not (p.is_cpu or p.is_meta) for bucket in self.buckets for p in bucket.parameters)
+        self._is_one_round = one_at_a_time and in_place and on_device and not options.min_round_bytes
 
     @property
     def rounds(self) -> list[list[Transfer]]:
-        """Those of a full synchronization; empty if the model is not streamed."""
+        """Those of a full synchronization; empty if whole buckets are written and applied in CPU memory."""
+        if self._is_one_round:
+            return [[Transfer(piece, bucket) for (piece,), bucket in zip(self.pieces, self.buckets, strict=True)]]
         rounds = _merge(self._planned, self._merged_bytes())
         if (lengths := list(map(len, rounds))) != self._laid_out[0]:
             self._laid_out = lengths, self._lay_out(rounds)
