@@ -9,6 +9,7 @@ elements if a host has several agents. All processes run on this machine, and cl
 from __future__ import annotations
 
 import statistics
+import time
 from typing import Any, Final, NamedTuple
 from unittest.mock import patch
 
@@ -77,6 +78,18 @@ def measure(hosts: int, per_host: int, dtype: str, side: int) -> Costs:
     return Costs(*found)
 
 
+def time_plain_mean(per_host: int, side: int) -> float:
+    """Return the CPU seconds in which plain PyTorch replaces the pseudo-gradients of a host by their mean."""
+    matrices, times = torch.ones(MATRICES, per_host, side**2), []
+    for _ in range(ROUNDS):
+        start = time.process_time()
+        for replicas in matrices:
+            for part in replicas.split(1 << 16, dim=1):
+                part.copy_(part.mean(0))
+        times.append(time.process_time() - start)
+    return statistics.median(times) * 1e9 / (MATRICES * side**2)
+
+
 def main() -> None:
     options, where = pages.parse(pages.make_parser(__doc__)), machine()
     side, cells = 256 if options.quick else 2048, []
@@ -86,7 +99,9 @@ def main() -> None:
         cells.append((str(hosts), str(per_host), dtype, *map(number, numbers)))
     about = (
         f"The sums over the agents of one host. Medians of {ROUNDS} rounds of {MATRICES * side**2 / 1e6:.0f} M "
-        "parameters, scaled to a billion. What is sent includes what stays in the host."
+        "parameters, scaled to a billion. What is sent includes what passes through the sockets of the host. For "
+        "comparison, one process that only replaces the pseudo-gradients of four agents by their mean, in plain "
+        f"PyTorch, takes {number(time_plain_mean(4, side))} CPU seconds."
     )
     headers = ("hosts", "agents of a host", "dtype", "CPU seconds", "of these in the codec", "sent, GB")
     section = Section(title="", headers=headers, cells=tuple(cells))
