@@ -17,6 +17,7 @@ from stretto.transport import addresses
 
 STRATEGY: Final = "STRETTO_STRATEGY"
 NPROC_PER_AGENT: Final = "STRETTO_NPROC_PER_AGENT"
+SLICES: Final = "STRETTO_SLICES"
 _PORTS: Final = range(15000, 29000)
 """As for coordinators: below the ports of torchrun and those that Linux uses for outgoing connections."""
 
@@ -32,6 +33,12 @@ def add_own_options(parser: argparse.ArgumentParser) -> list[argparse.Action]:
             type=int,
             metavar="N",
             help="Apply the strategy between groups of N ranks instead of between nodes, to try it on one node.",
+        ),
+        own.add_argument(
+            "--slices",
+            action="store_const",
+            const=1,
+            help="With local steps, let each rank of a machine exchange a slice of the model, on its own GPU and core.",
         ),
     ]
 
@@ -78,7 +85,7 @@ def launch(options: argparse.Namespace, environ: Mapping[str, str]) -> int:
     from torch.distributed.elastic.multiprocessing.errors import ChildFailedError  # noqa: PLC0415
     from torch.distributed.run import run  # noqa: PLC0415
 
-    own = {STRATEGY: options.strategy, NPROC_PER_AGENT: options.nproc_per_agent}
+    own = {STRATEGY: options.strategy, NPROC_PER_AGENT: options.nproc_per_agent, SLICES: options.slices}
     os.environ.update({**environ, **{name: str(value) for name, value in own.items() if value is not None}})
     os.environ.setdefault("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")  # (after a restart it would have old addresses)
     script = [*["-m"] * options.module, options.training_script, *options.training_script_args]

@@ -94,6 +94,13 @@ def common_optimizers():
     return {"peak": counts.peak / sum(p.nbytes for p in model.parameters()), "state": optimizer.state_dict()["state"]}
 
 
+def large_matrix():
+    """Half of it is enough for a device to compute its outer step."""
+    model = DDP(nn.Linear(256, 1024).to(DEVICE))
+    train(model, torch.optim.SGD(model.parameters(), 0.01), 4)
+    return model.module.state_dict()
+
+
 def captured():
     model = DDP(nn.Linear(256, 4).to(DEVICE))
     torch.standin.is_current_stream_capturing = lambda: True

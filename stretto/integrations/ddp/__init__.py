@@ -8,6 +8,7 @@
 
 DDP averages the gradients of the ranks of one machine. The first of these ranks is the machine's *leader*: it has an
 agent, which exchanges with the other machines, and it passes the results on to the other ranks of its machine.
+With ``stretto torchrun --slices``, each rank is the leader of a slice of the model.
 """
 
 from __future__ import annotations

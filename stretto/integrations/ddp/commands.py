@@ -41,6 +41,8 @@ class Command(IntEnum):
     """It begins a forward pass, and ends the step before later."""
     EVALUATE = 8
     """It evaluates weights that the script has written. The step ends at the next forward pass."""
+    SAVE = 9
+    """It saves the common weights. With slices, the other ranks of its machine keep their outer momentum too."""
 
 
 class Sender:

@@ -1,4 +1,4 @@
-"""The agent of a machine, which the first rank of the machine runs."""
+"""The agent of a machine, which the first rank of the machine runs. With slices, each rank runs one."""
 
 from __future__ import annotations
 
@@ -89,10 +89,11 @@ class Leader:
         chosen: Any = strategy
         agent.prepare(*models, self._clock, *scalers, strategy=chosen, buffers="broadcast" if is_like_ddp else "mean")
         agent.weigh(self._machine.share_of_ranks)
-        outer_state.restore(agent)
+        outer_state.restore(agent, self._machine)
         self._start_time = time.monotonic()
         self._waited_before = agent.report().waiting
-        if os.environ.get("STRETTO_STATE") and os.environ.get("STRETTO_RANK"):  # (under stretto run --hosts)
+        is_supervised = os.environ.get("STRETTO_STATE") and os.environ.get("STRETTO_RANK")  # (by stretto run --hosts)
+        if is_supervised and not self._machine.slice:
             save_standing(Path(os.environ["STRETTO_STATE"]), int(os.environ["STRETTO_RANK"]), Standing("member", 0))
         self._check_members()
 
@@ -146,10 +147,10 @@ class Leader:
         exactly. Weights that are equal already, because all ranks have loaded them, stay as they are.
         """
         peers, trained = self.agent.loop.peers_for(_SYNCHRONIZING), [x for _, x in self._stand_ins.parameters]
-        if self._edits and any_agent_has_own_edits(self._edits, peers, _SYNCHRONIZING, tells=self._machine.rank == 0):
-            self._check_members()
+        tells = self._machine.rank == 0
+        if self._in_any_slice(self._edits and any_agent_has_own_edits(self._edits, peers, _SYNCHRONIZING, tells=tells)):
             return False
-        if not self.trains_locally or self._find_different(trained):
+        if not self.trains_locally or self._in_any_slice(self._find_different(trained)):
             self.end_steps(steps)
             self.agent.loop.synchronize_weights()
         if self.trains_locally and (different := self._find_different([*trained, *self._stand_ins.frozen])):
@@ -160,6 +161,11 @@ class Leader:
                 edits.record()
         self._check_members()
         return True
+
+    def _in_any_slice(self, found: object) -> bool:
+        """Return whether any leader of this machine has found something, so that all slices are treated alike."""
+        self._check_members()
+        return self._machine.in_any_slice(bool(found))[0]
 
     def _find_different(self, tensors: Sequence[Tensor]) -> list[Tensor]:
         """Return those of the tensors that are not equal on all machines."""

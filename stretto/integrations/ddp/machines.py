@@ -21,7 +21,7 @@ from stretto.errors import Disagreement
 from stretto.integrations.ddp import broadcasts
 from stretto.integrations.ddp.commands import Receiver, Sender
 from stretto.launch.environment import read_given_secret
-from stretto.launch.torchrun import NPROC_PER_AGENT
+from stretto.launch.torchrun import NPROC_PER_AGENT, SLICES
 from stretto.membership.coordinator_process import CoordinatorHandle, start_coordinator
 from stretto.transport import addresses
 from stretto.transport.secret import new_secret
@@ -30,25 +30,31 @@ from stretto.transport.sockets import listen_tcp
 _MESSAGE_BYTES: Final = 2048
 
 
+def has_slices() -> bool:
+    """Return whether the command has asked that each rank exchanges a slice of the model."""
+    return bool(os.environ.get(SLICES))
+
+
 def find_machines(strategy: str, device: torch.device) -> list[list[int]]:
     """Return the ranks of each machine. A node of torchrun counts as a machine. All ranks call this.
 
     Raises:
-        Disagreement: the ranks were given different strategies or secrets.
+        Disagreement: the ranks were given different strategies, options or secrets.
     """
     node = os.environ.get("GROUP_RANK") or addresses.machine_id()
     per_agent = int(os.environ.get(NPROC_PER_AGENT) or 0)
     machines: dict[tuple[str, int], list[int]] = {}
     seen = Counter[str]()  # (LOCAL_RANK is no help: --virtual-local-rank makes it 0 on all ranks)
-    own = [node, per_agent, strategy[: _MESSAGE_BYTES // 2], bool(read_given_secret(os.environ))]
+    own = [node, per_agent, strategy[: _MESSAGE_BYTES // 2], bool(read_given_secret(os.environ)), has_slices()]
     for rank, (its_node, its_per_agent, *settings) in enumerate(_gather(own, device)):
         if settings[0] != own[2]:
             raise Disagreement(
                 f"rank {rank} has the strategy {settings[0]}, and rank {dist.get_rank()} has {strategy}: give all "
                 "machines the same one"
             )
-        if settings[1] != own[3]:
-            raise Disagreement(f"only one of ranks {rank} and {dist.get_rank()} has STRETTO_SECRET: give it to all")
+        for name, its, mine in zip(("STRETTO_SECRET", "--slices"), settings[1:], own[3:], strict=True):
+            if its != mine:
+                raise Disagreement(f"only one of ranks {rank} and {dist.get_rank()} has {name}: give it to all")
         machines.setdefault((its_node, seen[its_node] // its_per_agent if its_per_agent else 0), []).append(rank)
         seen[its_node] += 1
     return list(machines.values())
@@ -79,6 +85,8 @@ class Machine:
 
     Attributes:
         ranks: those of this machine.
+        slices: into how many slices the model is divided. Each has a leader on each machine, and a run of its own.
+        slice: the one that this rank exchanges, if it is a leader; else 0.
         timeout: how long the script lets a rank wait for another one.
         group: their process group, with the script's backend.
         commands: the connection from rank 0 to the other ranks.
@@ -88,7 +96,10 @@ class Machine:
     def __init__(self, machines: list[list[int]], device: torch.device) -> None:
         self.rank, self._device = dist.get_rank(), device
         index = next(i for i, ranks in enumerate(machines) if self.rank in ranks)
-        self.ranks, self.is_leader = machines[index], self.rank == machines[index][0]
+        self.ranks = machines[index]
+        self.slices = len(self.ranks) if has_slices() else 1
+        self.is_leader = self.rank in self.ranks[: self.slices]
+        self.slice = self.ranks.index(self.rank) % self.slices
         self.share_of_ranks = len(self.ranks) * len(machines) / dist.get_world_size()
         self.timeout = _find_timeout(device)
         self.group: Any = dist.new_subgroups_by_enumeration(machines, self.timeout)[0]
@@ -97,10 +108,11 @@ class Machine:
         if device.type != "cpu":
             self._cpu_group = dist.new_subgroups_by_enumeration(machines, self.timeout, "gloo")[0]
         self.groups = self.group, self._cpu_group
-        self._coordinator: CoordinatorHandle | None = None
+        self._coordinators: list[CoordinatorHandle] = []
         self.commands: Sender | Receiver
         address, secret = self._connect(len(machines))
-        inherited = ("STRETTO_TRACE", "STRETTO_TRACE_ROUNDS", "STRETTO_LINK", "STRETTO_INTERFACE", "STRETTO_PORTS")
+        inherited = ["STRETTO_LINK", "STRETTO_INTERFACE", "STRETTO_PORTS"]
+        inherited += [] if self.slice else ["STRETTO_TRACE", "STRETTO_TRACE_ROUNDS"]
         self.agent_environment = {name: os.environ[name] for name in inherited if name in os.environ} | {
             "STRETTO_COORDINATOR": address,
             "STRETTO_SECRET": secret,
@@ -111,7 +123,7 @@ class Machine:
         }
 
     def _connect(self, num_machines: int) -> tuple[str, str]:
-        """Connect all ranks to rank 0, which starts the coordinator. Return its address, and the secret of the run.
+        """Connect all ranks to rank 0, which starts the coordinators. Return the address and secret of this slice's.
 
         Each rank uses its own ``MASTER_ADDR``, because that of rank 0 may be ``localhost``.
         """
@@ -119,31 +131,44 @@ class Machine:
             own = None
             if self.rank == 0:
                 listener, nonce = stack.enter_context(listen_tcp()), new_secret()
-                self._coordinator = start_coordinator(num_machines, _derive(nonce, "agents"), min_agents=1)
+                for _ in range(self.slices):
+                    self._coordinators.append(start_coordinator(num_machines, _derive(nonce, "agents"), min_agents=1))
                 host = os.environ.get("MASTER_ADDR") or socket.getfqdn()
-                own = [host, addresses.split(self._coordinator.address)[1], listener.getsockname()[1], nonce]
-            host, coordinator_port, port, nonce = _gather(own, self._device)[0]
+                ports = [addresses.split(coordinator.address)[1] for coordinator in self._coordinators]
+                own = [host, ports, listener.getsockname()[1], nonce]
+            host, ports, port, nonce = _gather(own, self._device)[0]
             host = os.environ.get("MASTER_ADDR") or host
             token = _derive(nonce, "commands").encode()
             if self.rank == 0:
                 self.commands = Sender(listener, dist.get_world_size(), token)
             else:
                 self.commands = Receiver(host, port, self.rank, token)
-        return addresses.join(host, coordinator_port), _derive(nonce, "agents")
+        return addresses.join(host, ports[self.slice]), _derive(nonce, "agents")
 
     def share_flags(self, flags: Sequence[bool], on_progress: Callable[[], None]) -> list[bool]:
-        """Return the flags of the leader. All ranks of the machine pass equally many.
+        """Return the flags that any leader has set. All ranks of the machine pass equally many.
 
         Args:
             on_progress: called for each :meth:`report_progress` of the leader.
         """
+        if self.slices > 1:
+            return self.in_any_slice(*flags)
         while not self._share([True])[0]:
             on_progress()
         return self._share(flags)
 
     def report_progress(self) -> None:
         """Tell the ranks that wait in :meth:`share_flags` that the leader still exchanges, before their timeout."""
-        self._share([False])
+        if self.slices == 1:  # (else each rank sees the progress of its own slice)
+            self._share([False])
+
+    def in_any_slice(self, *flags: bool) -> list[bool]:
+        """Return the flags that any leader of this machine has set. Only the leaders call this."""
+        if self.slices == 1:
+            return list(flags)
+        x = torch.tensor(flags, dtype=torch.uint8, device="cpu")
+        dist.all_reduce(x, dist.ReduceOp.MAX, self._cpu_group)
+        return [bool(flag) for flag in x.tolist()]
 
     def _share(self, flags: Sequence[bool]) -> list[bool]:
         if len(self.ranks) == 1:
@@ -152,10 +177,10 @@ class Machine:
         dist.broadcast(x, self.ranks[0], self._cpu_group)
         return [bool(flag) for flag in x.tolist()]
 
-    def share_tensors(self, tensors: Sequence[Tensor]) -> None:
-        """Give all ranks of the machine the values of the leader."""
+    def share_tensors(self, tensors: Sequence[Tensor], slice: int = 0) -> None:
+        """Give all ranks of the machine the values of the leader of this slice."""
         if len(self.ranks) > 1:
-            broadcasts.broadcast(self.group, tensors)
+            broadcasts.broadcast(self.group, tensors, slice)
 
     def gather(self, value: Any) -> list[Any]:
         """Return a small plain value of each rank of all machines."""
@@ -175,8 +200,8 @@ class Machine:
     def close(self) -> None:
         """Close the connections, after the agent has left."""
         self.commands.close()
-        if self._coordinator is not None:
-            self._coordinator.release()
+        for coordinator in self._coordinators:
+            coordinator.release()
 
 
 def _derive(nonce: str, purpose: str) -> str:

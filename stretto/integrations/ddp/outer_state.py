@@ -1,7 +1,7 @@
 """Keeps the state of the outer optimizer for a script that resumes from its own checkpoint.
 
 The script's checkpoint does not have that state. So whenever rank 0 saves, it writes the state to a file whose name is
-the checksum of the weights. A later start with exactly these weights finds the file.
+the checksum of the weights. A later start with exactly these weights finds the file. Each slice has a file.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from stretto.checkpoint import packing
 from stretto.core.logging import logger
 from stretto.core.torch_internals import tree_leaves
 from stretto.errors import DataError
+from stretto.integrations.ddp.machines import Machine
 from stretto.launch.state_folder import state_folder
 from stretto.training.model_state import model_digest, signature
 
@@ -29,12 +30,12 @@ _KEPT, _KEPT_BYTES = 3, 2 << 30
 _KEPT_SECONDS: Final = 14 * 24 * 3600
 
 
-def save(agent: Agent) -> None:
+def save(agent: Agent, machine: Machine) -> None:
     """Write the state, if the strategy has any. All machines have the same weights."""
     state = agent.state_dict()
     if not any(isinstance(x, torch.Tensor) for x in tree_leaves(state["outers"])):
         return
-    path = _path(agent)
+    path = _path(agent, machine)
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         draft = path.with_name(f"{path.name}.{os.getpid()}")
@@ -54,23 +55,25 @@ def save(agent: Agent) -> None:
             file.unlink()
 
 
-def restore(agent: Agent) -> None:
+def restore(agent: Agent, machine: Machine) -> None:
     """Load the state that the first machine has for the present weights, if there is one. All leaders call this."""
-    packed = _read(agent) if agent.rank == 0 else None
+    packed = _read(agent, machine) if agent.rank == 0 else None
+    if machine.in_any_slice(packed is None)[0]:  # (the run may have ended before all slices were written)
+        packed = None
     if size := int(agent.first(str(0 if packed is None else len(packed))) or 0):
         packed = torch.empty(size, dtype=torch.uint8) if packed is None else packed
         agent.loop.peers_for("the first backward()").broadcast_tensors([packed])
         agent.load_state_dict(packing.unpack(packed))
-        if agent.rank == 0:
+        if machine.rank == 0:
             logger.info(
                 f"the script has loaded the weights of step {agent.steps:,}; the outer optimizer continues there"
             )
 
 
-def _read(agent: Agent) -> torch.Tensor | None:
+def _read(agent: Agent, machine: Machine) -> torch.Tensor | None:
     if agent.loop.requested_strategy == "allreduce":
         return None
-    path = _path(agent)
+    path = _path(agent, machine)
     try:
         packed = torch.frombuffer(bytearray(path.read_bytes()), dtype=torch.uint8)
         state = packing.unpack(packed)
@@ -87,8 +90,9 @@ def _read(agent: Agent) -> torch.Tensor | None:
     return packed
 
 
-def _path(agent: Agent) -> Path:
+def _path(agent: Agent, machine: Machine) -> Path:
     models = agent.loop.models
     training = f"{os.path.abspath(sys.argv[0])} {signature(models, [], agent.loop.requested_strategy, '')}"
+    training += f" {machine.slice}/{machine.slices}" if machine.slices > 1 else ""
     weights = model_digest([torch.nn.ParameterList(model.parameters()) for model in models])
     return state_folder() / "outer" / f"{hashlib.blake2b(training.encode(), digest_size=8).hexdigest()}-{weights}"

@@ -34,7 +34,7 @@ from stretto.core.torch_internals import tree_leaves
 from stretto.errors import StrettoError, UsageError
 from stretto.integrations.ddp import refusals
 from stretto.integrations.ddp.broadcasts import broadcast_differences
-from stretto.integrations.ddp.machines import Machine, find_machines
+from stretto.integrations.ddp.machines import Machine, find_machines, has_slices
 from stretto.integrations.ddp.training import Training
 from stretto.launch.torchrun import STRATEGY
 
@@ -139,6 +139,8 @@ def _adopt(wrapper: DistributedDataParallel, strategy: Strategy | Auto, before: 
         return
     earlier = {} if before is None else dict(before.wrappers)
     refusals.check_wrapper(wrapper, strategy, [before.strategy for _ in earlier if before is not None])
+    if has_slices():
+        refusals.check_slices(strategy, machines)
     if _process.training is None:
         if dist.get_rank() == 0:
             logger.info(f"{dist.get_world_size()} ranks on {len(machines)} machines, which synchronize by {strategy}")

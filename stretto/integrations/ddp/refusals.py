@@ -78,6 +78,16 @@ def check_wrapper(
         raise UsageError(f"{strategy} supports one model in DistributedDataParallel: use allreduce or diloco")
 
 
+def check_slices(strategy: Strategy | Auto, machines: Sequence[Sequence[int]]) -> None:
+    """Raise UsageError unless each rank can exchange a slice of the weights with one rank of each other machine."""
+    if isinstance(strategy, Auto) or strategy.signal != "pseudo_gradient":
+        raise UsageError(f"--slices needs a fixed strategy with local steps, such as diloco, and this is {strategy}")
+    if len(counts := sorted(set(map(len, machines)))) > 1:
+        raise UsageError(
+            f"--slices needs equally many ranks on all machines, not {counts[0]} to {counts[-1]}: leave it out"
+        )
+
+
 def check_accumulation(wrapper: DistributedDataParallel, strategy: Strategy | Auto) -> None:
     """Let ``backward()`` raise UsageError if it adds to a delayed mean, which would then be exchanged again."""
     if not _delays_gradients(strategy):

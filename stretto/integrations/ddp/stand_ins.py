@@ -3,6 +3,9 @@
 A stand-in is a parameter or buffer of its own on the memory of the script's tensor. So the agent's hooks are not on the
 script's model, where they would run before DDP has averaged the gradients of the machine, and the script can copy,
 compile and pickle its model as before. The version counter of a stand-in shows whether the agent has changed it.
+
+With slices, each has stand-ins for some rows of every trained parameter. So the first slice, which is that of rank 0,
+shows an edit of any parameter. It also has the buffers, the frozen parameters, and those that have too few rows.
 """
 
 from __future__ import annotations
@@ -26,19 +29,22 @@ class StandIns:
         frozen: the stand-ins of the other parameters, such as those of a teacher. They are in none of the models.
     """
 
-    def __init__(self, wrappers: Sequence[DistributedDataParallel], trained: Collection[int]) -> None:
+    def __init__(
+        self, wrappers: Sequence[DistributedDataParallel], trained: Collection[int], slice: int = 0, slices: int = 1
+    ) -> None:
         """``trained``: the ``id`` of each parameter that DDP averages."""
+        self._slice, self._slices = slice, slices
         self.tensors: list[Tensor] = []
         self.parameters: list[tuple[Tensor, Tensor]] = []
         self.frozen: list[Tensor] = []
         self._originals: list[Callable[[], Tensor]] = []
         self._missing = set(trained)
-        for wrapper in wrappers:
+        for wrapper in () if slice else wrappers:
             if _broadcasts_buffers(wrapper):
                 named = wrapper.module.named_buffers()
                 self._missing |= {id(b) for name, b in named if name not in wrapper.parameters_to_ignore}
         self.models = [self._copy(wrapper.module) for wrapper in wrappers]
-        for wrapper in wrappers:
+        for wrapper in () if slice else wrappers:
             self._add_frozen(wrapper, trained)
         self._versions = self._count_writes()
 
@@ -57,8 +63,8 @@ class StandIns:
         nn.Module.__init__(copy)
         vars(copy)["sparse"] = False  # (of embeddings; strategies with local steps never see their gradients)
         for name, p in own_parameters(module).items():
-            if p is not None and id(p) in self._missing:
-                copy.register_parameter(name, stand_in := nn.Parameter(p.data))
+            if p is not None and id(p) in self._missing and (self._is_divided(p) or not self._slice):
+                copy.register_parameter(name, stand_in := nn.Parameter(self._own_rows(p.data)))
                 self._add(module, name, stand_in)
                 self.parameters.append((p, stand_in))
             else:
@@ -75,7 +81,16 @@ class StandIns:
     def _add(self, module: nn.Module, name: str, stand_in: Tensor) -> None:
         self._missing.remove(id(_find(module, name)))
         self.tensors.append(stand_in)
-        self._originals.append(partial(_find, module, name))
+        find = partial(_find, module, name)
+        self._originals.append(find if stand_in.shape == find().shape else lambda: self._own_rows(find().data))
+
+    def _is_divided(self, p: Tensor) -> bool:
+        return p.dim() > 0 and 1 < self._slices <= len(p)
+
+    def _own_rows(self, p: Tensor) -> Tensor:
+        if not self._is_divided(p):
+            return p
+        return p[len(p) * self._slice // self._slices : len(p) * (self._slice + 1) // self._slices]
 
     def follow_script(self) -> None:
         """Use the present memory of each tensor: the script may have assigned other data, or moved the model."""

@@ -21,6 +21,7 @@ import threading
 from collections import defaultdict, deque
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import compress, islice
 from typing import Any, Final, Literal, TypeAlias
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -40,7 +41,7 @@ from stretto.core import Strategy
 from stretto.core.devices import check_not_captured
 from stretto.core.logging import logger
 from stretto.core.torch_internals import call_after_backward, has_storage, tree_leaves
-from stretto.errors import Disagreement, NetworkError, StrettoError
+from stretto.errors import Disagreement, NetworkError, StrettoError, UsageError
 from stretto.integrations.ddp import advice, outer_state, refusals, restarts
 from stretto.integrations.ddp.commands import Command, Receiver, Sender
 from stretto.integrations.ddp.leader import Leader
@@ -82,7 +83,9 @@ class Training:
         if self._leader is not None:
             self._leader.agent.loop.call_after_rounds(self._after_round)
         self._patience = min(_PATIENCE, machine.timeout.total_seconds() / 2)
+        self._slices: list[StandIns] = []
         self._stand_ins: StandIns | None = None
+        """Those of the machine's :attr:`~Machine.slice`."""
         self._modules = WeakKeyDictionary[nn.Module, bool]()
         """All modules of the models, each with whether it has all trained parameters of its model."""
         self._optimizers = WeakKeyDictionary[Optimizer, None]()
@@ -308,6 +311,10 @@ class Training:
         """
         while True:
             command = commands.peek(self._patience if place is Command.SYNCHRONIZE else None)
+            if command is Command.SAVE:
+                commands.pop()
+                self._save_slice()
+                continue
             if command is None or (place not in _PLACES and command in _PLACES):
                 return  # (only this rank makes this forward pass, or saves)
             if place is Command.SYNCHRONIZE and command is not place:
@@ -339,7 +346,7 @@ class Training:
         if command is Command.STEP or not self._keeps_edits:  # (else the step ends as if nothing had happened)
             self._is_after_backward = self._has_postponed = False
         has_trained_locally = self.trains_locally
-        self._share_weights(self._stand_ins)
+        self._share_weights()
         if has_trained_locally and not self.trains_locally:
             self._copy_optimizers_of_rank_0()
         if command is Command.SYNCHRONIZE:
@@ -351,12 +358,18 @@ class Training:
         if self._leader is not None:
             self._measured = self._leader.measure()
 
-    def _share_weights(self, stand_ins: StandIns) -> None:
-        """Give the ranks of the machine what the agent has changed, and the kind of its present strategy."""
+    def _share_weights(self) -> None:
+        """Give the ranks of the machine what the agents have changed, and the kind of their present strategy."""
         trains_locally = self._leader is not None and self._leader.trains_locally
-        self.trains_locally, *changed = self._share_flags([trains_locally, *stand_ins.find_changed()])
-        self.machine.share_tensors([x for x, is_changed in zip(stand_ins.tensors, changed, strict=True) if is_changed])
-        stand_ins.write_back(changed)
+        own = [is_changed for stand_ins in self._slices for is_changed in stand_ins.find_changed()]
+        self.trains_locally, *changed = self._share_flags([trains_locally, *own])
+        flags = iter(changed)
+        for number, stand_ins in enumerate(self._slices):
+            if any(of_slice := list(islice(flags, len(stand_ins.tensors)))):
+                if stand_ins is not self._stand_ins:
+                    stand_ins.follow_script()
+                self.machine.share_tensors(list(compress(stand_ins.tensors, of_slice)), number)
+            stand_ins.write_back(of_slice)
         if self.trains_locally and any(changed):
             self._master_weights.follow()
 
@@ -390,11 +403,19 @@ class Training:
         self._is_after_backward, self._common_weights, self._keeps_edits = True, None, False
 
     def _begin(self) -> StandIns:
-        """Let the agent exchange the models that are wrapped by now."""
+        """Let the agent exchange the models that are wrapped by now.
+
+        Raises:
+            UsageError: the models are too small for slices.
+        """
         restarts.check_epochs(self.machine.gather(restarts.current_epoch()))
         trained = {id(p) for parameters in self.wrappers.values() for p in parameters}
-        self._stand_ins = stand_ins = StandIns(list(self.wrappers), trained)
-        parameters = [p for p, _ in stand_ins.parameters]
+        count = self.machine.slices
+        self._slices = [StandIns(list(self.wrappers), trained, number, count) for number in range(count)]
+        if not self._slices[-1].parameters:
+            raise UsageError(f"--slices divides parameters by rows, and none has {count} rows: leave it out")
+        self._stand_ins = stand_ins = self._slices[self.machine.slice]
+        parameters = [p for p, _ in self._slices[0].parameters]
         found = [x for x in gc.get_objects() if issubclass(type(x), torch.amp.GradScaler | LRScheduler)]
         self._scalers = [x for x in found if isinstance(x, torch.amp.GradScaler) and x.is_enabled()]
         if self._scalers:
@@ -402,7 +423,7 @@ class Training:
         self._master_weights = MasterWeights(parameters)
         if self._leader is not None:
             self._leader.prepare(stand_ins, self._scalers)
-        self._share_weights(stand_ins)
+        self._share_weights()
         return stand_ins
 
     def _keep_rates_together(self, schedulers: Schedulers) -> None:
@@ -423,7 +444,7 @@ class Training:
                 p.grad = torch.empty_like(p) if p.grad is None else p.grad
                 gradients.append(p.grad)
         self.machine.share_tensors(gradients)
-        self._share_weights(stand_ins)  # (buffers travel with the gradients)
+        self._share_weights()  # (buffers travel with the gradients)
 
     # Evaluating and saving
 
@@ -487,10 +508,18 @@ class Training:
         return self.machine.rank == 0 and fingerprint(self._stand_ins.models) != self._common_weights
 
     def _save_outer_state(self) -> None:
-        is_due = self.machine.rank == 0 and self._common_weights is not None and not self._is_saved
-        if is_due and self._leader is not None:
+        commands, is_due = self.machine.commands, self._common_weights is not None and not self._is_saved
+        if is_due and isinstance(commands, Sender) and self._leader is not None:
             self._is_saved = True
-            outer_state.save(self._leader.agent)
+            commands.send(Command.SAVE, self.machine.ranks[: self.machine.slices])
+            outer_state.save(self._leader.agent, self.machine)
+
+    def _save_slice(self) -> None:
+        """Rank 0 has saved the common weights. This rank learns of it later, and may have loaded others since."""
+        assert self._stand_ins is not None and self._leader is not None
+        self._stand_ins.follow_script()
+        if fingerprint(self._stand_ins.models) == self._common_weights:
+            outer_state.save(self._leader.agent, self.machine)
 
     # Messages
 
