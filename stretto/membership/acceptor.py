@@ -133,7 +133,7 @@ class Acceptor(MembershipState, ABC):
         for uid in self._member_uids:
             self._ready_to_join.pop(uid, None)
             self._predecessor_votes.pop(uid, None)
-        self._votes_of_leavers, self._lost_peers = {}, {}
+        self._votes_of_leavers, self._handed_over, self._lost_peers = {}, set(), {}
         self._cast_votes_of_leavers()
         self._suggested_leader, self._waiting_to_retry = 0, False
         self._redirects, self._retry_delay = 0, MIN_RETRY_DELAY
@@ -148,13 +148,15 @@ class Acceptor(MembershipState, ABC):
         self._participants = {uid: one for uid, one in self._participants.items() if uid in known}
         self._last_vote_numbers = {uid: last for uid, last in self._last_vote_numbers.items() if uid in known}
         self._left &= known
+        self._stopped &= known
 
     def _save_vote(self, vote: Vote) -> None:
         if vote.uid in self._votes_of_leavers:
             self._votes_of_leavers[vote.uid] = vote
             return
         self._vote = vote
-        self._effects.append(SaveVote(replace(vote, base=self.view)))
+        if not self._leaving:  # the next leader gets this vote, so a restarted process must not find it
+            self._effects.append(SaveVote(replace(vote, base=self.view)))
         if self._proposal is not None and vote.promised is not None and vote.promised > self._proposal.ballot:
             self._back_off(vote.promised)
 
@@ -175,9 +177,15 @@ class Acceptor(MembershipState, ABC):
             self._send_leave()
 
     def _send_leave(self) -> None:
-        vote = self._next_vote()
-        self._vote, self._has_left = None, True
-        self._send(self._leader, Leave(vote, self.uid in self._stopped))
+        """Hands all votes that this process casts over to the leader."""
+        # Any two majorities share a vote, and Paxos is safe if that vote keeps its promises, whichever process casts
+        # it. So a vote moves with all that it has promised and accepted, to one process, and the sender never casts
+        # it again. A vote on a later view goes only to the leader of the view, which may have created that vote itself.
+        vote = self._next_vote() if not self._has_left or self._leader == self.view.leader else None
+        votes_of_leavers = tuple(self._votes_of_leavers.values())
+        self._handed_over.update(self._votes_of_leavers)
+        self._vote, self._votes_of_leavers, self._has_left = None, {}, True
+        self._send(self._leader, Leave(vote, self.uid in self._stopped, votes_of_leavers))
 
     def _hold_barrier(self) -> None:
         if self.is_member and not self._holds_barrier and not self._frozen:

@@ -84,8 +84,7 @@ class Leader(Follower, ABC):
             case Ready():
                 self._ready_to_join[uid] = message.setup_checksum
             case Leave():
-                self._stopped |= {uid} if message.is_stopped else set()
-                self._on_leave(uid, message.vote)
+                self._on_leave(uid, message)
             case BarrierHeld() if self._is_leader and uid in self._member_uids:
                 self._request_change("")
             case RequestView() if self._is_leader and uid in self._member_uids:
@@ -197,6 +196,9 @@ class Leader(Follower, ABC):
         if peer != self.uid and peer not in self._connected:
             self._suspect(peer, LEFT if peer in self._left else reason)
             return
+        if peer == self.uid and self._leaving:
+            self._step_down()
+            return
         if peer in self._left:
             self._suspected[peer] = LEFT
             return
@@ -211,15 +213,30 @@ class Leader(Follower, ABC):
             both = describe_members([self._label(reporter), self._label(peer)])
             self._request_change(f"the connection between {both} broke ({reason})")
 
-    def _on_leave(self, uid: int, vote: Vote | None) -> None:
+    def _on_leave(self, sender: int, message: Leave) -> None:
+        votes = {vote.uid: vote for vote in message.votes_of_leavers}
+        for uid, vote in {sender: message.vote, **votes}.items():
+            self._add_leaver(uid, vote)
+            self._stopped |= {uid} if message.is_stopped else set()
+        if sender == self._leader:  # it has stepped down for this process
+            self._suspected |= dict.fromkeys(self._left & self._member_uids - {self.uid}, LEFT)
+
+    def _add_leaver(self, uid: int, vote: Vote | None) -> None:
         self._left.add(uid)
         self._last_vote_numbers[uid] = vote.number if vote is not None else self.view.number + 1
-        if vote is None or vote.uid != uid or vote.uid not in self.view.voters:
-            return
-        if vote.number == self.view.number + 1 and uid not in self._votes_of_leavers:
-            self._votes_of_leavers[uid] = vote
+        if vote is not None and vote.uid == uid and vote.number == self.view.number + 1:
+            self._take_vote(vote)
+
+    def _take_vote(self, vote: Vote) -> None:
+        """Casts the vote of a leaver from now on. A second copy is ignored, since it may lack a promise."""
+        if vote.uid in self.view.voters and vote.uid not in self._votes_of_leavers.keys() | self._handed_over:
+            self._votes_of_leavers[vote.uid] = vote
             if self._proposal is not None:
                 self._vote_for_own(self._proposal, vote)
+
+    def _step_down(self) -> None:
+        """Has this process, which has left, follow the first member that stays. That member then gets its votes."""
+        self._suspected |= dict.fromkeys(self._left & self._member_uids, LEFT)
 
     def _cast_votes_of_leavers(self) -> None:
         """Takes over the votes of members that left before this view reached them.
@@ -229,7 +246,8 @@ class Leader(Follower, ABC):
         if self.view.leader != self.uid:
             return
         for uid in self._left.intersection(self.view.voters) - self._connected - self._votes_of_leavers.keys():
-            if self._last_vote_numbers.get(uid, self.view.number + 1) <= self.view.number:
+            has_left_before = self._last_vote_numbers.get(uid, self.view.number + 1) <= self.view.number
+            if has_left_before and uid not in self._handed_over:
                 self._votes_of_leavers[uid] = empty_vote(uid, self.view.number + 1)
 
     def _suspect_leavers(self) -> None:

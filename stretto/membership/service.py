@@ -205,6 +205,7 @@ class MembershipService:
 
     def _begin_to_close(self) -> None:
         # Runs in the loop, after everything that was posted before.
+        self._carry_out(self._machine.end())
         self._closing = True
 
     def post(self, event: Callable[[MembershipStateMachine], list[Effect]]) -> None:

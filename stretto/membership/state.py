@@ -102,6 +102,8 @@ class MembershipState:
         self._predecessor_votes: dict[int, Vote] = {}
         # Votes of processes that have left. The leader casts them.
         self._votes_of_leavers: dict[int, Vote] = {}
+        # Voters whose votes this process has cast, and has handed over to the next leader.
+        self._handed_over: set[int] = set()
         # For processes that have left, the view number that their last vote was about.
         self._last_vote_numbers: dict[int, int] = {}
         self._has_left = False

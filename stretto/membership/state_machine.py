@@ -332,6 +332,12 @@ class MembershipStateMachine(Leader):
             self._send_leave()
         return self._act_and_take_effects()
 
+    def end(self) -> list[Effect]:
+        """This process is about to end. A leader that has left leads until now, unless a member has missed it."""
+        if self._leaving and self._is_leader and not self._all_agents_left():
+            self._step_down()
+        return self._act_and_take_effects()
+
     # Queries
 
     def num_present(self) -> int:

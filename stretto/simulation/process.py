@@ -185,10 +185,13 @@ class SimulatedProcess(ABC):
         self.cluster.invariants.leavers.add(self.uid)
         self.notify_membership("leave")
         self.mesh.close()
-        self.cluster.clock.after(
-            MAX_LINGER * self.cluster.random.random(), self, lambda: self.cluster.remove_process(self)
-        )
+        end = self.cluster.clock.now + MAX_LINGER * self.cluster.random.random()
+        self.cluster.clock.at(max(end, self._last[TO_MEMBERSHIP]), self, self._end)
         self.cluster.check_finished()
+
+    def _end(self) -> None:
+        self.membership_event("end")
+        self.cluster.remove_process(self)
 
     # Between membership, session and trainer
 

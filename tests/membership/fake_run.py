@@ -96,6 +96,14 @@ class FakeRun(FakeNetwork):
         for pair in [pair for pair in self.connections if process.uid in pair]:
             self.break_connection(pair)
 
+    def end(self, process: FakeProcess) -> None:
+        """Ends a process that has left. Its last messages still arrive."""
+        self.send_event(process, "end")
+        process.alive = False
+        for pair in [pair for pair in self.connections if process.uid in pair]:
+            (other,) = pair - {process.uid}
+            self.close_connection(process, other)
+
     def restart(self, label: int) -> None:
         process = self.process(label)
         if not process.alive and label != COORDINATOR_LABEL and process.uid not in self.invariants.leavers:
@@ -197,7 +205,7 @@ class FakeRun(FakeNetwork):
             case "leave" if process.machine is not None:
                 self.send_event(process, "leave")
                 self.invariants.leavers.add(process.uid)
-                self.call_at(process, lambda: self.kill(process), fault.duration)
+                self.call_at(process, lambda: self.end(process), fault.duration)
 
     def stop(self, process: FakeProcess, seconds: float) -> None:
         process.stopped_until = self.now + seconds

@@ -188,7 +188,7 @@ class ScriptPlayer:
     def _describe(self, value: object) -> str:
         """Returns a short description of a field."""
         match value:
-            case None:
+            case None | ():
                 return ""
             case View():
                 members = " ".join(self._name(m.uid) + ("" if m.has_model else "*") for m in value.members)

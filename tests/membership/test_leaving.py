@@ -8,12 +8,14 @@ import time
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 import torch
 from support.dying_agents import KILLED, kill_this_agent
 from support.for_each import for_each
+from support.launched_scripts import wait_until
 from support.nets import every_link, random_tensor
-from support.processes import Died, agents
+from support.processes import Died, agents, running
 from torch import nn
 
 from stretto.agent.agent import Agent
@@ -221,6 +223,31 @@ def test_agents_can_leave_one_after_the_other(link: str) -> None:
         return mean
 
     assert agents(4, once, link=link) == [1.5] * 4
+
+
+@pytest.mark.slow
+def test_the_last_agent_continues_if_the_leading_one_leaves_during_its_long_step(tmp_path: Path) -> None:
+    """The coordinator has failed, so the last agent needs the vote of the other, which has ended by then."""
+
+    def train(agent: Agent, life: int) -> float:
+        first = agent.members.number
+        agent.event_log.event("joined")
+        while not agent.mean(float(agent.members.number > first)):
+            pass
+        if agent.label == 0:
+            (tmp_path / "pid").write_text(str(agent._components.communicator.pid))
+            (tmp_path / "pid").rename(tmp_path / "leader")
+            agent.leave()
+            return 0.0
+        wait_until((tmp_path / "leader").exists)
+        wait_until(lambda: not psutil.pid_exists(int((tmp_path / "leader").read_text())))
+        return agent.mean(1.0)
+
+    with running(2, train, folder=tmp_path) as run:
+        for process in run.processes:
+            process.wait("joined")
+        run.kill_coordinator()
+        assert run.results() == [0.0, 1.0]
 
 
 def test_an_agent_that_has_finished_can_end_without_a_majority(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

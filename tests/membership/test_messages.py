@@ -49,7 +49,7 @@ VIEWS = st.builds(
 VOTES = st.builds(Vote, UIDS, ROUNDS, st.none() | BALLOTS, st.none() | BALLOTS, st.none() | VIEWS)
 MESSAGES = st.one_of(
     st.builds(Hello, PARTICIPANTS, st.integers(1, 65536), ROUNDS, st.none() | VOTES),
-    st.builds(Leave, st.none() | VOTES),
+    st.builds(Leave, st.none() | VOTES, st.booleans(), st.lists(VOTES, max_size=2).map(tuple)),
     st.builds(Suspect, UIDS, st.text(max_size=200)),
     st.builds(Denied, st.text(max_size=200)),
     st.builds(Waiting, st.lists(st.integers(0, 65535), max_size=20).map(tuple)),
