@@ -87,7 +87,10 @@ class _Listener(ShardListener):
             self._step.run(self._servers.before_epoch())
 
     def before_batch(self, end: bool) -> None:
-        self._agent.before_batch(end)
+        is_pause, self._servers.pauses_to_save = self._servers.pauses_to_save, False
+        self._agent.before_batch(end and not is_pause)
+        if end and is_pause:
+            self._shard.discard_prefetched()  # (the pass goes on)
 
     def on_batch(self, share: float) -> None:
         self._agent.on_batch(share)

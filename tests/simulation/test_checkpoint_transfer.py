@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from script_runs import EPOCHS, Accident
+from script_runs import BATCH, EPOCHS, SAMPLES, Accident
 from stopped_runs import SavingRun
 
 from stretto.agent.saving import checkpointing, schedule
@@ -143,6 +143,20 @@ def test_an_agent_that_is_cut_off_at_the_end_leaves_the_last_checkpoint_to_the_o
 @pytest.mark.usefixtures("_in_small_pieces")
 def test_with_servers_an_agent_that_returns_while_a_checkpoint_is_due_saves_with_the_others(tmp_path):
     assert len(with_faults(tmp_path, "bsp", [Accident("pause", 0, 6)]).ends) == 3
+
+
+@pytest.mark.usefixtures("_in_small_pieces")
+@pytest.mark.parametrize("workers", [0, pytest.param(1, marks=pytest.mark.proof)])
+def test_with_asp_agents_save_when_fewer_batches_are_left_than_agents(tmp_path, workers):
+    def loop(s):
+        s.prepare()
+        loader = s.agent.shard(range(SAMPLES), BATCH, workers=workers)
+        for epoch in range(EPOCHS):
+            for x in loader:
+                s.train(epoch, x)
+
+    run = SavingRun(loop, "asp", lambda label: str(tmp_path / str(label)), every=0.0, agents=4).run().check()
+    assert CheckpointStorage(tmp_path / "3").latest().step == run.ends[0].steps
 
 
 def test_an_agent_that_is_turned_away_with_a_lease_ends_and_says_why(tmp_path):

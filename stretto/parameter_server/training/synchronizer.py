@@ -77,6 +77,8 @@ class ParameterServerSynchronizer(ServedSynchronizer):
         synchronous: whether all agents make each step together (staleness 0).
         in_sync: whether this agent has made no step since all agents synchronized.
         weights_differ: whether agents may have made different numbers of steps since they last had the same values.
+        pauses_to_save: whether the agents have agreed on a checkpoint for which they wait for each other. No samples
+            are requested until the loader resets it, since an agent might wait for those that a saving one has.
     """
 
     stored_as = "Pushing"
@@ -84,6 +86,7 @@ class ParameterServerSynchronizer(ServedSynchronizer):
     keeps_weights_equal = False
     in_sync: bool = True
     weights_differ: bool = False
+    pauses_to_save: bool = False
 
     def __init__(
         self,
@@ -228,6 +231,7 @@ class ParameterServerSynchronizer(ServedSynchronizer):
         """Return the samples to train next, or None at the end.
 
         It is also None if this agent was let in: then call :meth:`start_epoch` again if there is something to train.
+        And it is None while :attr:`pauses_to_save` is set.
 
         Args:
             prefetch: the last batch is not trained yet. Return None instead of waiting.
@@ -385,7 +389,7 @@ class ParameterServerSynchronizer(ServedSynchronizer):
         not wait with ``prefetch``, nor while it has batches that are not pushed.
         """
         may_end = False
-        while not (self._finished or self._just_joined or self._progress.switch_pending):
+        while not (self._finished or self._just_joined or self.pauses_to_save or self._progress.switch_pending):
             answer, self._answer = self._answer, None
             if self._joining:
                 if answer is not None:
@@ -493,6 +497,8 @@ class ParameterServerSynchronizer(ServedSynchronizer):
             return
         self._joining = False
         requests, _ = read_status(self._status[1])
+        saves_together = requests.checkpoint and requests.separate_folder and not requests.writing
+        self.pauses_to_save = saves_together and self._batch_size > 0 and not (self.synchronous or last)
         await self._pull()
         self._agree_on_steps(*read_counts(self._status[1])[:2])
         await self._read_server_state(result, requests, keep=requests.checkpoint or last)
