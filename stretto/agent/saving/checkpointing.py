@@ -35,6 +35,7 @@ from stretto.training.buckets.bucket import NO_REQUESTS, Requests
 from stretto.training.peers import Peers
 from stretto.training.position import Position
 from stretto.training.state import TrainingState
+from stretto.training.step_unit import name_step
 
 _ERROR_PREFIX: Final = "! "
 """Marks a text that is an error message instead of the name of a checkpoint."""
@@ -283,6 +284,8 @@ class RunCheckpointer:
         Raises:
             Terminated: this agent has got a signal, and all its steps are in a checkpoint.
         """
+        if self._saver is None and self._peers.is_alone:
+            return
         self._on_step()
         had_waited, self._waits_for_step = self._waits_for_step, within_step and self._schedule.is_announced
         if had_waited and self._has_newcomers:
@@ -356,13 +359,13 @@ class RunCheckpointer:
         """Save with the agents that are left, again each time one is lost. They save without one that is cut off."""
         while not self._save(lambda: self._steps, last=True):
             if not self._copies.is_member():
-                if self._saver is not None:
-                    self._saver.close()
-                self._saver = None
-                self._notify(
-                    f"{self._name} was cut off at the end of the run, so only the other agents save the last "
-                    "checkpoint. A resumed run needs the directory of one of them"
-                )
+                saver, self._saver = self._saver, None
+                if saver is not None:
+                    self._notify(
+                        f"{self._name} was cut off at the end of the run, and saves no checkpoint of "
+                        f"{name_step(self._steps, self._position)}. Look for that on the other hosts; on this one, "
+                        f"{saver.describe_last()}"
+                    )
                 return
 
     def _finish(self, saver: Saver, problem: str) -> None:
@@ -372,11 +375,12 @@ class RunCheckpointer:
             problem = str(e)
         if problem:
             raise DataError(
-                f"{self._name}: the end of this run, step {self._steps}, is not saved: {problem}. "
-                f"Note that {saver.describe_last()}"
+                f"{self._name}: the end of this run, {name_step(self._steps, self._position)}, is not saved: "
+                f"{problem}. Note that {saver.describe_last()}"
             )
         if self.has_stopped:
-            saved = f"after the checkpoint of step {self._good_step:,}" if self._good_step else "without a checkpoint"
+            good = self._good_step
+            saved = f"after the checkpoint of {name_step(good, self._position)}" if good else "without a checkpoint"
             self._notify(f"{self._name} has stopped {saved}")
 
     @property
