@@ -134,13 +134,13 @@ class Acceptor(MembershipState, ABC):
             self._ready_to_join.pop(uid, None)
             self._predecessor_votes.pop(uid, None)
         self._votes_of_leavers, self._handed_over, self._lost_peers = {}, set(), {}
-        self._cast_votes_of_leavers()
         self._suggested_leader, self._waiting_to_retry = 0, False
         self._redirects, self._retry_delay = 0, MIN_RETRY_DELAY
         self._holds_barrier = self._hold_requested = self._frozen = self._backing_off = False
         self._report, self._prepared_by, self._held_round, self._proposal = None, None, None, None
         self._view_request = ""
         self._change_reason, self._highest_ballot, self._stuck_delay = "", NO_BALLOT, STUCK_DELAY
+        self._cast_votes_of_leavers()
 
     def _forget_strangers(self) -> None:
         """Forgets processes that are neither members nor connected. In a long run there are many."""
@@ -185,7 +185,7 @@ class Acceptor(MembershipState, ABC):
         votes_of_leavers = tuple(self._votes_of_leavers.values())
         self._handed_over.update(self._votes_of_leavers)
         self._vote, self._votes_of_leavers, self._has_left = None, {}, True
-        self._send(self._leader, Leave(vote, self.uid in self._stopped, votes_of_leavers))
+        self._send(self._leader, Leave(vote, self.uid in self._stopped, votes_of_leavers, self.view.number))
 
     def _hold_barrier(self) -> None:
         if self.is_member and not self._holds_barrier and not self._frozen:

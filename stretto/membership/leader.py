@@ -216,14 +216,14 @@ class Leader(Follower, ABC):
     def _on_leave(self, sender: int, message: Leave) -> None:
         votes = {vote.uid: vote for vote in message.votes_of_leavers}
         for uid, vote in {sender: message.vote, **votes}.items():
-            self._add_leaver(uid, vote)
+            self._add_leaver(uid, vote, max(message.view, self.view.number))
             self._stopped |= {uid} if message.is_stopped else set()
         if sender == self._leader:  # it has stepped down for this process
             self._suspected |= dict.fromkeys(self._left & self._member_uids - {self.uid}, LEFT)
 
-    def _add_leaver(self, uid: int, vote: Vote | None) -> None:
+    def _add_leaver(self, uid: int, vote: Vote | None, view: int) -> None:
         self._left.add(uid)
-        self._last_vote_numbers[uid] = vote.number if vote is not None else self.view.number + 1
+        self._last_vote_numbers[uid] = vote.number if vote is not None else view + 1
         if vote is not None and vote.uid == uid and vote.number == self.view.number + 1:
             self._take_vote(vote)
 
@@ -247,8 +247,8 @@ class Leader(Follower, ABC):
             return
         for uid in self._left.intersection(self.view.voters) - self._connected - self._votes_of_leavers.keys():
             has_left_before = self._last_vote_numbers.get(uid, self.view.number + 1) <= self.view.number
-            if has_left_before and uid not in self._handed_over:
-                self._votes_of_leavers[uid] = empty_vote(uid, self.view.number + 1)
+            if has_left_before:
+                self._take_vote(empty_vote(uid, self.view.number + 1))
 
     def _suspect_leavers(self) -> None:
         """Has the next view exclude members that have left."""

@@ -276,11 +276,13 @@ class Leave(_Message, frozen=True, tag="leave"):
     ``vote`` is its vote, which the leader casts from now on. So a process that has left is not missed in a majority.
     ``is_stopped``: it leaves in the middle of its script, for example on a signal.
     ``votes_of_leavers``: the sender has led until now, and has cast these votes of members that left before it.
+    ``view``: the number of the sender's view. If it has no vote to give, another process may have its vote on the next.
     """
 
     vote: Vote | None = None
     is_stopped: bool = False
     votes_of_leavers: Annotated[tuple[Vote, ...], Meta(max_length=MAX_AGENTS)] = ()
+    view: ViewNumber = 0
 
 
 class Heartbeat(_Message, frozen=True, tag="pulse"):

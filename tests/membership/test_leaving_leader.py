@@ -117,7 +117,27 @@ def test_an_agent_that_has_left_gives_a_later_vote_only_to_the_leader_of_the_vie
     leaver.on_message(run.uid_of[2], Decide(replace(view, number=3)))
     leaver.on_disconnected(run.uid_of[0], "refused")
     effects = leaver.on_message(run.uid_of[2], Suspect(leaver.uid, "it left"))
-    assert Send(run.uid_of[2], Leave()) in effects and not handed_over(effects)
+    assert Send(run.uid_of[2], Leave(view=3)) in effects and not handed_over(effects)
+
+
+def test_a_leader_that_is_behind_creates_no_vote_that_the_leaver_has_given_to_another_process() -> None:
+    run = run_until(0.2, 5)
+    leader, leaver = run.process(0), run.uid_of[1]
+    leader.machine.on_message(leaver, Leave(view=3))
+    leader.machine.on_disconnected(leaver, "closed")
+    leader.machine.on_message(run.uid_of[2], Decide(replace(leader.machine.view, number=3)))
+    assert (leader.uid, 4) in votes_of(leader) and (leaver, 4) not in votes_of(leader)
+
+
+def test_a_vote_that_the_leader_creates_for_a_leaver_counts_in_the_running_proposal() -> None:
+    run = run_until(0.2, 5)
+    leader, leaver = run.process(0).machine, run.uid_of[1]
+    leader.on_message(leaver, Leave(empty_vote(leaver, 3), view=2))
+    leader.on_message(run.uid_of[2], Decide(replace(leader.view, number=3)))
+    leader.request_new_view("a test")
+    assert leaver not in leader._proposal.votes
+    leader.on_disconnected(leaver, "closed")
+    assert leaver in leader._proposal.votes
 
 
 def draw_faults(seed: int) -> tuple[int, list[Fault]]:
