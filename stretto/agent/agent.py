@@ -854,7 +854,7 @@ class Agent:
 
         When the process exits, its agent leaves automatically.
         """
-        self._departure.leave(None, finished=False)
+        self._departure.on_request()
 
     def __enter__(self) -> Self:
         self._departure.is_in_block = True

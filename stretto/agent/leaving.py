@@ -58,6 +58,12 @@ class Departure:
         if problem:
             raise TurnedAway(problem)
 
+    def on_request(self) -> None:
+        """Leave because the script calls ``agent.leave()``. It may mean to leave early, so nothing is raised."""
+        if self._is_cut_off:
+            logger.warning(f"agent {self._components.label} {ENDED_CUT_OFF}")
+        self.leave(None, finished=False)
+
     def at_exit(self) -> None:
         """Leave at the end of the process."""
         error = getattr(sys, "last_value", None)
@@ -101,9 +107,15 @@ class Departure:
             return ""
         if self._position.is_waiting or self._position.catching_up:
             return f"agent {components.label} {ENDED_BEHIND}"
-        if components.waiting_place is not None and self._state.synchronizer.weights_differ:
-            return f"agent {components.label} {ENDED_CUT_OFF}"
-        return ""
+        return f"agent {components.label} {ENDED_CUT_OFF}" if self._is_cut_off else ""
+
+    @property
+    def _is_cut_off(self) -> bool:
+        """Whether the others have removed this agent, and its last steps were not exchanged."""
+        components = self._components
+        if self._position.is_waiting or not (self._state.prepared and components.peers.is_connected):
+            return False
+        return components.waiting_place is not None and self._state.synchronizer.weights_differ
 
     @property
     def _has_come_to_end(self) -> bool:
