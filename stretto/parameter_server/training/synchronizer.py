@@ -626,6 +626,7 @@ class ParameterServerSynchronizer(ServedSynchronizer):
         """
         if not self.in_sync:
             await self._prepare_to_leave()
+            self._leaving = False  # (a script without a loader also saves in this way while it trains)
 
 
 def synchronizer_of(prepared: PreparedModels) -> ParameterServerSynchronizer:
