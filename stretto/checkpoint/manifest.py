@@ -54,6 +54,8 @@ class Part:
         frozen: further shared tensors, which seldom change. They have a file of their own.
         frozen_id: equal for two parts only if these tensors are.
         frozen_is_copy: False if they are those of the model, which the script may change.
+        is_asynchronous: the agents' scripts may be at different places. Then the plain values in ``shared`` may differ
+            between parts, and those of part 0 count.
     """
 
     step: int
@@ -65,6 +67,7 @@ class Part:
     frozen: tuple[tuple[StoredTensor, Tensor], ...] = ()
     frozen_id: str = ""
     frozen_is_copy: bool = False
+    is_asynchronous: bool = False
 
     @property
     def nbytes(self) -> int:
@@ -102,7 +105,7 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
 
     Attributes:
         run: the name of the run.
-        step, part, parts, shared, own: as in :class:`Part`.
+        step, part, parts, shared, own, is_asynchronous: as in :class:`Part`.
         stretto, torch: versions of the packages that wrote it.
         nbytes: the size of the file with the tensors.
         tensors: the tensors in this file.
@@ -120,6 +123,7 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     own: msgspec.Raw
     tensors: tuple[StoredTensor, ...]
     frozen: tuple[StoredTensor, ...] = ()
+    is_asynchronous: bool = False
 
 
 class _Envelope(msgspec.Struct):
@@ -198,6 +202,7 @@ def encode_manifest(part: Part, run: str, nbytes: int, checksums: Sequence[str])
             own=msgspec.Raw(part.own),
             tensors=stored[: len(part.tensors)],
             frozen=stored[len(part.tensors) :],
+            is_asynchronous=part.is_asynchronous,
         )
     )
     text = msgspec.json.encode(_Envelope(FORMAT, _checksum(content), msgspec.Raw(content)))

@@ -10,6 +10,7 @@ import secrets
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from datetime import datetime
 from functools import cached_property
 from typing import Any, Final
@@ -321,16 +322,19 @@ class Saver:
         *,
         last: bool = False,
         frozen: Mapping[int, int] | None = None,
+        is_asynchronous: bool = False,
     ) -> None:
         """Copy this agent's part of ``tree`` and its ``own`` state, and write them in the background.
 
         Args:
             last: leave the writing to :meth:`finish`.
             frozen: a fingerprint of each tensor of ``tree`` that seldom changes, by its ``id``.
+            is_asynchronous: see :class:`Part`.
         """
         if self._writer is None or not self.lacks(step):
             return
         (created,) = self._create_parts(step, [part], parts, tree, with_process_state(own), frozen or {})
+        created = replace(created, is_asynchronous=is_asynchronous)
         if last:
             self._last_parts = [created.copy(frozen=False)]  # (the script does not run meanwhile)
         else:

@@ -217,7 +217,8 @@ class CheckpointStorage:
         parts = tuple(self._read_manifest(name, part, sizes) for part in range(name.parts))
         shared = bytes(parts[0].shared)
         for part, manifest in enumerate(parts):
-            if bytes(manifest.shared) != shared:
+            other = bytes(manifest.shared)
+            if other != shared and not (manifest.is_asynchronous and tensor_entries(other) == tensor_entries(shared)):
                 raise DataError(f"its parts 0 and {part} contain different shared state")
         numbers = sorted(s.number for one in parts for s in (*one.tensors, *one.frozen) if s.state == "shared")
         if numbers != list(range(len(tensor_entries(shared)))):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from places import LATER, RUN, Messages, content_of, counter, damage, opened, own, part_of, shared, write_all
 
-from stretto.checkpoint import CheckpointName, Part, checksum, create_part, flatten
+from stretto.checkpoint import CheckpointName, Part, checksum, create_part, flatten, unflatten
 from stretto.checkpoint.manifest import encode_manifest
 from stretto.checkpoint.safetensors_file import StoredTensor
 from stretto.errors import DataError
@@ -79,6 +80,17 @@ def test_parts_with_different_shared_state_are_rejected(where: str) -> None:
     other = flatten({"model": {}, "lr": 0.5})
     storage.write(create_part(1, 1, 2, shared=other, own=own(1, 1)))
     assert storage.latest() is None and "its parts 0 and 1 contain different shared state" in messages[0]
+
+
+def test_parts_of_asynchronous_agents_may_differ_in_plain_values_only(where: str) -> None:
+    storage = opened(where, warn=Messages())
+    for step, size in (1, 2), (2, 3):
+        for part, tree in enumerate([{"w": torch.ones(2), "epoch": 0}, {"w": torch.ones(size), "epoch": 1}]):
+            storage.write(
+                replace(create_part(step, part, 2, shared=flatten(tree), own=own(1, 1)), is_asynchronous=True)
+            )
+    found = storage.latest()
+    assert found.name.step == 1 and unflatten(*storage.shared(found))["epoch"] == 0
 
 
 def test_a_part_stored_under_another_number_is_detected(where: str) -> None:

@@ -29,7 +29,7 @@ def stop_and_resume(folder, loop, strategy, stop, *sizes):
     """
     stopped = SavingRun(loop, strategy, lambda label: str(folder / f"at-{stop.position}"), stop).run()
     for agents in sizes:
-        resumed = stopped.resume(agents).check(1, 1 + (strategy == STREAMING and agents != AGENTS))
+        resumed = stopped.resume(agents).check(1, 1 + (strategy == STREAMING and agents != AGENTS), AGENTS)
         assert not stopped.warnings + resumed.warnings, stop
     return resumed.ends[0]
 
@@ -60,6 +60,11 @@ def test_with_a_scaler_a_break_before_the_step_loses_no_sample(tmp_path, strateg
         script_loops.accumulation(s)
 
     stop_and_resume(tmp_path, loop, strategy, Accident("break", 0, 6), AGENTS)
+
+
+def test_with_asp_a_run_resumes_whose_agents_have_stopped_in_different_epochs(tmp_path):
+    loop = script_loops.several_accumulated_steps_an_epoch
+    stop_and_resume(tmp_path, loop, "asp", Accident("break", 0, 14), AGENTS - 1, AGENTS)
 
 
 def test_with_servers_accumulated_batches_are_no_steps():

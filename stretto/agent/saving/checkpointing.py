@@ -431,7 +431,8 @@ class RunCheckpointer:
             saver.restart_clock()
             if own_state is not None:
                 tree, frozen = self._saved_state(saver)
-                saver.save(step, self._position.rank, self._position.size, tree, own_state, last=last, frozen=frozen)
+                rank, size, is_asynchronous = self._position.rank, self._position.size, state.synchronizer.asynchronous
+                saver.save(step, rank, size, tree, own_state, last=last, frozen=frozen, is_asynchronous=is_asynchronous)
         self.last_saved_step = step
         if own_state is not None:
             self._good_step = step
