@@ -45,7 +45,7 @@ class Training:
     """Gradients are random numbers, so that all devices get the same ones. The model has about 16 pieces."""
 
     def __init__(self, agent: Agent, device: str, strategy: str, dtype: str = "float32", streams: bool = True) -> None:
-        synchronizers.MIN_ROUND_BYTES = int(streams)
+        synchronizers.MIN_ROUND_BYTES = 1 if streams else 1 << 40
         self.agent, shapes = agent, [(1001,), (1200, 257), (3600, 257)]
         self.model = nn.ParameterList(torch.ones(shape).to(device, getattr(torch, dtype)) for shape in shapes)
         _, self.optimizer = agent.prepare(self.model, torch.optim.SGD(self.model.parameters(), 0.5), strategy=strategy)
