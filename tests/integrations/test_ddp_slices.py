@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import test_ddp
@@ -11,6 +12,7 @@ import torch
 from support.devices import COUNT
 from test_ddp import Result, assert_equal, proof
 
+from stretto.integrations.ddp.stand_ins import StandIns
 from stretto.launch import torchrun
 
 pytestmark = pytest.mark.network
@@ -45,6 +47,15 @@ def test_all_ranks_end_with_the_model_that_rank_0_has_saved(tmp_path: Path, stra
     result = run(tmp_path, strategy, "plain", machines=(3, 3))
     result.assert_ranks_are_equal()
     assert_equal(result.weights("saved"), result.weights(5))
+
+
+def test_slices_have_equal_parts_of_frozen_parameters_too() -> None:
+    """Else the other ranks would wait without any progress while the first one averages a large teacher."""
+    module = torch.nn.Sequential(torch.nn.Linear(2, 6, bias=False), torch.nn.Linear(6, 9).requires_grad_(False))
+    wrapper = SimpleNamespace(module=module, parameters_to_ignore=set())
+    for number in range(3):
+        stand_ins = StandIns([wrapper], {id(module[0].weight)}, number, 3)
+        assert [x.shape for x in stand_ins.tensors] == [(2, 2), (3, 6), (3,)]
 
 
 @proof

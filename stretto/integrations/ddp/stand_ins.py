@@ -4,8 +4,8 @@ A stand-in is a parameter or buffer of its own on the memory of the script's ten
 script's model, where they would run before DDP has averaged the gradients of the machine, and the script can copy,
 compile and pickle its model as before. The version counter of a stand-in shows whether the agent has changed it.
 
-With slices, each has stand-ins for some rows of every trained parameter. So the first slice, which is that of rank 0,
-shows an edit of any parameter. It also has the buffers, the frozen parameters, and those that have too few rows.
+With slices, each has stand-ins for some rows of every parameter. So all slices take equally long, and that of rank 0
+shows when the script has written a whole parameter. It also has the buffers, and parameters with too few rows.
 """
 
 from __future__ import annotations
@@ -44,17 +44,17 @@ class StandIns:
                 named = wrapper.module.named_buffers()
                 self._missing |= {id(b) for name, b in named if name not in wrapper.parameters_to_ignore}
         self.models = [self._copy(wrapper.module) for wrapper in wrappers]
-        for wrapper in () if slice else wrappers:
+        for wrapper in wrappers:
             self._add_frozen(wrapper, trained)
         self._versions = self._count_writes()
 
     def _add_frozen(self, wrapper: DistributedDataParallel, trained: Collection[int]) -> None:
         for path, p in wrapper.module.named_parameters():
             is_plain = type(p) is nn.Parameter and p.is_floating_point() and p.element_size() > 1
-            if is_plain and id(p) not in trained and path not in wrapper.parameters_to_ignore:
-                self.frozen.append(p.data)
+            if is_plain and id(p) not in trained and path not in wrapper.parameters_to_ignore and self._has_rows_of(p):
+                self.frozen.append(self._own_rows(p.data))
                 self.tensors.append(self.frozen[-1])
-                self._originals.append(partial(_same, p))
+                self._originals.append(partial(self._own_rows, p))
 
     def _copy(self, module: nn.Module) -> nn.Module:
         kind: type[nn.Module] = next(c for c in type(module).__mro__ if c.__module__.startswith("torch.nn.modules."))
@@ -63,7 +63,7 @@ class StandIns:
         nn.Module.__init__(copy)
         vars(copy)["sparse"] = False  # (of embeddings; strategies with local steps never see their gradients)
         for name, p in own_parameters(module).items():
-            if p is not None and id(p) in self._missing and (self._is_divided(p) or not self._slice):
+            if p is not None and id(p) in self._missing and self._has_rows_of(p):
                 copy.register_parameter(name, stand_in := nn.Parameter(self._own_rows(p.data)))
                 self._add(module, name, stand_in)
                 self.parameters.append((p, stand_in))
@@ -82,15 +82,18 @@ class StandIns:
         self._missing.remove(id(_find(module, name)))
         self.tensors.append(stand_in)
         find = partial(_find, module, name)
-        self._originals.append(find if stand_in.shape == find().shape else lambda: self._own_rows(find().data))
+        self._originals.append(find if stand_in.shape == find().shape else lambda: self._own_rows(find()))
 
     def _is_divided(self, p: Tensor) -> bool:
         return p.dim() > 0 and 1 < self._slices <= len(p)
 
+    def _has_rows_of(self, p: Tensor) -> bool:
+        return not self._slice or self._is_divided(p)
+
     def _own_rows(self, p: Tensor) -> Tensor:
         if not self._is_divided(p):
             return p
-        return p[len(p) * self._slice // self._slices : len(p) * (self._slice + 1) // self._slices]
+        return p.data[len(p) * self._slice // self._slices : len(p) * (self._slice + 1) // self._slices]
 
     def follow_script(self) -> None:
         """Use the present memory of each tensor: the script may have assigned other data, or moved the model."""
@@ -117,10 +120,6 @@ def _broadcasts_buffers(wrapper: DistributedDataParallel) -> bool:
     """Return whether DDP gives all ranks the buffers of the first one before a forward pass."""
     options = vars(wrapper)
     return bool(options.get("forward_sync_buffers", options.get("broadcast_buffers")))  # (renamed in PyTorch 2.13)
-
-
-def _same(x: Tensor) -> Tensor:
-    return x
 
 
 def _find(module: nn.Module, name: str) -> Tensor:
