@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable
 
 from stretto.agent.components import AgentComponents
-from stretto.agent.probation import ENDED_BEHIND, ENDED_CUT_OFF, FAILED_BEHIND, STALE_RANK
+from stretto.agent.probation import ENDED_BEHIND, ENDED_CUT_OFF, FAILED_BEHIND, LOST_RANK, STALE_RANK
 from stretto.agent.saving.stopping import Terminated, set_exit_code
 from stretto.core.logging import logger
 from stretto.errors import DataError, StrettoError, TurnedAway, UsageError
@@ -51,9 +51,9 @@ class Departure:
         """Leave at the end of ``with agent:``.
 
         Raises:
-            TurnedAway: the script has ended without the model of the other agents.
+            TurnedAway: the script has ended without the model of the other agents, or has lost rank 0.
         """
-        problem = self._why_model_is_stale() if error is None else ""
+        problem = self._problem_at_end() if error is None else ""
         self.leave(error)
         if problem:
             raise TurnedAway(problem)
@@ -100,14 +100,18 @@ class Departure:
     def _is_first(self) -> bool:
         return self._position.rank == 0 and self._components.waiting_place is None
 
-    def _why_model_is_stale(self) -> str:
-        """Return why this agent does not have the model of the others, or "" if it does."""
+    def _problem_at_end(self) -> str:
+        """Return why the script may not have saved the final model, or ""."""
         components = self._components
         if not (self._state.prepared and components.peers.is_connected):
             return ""
         if self._position.is_waiting or self._position.catching_up:
             return f"agent {components.label} {ENDED_BEHIND}"
-        return f"agent {components.label} {ENDED_CUT_OFF}" if self._is_cut_off else ""
+        if self._is_cut_off:
+            return f"agent {components.label} {ENDED_CUT_OFF}"
+        # The others take new ranks only in an exchange. If they have made none since, no script has had rank 0.
+        has_lost_rank = self._position.rank == 0 and self.last_read_rank and components.waiting_place is not None
+        return f"agent {components.label} {LOST_RANK}" if has_lost_rank else ""
 
     @property
     def _is_cut_off(self) -> bool:
@@ -131,7 +135,7 @@ class Departure:
         label = self._components.label
         if self._is_first and self.last_read_rank:
             logger.warning(f"agent {label} {STALE_RANK}")
-        if problem := self._why_model_is_stale():
+        if problem := self._problem_at_end():
             logger.warning(problem)
             set_exit_code(TurnedAway.exit_code)
         if self._is_first and self._position.size > 1 and self._state.synchronizer.weights_differ:

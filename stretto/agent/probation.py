@@ -33,6 +33,10 @@ ENDED_CUT_OFF: Final = (
     "was cut off before the last exchange, and its script ended before it could rejoin, so its model is not the final "
     "one. Use the model of the other agents when they have finished"
 )
+LOST_RANK: Final = (
+    "had rank 0, but was removed from the run after its last exchange, so its script ended with another rank. When the "
+    "other agents have finished, check that one of them has saved the model; if none has, resume from the checkpoint"
+)
 FAILED_BEHIND: Final = (
     "failed after an empty epoch: the other agents had already finished that epoch. Put code that needs batches, "
     "such as `total / count`, under `if not agent.is_catching_up:`"

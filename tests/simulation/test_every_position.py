@@ -201,6 +201,18 @@ def test_an_agent_that_is_cut_off_before_the_last_synchronization_does_not_end_a
     assert run.turned_away[0].startswith("agent 2 was cut off before the last exchange")
 
 
+def test_a_run_does_not_end_silently_without_rank_0():
+    def loop(s):
+        script_loops.one_loop(s)
+        s.at("before the evaluation")
+        s.sleep(20 if s.agent.label else 6)
+
+    last = ScriptRun(loop, "diloco(2)").run().positions[0] - 1
+    run = ScriptRun(loop, "diloco(2)", [Accident("pause", 0, last)]).run()
+    assert sorted(end.rank for end in run.ends) == [1, 2]
+    assert run.turned_away[0].startswith("agent 0 had rank 0, but was removed")
+
+
 def test_with_servers_a_newcomer_can_look_at_a_batch_when_the_others_have_taken_all_samples():
     assert check(script_loops.look_before_each_epoch, "bsp", [Accident("kill", 2, 6), Accident("kill", 1, 10)])
 
