@@ -111,7 +111,9 @@ class Saver:
         """
         found, skipped = self.find_checkpoint()
         for name, reason in skipped.items():
-            self._warn(f"the checkpoint of step {name.step} ({self._name}/{name}) is skipped: {reason}")
+            # (An agent that leaves before the others writes a part of a step that the others then save without it.)
+            if found is None or (name.run, name.step) != (found.run, found.step):
+                self._warn(f"the checkpoint of step {name.step} ({self._name}/{name}) is skipped: {reason}")
         if found is None and skipped:
             self._warn(f"no checkpoint at {self._name} was ever complete: training starts at step 0")
         continues = found.run if found is not None else ""
