@@ -7,6 +7,7 @@ import itertools
 import multiprocessing
 import os
 import signal
+import sys
 
 import hypothesis
 import pytest
@@ -64,6 +65,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
     Tests of a module that share a fixture run in the same worker, so that it is set up once.
     """
+    if "support.standin" in sys.modules and any("devices" not in item.path.parts[-2:] for item in items):
+        raise pytest.UsageError("only tests/devices may import support.devices: it breaks the forks of other tests")
     sampling.mark_proofs(items)
     for item in items:
         fixtures = item._fixtureinfo.name2fixturedefs.values()  # type: ignore[attr-defined]

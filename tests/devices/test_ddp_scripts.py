@@ -10,6 +10,7 @@ import pytest
 import torch
 from support.devices import COUNT, standin_only
 
+from stretto.launch import torchrun
 from tests.integrations import test_ddp
 
 pytestmark = [pytest.mark.network, pytest.mark.skipif(COUNT < 3, reason="it needs three GPUs")]
@@ -60,3 +61,14 @@ def test_the_optimizer_of_rank_0_reaches_a_device_without_a_second_copy_there(tm
 def test_a_captured_backward_pass_is_refused(tmp_path: Path) -> None:
     result = run(tmp_path, "diloco(4)", "captured")
     assert all(result.codes) and "backward() is captured in a CUDA graph" in result.outputs[0]
+
+
+@proof
+@pytest.mark.skipif(COUNT < 4, reason="it needs four GPUs")
+def test_each_device_computes_the_outer_step_of_its_slice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    whole = run(tmp_path / "whole", "diloco(2, codec=int4)", "large_matrix", machines=(2, 2))
+    monkeypatch.setenv(torchrun.SLICES, "1")
+    result = run(tmp_path / "slices", "diloco(2, codec=int4)", "large_matrix", machines=(2, 2))
+    result.assert_ranks_are_equal()
+    assert all(f":{rank} computes the outer step" in result.outputs[rank] for rank in range(2))
+    torch.testing.assert_close(result.weights(), whole.weights(), rtol=0, atol=1e-5)

@@ -9,7 +9,6 @@ from types import SimpleNamespace
 import pytest
 import test_ddp
 import torch
-from support.devices import COUNT
 from test_ddp import Result, assert_equal, proof
 
 from stretto.integrations.ddp.stand_ins import StandIns
@@ -75,17 +74,6 @@ def test_a_script_that_resumes_keeps_the_momentum_of_all_slices_or_of_none(tmp_p
     resumed = run(tmp_path, "diloco(5)", "resumes")
     resumed.assert_ranks_are_equal()
     assert "continues there" not in resumed.outputs[0]
-
-
-@proof
-@pytest.mark.skipif(COUNT < 4, reason="it needs four GPUs")
-def test_each_device_computes_the_outer_step_of_its_slice(tmp_path: Path) -> None:
-    script = str(Path(__file__).parents[1] / "devices" / "ddp_on_devices.py")
-    result = run(tmp_path, "diloco(2, codec=int4)", "large_matrix", script=script)
-    result.assert_ranks_are_equal()
-    assert all(f":{rank} computes the outer step" in result.outputs[rank] for rank in range(2))
-    whole = run_whole(tmp_path / "whole", "diloco(2, codec=int4)", "large_matrix", script=script)
-    torch.testing.assert_close(result.weights(), whole.weights(), rtol=0, atol=1e-5)
 
 
 @proof
