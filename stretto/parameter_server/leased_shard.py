@@ -85,6 +85,7 @@ class LeasedShard(BaseShard[Lease]):
         self._leases: deque[Lease] = deque()
         """Leases that were read and not handed out."""
         self._no_more_leases = self._leasing_started = False
+        self._has_paused = False
         self._joined_pass = False
         """Whether the current pass is one that the agents we joined are in."""
         self._drawn = self._drawn_at_sync = 0
@@ -118,6 +119,10 @@ class LeasedShard(BaseShard[Lease]):
     def discard_prefetched(self) -> None:
         """Drops the batches that were read ahead, and requests new leases."""
         self._stale = True
+
+    def continue_after_pause(self) -> None:
+        """Requests leases again, also if all samples are trained: only the servers end a pass."""
+        self._stale = self._has_paused = True
 
     def close(self) -> None:
         """Ends the iteration. Leases are not returned, since the server that granted them is no longer used."""
@@ -185,7 +190,7 @@ class LeasedShard(BaseShard[Lease]):
         # The agents that we joined determine when their current pass ends, so that all of them end it together.
         if self._joined_pass:
             return self._epochs_after_pass <= self._epochs_finished_by_others
-        return super()._pass_already_trained
+        return not self._has_paused and super()._pass_already_trained
 
     def _abandon_pass(self, completed: int) -> None:
         self.set_ledger(self.ledger.abandon_epoch(completed))
@@ -200,7 +205,7 @@ class LeasedShard(BaseShard[Lease]):
         if not self._leasing_started:
             self._leasing_started, self._joined_pass = True, False
             self._before_leasing()
-        self._no_more_leases = False
+        self._no_more_leases = self._has_paused = False
         try:
             while not self._no_more_leases:
                 yield from source.batches(iter(self._next_lease, None))

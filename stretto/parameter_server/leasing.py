@@ -90,7 +90,7 @@ class _Listener(ShardListener):
         is_pause, self._servers.pauses_to_save = self._servers.pauses_to_save, False
         self._agent.before_batch(end and not is_pause)
         if end and is_pause:
-            self._shard.discard_prefetched()  # (the pass goes on)
+            self._shard.continue_after_pause()
 
     def on_batch(self, share: float) -> None:
         self._agent.on_batch(share)
