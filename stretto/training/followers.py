@@ -80,8 +80,12 @@ def _of_own_weights(prepared: PreparedModels) -> list[Tensor | None]:
     return [*prepared.models.frozen.values(), *in_optimizers]
 
 
-class LearningRates:
-    """Warns once if the agents' learning rates differ. With local steps their weights do not show it."""
+class Schedules:
+    """Compares the agents' learning rates and step counts. With local steps their weights do not show a difference.
+
+    Different rates cause one warning. Counts can differ by one after a join, if the newcomer's script has grouped the
+    rest of the epoch's batches into other steps. Then all agents take the higher count.
+    """
 
     def __init__(self, position: Position, state: TrainingState, peers: Peers) -> None:
         self._position, self._state, self._peers, self._has_warned = position, state, peers, False
@@ -90,8 +94,11 @@ class LearningRates:
         """Make one small exchange with all agents."""
         groups = [group for one in self._state.prepared for each in one.optimizers for group in each.param_groups]
         own = sum(float(group.get("lr") or 0.0) for group in groups)
-        total, share = self._peers.mean([own, 1.0], call).tolist()
-        differs = self._state.synchronizer.trains_locally and not math.isclose(own * share, total, rel_tol=1e-9)
+        total, share, steps = self._peers.mean([own, 1.0, self._position.run_steps], call).tolist()
+        trains_locally = self._state.synchronizer.trains_locally
+        if trains_locally and self._position.joins and share > 0:
+            self._position.on_steps_agreed(math.ceil(round(steps / share, 4)))
+        differs = trains_locally and not math.isclose(own * share, total, rel_tol=1e-9)
         if differs and self._position.rank == 0 and not self._has_warned:
             self._has_warned = True
             step = name_step(self._position.committed_steps, self._position)

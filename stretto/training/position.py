@@ -342,6 +342,10 @@ class Position:
         if run_steps and self._uncounted_batches >= (1 if ends_accumulation else max(1, self._batches_per_step)):
             self.on_step_made(run_steps)
 
+    def on_steps_agreed(self, run_steps: int) -> None:
+        """All agents count this number of steps from now on."""
+        self._run_steps = run_steps
+
     def on_step_without_exchange(self) -> None:
         """All agents have made a step that no exchange commits."""
         self._committed_steps += 1

@@ -52,7 +52,7 @@ from stretto.training.catching_up.end_of_run import EndOfRun
 from stretto.training.catching_up.skipped_batches import SkippedBatches
 from stretto.training.catching_up.skipped_epochs import SkippedEpochs
 from stretto.training.closures import Closure, average_loss, with_first_evaluation
-from stretto.training.followers import LearningRates, average_followers
+from stretto.training.followers import Schedules, average_followers
 from stretto.training.gradient_weight import GradientWeight
 from stretto.training.gradients.delayed import DelayedGradientSynchronizer
 from stretto.training.guesses import Guesses
@@ -118,7 +118,7 @@ class Step:
         self.loops = LoopSelector(position, state, services, self.end_of_run)
         self.meeting = Meeting()
         self.is_set_up_by_script = False
-        self._learning_rates = LearningRates(position, state, peers)
+        self._schedules = Schedules(position, state, peers)
         self._weighted_step = WeightedStep()
 
         self._exchanged: list[int] = []
@@ -226,7 +226,7 @@ class Step:
         if self._peers.is_connected and self.settled and not self._state.synchronizer.uses_servers:
             self._last_compared_step = position.committed_steps
             average_followers(self._state, self._peers)
-            self._learning_rates.compare(END_OF_TRAINING)  # (the report of this call has the checksums)
+            self._schedules.compare(END_OF_TRAINING)  # (the report of this call has the checksums)
 
     def on_batch_drawn(self, shard: AnyShard, share: float) -> None:
         """The loader hands out a batch. ``share``: its size, relative to an equal part of the step."""

@@ -213,6 +213,10 @@ def test_a_run_does_not_end_silently_without_rank_0():
     assert run.turned_away[0].startswith("agent 0 had rank 0, but was removed")
 
 
+def test_agents_count_the_same_steps_after_a_newcomer_has_accumulated_other_batches():
+    assert check(script_loops.several_accumulated_steps_an_epoch, STREAMING, [Accident("kill", 0, 1)])
+
+
 def test_with_servers_a_newcomer_can_look_at_a_batch_when_the_others_have_taken_all_samples():
     assert check(script_loops.look_before_each_epoch, "bsp", [Accident("kill", 2, 6), Accident("kill", 1, 10)])
 
