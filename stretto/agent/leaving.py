@@ -62,6 +62,8 @@ class Departure:
         """Leave because the script calls ``agent.leave()``. It may mean to leave early, so nothing is raised."""
         if self._is_cut_off:
             logger.warning(f"agent {self._components.label} {ENDED_CUT_OFF}")
+        elif self._has_lost_rank:
+            logger.warning(f"agent {self._components.label} {LOST_RANK}")
         self.leave(None, finished=False)
 
     def at_exit(self) -> None:
@@ -109,17 +111,24 @@ class Departure:
             return f"agent {components.label} {ENDED_BEHIND}"
         if self._is_cut_off:
             return f"agent {components.label} {ENDED_CUT_OFF}"
-        # The others take new ranks only in an exchange. If they have made none since, no script has had rank 0.
-        has_lost_rank = self._position.rank == 0 and self.last_read_rank and components.waiting_place is not None
-        return f"agent {components.label} {LOST_RANK}" if has_lost_rank else ""
+        return f"agent {components.label} {LOST_RANK}" if self._has_lost_rank else ""
 
     @property
     def _is_cut_off(self) -> bool:
         """Whether the others have removed this agent, and its last steps were not exchanged."""
+        return self._was_removed and self._state.synchronizer.weights_differ
+
+    @property
+    def _has_lost_rank(self) -> bool:
+        """Whether no script may have had rank 0 at its end: the others take new ranks only in an exchange."""
+        return self._was_removed and self._position.rank == 0 and self.last_read_rank != 0
+
+    @property
+    def _was_removed(self) -> bool:
         components = self._components
         if self._position.is_waiting or not (self._state.prepared and components.peers.is_connected):
             return False
-        return components.waiting_place is not None and self._state.synchronizer.weights_differ
+        return components.waiting_place is not None
 
     @property
     def _has_come_to_end(self) -> bool:
