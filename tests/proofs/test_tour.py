@@ -1,4 +1,4 @@
-"""Switches from every strategy to every other one during training. It takes a minute on an idle machine."""
+"""Switches from every strategy to every other one during training. Each case takes about five CPU minutes."""
 
 from __future__ import annotations
 

@@ -38,8 +38,9 @@ class Program:
     has_epochs: bool = True
 
     def require(self):
-        if not (self.needs.exists() if isinstance(self.needs, Path) else find_spec(self.needs)):
-            pytest.skip(f"needs {self.needs}: see tests/proofs/joined/programs.py")
+        for needed in self.needs, self.bin:
+            if not (needed.exists() if isinstance(needed, Path) else find_spec(needed)):
+                pytest.skip(f"needs {needed}: see tests/proofs/joined/programs.py")
 
     def prepare(self, folder):
         shutil.copytree(HERE / "scripts", folder, dirs_exist_ok=True)
