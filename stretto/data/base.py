@@ -573,9 +573,9 @@ def _copy(batch: Any) -> Any:
     return batch
 
 
-def commit_pending(state: Any) -> Any:
-    """Returns the state of a shard after all pending batches were trained by all agents."""
-    return msgspec.to_builtins(parse_shard_state(state).with_pending_committed())
+def commit_pending(state: Any, members: Collection[int]) -> Any:
+    """Returns the state of a shard after these members trained their parts of all pending batches."""
+    return msgspec.to_builtins(parse_shard_state(state).with_pending_committed(members))
 
 
 def parse_shard_state(state: Any) -> ShardState:

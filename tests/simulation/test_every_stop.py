@@ -67,6 +67,11 @@ def test_with_asp_a_run_resumes_whose_agents_have_stopped_in_different_epochs(tm
     stop_and_resume(tmp_path, loop, "asp", Accident("break", 0, 14), AGENTS - 1, AGENTS)
 
 
+def test_a_resize_of_gossip_trains_the_pending_samples_of_agents_that_had_left(tmp_path):
+    loop = script_loops.accumulation_across_epochs
+    stop_and_resume(tmp_path, loop, "gossip_sgd(settle=3)", Accident("signal", 0, 1), AGENTS - 1)
+
+
 def test_with_servers_accumulated_batches_are_no_steps():
     assert [end.steps for end in uninterrupted(script_loops.accumulation, "bsp").ends] == [3] * AGENTS
 

@@ -74,7 +74,7 @@ class CheckpointLoader:
         former = None if same_size else self._find_former_agents(own_states)
         if takes_mean := former is not None and state.in_any_process(former.needs_mean):
             shared["steps"] += _count_pending(shared)
-            shared["shards"] = [commit_pending(shard) for shard in shared["shards"]]
+            shared["shards"] = [commit_pending(shard, shared["members"]) for shard in shared["shards"]]
         with self._explain_errors(name):
             if undivided is not None:
                 undivided.divide(state, shared, own_states)
