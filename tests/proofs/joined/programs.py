@@ -2,7 +2,7 @@
 
 TRL, Lightning and DeepSpeed come from this environment. The variable ``STRETTO_TEST_PROGRAMS`` names a folder with:
 
-* ``nanoGPT/``: a clone of that repository.
+* ``nanoGPT/``: a clone of that repository. It needs ``tiktoken`` in this environment.
 * ``train_unconditional.py``: the example of diffusers.
 * ``venv/``: an environment with Stretto, ``llamafactory``, ``diffusers``, ``torchvision`` and ``tensorboard``.
 """
