@@ -140,7 +140,8 @@ def clamp(agent, model, optimizer, step):
 @pytest.mark.parametrize("strategy", first_and_proofs(ALL))
 def test_weights_that_are_clamped_in_each_step_are_averaged(strategy):
     first, second = simulate(2, train, strategy, clamp, 12)
-    assert first[9] == second[9] and first[-1] == second[-1] and first[0] != second[0]
+    assert first[9] == second[9] and first[-1] == second[-1]
+    assert first[0] != second[0] or strategy.startswith(("post_local_sgd", "push_sum"))  # (these average in step 1)
 
 
 def shrink_now_and_then(agent, model, optimizer, step):
