@@ -6,8 +6,9 @@ from typing import Final
 
 _DECREASE, _INCREASE, _MIN_FRACTION = 0.9, 1.02, 1 / 64
 """Factors by which the fraction changes after a push, and the smallest fraction."""
-_MIN_SAMPLES: Final = 2.0
-"""The smallest batch, unless the script asks for less: batch normalization refuses a batch of one sample."""
+_MIN_SAMPLES: Final = 3.0
+"""The smallest batch size, unless the script asks for less. With 2, the last batch of an epoch could have one sample,
+which batch normalization refuses."""
 
 
 class BatchSizer:

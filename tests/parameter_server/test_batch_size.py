@@ -5,11 +5,11 @@ from __future__ import annotations
 from stretto.parameter_server.batch_size import BatchSizer
 
 
-def test_a_slow_agent_asks_for_smaller_batches_of_at_least_two_samples() -> None:
+def test_a_slow_agent_asks_for_smaller_batches_of_at_least_three_samples() -> None:
     pace = BatchSizer(4)
     for _ in range(20):
         pace.record_push(clock=1, slowest=1, fastest=5)
-    assert 2 < pace.batch_size(64) < 16 and pace.batch_size(4) == 2 and pace.batch_size(1) == 1
+    assert 2 < pace.batch_size(64) < 16 and pace.batch_size(4) == 3 and pace.batch_size(1) == 1
 
 
 def test_the_fastest_agent_returns_to_full_batches_and_without_a_limit_all_are_full() -> None:
