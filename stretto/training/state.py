@@ -145,6 +145,11 @@ class TrainingState:
         return any(prepared.optimizers for prepared in self.prepared)
 
     @property
+    def has_schedules(self) -> bool:
+        """Whether a prepared object may count steps, as a scheduler does. Optimizers and scalers are left out."""
+        return any(len(prepared.others) > len(prepared.local_parts) for prepared in self.prepared)
+
+    @property
     def weight_averages(self) -> list[Stateful]:
         """The prepared EMA objects that are not modules, if local steps make them differ between agents."""
         is_shared = self.synchronizer.keeps_weights_equal or self.is_split

@@ -255,11 +255,8 @@ class ScriptRun(SimulatedCluster):
         assert self.clock.halted, f"the run hangs after {self.hits}"
         return self
 
-    def check(self, least=1, most=1, repeating=1):
-        """Check that all scripts end alike, and how often each sample is in the weights in each epoch.
-
-        ``repeating``: of how many agents each fault may have the last four batches trained again.
-        """
+    def check(self, least=1, most=1):
+        """Check that all scripts end alike, and how often each sample is in the weights in each epoch."""
         for one, other in itertools.pairwise(self.ends):
             assert (one.steps, one.rate) == (other.steps, other.rate), (self.hits, one.steps, other.steps)
             assert torch.equal(one.weights, other.weights) and torch.equal(one.tally, other.tally), self.hits
@@ -268,5 +265,5 @@ class ScriptRun(SimulatedCluster):
         assert self.ends[0].tally.abs().max() < 10, self.hits
         if times[1:].any() or least:  # (else the script has no epochs)
             assert (times == 0).sum() <= BATCH * 2 * len(self.hits), self.hits
-            assert (times > 1).sum() <= BATCH * 4 * repeating * len(self.hits), self.hits
+            assert (times > 1).sum() <= BATCH * 4 * len(self.hits), self.hits
         return self

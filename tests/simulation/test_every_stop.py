@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from functools import cache, partial
 
 import pytest
 import script_loops
 import torch
-from script_runs import AGENTS, Accident, ScriptRun
+from script_runs import AGENTS, EPOCHS, SAMPLES, Accident, ScriptRun
 from stopped_runs import SavingRun
+from support.edited_scripts import first_and_proofs
 
 pytestmark = pytest.mark.slow
 
 STREAMING, ASYNCHRONOUS = "streaming_diloco(4, 2, 1)", ["asp", "delayed_nesterov(2)"]
 STRATEGIES = ["allreduce", "delayed", "diloco(2)", STREAMING, "gossip_sgd(settle=3)", "bsp", *ASYNCHRONOUS]
+LOCAL = ["diloco(4)", STREAMING, "eager_diloco(2)", "easgd(4)", "hierarchical_local_sgd(2, 4)"]
 LOOPS = [script_loops.loop_over_epochs, *script_loops.ACCUMULATING]
 
 
@@ -23,13 +26,10 @@ def uninterrupted(loop, strategy):
 
 
 def stop_and_resume(folder, loop, strategy, stop, *sizes):
-    """Check that each sample is in the weights once, for each number of agents. Return how the last run ends.
-
-    With streaming, fewer agents repeat what some fragments have.
-    """
+    """Check that each sample is in the weights once, for each number of agents. Return how the last run ends."""
     stopped = SavingRun(loop, strategy, lambda label: str(folder / f"at-{stop.position}"), stop).run()
     for agents in sizes:
-        resumed = stopped.resume(agents).check(1, 1 + (strategy == STREAMING and agents != AGENTS), AGENTS)
+        resumed = stopped.resume(agents).check()
         assert not stopped.warnings + resumed.warnings, stop
     return resumed.ends[0]
 
@@ -70,6 +70,68 @@ def test_with_asp_a_run_resumes_whose_agents_have_stopped_in_different_epochs(tm
 def test_a_resize_of_gossip_trains_the_pending_samples_of_agents_that_had_left(tmp_path):
     loop = script_loops.accumulation_across_epochs
     stop_and_resume(tmp_path, loop, "gossip_sgd(settle=3)", Accident("signal", 0, 1), AGENTS - 1)
+
+
+def with_a_schedule(s):
+    s.prepare()
+    loader = s.shard(epochs=EPOCHS)
+    for x in loader:
+        s.train(loader.epoch, x)
+        s.scheduler.step()
+        s.files[s.agent.label] = s.agent.steps, s.scheduler.last_epoch
+
+
+@pytest.mark.parametrize("strategy", first_and_proofs(LOCAL))
+@pytest.mark.parametrize(("kind", "position"), first_and_proofs([("break", 19), ("break", 8), ("signal", 5)]))
+def test_a_resize_keeps_a_scheduler_at_the_step_of_the_run(tmp_path, strategy, kind, position):
+    stopped = SavingRun(with_a_schedule, strategy, lambda label: str(tmp_path / "run"), Accident(kind, 0, position))
+    for steps, scheduled in stopped.run().resume(AGENTS - 1).check().files.values():
+        assert steps == scheduled
+
+
+def test_without_a_scheduler_a_resize_trains_the_batches_since_the_last_exchange_again(tmp_path):
+    def loop(s):
+        s.agent.prepare(s.model, s.optimizer, strategy=s._run.strategy)
+        loader = s.shard(epochs=EPOCHS)
+        for x in loader:
+            s.files.setdefault("first", s.agent.steps)
+            s.train(loader.epoch, x)
+
+    stopped = SavingRun(loop, "diloco(4)", lambda label: str(tmp_path / "run"), Accident("break", 0, 19)).run()
+    assert stopped.ends[0].steps == 6
+    assert stopped.resume(AGENTS - 1).check().files["first"] == 4
+
+
+def steps_of_unequal_length(s):
+    s.agent.prepare(s.model, s.optimizer, strategy=s._run.strategy)
+    loader = s.agent.shard(torch.arange(SAMPLES), 1, epochs=EPOCHS)
+    for x in loader:
+        s.files.setdefault("first", s.agent.steps)
+        is_step = loader.batches_drawn >= 3
+        with nullcontext() if is_step else s.agent.accumulate():
+            s.backward(loader.epoch, x)
+        if is_step:
+            s.step()
+        if (s.agent.size, s.agent.steps) == (AGENTS, 5):
+            break
+
+
+def test_a_resize_counts_steps_of_unequal_length(tmp_path):
+    stopped = SavingRun(steps_of_unequal_length, "diloco(4)", lambda label: str(tmp_path / "run")).run()
+    assert stopped.resume(AGENTS - 1).check().files["first"] == 5
+
+
+def test_a_resize_keeps_the_last_local_steps_of_a_script_without_a_loader(tmp_path):
+    def loop(s):
+        s.agent.prepare(s.model, s.optimizer, strategy=s._run.strategy)
+        s.agent.resume()
+        while s.agent.steps < 6:
+            s.train(0, torch.tensor([s.agent.steps]))
+
+    stopped = SavingRun(loop, "local_sgd(4)", lambda label: str(tmp_path / "run")).run()
+    resumed = stopped.resume(AGENTS - 1).ends[0]
+    assert resumed.steps == 6
+    torch.testing.assert_close(resumed.tally, sum(end.tally for end in stopped.ends) / AGENTS)
 
 
 def test_with_servers_accumulated_batches_are_no_steps():

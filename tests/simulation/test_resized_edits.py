@@ -22,9 +22,9 @@ STRATEGIES = [
 ]
 
 
-def write_and_stop(s, *, ranks, writes_at, stops_at):
+def write_and_stop(s, *, ranks, writes_at, stops_at, has_scheduler=False):
     """These ranks load a parameter, and nobody trains it afterward. The resumed run only notes what it finds."""
-    s.prepare()
+    s.agent.prepare(s.model, s.optimizer, *[s.scheduler] * has_scheduler, strategy=s._run.strategy)
     loader, is_resumed = s.shard(epochs=EPOCHS), s.agent.size != AGENTS
     for x in loader:
         if is_resumed and s.agent.rank not in s.files:
@@ -59,10 +59,9 @@ def test_weights_that_all_agents_have_loaded_stay_exactly_without_momentum(
 
 @pytest.mark.proof
 @pytest.mark.parametrize("strategy", STRATEGIES)
-@pytest.mark.parametrize("step", [5, 6])
-def test_weights_that_one_agent_has_swapped_in_are_not_mixed_into_the_others(tmp_path, strategy, step):
-    swapped, plain = (
-        resize(tmp_path / str(ranks), strategy, 2, ranks=ranks, writes_at=step, stops_at=step) for ranks in ([0], [])
-    )
-    tolerance = 1.0 if "gossip" in strategy else 0.0  # (it lacks that agent's part of the mean)
+@pytest.mark.parametrize(("step", "has_scheduler"), [(5, False), (6, False), (5, True)])
+def test_weights_that_one_agent_has_swapped_in_are_not_mixed_into_the_others(tmp_path, strategy, step, has_scheduler):
+    options = {"writes_at": step, "stops_at": step, "has_scheduler": has_scheduler}
+    swapped, plain = (resize(tmp_path / str(ranks), strategy, 2, ranks=ranks, **options) for ranks in ([0], []))
+    tolerance = 1.0 if has_scheduler or "gossip" in strategy else 0.0  # (the mean lacks that agent's part)
     torch.testing.assert_close(swapped[0][0], plain[0][0], rtol=0, atol=tolerance)

@@ -72,7 +72,7 @@ class CheckpointLoader:
         previous_strategy, strategy = shared["strategies"]
         self._switcher.adopt(restore_defaults(shared, strategy))
         former = None if same_size else self._find_former_agents(own_states)
-        if takes_mean := former is not None and state.in_any_process(former.needs_mean):
+        if takes_mean := former is not None and self._needs_mean(former, shared):
             shared["steps"] += _count_pending(shared)
             shared["shards"] = [commit_pending(shard, shared["members"]) for shard in shared["shards"]]
         with self._explain_errors(name):
@@ -115,6 +115,15 @@ class CheckpointLoader:
             return None
         former = [FormerAgent(own["local"]["loose"], own["codecs"]["mixings"]) for own in own_states]
         return FormerAgents(self._state.synchronizer, former, self._peers)
+
+    def _needs_mean(self, former: FormerAgents, shared: dict[str, Any]) -> bool:
+        """Return whether the run cannot go back to its last exchange. The processes of an agent decide together."""
+        state = self._state
+        if state.in_any_process(bool(shared["shards"])):
+            is_irreversible = _count_pending(shared) > 0 and (state.has_schedules or not _has_equal_steps(shared))
+        else:  # (no loader would repeat the batches)
+            is_irreversible = former.had_own_weights
+        return state.in_any_process(former.needs_mean or is_irreversible)
 
     def _read(self, saver: Saver, name: CheckpointName) -> tuple[Any, list[Any], UndividedLayers | None]:
         """Return the shared state, the agents' own states, and the layers that an earlier release has saved whole."""
@@ -173,3 +182,11 @@ class CheckpointLoader:
 def _count_pending(shared: dict[str, Any]) -> int:
     """Return how many batches each agent had drawn since the last exchange."""
     return max((len(parse_shard_state(shard).pending) for shard in shared["shards"]), default=0)
+
+
+def _has_equal_steps(shared: dict[str, Any]) -> bool:
+    """Return whether all steps had the same number of batches. Only then do pending batches tell a number of steps."""
+    if "counted" not in shared:  # (earlier releases counted each batch as a step)
+        return True
+    steps, open_batches, batches_per_step = shared["counted"]
+    return bool(steps * batches_per_step + open_batches == shared["steps"] + _count_pending(shared))

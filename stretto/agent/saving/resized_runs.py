@@ -3,8 +3,9 @@
 All agents start from the weights that were common to all in the checkpoint. The mean of an exchange that had ended but
 was not applied yet is applied now. The batches since then are trained again.
 
-That would lose what is only in each agent's own part of the checkpoint: the training of gossip, and weights that all
-scripts have written. Then the agents start from the mean of the former agents' weights instead. Weights that only some
+That would lose what is only in each agent's own part of the checkpoint: the training of gossip, weights that all
+scripts have written, and steps without a loader. It would also leave a scheduler ahead of the run. In these cases the
+agents start from the mean of the former agents' weights instead, and no batch is trained again. Weights that only some
 scripts had swapped in, such as the EMA of rank 0, stay out of that mean.
 """
 
@@ -44,17 +45,19 @@ class FormerAgents:
 
     Attributes:
         needs_mean: whether their own weights have something that training the last batches again would not bring back.
+        had_own_weights: whether any former agent had other weights than the common ones.
     """
 
     def __init__(self, synchronizer: LocalTrainingSynchronizer, former: Sequence[FormerAgent], peers: Peers) -> None:
         self._synchronizer, self._former, self._peers = synchronizer, former, peers
         states = [agent.trained or {} for agent in former]
-        own = [(*synchronizer.script.find_one_time(state.get("edits")), state.get("in_sync")) for state in states]
+        own = [(*synchronizer.script.find_one_time(one.get("edits")), one.get("in_sync"), bool(one)) for one in states]
         reports = [report for of_agent in peers.gather(own, _CALL) for report in of_agent]
-        self._written = sorted(_intersect([trained + untrained for trained, untrained, _ in reports]))
-        untrained_in_all = _intersect([untrained for _, untrained, _ in reports])
-        self._swapped = [set(untrained) - untrained_in_all for _, untrained, _ in own]
-        was_in_sync = any(in_sync for *_, in_sync in reports)  # (then only edits make an agent save its own weights)
+        self._written = sorted(_intersect([trained + untrained for trained, untrained, *_ in reports]))
+        untrained_in_all = _intersect([untrained for _, untrained, *_ in reports])
+        self._swapped = [set(untrained) - untrained_in_all for _, untrained, *_ in own]
+        was_in_sync = any(in_sync for *_, in_sync, _ in reports)  # (then only edits make an agent save its own weights)
+        self.had_own_weights = any(has_own for *_, has_own in reports)
         self.needs_mean = synchronizer.averages_with_peers_only or was_in_sync or bool(self._written)
 
     @torch.no_grad()
