@@ -23,6 +23,7 @@ a script that ends gives its open batches back.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -213,6 +214,11 @@ class Position:
         With parameter servers more may be committed than this agent has drawn.
         """
         return max(0, (self._data.batches_drawn or 0) - (self._data.batches_trained or 0))
+
+    @property
+    def pending_steps(self) -> int:
+        """How many steps the pending batches have made. It is too low if these steps are shorter than earlier ones."""
+        return math.ceil(max(0, self.pending_batches - self._uncounted_batches) / max(1, self._batches_per_step))
 
     @property
     def last_batch_drawn(self) -> bool:

@@ -217,6 +217,37 @@ def test_a_run_does_not_end_silently_without_rank_0():
     assert run.turned_away[0].startswith("agent 0 had rank 0, but was removed")
 
 
+def test_an_agent_that_calls_leave_after_it_has_lost_rank_0_is_warned():
+    def loop(s):
+        script_loops.one_loop(s)
+        s.at("before the evaluation")
+        s.sleep(20 if s.agent.label else 6)
+        if s.agent.rank == 0:
+            s.files["model"] = s.model.state_dict()
+        s.agent.leave()
+
+    lines = []
+    last = ScriptRun(loop, "diloco(2)", log=lines.append).run().positions[0] - 1
+    run = ScriptRun(loop, "diloco(2)", [Accident("pause", 0, last)], log=lines.append).run()
+    assert not run.files and not run.turned_away
+    assert sum("agent 0 had rank 0, but was removed" in line for line in lines) == 1
+
+
+def test_an_agent_that_trains_on_after_the_others_have_finished_takes_back_steps_not_batches():
+    def loop(s):
+        s.prepare()
+        for i, x in enumerate(s.shard(epochs=100), 1):
+            with s.agent.accumulate() if i % 2 else nullcontext():
+                s.backward(0, x)
+            if not i % 2:
+                s.step()
+            if i == 12:
+                break
+
+    run = ScriptRun(loop, "diloco(4)", [Accident("kill", 2, 12)]).run()
+    assert [(end.steps, end.has_returned) for end in run.ends] == [(6, False), (6, False), (6, True)]
+
+
 def test_agents_count_the_same_steps_after_a_newcomer_has_accumulated_other_batches():
     assert check(script_loops.several_accumulated_steps_an_epoch, STREAMING, [Accident("kill", 0, 1)])
 

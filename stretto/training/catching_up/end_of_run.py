@@ -159,7 +159,7 @@ class EndOfRun:
 
     def _keep_final_state(self) -> None:
         self._final_state = packing.pack_new(self._state.shared_state(within=True))
-        self._local_steps = self._position.pending_batches if self._state.synchronizer.trains_locally else 0
+        self._local_steps = self._position.pending_steps if self._state.synchronizer.trains_locally else 0
 
     def _restore_final_state(self) -> None:
         """Load the state that this agent had in common with the others last, if it has trained since."""
