@@ -7,7 +7,7 @@ Four counters mean different things. ``docs/architecture.md`` has examples.
 
 * ``run_steps``: what ``agent.steps`` shows. The kind of loop says who counts it (:mod:`stretto.training.loops`).
 * ``committed_steps``: the batches of each agent that exchanges have put into the weights of all agents. Without a
-  loader, the number of exchanges.
+  loader, the number of exchanges, except those that extend a step.
 * ``batches_drawn``: the batches that each agent has got from its loaders. ``ledger.steps`` of a shard says how many of
   that shard's batches are committed.
 * ``optimizer_steps``: the calls of ``step()`` of all prepared optimizers in this process. It is not saved, and may

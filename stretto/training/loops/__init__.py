@@ -11,7 +11,7 @@
 
 2. Let :class:`LoopSelector` choose the class. If the caller has to ask for it, add a method like ``drive()`` there and
    in :mod:`stretto.agent.loop`. The latest such call holds.
-3. Add a row to the examples, which ``tests/simulation/test_kinds_of_loop.py`` runs.
+3. Add a row to the examples, and its loop to ``tests/simulation/test_kinds_of_loop.py``, which runs each row.
 
 :class:`~stretto.training.step.Step` does not change.
 """
