@@ -93,7 +93,7 @@ class Leader:
         self._start_time = time.monotonic()
         self._waited_before = agent.report().waiting
         is_supervised = os.environ.get("STRETTO_STATE") and os.environ.get("STRETTO_RANK")  # (by stretto run --hosts)
-        if is_supervised and not self._machine.slice:
+        if is_supervised and not self._machine.slice_index:
             save_standing(Path(os.environ["STRETTO_STATE"]), int(os.environ["STRETTO_RANK"]), Standing("member", 0))
         self._check_members()
 

@@ -86,7 +86,7 @@ class Machine:
     Attributes:
         ranks: those of this machine.
         slices: into how many slices the model is divided. Each has a leader on each machine, and a run of its own.
-        slice: the one that this rank exchanges, if it is a leader; else 0.
+        slice_index: the slice that this rank exchanges, if it is a leader; else 0.
         timeout: how long the script lets a rank wait for another one.
         group: their process group, with the script's backend.
         commands: the connection from rank 0 to the other ranks.
@@ -99,7 +99,7 @@ class Machine:
         self.ranks = machines[index]
         self.slices = len(self.ranks) if has_slices() else 1
         self.is_leader = self.rank in self.ranks[: self.slices]
-        self.slice = self.ranks.index(self.rank) % self.slices
+        self.slice_index = self.ranks.index(self.rank) % self.slices
         self.share_of_ranks = len(self.ranks) * len(machines) / dist.get_world_size()
         self.timeout = _find_timeout(device)
         self.group: Any = dist.new_subgroups_by_enumeration(machines, self.timeout)[0]
@@ -112,7 +112,7 @@ class Machine:
         self.commands: Sender | Receiver
         address, secret = self._connect(len(machines))
         inherited = ["STRETTO_LINK", "STRETTO_INTERFACE", "STRETTO_PORTS"]
-        inherited += [] if self.slice else ["STRETTO_TRACE", "STRETTO_TRACE_ROUNDS"]
+        inherited += [] if self.slice_index else ["STRETTO_TRACE", "STRETTO_TRACE_ROUNDS"]
         self.agent_environment = {name: os.environ[name] for name in inherited if name in os.environ} | {
             "STRETTO_COORDINATOR": address,
             "STRETTO_SECRET": secret,
@@ -123,7 +123,7 @@ class Machine:
         }
 
     def _connect(self, num_machines: int) -> tuple[str, str]:
-        """Connect all ranks to rank 0, which starts the coordinators. Return the address and secret of this slice's.
+        """Connect all ranks to rank 0, which starts the coordinators. Return the address and secret for this slice.
 
         Each rank uses its own ``MASTER_ADDR``, because that of rank 0 may be ``localhost``.
         """
@@ -143,7 +143,7 @@ class Machine:
                 self.commands = Sender(listener, dist.get_world_size(), token)
             else:
                 self.commands = Receiver(host, port, self.rank, token)
-        return addresses.join(host, ports[self.slice]), _derive(nonce, "agents")
+        return addresses.join(host, ports[self.slice_index]), _derive(nonce, "agents")
 
     def share_flags(self, flags: Sequence[bool], on_progress: Callable[[], None]) -> list[bool]:
         """Return the flags that any leader has set. All ranks of the machine pass equally many.
@@ -177,10 +177,10 @@ class Machine:
         dist.broadcast(x, self.ranks[0], self._cpu_group)
         return [bool(flag) for flag in x.tolist()]
 
-    def share_tensors(self, tensors: Sequence[Tensor], slice: int = 0) -> None:
+    def share_tensors(self, tensors: Sequence[Tensor], slice_index: int = 0) -> None:
         """Give all ranks of the machine the values of the leader of this slice."""
         if len(self.ranks) > 1:
-            broadcasts.broadcast(self.group, tensors, slice)
+            broadcasts.broadcast(self.group, tensors, slice_index)
 
     def gather(self, value: Any) -> list[Any]:
         """Return a small plain value of each rank of all machines."""

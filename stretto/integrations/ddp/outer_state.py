@@ -93,6 +93,6 @@ def _read(agent: Agent, machine: Machine) -> torch.Tensor | None:
 def _path(agent: Agent, machine: Machine) -> Path:
     models = agent.loop.models
     training = f"{os.path.abspath(sys.argv[0])} {signature(models, [], agent.loop.requested_strategy, '')}"
-    training += f" {machine.slice}/{machine.slices}" if machine.slices > 1 else ""
+    training += f" {machine.slice_index}/{machine.slices}" if machine.slices > 1 else ""
     weights = model_digest([torch.nn.ParameterList(model.parameters()) for model in models])
     return state_folder() / "outer" / f"{hashlib.blake2b(training.encode(), digest_size=8).hexdigest()}-{weights}"

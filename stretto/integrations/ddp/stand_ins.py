@@ -30,16 +30,16 @@ class StandIns:
     """
 
     def __init__(
-        self, wrappers: Sequence[DistributedDataParallel], trained: Collection[int], slice: int = 0, slices: int = 1
+        self, wrappers: Sequence[DistributedDataParallel], trained: Collection[int], index: int = 0, slices: int = 1
     ) -> None:
-        """``trained``: the ``id`` of each parameter that DDP averages."""
-        self._slice, self._slices = slice, slices
+        """``trained``: the ``id`` of each parameter that DDP averages. ``index``: which of the ``slices`` this is."""
+        self._index, self._slices = index, slices
         self.tensors: list[Tensor] = []
         self.parameters: list[tuple[Tensor, Tensor]] = []
         self.frozen: list[Tensor] = []
         self._originals: list[Callable[[], Tensor]] = []
         self._missing = set(trained)
-        for wrapper in () if slice else wrappers:
+        for wrapper in () if index else wrappers:
             if _broadcasts_buffers(wrapper):
                 named = wrapper.module.named_buffers()
                 self._missing |= {id(b) for name, b in named if name not in wrapper.parameters_to_ignore}
@@ -88,12 +88,12 @@ class StandIns:
         return p.dim() > 0 and 1 < self._slices <= len(p)
 
     def _has_rows_of(self, p: Tensor) -> bool:
-        return not self._slice or self._is_divided(p)
+        return not self._index or self._is_divided(p)
 
     def _own_rows(self, p: Tensor) -> Tensor:
         if not self._is_divided(p):
             return p
-        return p.data[len(p) * self._slice // self._slices : len(p) * (self._slice + 1) // self._slices]
+        return p.data[len(p) * self._index // self._slices : len(p) * (self._index + 1) // self._slices]
 
     def follow_script(self) -> None:
         """Use the present memory of each tensor: the script may have assigned other data, or moved the model."""

@@ -85,7 +85,7 @@ class Training:
         self._patience = min(_PATIENCE, machine.timeout.total_seconds() / 2)
         self._slices: list[StandIns] = []
         self._stand_ins: StandIns | None = None
-        """Those of the machine's :attr:`~Machine.slice`."""
+        """Those of the machine's :attr:`~Machine.slice_index`."""
         self._modules = WeakKeyDictionary[nn.Module, bool]()
         """All modules of the models, each with whether it has all trained parameters of its model."""
         self._optimizers = WeakKeyDictionary[Optimizer, None]()
@@ -414,7 +414,7 @@ class Training:
         self._slices = [StandIns(list(self.wrappers), trained, number, count) for number in range(count)]
         if not self._slices[-1].parameters:
             raise UsageError(f"--slices divides parameters by rows, and none has {count} rows: leave it out")
-        self._stand_ins = stand_ins = self._slices[self.machine.slice]
+        self._stand_ins = stand_ins = self._slices[self.machine.slice_index]
         parameters = [p for p, _ in self._slices[0].parameters]
         found = [x for x in gc.get_objects() if issubclass(type(x), torch.amp.GradScaler | LRScheduler)]
         self._scalers = [x for x in found if isinstance(x, torch.amp.GradScaler) and x.is_enabled()]
