@@ -100,8 +100,8 @@ fuzz: $(STAMP)
 
 proofs: $(PROOFS)
 	$(call say,more of everything: this takes about two hours on two cores)
-	@HYPOTHESIS_PROFILE=proofs $(PYTEST) --timeout 0 -m 'proof or hypothesis'
-	@$(PYTEST) --timeout 0 -m proof tests/devices
+	@HYPOTHESIS_PROFILE=proofs $(PYTEST) --timeout 3600 -m 'proof or hypothesis'
+	@$(PYTEST) --timeout 3600 -m proof tests/devices
 
 storms: $(STAMP)
 	@$(BIN)/stretto simulate --faults storm --seeds 10000 --page benchmarks/faults/results/simulate.md
