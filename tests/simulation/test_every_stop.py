@@ -121,12 +121,15 @@ def test_a_resize_counts_steps_of_unequal_length(tmp_path):
     assert stopped.resume(AGENTS - 1).check().files["first"] == 5
 
 
-def test_a_resize_keeps_the_last_local_steps_of_a_script_without_a_loader(tmp_path):
+@pytest.mark.parametrize("evaluates", first_and_proofs([True, False]))
+def test_a_resize_keeps_the_last_local_steps_of_a_script_without_a_loader(tmp_path, evaluates):
     def loop(s):
         s.agent.prepare(s.model, s.optimizer, strategy=s._run.strategy)
         s.agent.resume()
         while s.agent.steps < 6:
             s.train(0, torch.tensor([s.agent.steps]))
+            if evaluates and s.agent.steps == 4:
+                s.evaluate()
 
     stopped = SavingRun(loop, "local_sgd(4)", lambda label: str(tmp_path / "run")).run()
     resumed = stopped.resume(AGENTS - 1).ends[0]

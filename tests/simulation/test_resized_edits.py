@@ -65,3 +65,59 @@ def test_weights_that_one_agent_has_swapped_in_are_not_mixed_into_the_others(tmp
     swapped, plain = (resize(tmp_path / str(ranks), strategy, 2, ranks=ranks, **options) for ranks in ([0], []))
     tolerance = 1.0 if has_scheduler or "gossip" in strategy else 0.0  # (the mean lacks that agent's part)
     torch.testing.assert_close(swapped[0][0], plain[0][0], rtol=0, atol=tolerance)
+
+
+class MasterSGD(torch.optim.Optimizer):
+    """Keeps master weights in its state or in an attribute, and loads them in float32."""
+
+    def __init__(self, p, place):
+        super().__init__([p], {})
+        self.p, self.masters = p, {"exact": p.detach().float()} if place == "attribute" else None
+
+    @property
+    def _place(self):
+        return self.masters or self.state[self.p]
+
+    @torch.no_grad()
+    def step(self):
+        self.p.copy_(self._place.setdefault("exact", self.p.float()).sub_(self.p.grad))
+
+    def state_dict(self):
+        return {**super().state_dict(), "masters": dict(self._place) if self.masters or self.state else {}}
+
+    def load_state_dict(self, state):
+        super().load_state_dict(state)
+        if state.get("masters"):
+            self._place["exact"] = state["masters"]["exact"].clone()
+
+
+def pull_apart(s, place="state", buffers="mean"):
+    """Rank ``r`` adds ``r`` to a weight and to a buffer in each of six steps. A resumed run adds 0 once."""
+    model = torch.nn.ParameterList([torch.ones(4, dtype=torch.bfloat16)])
+    model.register_buffer("count", torch.zeros(()))
+    optimizer = MasterSGD(model[0], place)
+    s.agent.prepare(model, optimizer, strategy="local_sgd(4)", buffers=buffers)
+    rank = 0 if s.agent.resume() else s.agent.rank
+    for _ in range(1 if s.agent.steps else 6):
+        model.count += rank
+        (-rank * model[0].sum()).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    s.files[s.agent.rank] = model[0][0].item(), model.count.item()
+
+
+def after_resize(folder, agents, **options):
+    stopped = SavingRun(partial(pull_apart, **options), "local_sgd(4)", lambda label: str(folder / "run")).run()
+    return list(stopped.resume(agents).files.values())
+
+
+@pytest.mark.parametrize(
+    ("place", "agents"), first_and_proofs([("state", 2), ("state", 4), ("attribute", 2), ("attribute", 4)])
+)
+def test_master_weights_follow_a_resize(tmp_path, place, agents):
+    assert after_resize(tmp_path, agents, place=place) == [(7.0, 6.0)] * agents
+
+
+@pytest.mark.proof
+def test_buffers_that_are_broadcast_stay_those_of_rank_0(tmp_path):
+    assert after_resize(tmp_path, 2, buffers="broadcast") == [(7.0, 0.0)] * 2

@@ -118,10 +118,10 @@ class CheckpointLoader:
 
     def _needs_mean(self, former: FormerAgents, shared: dict[str, Any]) -> bool:
         """Return whether the run cannot go back to its last exchange. The processes of an agent decide together."""
-        state = self._state
-        if state.in_any_process(bool(shared["shards"])):
-            is_irreversible = _count_pending(shared) > 0 and (state.has_schedules or not _has_equal_steps(shared))
-        else:  # (no loader would repeat the batches)
+        state, has_pending = self._state, _count_pending(shared) > 0
+        if state.in_any_process(has_pending):
+            is_irreversible = has_pending and (state.has_schedules or not _has_equal_steps(shared))
+        else:  # (no batch would be trained again)
             is_irreversible = former.had_own_weights
         return state.in_any_process(former.needs_mean or is_irreversible)
 

@@ -51,32 +51,40 @@ class FormerAgents:
     def __init__(self, synchronizer: LocalTrainingSynchronizer, former: Sequence[FormerAgent], peers: Peers) -> None:
         self._synchronizer, self._former, self._peers = synchronizer, former, peers
         states = [agent.trained or {} for agent in former]
-        own = [(*synchronizer.script.find_one_time(one.get("edits")), one.get("in_sync"), bool(one)) for one in states]
+        own = [(*synchronizer.script.find_one_time(state.get("edits")), bool(state)) for state in states]
         reports = [report for of_agent in peers.gather(own, _CALL) for report in of_agent]
-        self._written = sorted(_intersect([trained + untrained for trained, untrained, *_ in reports]))
-        untrained_in_all = _intersect([untrained for _, untrained, *_ in reports])
-        self._swapped = [set(untrained) - untrained_in_all for _, untrained, *_ in own]
-        was_in_sync = any(in_sync for *_, in_sync, _ in reports)  # (then only edits make an agent save its own weights)
+        self._written = sorted(_intersect([trained + untrained for trained, untrained, _ in reports]))
+        untrained_in_all = _intersect([untrained for _, untrained, _ in reports])
+        self._swapped = [set(untrained) - untrained_in_all for _, untrained, _ in own]
         self.had_own_weights = any(has_own for *_, has_own in reports)
-        self.needs_mean = synchronizer.averages_with_peers_only or was_in_sync or bool(self._written)
+        self.needs_mean = synchronizer.averages_with_peers_only or bool(self._written)
+        if not former:  # (its optimizers keep the masters of the weights that the checkpoint will replace)
+            synchronizer.script.find_master_weights()
 
     @torch.no_grad()
     def merge(self, *, takes_mean: bool) -> None:
         """Take over their parts. The weights that all agents had in common are already loaded."""
         synchronizer = self._synchronizer
+        if self._former:
+            synchronizer.script.find_master_weights(self._first_weights)
         _apply_pending_mean(synchronizer, [agent.trained for agent in self._former], self._peers)
         if takes_mean:
             written = self._start_from_written_weights()
             self._add_mean_change()
             synchronizer.load_shared_state(synchronizer.shared_state())
             synchronizer.script.share(written)
-        synchronizer.script.record()
+        synchronizer.script.on_resized()
+
+    @property
+    def _first_weights(self) -> list[Tensor]:
+        """The own weights of the former agent whose optimizer states this one has; empty if there are none."""
+        first = self._former[0].trained if self._former else None
+        return [x for of_bucket in first["drifts"]["weights"] for x in of_bucket] if first else []
 
     def _start_from_written_weights(self) -> list[Tensor]:
         """Load the first agent's values of the written parameters, and return these. Equal values then stay exact."""
         parameters = self._synchronizer.pseudo_gradients.parameters
-        if self._former and (first := self._former[0].trained) is not None:
-            weights = [x for of_bucket in first["drifts"]["weights"] for x in of_bucket]
+        if weights := self._first_weights:
             for index in self._written:
                 parameters[index].copy_(weights[index])
         written: list[Tensor] = [parameters[index] for index in self._written]
@@ -89,10 +97,12 @@ class FormerAgents:
         shared = [*(p.detach() for p in pseudo_gradients.parameters), *pseudo_gradients.buffers]
         changes = [torch.zeros_like(x) for x in shared]
         counts = torch.full((len(shared),), len(self._former), dtype=torch.float64, device="cpu")
-        for agent, swapped in zip(self._former, self._swapped, strict=True):
-            counts[sorted(swapped)] -= 1
+        buffers = set(range(len(pseudo_gradients.parameters), len(shared)))
+        for number, (agent, swapped) in enumerate(zip(self._former, self._swapped, strict=True)):
+            left_out = swapped if pseudo_gradients.model_buffers.includes_former(number) else swapped | buffers
+            counts[sorted(left_out)] -= 1
             for index, change in self._find_changes(agent, shared):
-                if index not in swapped:
+                if index not in left_out:
                     changes[index].add_(on_device_of(change, changes[index]))
         self._peers.average_tensors([counts, *changes])
         for x, change, count in zip(shared, changes, counts.tolist(), strict=True):

@@ -120,6 +120,10 @@ class ModelBuffers:
 
     # This agent's own part of a checkpoint
 
+    def includes_former(self, number: int) -> bool:
+        """Return whether the buffers of a former agent count. ``number``: its place among those that this one reads."""
+        return self._rule != "broadcast" or (number == 0 and self._is_first_agent())
+
     def local_state(self) -> list[Tensor]:
         """Return the values up to which changes have been sent."""
         return self._sent

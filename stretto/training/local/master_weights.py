@@ -6,7 +6,7 @@ master weights, rounded.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -27,10 +27,14 @@ class MasterWeights:
         self._has_half_precision = any(p.dtype in HALF_PRECISION for p in parameters)
         self._found = WeakKeyDictionary[Optimizer, _Masters]()
 
-    def find(self, optimizers: Iterable[Optimizer]) -> None:
-        """Look into new optimizers, and into those whose state has grown. Call it after a step, before any exchange."""
+    def find(self, optimizers: Iterable[Optimizer], values: Mapping[int, Tensor] | None = None) -> None:
+        """Look into new optimizers, and into those whose state has grown. Call it after a step, before any exchange.
+
+        Args:
+            values: by ``id``, the values after that step of the parameters that have changed since.
+        """
         for optimizer in optimizers if self._has_half_precision else ():
-            self._found.setdefault(optimizer, _Masters()).find(optimizer)
+            self._found.setdefault(optimizer, _Masters()).find(optimizer, values or {})
 
     @torch.no_grad()
     def follow(self) -> None:
@@ -49,19 +53,21 @@ class _Masters:
         self._keys: set[Any] = set()
         self._in_attributes: list[tuple[Tensor, Tensor]] = []
 
-    def find(self, optimizer: Optimizer) -> None:
+    def find(self, optimizer: Optimizer, values: Mapping[int, Tensor]) -> None:
         if len(optimizer.state) == self._size_of_state:
             return
         self._size_of_state = len(optimizer.state)
         halves = [p for p in _parameters_of(optimizer) if p.dtype in HALF_PRECISION]
         matches: dict[Any, list[bool]] = {}
-        for p in halves:
+        rounded = [values.get(id(p), p) for p in halves]
+        for p, value in zip(halves, rounded, strict=True):
             for key, x in optimizer.state.get(p, {}).items():
                 if _could_be_master(x, p):
-                    matches.setdefault(key, []).append(_is_rounded(p, x) and bool(p.any()))  # (a moment may be 0, too)
+                    is_match = _is_rounded(value, x) and bool(value.any())  # (a moment may be 0, too)
+                    matches.setdefault(key, []).append(is_match)
         self._keys |= {key for key, found in matches.items() if any(found)}
         attributes = {name: x for name, x in vars(optimizer).items() if name not in ("state", "param_groups")}
-        self._in_attributes = list(_match_in_order(halves, tree_leaves(attributes))) if halves else []
+        self._in_attributes = list(_match_in_order(halves, rounded, tree_leaves(attributes))) if halves else []
 
     def pairs(self, optimizer: Optimizer) -> Iterator[tuple[Tensor, Tensor]]:
         """Yield each parameter with its master weights. ``load_state_dict()`` replaces the tensors of the state."""
@@ -74,13 +80,15 @@ def _parameters_of(optimizer: Optimizer) -> list[Tensor]:
     return [p for group in optimizer.param_groups for p in group["params"]]
 
 
-def _match_in_order(parameters: Sequence[Tensor], values: Sequence[Any]) -> Iterator[tuple[Tensor, Tensor]]:
+def _match_in_order(
+    parameters: Sequence[Tensor], rounded: Sequence[Tensor], values: Sequence[Any]
+) -> Iterator[tuple[Tensor, Tensor]]:
     tensors, sizes = [x for x in values if isinstance(x, Tensor)], [p.numel() for p in parameters]
     for flat in [x for x in tensors if x.shape == (sum(sizes),) and x.is_contiguous()]:
         tensors += [piece.view(p.shape) for piece, p in zip(flat.detach().split(sizes), parameters, strict=True)]
     unmatched = {id(x): x for x in tensors}
-    for p in parameters:
-        master = next((x for x in unmatched.values() if _could_be_master(x, p) and _is_rounded(p, x)), None)
+    for p, value in zip(parameters, rounded, strict=True):
+        master = next((x for x in unmatched.values() if _could_be_master(x, p) and _is_rounded(value, x)), None)
         if master is not None:
             yield p, unmatched.pop(id(master))
 

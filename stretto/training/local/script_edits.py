@@ -149,6 +149,17 @@ class ScriptEdits:
         self._frozen.load(layers)
         self.record()
 
+    def find_master_weights(self, former: Sequence[Tensor] = ()) -> None:
+        """Find master weights before a step. ``former``: the values that the parameters had with these masters."""
+        values = {id(p): x for p, x in zip(self._pseudo_gradients.parameters, former, strict=bool(former))}
+        self._masters.find(self._optimizers(), values)
+
+    def on_resized(self) -> None:
+        """The parameters have the values from which another number of agents continues."""
+        self._masters.follow()
+        self._masters = MasterWeights(self._pseudo_gradients.parameters)  # (the next step shows them more reliably)
+        self.record()
+
     def find_one_time(self, state: dict[str, Any] | None) -> tuple[list[int], list[int]]:
         """Return the parameters with one-time edits in a former agent's :meth:`state`: trained on, and not yet.
 
