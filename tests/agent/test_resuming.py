@@ -177,6 +177,22 @@ def test_resuming_prints_the_step_and_the_ignored_settings(tmp_path: Path, capfd
     assert "this run is finished: 2 epochs are trained, in 12 steps" in capfd.readouterr().err
 
 
+@pytest.mark.parametrize(
+    ("steps", "place"), [(4, "after its first epoch; without more epochs, this run is finished"), (5, "in epoch 2 (")]
+)
+def test_a_run_within_its_second_epoch_is_not_called_finished(steps, place, tmp_path, capfd):
+    for last in steps, 12:
+        with stretto.join(environ={}) as agent:
+            net = torch.nn.Linear(1, 1)
+            net, optimizer = agent.prepare(net, sgd(net))
+            loader = agent.shard(torch.ones(4, 1), 1)
+            agent.checkpoint(str(tmp_path))
+            for x in itertools.islice((x for _ in range(3) for x in loader), last):
+                net(x).sum().backward()
+                optimizer.step()
+    assert f"resumes at step {steps}, {place}" in capfd.readouterr().err
+
+
 class Rows(torch.utils.data.Dataset[Any]):
     def __init__(self, factor: float = 1.0, noise: float = 0.0) -> None:
         self.factor, self.noise = factor, noise

@@ -170,7 +170,8 @@ class CheckpointLoader:
         )
         if script_loops_over_epochs:
             return f"{resumes}, in epoch {epoch + 1}"
-        if epoch >= shard_state.epochs and not shard_state.pending:
+        is_within_epoch = shard_state.pending or shard_state.ledger.left[0][0] > 0
+        if epoch >= shard_state.epochs and not is_within_epoch:
             if epoch == 1:  # (the script may loop over more)
                 return f"{resumes}, after its first epoch; without more epochs, this run is finished"
             trained = f"{epoch} epochs are trained, in {steps:,} steps"
