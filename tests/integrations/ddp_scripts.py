@@ -273,11 +273,13 @@ def gan():
 
 
 def phases():
-    """First the last layer trains, and then the whole model, in a new wrapper."""
-    module = network()
+    """First the last layer trains, and then the whole model, in a new wrapper. Rank 0 may keep the old one."""
+    module, kept = network(), []
     for trains_all in False, True:
         module[0].requires_grad_(trains_all)
         model = DDP(module)
+        if rank == 0 and "keep" in options:
+            kept.append(model)
         train(model, torch.optim.SGD(model.parameters(), 0.1), range(5))
     return module
 

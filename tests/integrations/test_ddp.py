@@ -92,6 +92,12 @@ def test_allreduce_on_two_machines_gives_the_parameters_of_torchrun_bit_for_bit(
 
 
 @proof
+def test_an_earlier_wrapper_that_only_some_ranks_still_have_changes_nothing(tmp_path: Path) -> None:
+    """Scripts keep their best model on rank 0, and each rank collects its garbage at other times."""
+    assert_equal(*(run(tmp_path / str(one), one, "phases", "keep").weights() for one in (None, "allreduce")))
+
+
+@proof
 @pytest.mark.parametrize("machines", [(2, 2), (1, 3)])
 @pytest.mark.parametrize("style", ["habits", "unused", "scaled", "gan"])
 def test_allreduce_with_several_ranks_on_a_machine_is_the_mean_over_all_ranks(

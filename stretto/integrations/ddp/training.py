@@ -15,13 +15,13 @@ Rank 0 decides where a step ends, and the other ranks follow its commands (:mod:
 from __future__ import annotations
 
 import gc
+import itertools
 import logging
 import os
 import threading
 from collections import defaultdict, deque
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import compress, islice
 from typing import Any, Final, Literal, TypeAlias
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -64,6 +64,9 @@ _PLACES: Final = {
     Command.COLLECTIVE: "makes a collective",
     Command.END: "ends the training",
 }
+_numbers: Final = WeakKeyDictionary[DistributedDataParallel, int]()
+"""Of the wrappers of all trainings, in the order of their construction, which is the same on all ranks."""
+_new_numbers: Final = itertools.count()
 
 
 class Training:
@@ -120,6 +123,8 @@ class Training:
 
     def add(self, wrapper: DistributedDataParallel, parameters: list[Tensor]) -> None:
         """Exchange these parameters of a model, from the first step on."""
+        if wrapper not in _numbers:
+            _numbers[wrapper] = next(_new_numbers)
         self.wrappers[wrapper], self._steps_without_backward[wrapper] = parameters, 0
         trained = set(map(id, parameters))
         self._modules |= {module: trained.issubset(map(id, module.parameters())) for module in wrapper.modules()}
@@ -365,10 +370,10 @@ class Training:
         self.trains_locally, *changed = self._share_flags([trains_locally, *own])
         flags = iter(changed)
         for number, stand_ins in enumerate(self._slices):
-            if any(of_slice := list(islice(flags, len(stand_ins.tensors)))):
+            if any(of_slice := list(itertools.islice(flags, len(stand_ins.tensors)))):
                 if stand_ins is not self._stand_ins:
                     stand_ins.follow_script()
-                self.machine.share_tensors(list(compress(stand_ins.tensors, of_slice)), number)
+                self.machine.share_tensors(list(itertools.compress(stand_ins.tensors, of_slice)), number)
             stand_ins.write_back(of_slice)
         if self.trains_locally and any(changed):
             self._master_weights.follow()
@@ -409,9 +414,10 @@ class Training:
             UsageError: the models are too small for slices.
         """
         restarts.check_epochs(self.machine.gather(restarts.current_epoch()))
-        trained = {id(p) for parameters in self.wrappers.values() for p in parameters}
+        wrappers = self._find_common_wrappers()
+        trained = {id(p) for wrapper in wrappers for p in self.wrappers[wrapper]}
         count = self.machine.slices
-        self._slices = [StandIns(list(self.wrappers), trained, number, count) for number in range(count)]
+        self._slices = [StandIns(wrappers, trained, number, count) for number in range(count)]
         if not self._slices[-1].parameters:
             raise UsageError(f"--slices divides parameters by rows, and none has {count} rows: leave it out")
         self._stand_ins = stand_ins = self._slices[self.machine.slice_index]
@@ -425,6 +431,13 @@ class Training:
             self._leader.prepare(stand_ins, self._scalers)
         self._share_weights()
         return stand_ins
+
+    def _find_common_wrappers(self) -> list[DistributedDataParallel]:
+        """Return the wrappers that all ranks still have. No other wrapper can be trained."""
+        gc.collect()  # (a wrapper that the script has dropped may be in a reference cycle)
+        own = {_numbers[wrapper]: wrapper for wrapper in self.wrappers}
+        of_ranks = self.machine.gather(list(own))
+        return [wrapper for number, wrapper in own.items() if all(number in numbers for numbers in of_ranks)]
 
     def _keep_rates_together(self, schedulers: Schedulers) -> None:
         schedulers.catch_up(self.machine)
