@@ -27,7 +27,9 @@ class Evaluations:
         self._whole_loops: set[object] = set()
         self._members: set[int] = set()
         self._began_at = -1
-        self._has_told_of_order = self._has_told_of_gradients = self._has_told_of_training = False
+        self._has_told_of_order = False
+        self._has_told_of_gradients = False
+        self._has_told_of_training = False
         self._latest_pass: tuple[AnyShard, int] | None = None
         """The shard of the latest loop with gradients, and the optimizer steps before it."""
 

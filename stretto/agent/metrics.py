@@ -49,8 +49,10 @@ class StepMeter:
     """
 
     def __init__(self) -> None:
-        self._sent = self._retransmitted = 0
-        self._codec_seconds = self._waited = 0.0
+        self._sent = 0
+        self._retransmitted = 0
+        self._codec_seconds = 0.0
+        self._waited = 0.0
         self._read_seconds = 0.0
         self._has_stepped = False
         self._links: dict[int, LinkMetrics] = {}
@@ -59,7 +61,8 @@ class StepMeter:
 
     def _reset_sums(self) -> None:
         self.steps, self.since = 0, time.monotonic()
-        self._data = self._shares = 0.0
+        self._data = 0.0
+        self._shares = 0.0
         self._loss = LossTrend()
 
     @property

@@ -392,12 +392,14 @@ class BaseShard(ABC, Generic[T]):
 
     def break_off(self) -> None:
         """Ends the current pass before its next batch, as if the script had left its loop."""
-        self._stale = self._broken_off = True
+        self._stale = True
+        self._broken_off = True
         self._batches_before_pass = min(self._batches_before_pass, self.batches_drawn - 1)
 
     def close(self) -> None:
         """Ends the iteration, since another shard replaces this one. Batches that were read ahead are dropped."""
-        self._stale = self.closed = True
+        self._stale = True
+        self.closed = True
 
     @property
     def dataset(self) -> Any:

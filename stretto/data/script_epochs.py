@@ -28,7 +28,8 @@ class ScriptEpochs:
 
     def __init__(self, shards: Sequence[AnyShard]) -> None:
         self._shards = shards
-        self._place = self._run_place = (-1, 0)
+        self._place = (-1, 0)
+        self._run_place = (-1, 0)
         self._starts: list[NextPass] = []
         """Where each shard began its first pass at the place of the run."""
         self._first_numbers: dict[int, int | None] = {}

@@ -167,7 +167,8 @@ class ShardTracker:
         """Undoes the choice of the training shard: the script has only peeked at that shard."""
         assert self._before_first_batch is not None
         self._earlier_totals, self._future_training = self._before_first_batch
-        self._training = self._last_drawn = None
+        self._training = None
+        self._last_drawn = None
         self.batches_handed_out -= 1
 
     def on_batch_drawn(self, shard: AnyShard, share: float) -> float:

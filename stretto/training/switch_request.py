@@ -61,7 +61,9 @@ class SwitchRequest:
     """
 
     def __init__(self) -> None:
-        self.strategy = self.wanted = self.others_use = ""
+        self.strategy = ""
+        self.wanted = ""
+        self.others_use = ""
         self.announced = False
         self.chooser: StrategyChooser | None = None
 

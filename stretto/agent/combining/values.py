@@ -54,7 +54,8 @@ class Values:
         self._position, self._state, self._weight = position, state, weight
         self._evaluations, self._peers_for = evaluations, peers_for
         self.gradients = GradientFlow(position, state, weight, peers_for)
-        self._is_local = self._has_told_of_repeats = False
+        self._is_local = False
+        self._has_told_of_repeats = False
         self._trained_lengths: set[int] = set()
         """The lengths of the tensors with gradients that the script has gathered."""
         self.team_mean: Callable[[float, bool], float] | None = None

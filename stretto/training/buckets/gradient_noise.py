@@ -23,7 +23,8 @@ class GradientNoise:
     """
 
     def __init__(self) -> None:
-        self.local_squares = self.mean_squares = 0.0
+        self.local_squares = 0.0
+        self.mean_squares = 0.0
 
     def record_local(self, x: Tensor, times_sent: int) -> bool:
         """Add ``x``, which is about to be sent, if it is time to measure.

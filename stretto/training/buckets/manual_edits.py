@@ -41,8 +41,11 @@ class ManualEdits:
         self.parameters, self._num_trained, self._rotates = [*trained, *frozen], len(trained), rotates
         self._samples: list[WeightSample] = []
         self._history = EditHistory([p.numel() for p in self.parameters])
-        self._steps = self._phase = 0
-        self._is_recording = self._has_changed = self.has_told = False
+        self._steps = 0
+        self._phase = 0
+        self._is_recording = False
+        self._has_changed = False
+        self.has_told = False
         self._known: dict[int, Edit] = {}
         """Edits since the last step that the record does not show: marked ones, and those from before a resume."""
         self._unread: list[tuple[int, dict[int, Edit], _Measured]] = []

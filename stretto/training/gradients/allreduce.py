@@ -77,7 +77,9 @@ class GradientSynchronizer(Synchronizer):
         self.buckets = make_buckets(exchanged_parameters(models), numel, options, max_bytes, dtype)
         self.weight = 1.0
         self.backward_ran = False
-        self._accumulates = self._running = self._skips_batch = False
+        self._accumulates = False
+        self._running = False
+        self._skips_batch = False
         self._backward_end = BackwardEnd(self.finish)
         self._next_bucket = 0
         means = [mean for bucket in self.buckets for mean in bucket.mean_views]

@@ -164,11 +164,15 @@ class DelayedGradientSynchronizer(Synchronizer):
         self._due_in_step: dict[int, MeanGradients | None] = {}
         """The same for the means that wait for the optimizer step of the present batch."""
         self._step: tuple[int, int] | None = None
-        self._optimizer_steps = self._backwards = self._backwards_of_last_step = 0
+        self._optimizer_steps = 0
+        self._backwards = 0
+        self._backwards_of_last_step = 0
         self._non_finite = NonFiniteParameters()
         self._wait_next = joining
         """Whether agents wait for their means in the next step."""
-        self._waits = self._accumulates = self._running = False
+        self._waits = False
+        self._accumulates = False
+        self._running = False
         parameters = [p for bucket in self.buckets for p in bucket.parameters]
         self._earlier = EarlierGradients(parameters)
         self._hooks = [p.register_post_accumulate_grad_hook(self._on_gradient) for p in parameters]

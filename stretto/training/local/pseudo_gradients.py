@@ -112,7 +112,8 @@ class PseudoGradients:
         )
         self.buckets, self.fragments = self.transfers.buckets, self.transfers.fragments
         self._nonfinite_buckets = set[int]()
-        self.weight = self.share = 1.0
+        self.weight = 1.0
+        self.share = 1.0
         self.backward_ran = False
         self.on_gradient: Callable[[], None] = lambda: None
         self.parameters = [p for bucket in self.buckets for p in bucket.parameters]

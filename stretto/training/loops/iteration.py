@@ -25,7 +25,8 @@ class Iteration:
         self._stepped: list[Optimizer] = []
         self._in_step: set[Optimizer] = set()
         self._idle: set[Optimizer] = set()
-        self._ends = self.has_ended = False
+        self._ends = False
+        self.has_ended = False
 
     def on_optimizer_step(self, optimizer: Optimizer, optimizers: Sequence[Optimizer]) -> bool:
         """One of the optimizers begins a step. Returns whether a step of the run begins with it."""
