@@ -12,6 +12,7 @@ import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Protocol, TypeGuard, runtime_checkable
 
+import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
@@ -77,13 +78,39 @@ def restore_groups(part: Stateful, groups: Sequence[Sequence[int]] | None, param
 
 def load_local_state_dict(part: Stateful, state_dict: dict[str, Any]) -> None:
     """Load what :func:`local_state_dict` returned."""
-    if isinstance(part, Optimizer) and type(part).load_state_dict is Optimizer.load_state_dict:
-        part.state.clear()  # (else the device would hold the old and the new state at once)
-    part.load_state_dict(state_dict)
-    for p, state in part.state.items() if isinstance(part, Optimizer) else ():
+    if isinstance(part, Optimizer):
+        _load_optimizer(part, state_dict)
+    else:
+        part.load_state_dict(state_dict)
+
+
+def _load_optimizer(optimizer: Optimizer, state_dict: dict[str, Any]) -> None:
+    indices = [index for group in state_dict.get("param_groups", ()) for index in group["params"]]
+    saved = [state_dict["state"].get(index) for index in indices]
+    if type(optimizer).load_state_dict is Optimizer.load_state_dict:
+        optimizer.state.clear()  # (else the device would hold the old and the new state at once)
+    optimizer.load_state_dict(state_dict)
+    for p, state in zip((p for group in optimizer.param_groups for p in group["params"]), saved, strict=False):
+        _undo_casts(optimizer.state.get(p), state, p.dtype)
+    for p, state in optimizer.state.items():
         if is_dtensor(p):
             shape = p.to_local().shape
             state |= {k: as_dtensor(x, p) for k, x in state.items() if isinstance(x, Tensor) and x.shape == shape}
+
+
+def _undo_casts(loaded: Any, saved: Any, dtype: torch.dtype) -> Any:
+    """Return ``loaded`` with the ``saved`` tensors in place of their casts to ``dtype``. Dictionaries change in place.
+
+    PyTorch casts all state to the dtype of its parameter, even float32 master weights and integers.
+    """
+    if isinstance(loaded, dict) and isinstance(saved, dict):
+        loaded.update({key: _undo_casts(x, saved.get(key), dtype) for key, x in loaded.items()})
+    elif type(loaded) in (list, tuple) and type(saved) is type(loaded) and len(saved) == len(loaded):
+        return type(loaded)(_undo_casts(x, exact, dtype) for x, exact in zip(loaded, saved, strict=True))
+    elif isinstance(loaded, Tensor) and isinstance(saved, Tensor) and loaded.dtype == dtype != saved.dtype:
+        exact = saved.to(loaded.device)
+        return exact if torch.equal(exact.to(dtype), loaded) else loaded  # (else the optimizer has changed it)
+    return loaded
 
 
 def is_dtensor(x: object) -> TypeGuard[DTensor]:
