@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Container, Mapping, Sequence
+from copy import deepcopy
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from stretto.checkpoint.state_dict import local_state_dict, unsaved_buffers
+from stretto.checkpoint.state_dict import load_local_state_dict, local_state_dict, unsaved_buffers
 from stretto.core.devices import to_cpu
 from stretto.core.storages import byte_view
 from stretto.errors import DataError
@@ -103,6 +104,21 @@ def shared_part_state(part: Any, local: bool) -> Any:
     if not local:
         return local_state_dict(part)
     return {"state": {}, "param_groups": part.state_dict()["param_groups"]} if isinstance(part, Optimizer) else None
+
+
+def load_shared_part_state(part: Any, loaded: Any) -> None:
+    """Load what :func:`shared_part_state` returned.
+
+    Parameter groups alone do not go through ``load_state_dict()``, which may need any key of ``state_dict()``.
+    """
+    if loaded is None:
+        return
+    if isinstance(part, Optimizer) and loaded.keys() == {"state", "param_groups"} and not loaded["state"]:
+        part.state.clear()
+        for group, settings in zip(part.param_groups, deepcopy(loaded["param_groups"]), strict=True):
+            group.update(settings, params=group["params"])
+    else:
+        load_local_state_dict(part, loaded)
 
 
 def model_digest(models: Sequence[nn.Module]) -> str:

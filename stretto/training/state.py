@@ -32,6 +32,7 @@ from stretto.training.buckets.model_buffers import BufferAverage, ModelBuffers
 from stretto.training.frozen_weights import FrozenWeights
 from stretto.training.model_state import (
     load_model_state,
+    load_shared_part_state,
     load_unsaved_buffers,
     model_digest,
     shared_part_state,
@@ -293,8 +294,7 @@ class TrainingState:
             models.load(exchange_state)
         self.restore_param_groups(state)
         for part, loaded in zip(self.stateful, state["stateful"], strict=True):
-            if loaded is not None:
-                load_local_state_dict(part, loaded)
+            load_shared_part_state(part, loaded)
         self.at_end_of_loop = state.get("loop_end")
         renamed = dict(zip(state["members"], members, strict=True)) if members is not None else None
         self.load_progress_state(state, join=join, renamed=renamed)
