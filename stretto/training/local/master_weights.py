@@ -26,23 +26,32 @@ class MasterWeights:
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         self._has_half_precision = any(p.dtype in HALF_PRECISION for p in parameters)
         self._found = WeakKeyDictionary[Optimizer, _Masters]()
+        self._found_early = WeakKeyDictionary[Optimizer, _Masters]()
 
-    def find(self, optimizers: Iterable[Optimizer], values: Mapping[int, Tensor] | None = None) -> None:
-        """Look into new optimizers, and into those whose state has grown. Call it after a step, before any exchange.
+    def find(self, optimizers: Iterable[Optimizer]) -> None:
+        """Look into new optimizers, and into those whose state has grown. Call it after a step, before any exchange."""
+        for optimizer in optimizers if self._has_half_precision else ():
+            self._found.setdefault(optimizer, _Masters()).find(optimizer, {})
+
+    def find_early(self, optimizers: Iterable[Optimizer], values: Mapping[int, Tensor]) -> None:
+        """Look into optimizers before their first step here. The result holds for one :meth:`follow`.
 
         Args:
-            values: by ``id``, the values after that step of the parameters that have changed since.
+            values: by ``id``, the values that parameters had with these masters, if they have changed since.
         """
         for optimizer in optimizers if self._has_half_precision else ():
-            self._found.setdefault(optimizer, _Masters()).find(optimizer, values or {})
+            if optimizer not in self._found:
+                self._found_early[optimizer] = _Masters()
+                self._found_early[optimizer].find(optimizer, values)
 
     @torch.no_grad()
     def follow(self) -> None:
         """Copy the weights that an exchange has changed. Other elements keep what rounding hides of them."""
-        for optimizer, masters in self._found.items():
+        for optimizer, masters in (self._found_early | self._found).items():
             for p, master in masters.pairs(optimizer):
                 weights = p.to(master.device)
                 master.copy_(torch.where(master.to(p.dtype) == weights, master, weights))
+        self._found_early.clear()
 
 
 class _Masters:
@@ -66,8 +75,8 @@ class _Masters:
                     is_match = _is_rounded(value, x) and bool(value.any())  # (a moment may be 0, too)
                     matches.setdefault(key, []).append(is_match)
         self._keys |= {key for key, found in matches.items() if any(found)}
-        attributes = {name: x for name, x in vars(optimizer).items() if name not in ("state", "param_groups")}
-        self._in_attributes = list(_match_in_order(halves, rounded, tree_leaves(attributes))) if halves else []
+        attributes = [x for name, x in vars(optimizer).items() if name not in ("state", "param_groups")]
+        self._in_attributes = _match_attributes(halves, rounded, attributes) if halves else []
 
     def pairs(self, optimizer: Optimizer) -> Iterator[tuple[Tensor, Tensor]]:
         """Yield each parameter with its master weights. ``load_state_dict()`` replaces the tensors of the state."""
@@ -80,12 +89,27 @@ def _parameters_of(optimizer: Optimizer) -> list[Tensor]:
     return [p for group in optimizer.param_groups for p in group["params"]]
 
 
-def _match_in_order(
-    parameters: Sequence[Tensor], rounded: Sequence[Tensor], values: Sequence[Any]
-) -> Iterator[tuple[Tensor, Tensor]]:
-    tensors, sizes = [x for x in values if isinstance(x, Tensor)], [p.numel() for p in parameters]
+def _match_attributes(
+    parameters: Sequence[Tensor], rounded: Sequence[Tensor], attributes: Sequence[Any]
+) -> list[tuple[Tensor, Tensor]]:
+    """A bias of 0 also matches a moment of 0. So attributes that have nothing but zeros come last."""
+    candidates = [_tensors_in(attribute, parameters) for attribute in attributes]
+    candidates.sort(key=lambda tensors: not any(x.any() for x in tensors))
+    return list(_match_in_order(parameters, rounded, [x for tensors in candidates for x in tensors]))
+
+
+def _tensors_in(attribute: Any, parameters: Sequence[Tensor]) -> list[Tensor]:
+    """Return the float32 tensors, and the pieces of those that are as long as all parameters together."""
+    tensors = [x for x in tree_leaves(attribute) if isinstance(x, Tensor) and x.dtype == torch.float32]
+    sizes = [p.numel() for p in parameters]
     for flat in [x for x in tensors if x.shape == (sum(sizes),) and x.is_contiguous()]:
         tensors += [piece.view(p.shape) for piece, p in zip(flat.detach().split(sizes), parameters, strict=True)]
+    return tensors
+
+
+def _match_in_order(
+    parameters: Sequence[Tensor], rounded: Sequence[Tensor], tensors: Sequence[Tensor]
+) -> Iterator[tuple[Tensor, Tensor]]:
     unmatched = {id(x): x for x in tensors}
     for p, value in zip(parameters, rounded, strict=True):
         master = next((x for x in unmatched.values() if _could_be_master(x, p) and _is_rounded(value, x)), None)

@@ -72,6 +72,7 @@ class ScriptEdits:
         self._written.add(self._edits.pop_unusual())
         if self._edits.pop_changed():
             self._edited_buckets = set(range(len(self._pseudo_gradients.buckets)))
+        self._masters.find_early(self._optimizers(), {})  # (after a resume, an exchange may come before any step)
         with self._written.set_aside():
             yield
         self._masters.follow()
@@ -152,12 +153,12 @@ class ScriptEdits:
     def find_master_weights(self, former: Sequence[Tensor] = ()) -> None:
         """Find master weights before a step. ``former``: the values that the parameters had with these masters."""
         values = {id(p): x for p, x in zip(self._pseudo_gradients.parameters, former, strict=bool(former))}
-        self._masters.find(self._optimizers(), values)
+        self._masters = MasterWeights(self._pseudo_gradients.parameters)
+        self._masters.find_early(self._optimizers(), values)
 
     def on_resized(self) -> None:
         """The parameters have the values from which another number of agents continues."""
         self._masters.follow()
-        self._masters = MasterWeights(self._pseudo_gradients.parameters)  # (the next step shows them more reliably)
         self.record()
 
     def find_one_time(self, state: dict[str, Any] | None) -> tuple[list[int], list[int]]:
