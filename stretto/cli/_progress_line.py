@@ -14,7 +14,7 @@ from typing import Final
 from stretto.launch.process_poller import LineHandler
 from stretto.monitoring.follow import Tail
 from stretto.monitoring.run_state import Run
-from stretto.monitoring.snapshot import Progress
+from stretto.monitoring.snapshot import ProgressSnapshot
 
 _INTERVAL: Final = 0.5
 _ERASE: Final = "\r\x1b[K"
@@ -66,7 +66,7 @@ class _Line:
     def __init__(self, show: LineHandler) -> None:
         self._show, self._lock, self._text = show, threading.Lock(), ""
 
-    def set_progress(self, progress: Progress | None) -> None:
+    def set_progress(self, progress: ProgressSnapshot | None) -> None:
         with self._lock, suppress(OSError):  # (the terminal may be closed)
             is_shown = progress is not None and progress.step > 0 and os.tcgetpgrp(2) == os.getpgrp()
             text = describe(progress, os.get_terminal_size(2).columns or 80) if progress and is_shown else ""
@@ -89,7 +89,7 @@ def _write(text: str) -> None:
         sys.stderr.flush()
 
 
-def describe(progress: Progress, columns: int) -> str:
+def describe(progress: ProgressSnapshot, columns: int) -> str:
     """Returns the line. In a narrow terminal it leaves out the speed first: a line that wraps could not be erased."""
     parts = {
         "step": f"step {progress.step:,}",

@@ -40,7 +40,7 @@ from stretto.monitoring.events import (
     parse_event,
 )
 from stretto.monitoring.metrics import SUMS, AgentMetrics, ClusterMetrics, LinkMetrics, LossTrend
-from stretto.monitoring.snapshot import AgentSnapshot, Event, Metric, Progress, Snapshot, Span, State
+from stretto.monitoring.snapshot import AgentSnapshot, Event, Metric, ProgressSnapshot, Snapshot, Span, State
 
 RECENT: Final = 10.0
 """Seconds over which speeds are averaged."""
@@ -236,12 +236,12 @@ class Run:
             failed=self._failed_at >= self._step - 1,
         )
 
-    def progress(self) -> Progress:
+    def progress(self) -> ProgressSnapshot:
         """Return how far the run is. This is quicker than a snapshot."""
         training = [agent for agent in self._agents.values() if agent.state == "trains"]
         losses = [agent.pulses[-1][1].loss for agent in training if agent.pulses]
         known, pulse = [loss for loss in losses if loss is not None], self._paces[-1][1] if self._paces else None
-        return Progress(
+        return ProgressSnapshot(
             step=self._step,
             epoch=pulse.epoch if pulse else None,
             epochs=pulse.epochs if pulse else 0.0,

@@ -66,7 +66,7 @@ class Metric(Struct, frozen=True):
     nonfinite_step: int | None = None
 
 
-class Progress(Struct, frozen=True, kw_only=True):
+class ProgressSnapshot(Struct, frozen=True, kw_only=True):
     """How far a run is.
 
     Attributes:
@@ -142,4 +142,4 @@ class Snapshot(Struct, frozen=True, kw_only=True):
     hidden_metrics: int = 0
     failed: bool = False
     settings: dict[str, str] = {}
-    progress: Progress = Progress()
+    progress: ProgressSnapshot = ProgressSnapshot()

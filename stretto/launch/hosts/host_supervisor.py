@@ -27,7 +27,7 @@ from stretto.core.redaction import redact
 from stretto.errors import NetworkError, ScriptFailed, StrettoError
 from stretto.launch.endings import UNSAVED
 from stretto.launch.hosts.host_agents import HostAgents
-from stretto.launch.hosts.peers import LOST_SECONDS, Peers
+from stretto.launch.hosts.peers import LOST_SECONDS, PeerSupervisors
 from stretto.launch.hosts.requests import Follow, Update
 from stretto.launch.hosts.run import HostStatus, Message, Outcome, Run, plan_attempt
 from stretto.launch.hosts.run_folder import RunFolder
@@ -54,7 +54,7 @@ _REVIVE_INTERVAL: Final = 10.0
 class HostSupervisor:
     """Supervises host ``index`` of a run."""
 
-    def __init__(self, folder: RunFolder, index: int, peers: Peers, events: EventLog) -> None:
+    def __init__(self, folder: RunFolder, index: int, peers: PeerSupervisors, events: EventLog) -> None:
         self._folder, self._index, self._peers, self._events = folder, index, peers, events
         self._saved: Run | None = None
         self._since: dict[str, float] = {}
@@ -317,7 +317,7 @@ def main(name: str, index: int) -> None:
     os.environ["STRETTO_TRACE"] = str(folder.path / "events.jsonl")
     try:
         with EventLog(folder.path / "events.jsonl", COORDINATOR_LABEL) as events:
-            HostSupervisor(folder, index, Peers(run, index, folder.count_starts()), events).run()
+            HostSupervisor(folder, index, PeerSupervisors(run, index, folder.count_starts()), events).run()
     except StrettoError as e:
         folder.write_line("err", f"stretto: the supervisor of {run.hosts[index].name} has ended: {e}")
 

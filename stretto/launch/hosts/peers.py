@@ -68,7 +68,7 @@ def _receive(sock: socket.socket, secret: str) -> Message | None:
     return None
 
 
-class Peers:
+class PeerSupervisors:
     """The copy of the run on host ``index``, and what is known about the other hosts. Safe to use from any thread.
 
     As a context manager it runs the threads. At the end it tells all hosts once more what it knows.

@@ -7,7 +7,7 @@ from stretto.integrations.join.machine import checks
 from stretto.integrations.join.machine.layout import Slot, find_slots
 from stretto.integrations.join.machine.notices import Notices
 from stretto.integrations.join.machine.plan import Training, assign_machines, is_over, plan_round
-from stretto.integrations.join.machine.status import Contribution, Progress, Report, Status
+from stretto.integrations.join.machine.status import Contribution, Report, RoundProgress, Status
 from stretto.integrations.join.messages import Arrival, DataState, NewTensor
 from stretto.integrations.join.script.iterations import Iterations, Part
 
@@ -16,7 +16,7 @@ SLOT = Slot("0.0.0.0", "", (3,), "torch.float32")
 
 def progress_at(position, **missed):
     machines = {int(name[1]): Contribution(round=5, missed=n, reached=position - n) for name, n in missed.items()}
-    return Progress(round=5, position=position, rates={"0.0": [1.0]}, machines=machines)
+    return RoundProgress(round=5, position=position, rates={"0.0": [1.0]}, machines=machines)
 
 
 def training(machine, position, rate=1.0, **report):
@@ -38,7 +38,7 @@ def test_a_restarted_script_counts_only_from_its_second_interval():
 
 
 def test_a_machine_that_was_cut_off_sends_no_update_of_old_weights():
-    progress = Progress(
+    progress = RoundProgress(
         round=7, position=108, machines={0: Contribution(round=7), 1: Contribution(round=5, reached=100)}
     )
     plan = plan_round(progress, [training(0, 112), training(1, 104)], {}, 4)
@@ -59,7 +59,7 @@ def test_a_script_that_resumes_ahead_of_the_run_makes_the_others_lag():
 
 
 def test_a_script_that_is_saving_is_not_ended_because_another_one_made_a_later_round():
-    progress = Progress(round=7, position=100, machines={0: Contribution(round=6), 1: Contribution(round=7)})
+    progress = RoundProgress(round=7, position=100, machines={0: Contribution(round=6), 1: Contribution(round=7)})
     statuses = [
         Status(label=0, machine=0, state="ending", position=100),
         Status(label=1, machine=1, state="finished", position=100),
@@ -68,7 +68,7 @@ def test_a_script_that_is_saving_is_not_ended_because_another_one_made_a_later_r
 
 
 def test_checkpoints_that_differ_by_a_few_skipped_steps_do_not_lag():
-    plan = plan_round(Progress(), [training(0, 500), training(1, 497), training(2, 400)], {}, 4)
+    plan = plan_round(RoundProgress(), [training(0, 500), training(1, 497), training(2, 400)], {}, 4)
     assert [own.missed for own in plan.progress.machines.values()] == [0, 0, 100]
 
 

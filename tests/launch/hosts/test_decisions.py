@@ -17,7 +17,7 @@ from stretto.launch.endings import Ending, OpenFailure
 from stretto.launch.hosts import host_supervisor
 from stretto.launch.hosts.host_agents import HostAgents
 from stretto.launch.hosts.host_supervisor import HostSupervisor
-from stretto.launch.hosts.peers import LOST_SECONDS, Peers
+from stretto.launch.hosts.peers import LOST_SECONDS, PeerSupervisors
 from stretto.launch.hosts.run import AgentStatus, HostStatus, Message, Outcome, Run, plan_attempt
 from stretto.launch.hosts.run_folder import RunFolder
 from stretto.launch.hosts.situation import Situation
@@ -129,7 +129,7 @@ class Clock:
 
 def test_a_host_is_heard_through_another_one_and_repeated_news_is_no_sign_of_life() -> None:
     run, clock = planned(1, 1, 1), Clock()
-    a, b, c = (Peers(run, index, 1, clock) for index in range(3))
+    a, b, c = (PeerSupervisors(run, index, 1, clock) for index in range(3))
     b.hear(c.message())
     relayed = b.message()
     a.hear(relayed)
@@ -138,13 +138,13 @@ def test_a_host_is_heard_through_another_one_and_repeated_news_is_no_sign_of_lif
     a.hear(relayed)
     a.hear(b.message())
     assert a.situation().lost == {2}
-    a.hear(Peers(run, 2, 2, clock).message())  # its supervisor was started again, and counts from the beginning
+    a.hear(PeerSupervisors(run, 2, 2, clock).message())  # a restarted supervisor counts from the beginning
     assert a.situation().is_complete
 
 
 def test_the_word_of_a_launcher_expires() -> None:
     clock = Clock()
-    peers = Peers(planned(1, 1), 1, 1, clock)
+    peers = PeerSupervisors(planned(1, 1), 1, 1, clock)
     peers.hear(Message(planned(1, 1), unreachable=frozenset({0})))
     assert peers.situation().has_quorum
     clock.now += LOST_SECONDS + 1
@@ -163,7 +163,7 @@ def clock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Clock]:
 def decide(seen: Situation, clock: Clock) -> tuple[float, Run]:
     """Return after how many seconds of this situation its first host changes the run, and to what."""
     index = min(seen.statuses)
-    peers = Peers(seen.run, index, 1)
+    peers = PeerSupervisors(seen.run, index, 1)
     supervisor = HostSupervisor(RunFolder("run", index), index, peers, EventLog(None, -1))
     for clock.now in (*range(400), 25 * 3600):
         supervisor._decide(seen)

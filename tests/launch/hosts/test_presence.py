@@ -16,7 +16,7 @@ from stretto.errors import UsageError
 from stretto.launch import torchrun
 from stretto.launch.cluster_file import read_cluster
 from stretto.launch.hosts import host_supervisor, launcher, ssh
-from stretto.launch.hosts.peers import Peers
+from stretto.launch.hosts.peers import PeerSupervisors
 from stretto.launch.hosts.run import AgentStatus, HostStatus, Outcome, Run, Tunnel, plan_attempt
 from stretto.launch.hosts.run_folder import RunFolder
 from stretto.launch.hosts.situation import Situation
@@ -38,7 +38,7 @@ def test_a_shorter_list_gives_no_quorum_until_a_quorum_of_the_longer_one_knows_i
     before = planned(1, 1, 1)
     proposed = before.with_present({0, 1})
     assert not seen(proposed, 0).has_quorum and seen(before, 1, 2).has_quorum
-    first, second = Peers(proposed, 0, 1), Peers(before, 1, 1)
+    first, second = PeerSupervisors(proposed, 0, 1), PeerSupervisors(before, 1, 1)
     first.hear(second.message())
     assert not first.situation().is_list_agreed
     second.hear(first.message())
@@ -96,7 +96,7 @@ def test_lists_of_present_hosts_become_equal_in_any_order() -> None:
 def test_a_host_that_is_cut_off_does_not_let_the_others_go_one_by_one(monkeypatch: pytest.MonkeyPatch) -> None:
     run, now = planned(1, 1, 1), [0.0]
     monkeypatch.setattr(host_supervisor, "monotonic", lambda: now[0])
-    peers = Peers(run, 0, 1)
+    peers = PeerSupervisors(run, 0, 1)
     supervisor = host_supervisor.HostSupervisor(RunFolder("run", 0), 0, peers, EventLog(None, -1))
     for now[0] in range(20):
         supervisor._update_present(seen(run, 0, 1) if now[0] < 3 else seen(run, 0))
@@ -115,7 +115,7 @@ def test_hosts_whose_only_hub_is_lost_name_it_and_stop_without_waiting_for_a_che
     run, folder = planned(1, 1, 1, checkpoint="runs/1"), RunFolder("run", 1)
     run = replace(run, hosts=(run.hosts[0], *(replace(host, is_hub=False) for host in run.hosts[1:])))
     folder.save(run)
-    supervisor = host_supervisor.HostSupervisor(folder, 1, Peers(run, 1, 1), EventLog(None, -1))
+    supervisor = host_supervisor.HostSupervisor(folder, 1, PeerSupervisors(run, 1, 1), EventLog(None, -1))
     for _ in range(2):
         supervisor._report_hosts(seen(run, 1, state="blocked"))
     stopped = seen(replace(run, outcome=Outcome(kind="stopped", exit_code=143, wall=0.0)), 1, state="blocked")

@@ -8,7 +8,7 @@ from typing import Final
 from stretto.errors import UsageError
 from stretto.integrations.join.data import patches
 from stretto.integrations.join.data.loaders import Loaders
-from stretto.integrations.join.data.passes import PATIENCE, Pass, Place, Progress
+from stretto.integrations.join.data.passes import PATIENCE, DataProgress, Pass, Place
 from stretto.integrations.join.data.random_streams import RandomStreams, seed_process
 from stretto.integrations.join.data.shares import Order, Seat
 from stretto.integrations.join.data.sources import Source, Sources
@@ -32,7 +32,7 @@ class Division:
         self._choice = choice if machines > 1 else "own"
         self._seat = Seat(machine, machines, RandomStreams(machine))
         self._sources = Sources(self._choice)
-        self._progress = Progress()
+        self._progress = DataProgress()
         self._said: set[str] = set()
         self._resumed = False
         self._compared: dict[int, list[tuple[str | None, Order]]] = {}

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, get_worker_info
 from stretto.core.torch_internals import has_process_group
 from stretto.errors import UsageError
 from stretto.integrations.join.data.digests import length_of, split_digest
-from stretto.integrations.join.data.passes import Pass, Progress
+from stretto.integrations.join.data.passes import DataProgress, Pass
 from stretto.integrations.join.data.shares import Dealer, LateSampler, Order, Seat, divide
 from stretto.integrations.join.data.sources import Source, Sources, batch_samplers_of, dataset_of, sampler_of
 
@@ -25,7 +25,7 @@ class Loaders:
 
     seat: Seat
     sources: Sources
-    progress: Progress
+    progress: DataProgress
     on_start: Callable[[Pass], None]
     on_finish: Callable[[Pass], None]
 

@@ -64,7 +64,7 @@ class Pass:
     contents: list[str] = field(default_factory=list)
 
 
-class Progress:
+class DataProgress:
     """Owns the step counter, the epoch, and the passes that were used since the last step."""
 
     def __init__(self) -> None:

@@ -11,7 +11,7 @@ from stretto.errors import Disagreement, UsageError
 from stretto.integrations.join.data import DIFFERENT_DATA_ADVICE
 from stretto.integrations.join.machine.layout import Slot, find_difference
 from stretto.integrations.join.machine.plan import Training
-from stretto.integrations.join.machine.status import Progress, Report, Status
+from stretto.integrations.join.machine.status import Report, RoundProgress, Status
 
 _SAME_UPDATE: Final = 1e-3
 """Updates count as the same if they differ by less than this part of their norm. GPUs do not round reproducibly."""
@@ -89,7 +89,7 @@ def check_resume(training: Sequence[Training], machines: int) -> str | None:
     return None
 
 
-def check_data(training: Sequence[Training], progress: Progress) -> None:
+def check_data(training: Sequence[Training], progress: RoundProgress) -> None:
     """Raise Disagreement if the machines divide different data. A restarted script may draw other random numbers."""
     lagging = {machine for machine, own in progress.machines.items() if own.missed}
     compared = [one for one in training if one.machine not in lagging and not (progress.round and one.report.is_first)]

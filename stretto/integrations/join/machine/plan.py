@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from stretto.integrations.join.machine.layout import Slot
-from stretto.integrations.join.machine.status import RUNNING, Contribution, Progress, Report, Status
+from stretto.integrations.join.machine.status import RUNNING, Contribution, Report, RoundProgress, Status
 from stretto.integrations.join.messages import Rates
 
 _SKIPPED_STEPS, _STEPS_PER_SKIPPED = 16, 1000
@@ -44,10 +44,10 @@ class Plan:
     idle: frozenset[str]
     has_leader: bool
     replaced_by: int | None
-    progress: Progress
+    progress: RoundProgress
 
 
-def newest_progress(statuses: Sequence[Status]) -> Progress:
+def newest_progress(statuses: Sequence[Status]) -> RoundProgress:
     return max((status.progress for status in statuses), key=lambda progress: progress.round)
 
 
@@ -90,7 +90,7 @@ def matching_slots(report: Report, new: Mapping[Slot, tuple[int, int]]) -> set[S
 
 
 def plan_round(
-    progress: Progress, training: Sequence[Training], new: Mapping[Slot, tuple[int, int]], interval: int
+    progress: RoundProgress, training: Sequence[Training], new: Mapping[Slot, tuple[int, int]], interval: int
 ) -> Plan:
     """Return the plan of a round. ``interval``: the steps after which the strategy exchanges."""
     position, rates = progress.position, progress.rates
@@ -131,18 +131,18 @@ def plan_round(
     for one in contributing if is_last or steps == interval else ():
         machines[one.machine] = replace(machines[one.machine], reached=max(machines[one.machine].reached, one.position))
     idle = frozenset.intersection(*(frozenset(one.report.idle) for one in leading)) if leading else frozenset()
-    after = Progress(round=progress.round + 1, position=position, rates=rates, machines=machines)
+    after = RoundProgress(round=progress.round + 1, position=position, rates=rates, machines=machines)
     return Plan(weights, steps, is_last, idle, training[0].position >= position, replaced_by, after)
 
 
-def _after_jump(progress: Progress, training: Sequence[Training]) -> dict[int, Contribution]:
+def _after_jump(progress: RoundProgress, training: Sequence[Training]) -> dict[int, Contribution]:
     """Return the contributions. If a script has resumed from a checkpoint ahead of the run, all others lag."""
     known = max([progress.position, *(one.position for one in training if not one.report.is_first)])
     gap = max(0, training[0].position - known)
     return {machine: replace(own, missed=own.missed + gap) for machine, own in progress.machines.items()}
 
 
-def _find_replacement(progress: Progress, training: Sequence[Training]) -> int | None:
+def _find_replacement(progress: RoundProgress, training: Sequence[Training]) -> int | None:
     """Return the first machine whose script has loaded other weights, unless that script lags."""
     for one in training:
         own = progress.machines.get(one.machine, Contribution())
@@ -162,7 +162,7 @@ def _discount(used: Rates, present: Rates) -> float:
     return min([1.0, *(now / before for before, now in pairs if before and now is not None)])
 
 
-def find_final(statuses: Sequence[Status], progress: Progress) -> Status | None:
+def find_final(statuses: Sequence[Status], progress: RoundProgress) -> Status | None:
     """Return the machine whose finished script has the final model: the furthest one."""
 
     def precedence(status: Status) -> tuple[int, ...]:
@@ -173,7 +173,7 @@ def find_final(statuses: Sequence[Status], progress: Progress) -> Status | None:
     return max(finished, key=precedence, default=None)
 
 
-def is_over(statuses: Sequence[Status], progress: Progress) -> bool:
+def is_over(statuses: Sequence[Status], progress: RoundProgress) -> bool:
     """Return whether no script runs, or only scripts that lag behind one that has finished."""
     running = [status for status in statuses if status.state in RUNNING]
     final = find_final(statuses, progress)

@@ -42,7 +42,7 @@ from stretto.integrations.join.machine.plan import (
     plan_round,
 )
 from stretto.integrations.join.machine.script import Script
-from stretto.integrations.join.machine.status import RUNNING, Progress, Status
+from stretto.integrations.join.machine.status import RUNNING, RoundProgress, Status
 from stretto.integrations.join.machine.summary import describe_end
 from stretto.integrations.join.settings import Launch, Options
 from stretto.integrations.join.strategy import (
@@ -75,8 +75,8 @@ class Rounds:
 
     def __init__(self, agent: Agent, launch: Launch, *, speaks_for_all: bool) -> None:
         self._agent, self._launch, self._speaks_for_all = agent, launch, speaks_for_all
-        self._memory, self._progress = SharedMemory(), Progress()
-        self._progress_of_script: Progress | None = None
+        self._memory, self._progress = SharedMemory(), RoundProgress()
+        self._progress_of_script: RoundProgress | None = None
         self._has_read_shared_weights = False
         self.script: Script | None = None
         self.is_stopping = False

@@ -60,7 +60,7 @@ class Contribution(Struct, frozen=True, kw_only=True):
     is_warming_up: bool = False
 
 
-class Progress(Struct, frozen=True, kw_only=True):
+class RoundProgress(Struct, frozen=True, kw_only=True):
     """How far the run is. All machines compute the same one, and a machine that joins adopts the newest.
 
     Attributes:
@@ -102,8 +102,8 @@ class Status(Struct, frozen=True, kw_only=True):
     exit_code: int = 0
     quiet_seconds: float = 0.0
     report: Report | None = None
-    progress: Progress = Progress()
-    progress_of_script: Progress | None = None
+    progress: RoundProgress = RoundProgress()
+    progress_of_script: RoundProgress | None = None
     has_shared_weights: bool = False
     error: str = ""
     sketch: list[float] = []

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from stretto.integrations.join.machine.plan import find_final
-from stretto.integrations.join.machine.status import Contribution, Progress, Status
+from stretto.integrations.join.machine.status import Contribution, RoundProgress, Status
 
 
-def describe_end(statuses: Sequence[Status], progress: Progress, machines: int, *, has_own_data: bool) -> list[str]:
+def describe_end(
+    statuses: Sequence[Status], progress: RoundProgress, machines: int, *, has_own_data: bool
+) -> list[str]:
     final = find_final(statuses, progress)
     if final is None or final.machine is None:
         return [f"no script has finished; the furthest one made {_steps(progress.position)}"]
