@@ -75,9 +75,10 @@ class WeightSample:
         return torch.cat([x for row in rows for x in row]).to(self._recorded.dtype).view(len(self._sizes), -1)
 
     def _select(self, p: Tensor) -> Tensor:
-        flat, stride = _in_memory_order(p).reshape(-1), _stride(p)
-        if stride == 1:
+        flat = _in_memory_order(p).reshape(-1)
+        if p.numel() <= _SAMPLE_NUMEL:
             return flat
+        stride = _stride(p)
         span = (p.numel() // stride - 1) * stride + 1
         start = self._phase % (p.numel() - span + 1)
         return flat[start : start + span : stride]
