@@ -9,7 +9,7 @@ from typing import Protocol
 
 import msgspec
 
-from stretto.membership.messages import Ballot, Participant, Report, View, Vote
+from stretto.membership.messages import Accepted, Ballot, Leave, Message, Participant, Propose, Report, View, Vote
 from stretto.membership.paxos import majority
 
 
@@ -26,15 +26,64 @@ class InvariantError(AssertionError):
     """A guarantee was violated."""
 
 
+class Handovers:
+    """Follows the votes of processes that leave.
+
+    It goes by which messages are sent and arrive, and ignores the votes in them. So it knows who must have a vote, even
+    if the protocol drops it.
+    """
+
+    def __init__(self) -> None:
+        self._heirs: defaultdict[int, set[int]] = defaultdict(set)
+        self._held: dict[int, set[int]] = {}
+        self._in_transit: list[tuple[Leave, set[int]]] = []
+        self._supported: defaultdict[int, set[int]] = defaultdict(set)
+
+    def held_by(self, uid: int) -> set[int]:
+        """Return the voters whose votes a process has, and has not sent on."""
+        return self._held.get(uid, {uid})
+
+    def record_sent(self, sender: int, message: Message) -> None:
+        match message:
+            case Leave():
+                self._in_transit.append((message, self.held_by(sender)))
+                self._held[sender] = set()
+            case Propose():
+                self._supported[sender].add(message.view.number)
+            case Accepted():
+                self._supported[sender].add(message.number)
+
+    def record_arrival(self, sender: int, receiver: int, message: Leave) -> None:
+        voters = next((voters for sent, voters in self._in_transit if sent is message), set())
+        self._in_transit = [entry for entry in self._in_transit if entry[0] is not message]
+        self._held[receiver] = self.held_by(receiver) | voters
+        self._heirs[sender].add(receiver)
+
+    def record_missed(self, sender: int, receiver: int) -> None:
+        """Record that a process has ended with votes that it could have sent. They count as the receiver's."""
+        self._held[receiver] = self.held_by(receiver) | self.held_by(sender)
+
+    def may_have_accepted(self, voter: int, view: View) -> bool:
+        """Return whether a voter, or a process that its vote may have reached, has voted for the view's number."""
+        reached = [voter]
+        for uid in reached:
+            reached += self._heirs[uid].difference(reached)
+        return view.leader in reached or any(view.number in self._supported[uid] for uid in reached)
+
+
 class Invariants:
     """Checks membership views against everything that was decided, reported and accepted in a run.
+
+    Args:
+        handovers: where the votes of leavers are. Without it, a leaver counts as having accepted every view.
 
     Attributes:
         decided: views by number.
         leavers: uids of processes that left on purpose.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, handovers: Handovers | None = None) -> None:
+        self._handovers = handovers
         self.decided: dict[int, View] = {}
         self.leavers: set[int] = set()
         self._reports: defaultdict[tuple[int, int], set[tuple[object, ...]]] = defaultdict(set)
@@ -72,9 +121,17 @@ class Invariants:
         reported, old = {report.uid for report in view.reports}, {member.uid for member in base.members}
         if {member.uid for member in view.members} & old != reported:
             raise InvariantError(f"view {view.number} keeps other members than those that reported")
-        agreed = [u for u in base.voters if self._accepted.get((view.number, u)) == view or u in self.leavers]
+        agreed = [u for u in base.voters if self._has_accepted(u, view)]
         if len(agreed) < majority(base.voters):
             raise InvariantError(f"view {view.number} was accepted by {agreed} of {base.voters}")
+
+    def _has_accepted(self, voter: int, view: View) -> bool:
+        if self._accepted.get((view.number, voter)) == view:
+            return True
+        if voter not in self.leavers:
+            return False
+        # The vote of a leaver is not saved, so only messages tell who can have cast it.
+        return self._handovers is None or self._handovers.may_have_accepted(voter, view)
 
 
 def _report_content(report: Report) -> tuple[object, ...]:

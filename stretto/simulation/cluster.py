@@ -13,14 +13,14 @@ import torch
 from stretto.codecs import Identity
 from stretto.core import FIRST_SERVER, Strategy
 from stretto.errors import RunLost
-from stretto.membership.messages import COORDINATOR_LABEL, Vote
+from stretto.membership.messages import COORDINATOR_LABEL, Leave, Message, Vote
 from stretto.membership.paxos import majority
 from stretto.simulation.agent import SimulatedAgent, SimulatedServer
-from stretto.simulation.checks import InvariantError, Invariants
+from stretto.simulation.checks import Handovers, InvariantError, Invariants
 from stretto.simulation.faults import Fault
 from stretto.simulation.member_connections import ControlNetwork, DataNetwork
 from stretto.simulation.network import SILENCE, Connection, Network
-from stretto.simulation.process import SimulatedProcess
+from stretto.simulation.process import Cluster, SimulatedProcess
 from stretto.simulation.recompute import recompute_error
 from stretto.simulation.server_history import History
 from stretto.simulation.toy_problem import ToyProblem, TrainingRecord, draw_problem
@@ -32,6 +32,23 @@ MAX_SECONDS_TO_END = 400.0
 TOLERANCE = 1e-12
 RESTART_DELAY = 3.0
 """Seconds after which a process that was rejected is started again."""
+
+
+class _WatchedControlNetwork(ControlNetwork):
+    """Control connections that report their messages to ``handovers``."""
+
+    def __init__(self, world: Cluster, handovers: Handovers) -> None:
+        super().__init__(world)
+        self._handovers = handovers
+
+    def send(self, agent: SimulatedProcess, uid: int, message: Message) -> None:
+        self._handovers.record_sent(agent.uid, message)
+        super().send(agent, uid, message)
+
+    def on_item(self, connection: Connection, process: SimulatedProcess, item: Message) -> None:
+        if isinstance(item, Leave):
+            self._handovers.record_arrival(connection.other(process.uid), process.uid, item)
+        super().on_item(connection, process, item)
 
 
 class SimulatedCluster:
@@ -75,8 +92,9 @@ class SimulatedCluster:
         self.network = Network(self.clock, rng, rng.choice((0.005, 0.02, 0.05)))
         self.step_seconds = rng.choice((0.02, 0.1, 0.3))
         self.delays_sends = rng.random() < 0.25
-        self.invariants = Invariants()
-        self.control_network, self.data_network = ControlNetwork(self), DataNetwork(self)
+        self._handovers = Handovers()
+        self.invariants = Invariants(self._handovers)
+        self.control_network, self.data_network = _WatchedControlNetwork(self, self._handovers), DataNetwork(self)
         self.problem = task or draw_problem(rng, 2 if strategy.signal == "gradient" else 3)
         self.history = History.of(strategy)
         self.record = TrainingRecord(self.problem, self.history)
@@ -162,11 +180,22 @@ class SimulatedCluster:
 
     def remove_process(self, agent: SimulatedProcess) -> None:
         """Close the connections of a process that has left."""
+        heir = self._heir_of(agent)
+        if heir is not None and self.control_network.between(agent.uid, heir) is not None:
+            self._handovers.record_missed(agent.uid, heir)
         agent.alive = False
         for connection in [connection for connection in self.network.connections if agent.uid in connection.uids]:
             connection.close(agent.uid)
         self._departed.add(agent.label)
         self.check_finished()
+
+    def _heir_of(self, agent: SimulatedProcess) -> int | None:
+        """Return who must get the votes of a leaver: the leader, or after a leader the first member that stays."""
+        assert agent.membership is not None
+        view = agent.membership.view
+        if view.leader != agent.uid:
+            return view.leader
+        return next((member.uid for member in view.members if member.uid not in self.invariants.leavers), None)
 
     def reject(self, agent: SimulatedProcess, why: str) -> None:
         """End a process that was not admitted. Its launcher starts it again later."""
@@ -326,10 +355,15 @@ class SimulatedCluster:
             return "model lost"
         known = [a.membership.view for a in self.agents if a.alive and a.membership is not None]
         last = max(known, key=lambda view: view.number)
-        votes = {
+        votes, needed = self._available_votes(), majority(last.voters)
+        if len(votes.intersection(last.voters)) >= needed:
+            return ""
+        with_leavers = (votes | self.invariants.leavers).intersection(last.voters)
+        return "votes lost" if len(with_leavers) >= needed else "no majority"
+
+    def _available_votes(self) -> set[int]:
+        """Return the voters whose votes live processes must have: their own, their predecessors', and leavers'."""
+        saved = {
             vote.uid for label, vote in self._saved_votes.items() if vote is not None and self._by_label[label].alive
         }
-        reachable = [uid for uid in last.voters if self.by_uid[uid].alive or uid in votes]
-        if any(uid in self.invariants.leavers for uid in last.voters):
-            return "voters left"
-        return "" if len(reachable) >= majority(last.voters) else "no majority"
+        return saved.union(*(self._handovers.held_by(a.uid) for a in self.agents if a.alive))
