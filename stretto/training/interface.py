@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 import torch
 from torch import Tensor
@@ -19,10 +19,25 @@ from stretto.core import Payload
 from stretto.core.round import RoundResult
 from stretto.training.buckets.bucket import NO_REQUESTS, Bucket, BucketOptions, Requests
 
+
+class Accumulation(NamedTuple):
+    """What a status says about gradient accumulation over several batches. In the mean: what any agent says.
+
+    Attributes:
+        is_used: the script has accumulated gradients at some time.
+        is_open: the script has accumulated gradients for an optimizer step that is still to come.
+    """
+
+    is_used: bool = False
+    is_open: bool = False
+
+
+NO_ACCUMULATION: Final = Accumulation()
 _COUNT_BITS: Final = 20
-_FLAGS_NUMEL: Final = 2 + len(NO_REQUESTS)
+_REQUESTS_END: Final = 2 + len(NO_REQUESTS)
+_FLAGS_NUMEL: Final = _REQUESTS_END + len(NO_ACCUMULATION)
 STATUS_NUMEL: Final = _FLAGS_NUMEL + _COUNT_BITS
-"""Elements of a status: 1 for an agent that takes part, 1 if its weights are not finite, its requests, and counts."""
+"""Elements of a status: 1 for taking part, 1 if weights are not finite, the requests, the accumulation, and counts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,15 +196,28 @@ def status_tensors(options: BucketOptions) -> tuple[Tensor, Tensor]:
     return own, memory[-STATUS_NUMEL:] if options.separate_mean else own
 
 
-def write_status(status: Tensor, requests: Requests, *, diverged: bool = False, counts: Sequence[int] = ()) -> None:
+def write_status(
+    status: Tensor,
+    requests: Requests,
+    *,
+    diverged: bool = False,
+    accumulation: Accumulation = NO_ACCUMULATION,
+    counts: Sequence[int] = (),
+) -> None:
     """Write this agent's status. ``diverged``: its weights are not finite. ``counts``: see :func:`read_counts`."""
-    status.copy_(torch.tensor([1.0, diverged, *requests, *counts, *[0] * (_COUNT_BITS - len(counts))], device="cpu"))
+    padding = [0] * (_COUNT_BITS - len(counts))
+    status.copy_(torch.tensor([1.0, diverged, *requests, *accumulation, *counts, *padding], device="cpu"))
 
 
 def read_status(mean: Tensor) -> tuple[Requests, bool]:
     """Return what any agent requests, and whether any agent has diverged."""
-    _, diverged, *requests = (mean[:_FLAGS_NUMEL] > 0).tolist()
+    _, diverged, *requests = (mean[:_REQUESTS_END] > 0).tolist()
     return Requests(*requests), diverged
+
+
+def read_accumulation(mean: Tensor) -> Accumulation:
+    """Return what any agent says about gradient accumulation."""
+    return Accumulation(*(mean[_REQUESTS_END:_FLAGS_NUMEL] > 0).tolist())
 
 
 def read_counts(mean: Tensor) -> list[float]:

@@ -35,6 +35,7 @@ class ServedSynchronizer(Synchronizer, ABC):
     """
 
     uses_servers = True
+    saves_within_step = True
     steps_per_batch = 1.0
 
     @property

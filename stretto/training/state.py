@@ -60,8 +60,9 @@ class TrainingState:
         followers: copies of the models that a framework keeps, and updates from their weights.
         is_split: whether this agent consists of several processes, each with a part of the models.
         tell_other_processes: lets them take part in what the loader of the first one is about to do: an
-            ``"exchange"`` if one is due, the ``"last exchange"`` of a loop, or a ``"checkpoint"``. With several
-            processes, it is ``_tell`` of :class:`stretto.parallel.replica.batches.BatchSender`.
+            ``"exchange"`` if one is due, the ``"last exchange"`` of a loop, a ``"wait"`` for the exchange in the
+            background, or a ``"checkpoint"``. With several processes, it is ``_tell`` of
+            :class:`stretto.parallel.replica.batches.BatchSender`.
         in_any_process: returns whether any process of this agent passes True. All of them call it together.
         requested_strategy: the strategy that the script passed to ``prepare()``.
         switch_request: the current strategy, and requests to change it.

@@ -51,6 +51,7 @@ from stretto.training.buckets.bucket import Bucket, Requests
 from stretto.training.catching_up.end_of_run import EndOfRun
 from stretto.training.catching_up.skipped_batches import SkippedBatches
 from stretto.training.catching_up.skipped_epochs import SkippedEpochs
+from stretto.training.checkpoint_timing import CheckpointTiming
 from stretto.training.closures import Closure, average_loss, with_first_evaluation
 from stretto.training.followers import Schedules, average_followers
 from stretto.training.gradient_weight import GradientWeight
@@ -119,6 +120,7 @@ class Step:
         self.meeting = Meeting()
         self.is_set_up_by_script = False
         self._schedules = Schedules(position, state, peers)
+        self._checkpoint_timing = CheckpointTiming(position, state, peers, self.wait_for_exchange)
         self._weighted_step = WeightedStep()
 
         self._exchanged: list[int] = []
@@ -209,9 +211,7 @@ class Step:
             self.skipped_batches.report_if_announced()
         self.services.switch_if_due()  # (before the comparison: a switch also exchanges newly trained parameters)
         self._compare_final_weights()
-        # A checkpoint holds no gradients. Parameter servers leave the open batches of all agents out of it.
-        within_step = self._position.open_batches > 0 and not self._state.synchronizer.uses_servers
-        self.services.save_if_due(within_step=within_step)
+        self.services.save_if_due(within_step=self._checkpoint_timing.must_wait())
 
     def _compare_final_weights(self) -> None:
         """After the last batch: check once that all agents have the same weights, if the strategy keeps them equal.
@@ -433,7 +433,8 @@ class Step:
         self.weight.end_step()
         loop = self.loops.current
         self._next_is_barrier |= self._in_closure and loop.backward_begins_step
-        self._in_closure = self._has_accumulated = False
+        self._in_closure = False
+        self._has_accumulated = False
         synchronizer = self._state.synchronizer
         synchronizer.restore_gradients()
         loop.before_step_ends()
@@ -470,6 +471,7 @@ class Step:
         if result.not_in_world:
             return
         self._record_requests(requests)
+        self._checkpoint_timing.on_weights_exchanged(requests, has_newcomers=result.has_newcomers)
         pending = 0 if result.has_newcomers else pending  # (samples are divided anew only when none is pending)
         self.commit(result, steps=self.loops.current.steps_in_exchange(pending), pending=pending)
 
@@ -579,8 +581,9 @@ class Step:
 
     @property
     def settled(self) -> bool:
-        """Whether, between two steps, all agents have equal weights and no exchange is in progress."""
-        return not self._has_accumulated and self._state.synchronizer.in_sync
+        """Whether all agents are between two steps and have equal weights, and no exchange is in progress."""
+        synchronizer = self._state.synchronizer
+        return not self._has_accumulated and synchronizer.in_sync and not synchronizer.accumulation.is_open
 
     @property
     def is_within_step(self) -> bool:

@@ -16,6 +16,7 @@ from stretto.strategies.schedules import Every
 from stretto.training.buckets.bucket import Bucket
 from stretto.training.buckets.manual_edits import ManualEdits
 from stretto.training.buckets.model_buffers import BufferAverage, ModelBuffers
+from stretto.training.interface import NO_ACCUMULATION, Accumulation
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,11 +46,13 @@ class Synchronizer:
         exchanges_between_steps: whether the coroutines have anything to do. If not, an exchange ends with its backward.
         regular_call: what error messages call the exchange of each step.
         uses_servers: whether parameter servers hold the weights.
+        saves_within_step: whether a checkpoint leaves out the open batches, and so need not wait for their step.
         keeps_weights_equal: whether all agents have equal weights after each step of the optimizer.
         averages_gradients: whether ``.grad`` is a mean over agents after ``backward()``.
         synchronous: whether agents wait for each other in every step.
         asynchronous: whether agents make different numbers of steps between two synchronizations.
         has_open_pass: whether the last pass has ended within a step whose samples this strategy still holds.
+        accumulation: with local steps, what the agents have said about it in the latest exchange.
         buckets: the buckets that are exchanged; empty with parameter servers, which have others.
         model_buffers: the model buffers that are exchanged.
         weight: the weight of this agent's next gradients in the mean.
@@ -62,11 +65,13 @@ class Synchronizer:
     exchanges_between_steps: ClassVar[bool] = False
     regular_call: ClassVar[str] = BACKWARD
     uses_servers: ClassVar[bool] = False
+    saves_within_step: ClassVar[bool] = False
     keeps_weights_equal: ClassVar[bool] = True
     averages_gradients: ClassVar[bool] = False
     synchronous: bool = False
     asynchronous: bool = False
     has_open_pass: bool = False
+    accumulation: Accumulation = NO_ACCUMULATION
     buckets: Sequence[Bucket] = ()
     model_buffers: ModelBuffers | BufferAverage | None = None
     weight: float = 1.0

@@ -48,7 +48,7 @@ def train(agent: Agent, loop: str, strategy: str, place: str) -> list[float]:
     loader, measured = agent.shard(make_data(SAMPLES), 4, seed=3), []
     scheduler = torch.optim.lr_scheduler.LinearLR(optimizers[0], 1.0, 0.5, total_iters=2 * len(loader))
     agent.prepare(model, *filter(None, [average]), *optimizers, scheduler, scaler, strategy=strategy)
-    if loop in RESUMED:
+    if loop in (*RESUMED, "accumulation"):
         agent.checkpoint(f"{place}/checkpoints", every=1e-3, keep=Keep(100))
     for _ in range(2):
         for number, batch in enumerate(loader):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import re
 from contextlib import nullcontext
 
 import pytest
@@ -38,10 +37,7 @@ CASES = [
 def check(loop, strategy, accidents):
     """Check a run with these faults. Return whether an agent has returned, and trained to the end."""
     run = ScriptRun(loop, strategy, accidents).run()
-    # A newcomer whose enumerate() ends its steps at other batches misses the synchronization for a second newcomer.
-    is_out_of_phase = loop is script_loops.several_accumulated_steps_an_epoch and strategy in (GOSSIP, STREAMING)
-    excuses = "have finished|in an exchange of weights" if is_out_of_phase and accidents[1:] else "have finished"
-    assert all(re.search(excuses, message) for message in run.turned_away), (run.hits, run.turned_away)
+    assert all("have finished" in message for message in run.turned_away), (run.hits, run.turned_away)
     if loop in script_loops.FIXED_STEPS:
         run.check(0, CELLS)
     else:

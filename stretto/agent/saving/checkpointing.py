@@ -94,7 +94,9 @@ class RunCheckpointer:
         self._schedule = SavingSchedule()
         self._signal = StopSignal(self._name, notify, lambda: not position.is_waiting)
         self._copies = HostCopies(position, peers, communicator, event_log.agent, notify)
-        self._resume_tried = self._has_told_of_pauses = self._waits_for_step = False
+        self._resume_tried = False
+        self._has_told_of_pauses = False
+        self._waits_for_step = False
         self._settled_joins = position.joins
         self._stateful_info: list[dict[str, Any]] = []
         self._first_samples: list[list[float]] | None = None
@@ -279,7 +281,7 @@ class RunCheckpointer:
         """Save a checkpoint if the agents have decided so. Called between two batches.
 
         Args:
-            within_step: whether the script accumulates gradients. Then the checkpoint waits for its optimizer step.
+            within_step: whether any script accumulates gradients. Then the checkpoint waits for the optimizer step.
 
         Raises:
             Terminated: this agent has got a signal, and all its steps are in a checkpoint.
@@ -287,12 +289,12 @@ class RunCheckpointer:
         if self._saver is None and self._peers.is_alone:
             return
         self._on_step()
-        had_waited, self._waits_for_step = self._waits_for_step, within_step and self._schedule.is_announced
-        if had_waited and self._has_newcomers:
-            self._schedule.is_announced = False  # (a newcomer has missed the announcement, so it is made again)
+        if self._has_newcomers and (within_step or self._waits_for_step):
+            self._schedule.is_announced = False  # (a newcomer may have missed the announcement, so it is made again)
+        self._settle_joins()
+        self._waits_for_step = within_step and self._schedule.is_announced
         if within_step:
             return
-        self._settle_joins()
         is_stopping = self._signal.is_pending
         has_saved = self._schedule.is_announced and self.save_now()
         if is_stopping and (has_saved or not self._has_unsaved_steps):

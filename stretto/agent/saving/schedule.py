@@ -24,7 +24,8 @@ class SavingSchedule:
     """
 
     def __init__(self) -> None:
-        self.is_announced = self._is_postponed = False
+        self.is_announced = False
+        self._is_postponed = False
         self._retry_at = 0.0
 
     def requests(self, saver: Saver, *, is_writing: bool, has_clock: bool, is_urgent: bool) -> Requests:

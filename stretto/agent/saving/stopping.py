@@ -44,9 +44,12 @@ class StopSignal:
 
     def __init__(self, name: str, notify: Callable[[str], None], is_member: Callable[[], bool]) -> None:
         self._name, self._notify, self._is_member, self._pid = name, notify, is_member, os.getpid()
-        self._has_looked = self._is_saving = self.has_stopped = False
+        self._has_looked = False
+        self._is_saving = False
+        self.has_stopped = False
         self._received: signal.Signals | None = None
-        self._received_at = self._last_batch_at = 0.0
+        self._received_at = 0.0
+        self._last_batch_at = 0.0
 
     @property
     def is_pending(self) -> bool:

@@ -205,6 +205,8 @@ class BatchReceiver:
                 return message.event, batch
             if message.event == "checkpoint":
                 self._components.checkpointer.save_now()
+            elif message.event == "wait":
+                step.wait_for_exchange()
             elif not state.synchronizer.uses_servers and (self._has_trained or message.event == "last exchange"):
                 step.run(state.synchronizer.before_batch(message.event == "last exchange"))
 

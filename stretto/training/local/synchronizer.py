@@ -24,6 +24,9 @@ that it was disconnected, after the last batch, when the script calls ``agent.sy
 use the second kind, if an agent waits to join. If the schedule does not ask for an outer step then, the plain mean of
 the weights is used.
 
+A full synchronization for a join or a new strategy waits until no agent is within an accumulated step. The agents'
+steps can end after different batches, so no agent decides that alone: agents that accumulate exchange their status.
+
 Only one exchange is in progress at a time. Whatever else needs the communicator waits for its result first; the result
 is still applied only when it is due.
 
@@ -53,9 +56,11 @@ from stretto.strategies.weight_updates import Replace, RestartFromShared
 from stretto.training.buckets.bucket import NO_REQUESTS, Requests
 from stretto.training.buckets.manual_edits import ManualEdits
 from stretto.training.interface import (
+    Accumulation,
     BucketExchange,
     Communication,
     Progress,
+    read_accumulation,
     read_status,
     read_upper_bound,
     to_bits,
@@ -117,7 +122,10 @@ class LocalTrainingSynchronizer(Synchronizer):
         """Whether all agents have the same weights now."""
         self._replaces_weights = False
         """Whether all agents continue from the shared weights after the full synchronization in progress."""
-        self._steps_without_loader = self._last_step = 0
+        self._accumulates = False
+        """Whether the script has ever ended a batch within a step."""
+        self._steps_without_loader = 0
+        self._last_step = 0
         self._had_no_loader = False
         self._exchanged_at = [0] * len(pseudo_gradients.fragments)
         """For each fragment, the last batch that was in its weights when it was sent."""
@@ -154,6 +162,7 @@ class LocalTrainingSynchronizer(Synchronizer):
     async def before_batch(self, end: bool) -> None:
         """The next batch is about to be drawn. ``end``: there is none, which is not known before for a stream."""
         self.script.before_batch()
+        self._accumulates |= self._progress.is_within_step
         await self.after_step()
         if end:
             await self.synchronize()
@@ -230,15 +239,27 @@ class LocalTrainingSynchronizer(Synchronizer):
         if self._result_is_due(step):
             await self._apply_pending()
         due = strategy.schedule.due(step - 1)
-        last, switch = self._progress.last_batch_drawn, self._progress.switch_pending
-        is_whole_step = not self._progress.is_within_step  # (agents join, and strategies change, between two steps)
-        if ((self._full_next or switch) and is_whole_step) or last or (due and self._always_full):
-            await self._synchronize_fully(barrier=True, admits=is_whole_step)
+        is_planned = self._progress.last_batch_drawn or (due and self._always_full)
+        is_requested = self._full_next or self._progress.switch_pending
+        if is_planned or (is_requested and not await self._is_any_within_step()):
+            await self._synchronize_fully(barrier=True, admits=not self._progress.is_within_step)
             return
         if strategy.beside is not None and strategy.beside.schedule.due(step - 1):
             await self.peers.average(step, edited=self.script.has_unsent)
         if due:
             await self._start_exchange(step)
+
+    async def _is_any_within_step(self) -> bool:
+        """Return whether any agent is within an accumulated step. All agents call this after the same batch."""
+        if not self.accumulation.is_used:
+            return self._progress.is_within_step
+        await self.wait_for_exchange()
+        result = await self._start_round((), NO_REQUESTS, finite=True, barrier=False)
+        if result.not_in_world:
+            return self._progress.is_within_step
+        is_open = read_accumulation(self._status[1]).is_open
+        self._progress.on_members_changed(result)
+        return is_open
 
     async def wait_for_exchange(self) -> None:
         """Wait for the exchange in progress. Its result is applied later, when it is due."""
@@ -438,7 +459,10 @@ class LocalTrainingSynchronizer(Synchronizer):
         self, exchanges: Sequence[BucketExchange], requests: Requests, *, finite: bool, barrier: bool, left_out: int = 0
     ) -> Awaitable[RoundResult]:
         own, mean = self._status
-        write_status(own, requests, diverged=not finite, counts=to_bits(max(left_out, self._progress.open_batches)))
+        is_open = self._progress.is_within_step
+        accumulation = Accumulation(is_used=self._accumulates or is_open, is_open=is_open)
+        counts = to_bits(max(left_out, self._progress.open_batches))
+        write_status(own, requests, diverged=not finite, accumulation=accumulation, counts=counts)
         status = BucketExchange(len(self.buckets), own, mean)
         return self._communication.all_reduce([status, *exchanges], barrier=barrier)
 
@@ -469,6 +493,7 @@ class LocalTrainingSynchronizer(Synchronizer):
         if result.not_in_world:
             self._full_next = True
             return NO_REQUESTS
+        self.accumulation = read_accumulation(self._status[1])
         if self._strategy.beside is not None:
             # An agent that has left takes a part of the averages with it. Edited weights have not been exchanged yet.
             self._full_next |= result.world is not None or requests.weights_edited
