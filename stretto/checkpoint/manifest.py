@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from stretto.checkpoint.safetensors_file import StoredTensor, sort_for_file
-from stretto.checkpoint.state_tree import FlatState, dtype_named, tensor_entries
+from stretto.checkpoint.state_tree import FlatState, dtype_named, encoded_items, tensor_entries
 from stretto.core.devices import CPU
 from stretto.core.storages import byte_view
 from stretto.errors import DataError, UsageError
@@ -27,6 +27,10 @@ FORMAT: Final = 1
 MAX_MANIFEST_BYTES: Final = 64 << 20
 """The largest manifest: about 250,000 tensors, with the optimizer's state of each parameter."""
 _LENGTH_BYTES: Final = 8
+_LOCAL_STEPS: Final = ["beside", "Loose"]
+"""The item of the shared state that marks a strategy with local steps."""
+_ADVANCED_BY_SCRIPT: Final = ("counted", "stateful", "loop_end")
+"""The keys of the shared state with step counts, schedulers and learning rates."""
 
 
 class OwnStates(Protocol):
@@ -130,6 +134,21 @@ class _Envelope(msgspec.Struct):
     format: int
     digest: str = ""
     manifest: msgspec.Raw = msgspec.Raw()
+
+
+def belong_together(first: Manifest, other: Manifest) -> bool:
+    """Return whether two parts describe the same shared state.
+
+    With local steps, each script advances its own step count and schedulers, so these may differ. The members, the
+    ledger and all else must be equal: the part of an agent that was cut off has other weights.
+    """
+    one, two = bytes(first.shared), bytes(other.shared)
+    if one == two:
+        return True
+    if tensor_entries(one) != tensor_entries(two):
+        return False
+    items, other_items = ([item for item in encoded_items(x) if item[0] not in _ADVANCED_BY_SCRIPT] for x in (one, two))
+    return other.is_asynchronous or (_LOCAL_STEPS in items and items == other_items)
 
 
 def assign_tensors(sizes: Sequence[int], parts: int) -> tuple[tuple[int, ...], ...]:

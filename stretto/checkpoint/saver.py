@@ -290,7 +290,10 @@ class Saver:
             checkpoint.check_tensors_match(found.metadata, flatten_on_devices(wanted).metadata, under="models")
         except DataError as e:
             raise DataError(f"{self._name}/{name}: {e}") from None
-        shared = checkpoint.unflatten(*storage.shared(found))
+        metadata, tensors = storage.shared(found)
+        if parts == name.parts and not found.parts[part].is_asynchronous:
+            metadata = bytes(found.parts[part].shared)  # (it has this agent's step count and schedulers)
+        shared = checkpoint.unflatten(metadata, tensors)
         own_states = [checkpoint.unflatten(*storage.own(found, i)) for i in range(part, name.parts, parts)]
         self._last_step = name.step
         for own in own_states:

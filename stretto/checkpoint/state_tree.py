@@ -137,6 +137,14 @@ def tensor_entries(metadata: bytes) -> tuple[TensorEntry, ...]:
     return _decode_metadata(metadata).tensors
 
 
+def encoded_items(metadata: bytes) -> list[Any]:
+    """Return the pairs of a state that is a dictionary, as they are stored; none for any other state."""
+    match _decode_metadata(metadata).tree:
+        case {"dict": list(pairs)} if all(isinstance(pair, list) and len(pair) == 2 for pair in pairs):
+            return pairs
+    return []
+
+
 def checksum(metadata: bytes, tensors: Iterable[Tensor]) -> str:
     """Return a hash of a whole state: names, dtypes, shapes, values and the tensors' bytes."""
     result = hashlib.blake2b(len(metadata).to_bytes(8), digest_size=32)

@@ -30,7 +30,15 @@ from torch import Tensor
 
 from stretto.checkpoint import run_records, safetensors_file
 from stretto.checkpoint.filesystem import open_file_system
-from stretto.checkpoint.manifest import MAX_MANIFEST_BYTES, Manifest, OwnStates, Part, encode_manifest, read_manifest
+from stretto.checkpoint.manifest import (
+    MAX_MANIFEST_BYTES,
+    Manifest,
+    OwnStates,
+    Part,
+    belong_together,
+    encode_manifest,
+    read_manifest,
+)
 from stretto.checkpoint.naming import DEFAULT_KEEP, CheckpointName, Keep, is_run_name, training_of
 from stretto.checkpoint.retries import StoreFailure, retried
 from stretto.checkpoint.run_records import Lineage
@@ -217,8 +225,7 @@ class CheckpointStorage:
         parts = tuple(self._read_manifest(name, part, sizes) for part in range(name.parts))
         shared = bytes(parts[0].shared)
         for part, manifest in enumerate(parts):
-            other = bytes(manifest.shared)
-            if other != shared and not (manifest.is_asynchronous and tensor_entries(other) == tensor_entries(shared)):
+            if not belong_together(parts[0], manifest):
                 raise DataError(f"its parts 0 and {part} contain different shared state")
         numbers = sorted(s.number for one in parts for s in (*one.tensors, *one.frozen) if s.state == "shared")
         if numbers != list(range(len(tensor_entries(shared)))):

@@ -82,6 +82,17 @@ def test_parts_with_different_shared_state_are_rejected(where: str) -> None:
     assert storage.latest() is None and "its parts 0 and 1 contain different shared state" in messages[0]
 
 
+@pytest.mark.parametrize(
+    ("kind", "key", "is_readable"),
+    [("Loose", "stateful", True), ("Loose", "shards", False), ("Other", "stateful", False)],
+)
+def test_parts_of_local_steps_may_differ_in_schedulers_but_not_in_the_ledger(tmp_path, kind, key, is_readable):
+    storage = opened(str(tmp_path), warn=Messages())
+    for part in range(2):
+        storage.write(create_part(1, part, 2, shared=flatten({"beside": kind, key: [part]}), own=own(1, 1)))
+    assert (storage.latest() is not None) == is_readable
+
+
 def test_parts_of_asynchronous_agents_may_differ_in_plain_values_only(where: str) -> None:
     storage = opened(where, warn=Messages())
     for step, size in (1, 2), (2, 3):

@@ -71,6 +71,28 @@ def test_all_agents_save_after_the_same_batch(tmp_path, strategy, disks):
     ] * AGENTS
 
 
+@pytest.mark.parametrize("strategy", [DILOCO, STREAMING])
+def test_agents_with_different_step_counts_and_schedulers_resume_exactly(tmp_path, strategy):
+    def loop(s):
+        s.prepare()
+        loader = s.agent.shard(torch.arange(SAMPLES), 1, epochs=EPOCHS)
+        for i, x in enumerate(loader, 1):
+            is_step = i % (s.agent.label + 1) == 0 or loader.is_last_batch
+            with nullcontext() if is_step else s.agent.accumulate():
+                s.backward(loader.epoch, x)
+            if is_step:
+                s.step()
+                s.scheduler.step()
+
+    def describe(run):
+        return sorted((end.label, end.steps, end.rate, end.weights.tolist()) for end in run.ends)
+
+    whole = SavingRun(loop, strategy, lambda label: str(tmp_path / "whole")).run()
+    stopped = SavingRun(loop, strategy, lambda label: str(tmp_path / "stopped"), Accident("signal", 0, 2)).run()
+    assert sorted(end.steps for end in stopped.ends) == [2, 3, 6]
+    assert describe(stopped.resume()) == describe(whole)
+
+
 @pytest.mark.proof
 @pytest.mark.parametrize("disks", [1, AGENTS])
 @pytest.mark.parametrize("strategy", [DILOCO, GOSSIP, STREAMING])
