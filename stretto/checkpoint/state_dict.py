@@ -86,12 +86,13 @@ def load_local_state_dict(part: Stateful, state_dict: dict[str, Any]) -> None:
 
 def _load_optimizer(optimizer: Optimizer, state_dict: dict[str, Any]) -> None:
     indices = [index for group in state_dict.get("param_groups", ()) for index in group["params"]]
-    saved = [state_dict["state"].get(index) for index in indices]
+    saved = [state_dict.get("state", {}).get(index) for index in indices]
     if type(optimizer).load_state_dict is Optimizer.load_state_dict:
         optimizer.state.clear()  # (else the device would hold the old and the new state at once)
     optimizer.load_state_dict(state_dict)
-    for p, state in zip((p for group in optimizer.param_groups for p in group["params"]), saved, strict=False):
-        _undo_casts(optimizer.state.get(p), state, p.dtype)
+    if not type(optimizer).__module__.startswith("torch.optim."):  # (PyTorch's own optimizers need the casts)
+        for p, state in zip((p for group in optimizer.param_groups for p in group["params"]), saved, strict=False):
+            _undo_casts(optimizer.state.get(p), state, p.dtype)
     for p, state in optimizer.state.items():
         if is_dtensor(p):
             shape = p.to_local().shape

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Container, Mapping, Sequence
-from copy import deepcopy
 from typing import Any
 
 import torch
@@ -107,18 +106,12 @@ def shared_part_state(part: Any, local: bool) -> Any:
 
 
 def load_shared_part_state(part: Any, loaded: Any) -> None:
-    """Load what :func:`shared_part_state` returned.
-
-    Parameter groups alone do not go through ``load_state_dict()``, which may need any key of ``state_dict()``.
-    """
+    """Load what :func:`shared_part_state` returned. An optimizer keeps its own values of keys that are not shared."""
     if loaded is None:
         return
-    if isinstance(part, Optimizer) and loaded.keys() == {"state", "param_groups"} and not loaded["state"]:
-        part.state.clear()
-        for group, settings in zip(part.param_groups, deepcopy(loaded["param_groups"]), strict=True):
-            group.update(settings, params=group["params"])
-    else:
-        load_local_state_dict(part, loaded)
+    if isinstance(part, Optimizer) and loaded.get("state") == {}:
+        loaded = {**local_state_dict(part), **loaded}
+    load_local_state_dict(part, loaded)
 
 
 def model_digest(models: Sequence[nn.Module]) -> str:
