@@ -11,14 +11,14 @@ import heapq
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from importlib.metadata import PackageNotFoundError, version
-from typing import Final, Literal, Protocol, Self
+from typing import Any, Final, Literal, Protocol, Self
 
 import msgspec
 import torch
 from torch import Tensor
 
 from stretto.checkpoint.safetensors_file import StoredTensor, sort_for_file
-from stretto.checkpoint.state_tree import FlatState, dtype_named, encoded_items, tensor_entries
+from stretto.checkpoint.state_tree import FlatState, dtype_named, encoded_items, refers_to_tensors, tensor_entries
 from stretto.core.devices import CPU
 from stretto.core.storages import byte_view
 from stretto.errors import DataError, UsageError
@@ -147,8 +147,16 @@ def belong_together(first: Manifest, other: Manifest) -> bool:
         return True
     if tensor_entries(one) != tensor_entries(two):
         return False
-    items, other_items = ([item for item in encoded_items(x) if item[0] not in _ADVANCED_BY_SCRIPT] for x in (one, two))
-    return other.is_asynchronous or (_LOCAL_STEPS in items and items == other_items)
+    items = _common_items(one)
+    return other.is_asynchronous or (_LOCAL_STEPS in items and items == _common_items(two))
+
+
+def _common_items(metadata: bytes) -> list[Any]:
+    """Return the items that must be equal. Those include each object with tensors, since any agent may write these."""
+    return [
+        [key, list(filter(refers_to_tensors, x)) if key in _ADVANCED_BY_SCRIPT and isinstance(x, list) else x]
+        for key, x in encoded_items(metadata)
+    ]
 
 
 def assign_tensors(sizes: Sequence[int], parts: int) -> tuple[tuple[int, ...], ...]:

@@ -145,6 +145,12 @@ def encoded_items(metadata: bytes) -> list[Any]:
     return []
 
 
+def refers_to_tensors(encoded: Any) -> bool:
+    """Return whether a value of :func:`encoded_items` contains a tensor or an array."""
+    text = msgspec.json.encode(encoded)  # (quotes within texts are escaped, and keys of dictionaries are in lists)
+    return b'{"tensor":' in text or b'{"array":' in text
+
+
 def checksum(metadata: bytes, tensors: Iterable[Tensor]) -> str:
     """Return a hash of a whole state: names, dtypes, shapes, values and the tensors' bytes."""
     result = hashlib.blake2b(len(metadata).to_bytes(8), digest_size=32)

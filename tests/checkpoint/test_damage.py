@@ -93,6 +93,14 @@ def test_parts_of_local_steps_may_differ_in_schedulers_but_not_in_the_ledger(tmp
     assert (storage.latest() is not None) == is_readable
 
 
+def test_an_object_never_gets_the_count_of_one_agent_and_the_tensor_of_another(tmp_path):
+    storage = opened(str(tmp_path), warn=Messages())
+    for part in range(2):
+        tree = {"beside": "Loose", "stateful": [{"count": part, "sum": torch.tensor(part)}]}
+        storage.write(create_part(1, part, 2, shared=flatten(tree), own=own(1, 1)))
+    assert storage.latest() is None
+
+
 def test_parts_of_asynchronous_agents_may_differ_in_plain_values_only(where: str) -> None:
     storage = opened(where, warn=Messages())
     for step, size in (1, 2), (2, 3):
