@@ -152,7 +152,7 @@ def test_a_supervisor_hears_only_those_who_have_the_secret() -> None:
     run, port = planned(1), free_port()
     run = replace(run, hosts=(replace(run.hosts[0], port=port),))
     stopped = replace(run, outcome=Outcome(kind="stopped", exit_code=143, wall=0.0))
-    with peers.Peers(run, 0, 1) as own:
+    with peers.PeerSupervisors(run, 0, 1) as own:
         assert peers.exchange(f"127.0.0.1:{port}", Message(replace(stopped, secret="t" * 32))) is None
         assert own.situation().run == run
         assert peers.exchange(f"127.0.0.1:{port}", Message(stopped)).run == stopped
