@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
 from functools import partial
 
 import pytest
@@ -45,7 +46,7 @@ class InAttributes(torch.optim.Optimizer):
 
     def load_state_dict(self, state):
         super().load_state_dict(state)
-        self.moments, self.masters = state["moments"], state["masters"]
+        self.moments, self.masters = deepcopy((state["moments"], state["masters"]))
 
 
 def prepare(s, kind):
@@ -91,6 +92,16 @@ def test_a_resumed_run_equals_the_uninterrupted_one(tmp_path, kind, strategy):
 def test_an_agent_that_joins_ends_like_the_others(kind, strategy):
     files = ScriptRun(partial(train, kind=kind), strategy, [Accident("kill", 2, 3)]).run().files
     assert [files[rank, 12] for rank in range(AGENTS)] == [files[0, 12]] * AGENTS
+
+
+def test_master_weights_follow_the_exchanges_after_the_script_has_reloaded_them():
+    def reloading(parameters):
+        optimizer = InAttributes(parameters)
+        optimizer.register_step_pre_hook(lambda *_: optimizer.load_state_dict(optimizer.state_dict()))
+        return optimizer
+
+    found, expected = (ScriptRun(partial(train, kind=kind), "local_sgd(4)").run() for kind in (reloading, InAttributes))
+    assert found.files == expected.files
 
 
 @pytest.mark.parametrize("kind", first_and_proofs([InState, InAttributes]))

@@ -60,7 +60,7 @@ class _Masters:
     def __init__(self) -> None:
         self._size_of_state = -1
         self._keys: set[Any] = set()
-        self._in_attributes: list[tuple[Tensor, Tensor]] = []
+        self._attributes: list[_Attribute] = []
 
     def find(self, optimizer: Optimizer, values: Mapping[int, Tensor]) -> None:
         if len(optimizer.state) == self._size_of_state:
@@ -75,14 +75,34 @@ class _Masters:
                     is_match = _is_rounded(value, x) and bool(value.any())  # (a moment may be 0, too)
                     matches.setdefault(key, []).append(is_match)
         self._keys |= {key for key, found in matches.items() if any(found)}
-        attributes = [x for name, x in vars(optimizer).items() if name not in ("state", "param_groups")]
-        self._in_attributes = _match_attributes(halves, rounded, attributes) if halves else []
+        self._attributes = _match_attributes(optimizer, halves, rounded) if halves else []
 
     def pairs(self, optimizer: Optimizer) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yield each parameter with its master weights. ``load_state_dict()`` replaces the tensors of the state."""
-        yield from self._in_attributes
+        """Yield each parameter with its master weights. ``load_state_dict()`` may have replaced those tensors."""
+        for attribute in self._attributes:
+            yield from attribute.pairs(optimizer)
         for p, state in optimizer.state.items() if self._keys else ():
             yield from ((p, state[key]) for key in self._keys if _could_be_master(state.get(key), p))
+
+
+class _Attribute:
+    """The float32 tensors in one attribute of an optimizer.
+
+    Attributes:
+        masters: for the index of each tensor with master weights, its parameter.
+    """
+
+    def __init__(self, optimizer: Optimizer, name: str, parameters: Sequence[Tensor]) -> None:
+        self._name, self._parameters = name, parameters
+        self.tensors = _tensors_in(vars(optimizer)[name], parameters)
+        self.masters: dict[int, Tensor] = {}
+
+    def pairs(self, optimizer: Optimizer) -> list[tuple[Tensor, Tensor]]:
+        """Return each parameter with its master weights. New tensors take the places of those with the same shapes."""
+        present = _tensors_in(vars(optimizer).get(self._name), self._parameters)
+        if [x.shape for x in present] == [x.shape for x in self.tensors]:
+            self.tensors = present
+        return [(p, self.tensors[index]) for index, p in self.masters.items()]
 
 
 def _parameters_of(optimizer: Optimizer) -> list[Tensor]:
@@ -90,12 +110,17 @@ def _parameters_of(optimizer: Optimizer) -> list[Tensor]:
 
 
 def _match_attributes(
-    parameters: Sequence[Tensor], rounded: Sequence[Tensor], attributes: Sequence[Any]
-) -> list[tuple[Tensor, Tensor]]:
+    optimizer: Optimizer, parameters: Sequence[Tensor], rounded: Sequence[Tensor]
+) -> list[_Attribute]:
     """A bias of 0 also matches a moment of 0. So attributes that have nothing but zeros come last."""
-    candidates = [_tensors_in(attribute, parameters) for attribute in attributes]
-    candidates.sort(key=lambda tensors: not any(x.any() for x in tensors))
-    return list(_match_in_order(parameters, rounded, [x for tensors in candidates for x in tensors]))
+    names = [name for name in vars(optimizer) if name not in ("state", "param_groups")]
+    attributes = [_Attribute(optimizer, name, parameters) for name in names]
+    attributes.sort(key=lambda attribute: not any(x.any() for x in attribute.tensors))
+    tensors = [x for attribute in attributes for x in attribute.tensors]
+    owners = {id(master): p for p, master in _match_in_order(parameters, rounded, tensors)}
+    for attribute in attributes:
+        attribute.masters = {index: owners[id(x)] for index, x in enumerate(attribute.tensors) if id(x) in owners}
+    return [attribute for attribute in attributes if attribute.masters]
 
 
 def _tensors_in(attribute: Any, parameters: Sequence[Tensor]) -> list[Tensor]:
