@@ -3,7 +3,7 @@
 import pytest
 
 from stretto.errors import Disagreement, UsageError
-from stretto.integrations.join.machine import checks
+from stretto.integrations.join.machine import checks, data_checks
 from stretto.integrations.join.machine.layout import Slot, find_slots
 from stretto.integrations.join.machine.notices import Notices
 from stretto.integrations.join.machine.plan import Training, assign_machines, is_over, plan_round
@@ -127,22 +127,22 @@ def test_a_resume_inside_an_epoch_needs_the_same_number_of_machines():
     def resume(former):
         return [training(0, 50, data=DataState(is_resumed_inside_epoch=True), former_machines=former)]
 
-    assert checks.check_resume(resume(2), 2) is None
-    assert "not of a run with 2 machines" in checks.check_resume(resume(0), 2)
+    assert data_checks.check_resume(resume(2), 2) is None
+    assert "not of a run with 2 machines" in data_checks.check_resume(resume(0), 2)
     with pytest.raises(UsageError, match="Use 3 machines"):
-        checks.check_resume(resume(3), 2)
+        data_checks.check_resume(resume(3), 2)
 
 
 def test_machines_with_different_orders_of_the_data_are_stopped():
     both = [training(m, 104, data=DataState(fingerprints={"the order of epoch 2": str(m)})) for m in (0, 1)]
     with pytest.raises(Disagreement, match="the order of epoch 2 differs between machines 0 and 1"):
-        checks.check_data(both, progress_at(100, m0=0, m1=0))
+        data_checks.check_data(both, progress_at(100, m0=0, m1=0))
 
 
 def test_machines_with_the_same_batches_are_stopped():
     both = [training(m, 104, data=DataState(samples="x")) for m in (0, 1)]
     with pytest.raises(Disagreement, match="get the same batches"):
-        checks.check_data(both, progress_at(100, m0=0, m1=0))
+        data_checks.check_data(both, progress_at(100, m0=0, m1=0))
 
 
 @pytest.mark.parametrize(

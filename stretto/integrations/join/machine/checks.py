@@ -1,27 +1,16 @@
-"""Finds machines that cannot train one model together, or that train the same data."""
+"""Finds machines that cannot train one model together."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Collection, Sequence
-from itertools import combinations
 from typing import Final
 
-from stretto.errors import Disagreement, UsageError
-from stretto.integrations.join.data import DIFFERENT_DATA_ADVICE
+from stretto.errors import Disagreement
 from stretto.integrations.join.machine.layout import Slot, find_difference
 from stretto.integrations.join.machine.plan import Training
-from stretto.integrations.join.machine.status import Report, RoundProgress, Status
+from stretto.integrations.join.machine.status import Report
 
-_SAME_UPDATE: Final = 1e-3
-"""Updates count as the same if they differ by less than this part of their norm. GPUs do not round reproducibly."""
-_ENOUGH_NUMBERS: Final = 16
-"""With fewer weights, Adam's steps may be almost equal for different data."""
 _SAME_LAYOUT: Final = "Give all machines the same model and options, and with a sharded model the same number of ranks"
-_SAME_DATA: Final = (
-    "so they train the same data. Name the training DataLoader with --data, or use --data own and give each machine "
-    "its own files or seed: {machine} and {machines} in the command are replaced"
-)
 _SAME_FROZEN: Final = "Frozen weights do not travel, so give all machines the same pretrained model"
 
 
@@ -66,50 +55,3 @@ def _compare_slots(own: Collection[Slot], other: Collection[Slot], *, is_complet
     if not {slot.tensor for slot in own} & {slot.tensor for slot in other}:
         return "they have none in common"
     return find_difference(own, other, is_complete=is_complete)
-
-
-def check_resume(training: Sequence[Training], machines: int) -> str | None:
-    """Check that the scripts divide the epoch that they resume as before. Return a warning if that is not known.
-
-    Raises:
-        UsageError: they do not.
-    """
-    resumed = [one.report for one in training if one.report.data.is_resumed_inside_epoch]
-    known = {report.former_machines for report in resumed} - {0}
-    advice = "the rest of that epoch would repeat some samples and leave out others"
-    if former := known - {machines}:
-        raise UsageError(
-            f"the scripts resume inside an epoch that {min(former)} machines began, and there are {machines} now, so "
-            f"{advice}. Use {min(former)} machines, or a checkpoint from the end of an epoch"
-        )
-    if resumed and not known:
-        return (
-            f"the scripts resume inside an epoch. If the checkpoint is not of a run with {machines} machines, {advice}"
-        )
-    return None
-
-
-def check_data(training: Sequence[Training], progress: RoundProgress) -> None:
-    """Raise Disagreement if the machines divide different data. A restarted script may draw other random numbers."""
-    lagging = {machine for machine, own in progress.machines.items() if own.missed}
-    compared = [one for one in training if one.machine not in lagging and not (progress.round and one.report.is_first)]
-    seen: dict[str, tuple[int, str]] = {}
-    for one in compared:
-        for subject, digest in one.report.data.fingerprints.items():
-            machine, first = seen.setdefault(subject, (one.machine, digest))
-            if digest != first:
-                raise Disagreement(
-                    f"{subject} differs between machines {machine} and {one.machine}, so they cannot divide the data "
-                    f"between them. {DIFFERENT_DATA_ADVICE}"
-                )
-    for one, other in combinations((one for one in training if one.report.data.samples), 2):
-        if one.report.data.samples == other.report.data.samples:
-            raise Disagreement(f"machines {one.machine} and {other.machine} get the same batches, {_SAME_DATA}")
-
-
-def check_updates(statuses: Sequence[Status]) -> None:
-    """Raise Disagreement if two machines have computed the same update."""
-    for one, other in combinations((status for status in statuses if any(status.sketch)), 2):
-        tolerance = _SAME_UPDATE if sum(map(bool, one.sketch)) >= _ENOUGH_NUMBERS else 0.0
-        if math.dist(one.sketch, other.sketch) <= tolerance * math.hypot(*one.sketch):
-            raise Disagreement(f"machines {one.machine} and {other.machine} compute the same updates, {_SAME_DATA}")

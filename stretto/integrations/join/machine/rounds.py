@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from stretto.agent.agent import Agent
 from stretto.core.logging import logger
 from stretto.errors import Disagreement, StrettoError, UsageError
-from stretto.integrations.join.machine import checks, working_folder
+from stretto.integrations.join.machine import checks, data_checks, working_folder
 from stretto.integrations.join.machine.layout import Slot
 from stretto.integrations.join.machine.memory import SharedMemory
 from stretto.integrations.join.machine.model import Model, Record, fetch_record
@@ -200,7 +200,7 @@ class Rounds:
                 raise UsageError(status.error)
             if status.state in ("finished", "failed") and not self._model.parameters:
                 raise _ended_early(status)
-        checks.check_updates(statuses)
+        data_checks.check_updates(statuses)
 
     def _find_ready(self, statuses: Sequence[Status]) -> list[Training]:
         """Return the scripts of the next round; none if it is not due yet. The first round waits for all."""
@@ -225,7 +225,7 @@ class Rounds:
     def _check_start(self, statuses: Sequence[Status], training: Sequence[Training]) -> None:
         record, first = self._model.record, training[0].report
         checks.check_first_reports(training)
-        if warning := checks.check_resume(training, record.machines):
+        if warning := data_checks.check_resume(training, record.machines):
             self._say(warning)
         if any(one.report.frozen != first.frozen for one in training):
             self._say("the resumed scripts have different frozen weights. That is right only for a moving average")
@@ -242,7 +242,7 @@ class Rounds:
     # 3. The weights
 
     def _train(self, statuses: Sequence[Status], training: Sequence[Training]) -> None:
-        checks.check_data(training, self._progress)
+        data_checks.check_data(training, self._progress)
         self._notices.on_round(training)
         new = find_new_slots(training, self._model.parameters)
         if new:
