@@ -29,6 +29,8 @@ _CGROUP_MEMORY: Final = {
     "memory": ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
 }
 """For cgroups of version 2 and 1: the files with the limit and the usage, and the prefix in ``memory.stat``."""
+_CGROUP_CPU: Final = {"": ("cpu.max",), "cpu": ("cpu.cfs_quota_us", "cpu.cfs_period_us")}
+"""The files with the quota and its period."""
 
 
 def is_linux() -> bool:
@@ -100,23 +102,41 @@ def wait_for_exit(pid: int, seconds: float) -> bool:
     return True
 
 
-def usable_cores() -> int:
-    """Return the number of cores on which this process may run. Works on every system."""
-    return len(os.sched_getaffinity(0)) if is_linux() else os.cpu_count() or 1
+def usable_cores(root: Path = Path("/")) -> int:
+    """Return how many cores this process may use: on this machine, and in this container. Works on every system."""
+    if not is_linux():
+        return os.cpu_count() or 1
+    quotas = [cores for group, controller in _cgroups(root, "cpu") for cores in _cores_of_cgroup(group, controller)]
+    return min([len(os.sched_getaffinity(0)), *quotas])
 
 
 def free_memory(root: Path = Path("/")) -> int:
     """Return the bytes that processes can still take here: on this machine, and in this container or job."""
     import psutil  # noqa: PLC0415
 
-    free = [int(psutil.virtual_memory().available)]
+    free = [left for group, controller in _cgroups(root, "memory") for left in _left_in_cgroup(group, controller)]
+    return max(0, min([int(psutil.virtual_memory().available), *free]))
+
+
+def _cgroups(root: Path, resource: str) -> list[tuple[Path, str]]:
+    """Return the folders of the cgroups that may limit this process, each with its controller (empty in version 2)."""
+    found = []
     with suppress(OSError):
         for line in (root / "proc/self/cgroup").read_text(encoding="utf-8").splitlines():
-            _, controller, path = line.split(":", 2)
-            if controller in _CGROUP_MEMORY:
-                top, own = root / "sys/fs/cgroup" / controller, Path(path.lstrip("/"))
-                free += [left for group in (own, *own.parents) for left in _left_in_cgroup(top / group, controller)]
-    return max(0, min(free))
+            _, controllers, path = line.split(":", 2)
+            if not controllers or resource in controllers.split(","):
+                controller, own = controllers and resource, Path(path.lstrip("/"))
+                found += [(root / "sys/fs/cgroup" / controller / group, controller) for group in (own, *own.parents)]
+    return found
+
+
+def _cores_of_cgroup(group: Path, controller: str) -> list[int]:
+    """Return the quota of a cgroup in cores, rounded up, or nothing if it has none."""
+    try:
+        quota, period = (int(word) for name in _CGROUP_CPU[controller] for word in (group / name).read_bytes().split())
+    except (OSError, ValueError):
+        return []
+    return [-(-quota // period)] if quota > 0 and period > 0 else []
 
 
 def _left_in_cgroup(group: Path, controller: str) -> list[int]:
