@@ -166,3 +166,9 @@ def test_a_slow_machine_and_one_that_makes_no_step_are_each_named_once():
         notices.on_waiting([Status(label=2, machine=2, state="stepping", quiet_seconds=seconds)])
     assert len(said) == 2
     assert "3.0 times as long on machine 1" in said[0] and "machine 2, which has made no step for 121 s" in said[1]
+
+
+def test_a_model_that_does_not_fit_is_named_with_the_memory_that_it_needs():
+    slots = [Slot("0.0.0.0", "", (1000, 10**6), "torch.bfloat16")]
+    assert checks.find_lack_of_memory(slots, 20 * 10**9, machines=1) is None
+    assert "about 32,000 MB" in checks.find_lack_of_memory(slots, 20 * 10**9, machines=2)

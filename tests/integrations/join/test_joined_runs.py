@@ -244,3 +244,10 @@ def test_the_summary_does_not_call_models_equal_that_differ(join, script, strate
     ended = join(script, f"--strategy={strategy}")
     assert not ended.has_one_model()
     assert "only machine 0 has the final model" in ended.said and "--steps 24" in ended.said
+
+
+@pytest.mark.proof
+def test_a_lack_of_memory_is_named_before_the_first_round(join, monkeypatch):
+    monkeypatch.setattr("stretto.integrations.join.machine.rounds.free_memory", lambda: 100)
+    ended = join("regression", EXACT)
+    assert ended.code == 0 and ended.said.index("2 imitated machines need") < ended.said.index("weights together")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Sequence
 from typing import Final
 
@@ -12,6 +13,8 @@ from stretto.integrations.join.machine.status import Report
 
 _SAME_LAYOUT: Final = "Give all machines the same model and options, and with a sharded model the same number of ranks"
 _SAME_FROZEN: Final = "Frozen weights do not travel, so give all machines the same pretrained model"
+_BYTES_PER_WEIGHT: Final = 16
+"""Four times float32: the present and the shared weights, the momentum, and the residual of the codec."""
 
 
 def check_first_reports(training: Sequence[Training]) -> None:
@@ -45,6 +48,20 @@ def find_misfit(one: Training, slots: Collection[Slot], frozen: str) -> str | No
     if report.is_first and frozen not in ("", report.frozen) and not report.has_loaded_state:
         return f"{both} have different frozen weights. {_SAME_FROZEN}"
     return None
+
+
+def find_lack_of_memory(slots: Collection[Slot], free: int, machines: int) -> str | None:
+    """Return a warning if this number of machine processes need more than ``free`` bytes for these slots."""
+    weights = sum(math.prod(slot.shape) for slot in slots)
+    needed = weights * _BYTES_PER_WEIGHT * machines
+    if needed <= free:
+        return None
+    who = f"{machines} imitated machines need" if machines > 1 else "this machine needs"
+    return (
+        f"{who} about {needed / 1e6:,.0f} MB of CPU memory to exchange {weights:,} weights, but only {free / 1e6:,.0f} "
+        "MB are free, so the system may kill the training; give the machine or its container more memory, or train "
+        "fewer weights, as with LoRA"
+    )
 
 
 def _slots(report: Report) -> list[Slot]:

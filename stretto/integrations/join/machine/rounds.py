@@ -22,6 +22,7 @@ import torch
 from msgspec.structs import replace
 
 from stretto.agent.agent import Agent
+from stretto.core.linux import free_memory
 from stretto.core.logging import logger
 from stretto.errors import Disagreement, StrettoError, UsageError
 from stretto.integrations.join.machine import checks, data_checks, working_folder
@@ -92,6 +93,7 @@ class Rounds:
 
     def _join_late(self) -> None:
         self._model = Model(self._agent, self._memory, fetch_record(self._agent))
+        self._check_memory([slot for stage in self._model.record.stages for slot in stage], machines=1)
         self._model.prepare_to_join()
         self._model.wait_for_admission()
 
@@ -239,6 +241,12 @@ class Rounds:
         record.strategy = record.options.strategy or first_strategy(_measure(statuses, training, dict(first.new)))
         record.frozen = "" if first.has_loaded_state else first.frozen
 
+    @staticmethod
+    def _check_memory(slots: Sequence[Slot], *, machines: int) -> None:
+        """Only warn: the need is an estimate, and there may be swap space."""
+        if warning := checks.find_lack_of_memory(slots, free_memory(), machines):
+            logger.warning(warning)
+
     # 3. The weights
 
     def _train(self, statuses: Sequence[Status], training: Sequence[Training]) -> None:
@@ -280,6 +288,7 @@ class Rounds:
     ) -> None:
         """Give all machines the initial values of new slots. Values that all machines have already do not travel."""
         is_start, slots = not self._model.parameters, list(new)
+        self._check_memory(slots, machines=1 if self._launch.gpus is None else len(statuses))
         self._model.add(slots)
         matching = {one.machine: matching_slots(one.report, new) for one in training}
         if self.script is not None and self.script.machine in matching:
