@@ -19,7 +19,7 @@ from stretto.training.buckets.parameters import parameter_infos
 
 def signature(models: Sequence[nn.Module], optimizers: Sequence[Optimizer], strategy: str, buffers: str) -> str:
     """Describe what must be equal on all agents, one property per line."""
-    lines = [f"torch {torch.__version__}", f"strategy {strategy}", f"buffers {buffers}"]
+    lines = [f"strategy {strategy}", f"buffers {buffers}"]
     for i, model in enumerate(models):
         lines += [
             f"model {i} {k} {tuple(v.shape)} {v.dtype}" for k, v in model.state_dict().items() if isinstance(v, Tensor)
@@ -28,6 +28,11 @@ def signature(models: Sequence[nn.Module], optimizers: Sequence[Optimizer], stra
         lines += [f"model {i} {k} requires_grad={p.requires_grad}" for k, p in model.named_parameters()]
     lines += [f"optimizer {type(o).__name__} with {[len(g['params']) for g in o.param_groups]}" for o in optimizers]
     return "\n".join(lines)
+
+
+def torch_release() -> str:
+    """Return the version of PyTorch without its build, such as ``+cu128``. Builds differ no more than processors do."""
+    return str(torch.__version__).partition("+")[0]
 
 
 def trained_parameters(models: Sequence[nn.Module], exchanged: Container[int]) -> str:

@@ -251,3 +251,10 @@ def test_a_lack_of_memory_is_named_before_the_first_round(join, monkeypatch):
     monkeypatch.setattr("stretto.integrations.join.machine.rounds.free_memory", lambda: 100)
     ended = join("regression", EXACT)
     assert ended.code == 0 and ended.said.index("2 imitated machines need") < ended.said.index("weights together")
+
+
+@pytest.mark.proof
+def test_machines_may_have_different_releases_of_pytorch(join, monkeypatch):
+    monkeypatch.setattr("stretto.agent.preparation.torch_release", lambda: f"2.{os.environ['STRETTO_RANK']}")
+    ended = join("regression", EXACT)
+    assert ended.code == 0 and ended.has_one_model()
