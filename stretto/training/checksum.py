@@ -27,6 +27,8 @@ def checksum(x: Tensor) -> int:
     hashing (Lemire and Kaser, 2014): no kind of edit goes unseen more often than by chance. A plain sum would miss
     swapped elements and flipped signs.
     """
+    if inner := inner_tensors(x):
+        return crc32(str([checksum(part) for part in inner.values()]).encode())
     if not x.numel():
         return 0
     words = byte_view(x).view(_WORD_DTYPES.get(x.itemsize, torch.int32))
@@ -36,6 +38,12 @@ def checksum(x: Tensor) -> int:
     factors = _factors(x.device)
     sums = torch.cat([block.long().mul_(factors[: block.shape[1]]).sum(1) for block in blocks])
     return crc32(to_cpu(sums).numpy().data)
+
+
+def inner_tensors(x: Tensor) -> dict[str, Tensor]:
+    """Return the tensors in which a subclass keeps its data, as those of torchao do; nothing for a plain tensor."""
+    names = x.__tensor_flatten__()[0] if hasattr(x, "__tensor_flatten__") else ()
+    return {name: part for name in names if isinstance(part := getattr(x, name), Tensor)}
 
 
 @cache

@@ -118,9 +118,9 @@ def test_ranks_are_replicas_only_if_all_their_tensors_agree():
 def test_a_restarted_script_with_other_tensors_is_left_out():
     wider = training(1, 2, is_first=True, new=[(Slot("0.0.0.0", "", (4,), "torch.float32"), 0)])
     other = training(1, 2, is_first=True, new=[(Slot("1.0.0.0", "", (3,), "torch.float32"), 0)])
-    assert "float32 [4]" in checks.find_misfit(wider, [SLOT], "")
-    assert "none in common" in checks.find_misfit(other, [SLOT], "")
-    assert checks.find_misfit(training(1, 2, is_first=True, new=[(SLOT, 0)]), [SLOT], "") is None
+    assert "float32 [4]" in checks.find_misfit(wider, [SLOT], b"")
+    assert "none in common" in checks.find_misfit(other, [SLOT], b"")
+    assert checks.find_misfit(training(1, 2, is_first=True, new=[(SLOT, 0)]), [SLOT], b"") is None
 
 
 def test_a_resume_inside_an_epoch_needs_the_same_number_of_machines():

@@ -7,12 +7,16 @@ from collections.abc import Collection, Sequence
 from typing import Final
 
 from stretto.errors import Disagreement
+from stretto.integrations.join.machine import frozen
 from stretto.integrations.join.machine.layout import Slot, find_difference
 from stretto.integrations.join.machine.plan import Training
 from stretto.integrations.join.machine.status import Report
 
 _SAME_LAYOUT: Final = "Give all machines the same model and options, and with a sharded model the same number of ranks"
-_SAME_FROZEN: Final = "Frozen weights do not travel, so give all machines the same pretrained model"
+_SAME_FROZEN: Final = (
+    "Frozen weights do not travel, so give all machines the same pretrained model. If the script quantizes it, "
+    "load it in the same dtype everywhere"
+)
 _BYTES_PER_WEIGHT: Final = 16
 """Four times float32: the present and the shared weights, the momentum, and the residual of the codec."""
 
@@ -30,23 +34,25 @@ def check_first_reports(training: Sequence[Training]) -> None:
                 f"{both} give the same parameters to their optimizers in different orders; pass lists of parameters "
                 "that were not made from a set"
             )
-        if own.frozen != other.frozen and not (own.has_loaded_state or other.has_loaded_state):
-            raise Disagreement(f"{both} have different frozen weights. {_SAME_FROZEN}")
+        is_resumed = own.has_loaded_state or other.has_loaded_state
+        if not is_resumed and (problem := frozen.find_difference(own.frozen, other.frozen)):
+            raise Disagreement(f"{both} have different frozen weights: {problem}. {_SAME_FROZEN}")
 
 
-def find_misfit(one: Training, slots: Collection[Slot], frozen: str) -> str | None:
+def find_misfit(one: Training, slots: Collection[Slot], frozen_of_run: bytes) -> str | None:
     """Return why a script cannot take part in a training that has begun; None if it can.
 
     Args:
-        frozen: the digest of the run's frozen weights; empty if it may include a moving average.
+        frozen_of_run: the description of the run's frozen weights; empty if it may include a moving average.
     """
     report, both = one.report, f"the run and machine {one.machine}"
     own = _slots(report)
     problem = _compare_slots(slots, own) if report.is_first else find_difference(slots, own, is_complete=False)
     if problem:
         return f"{both} train different tensors: {problem}. {_SAME_LAYOUT}"
-    if report.is_first and frozen not in ("", report.frozen) and not report.has_loaded_state:
-        return f"{both} have different frozen weights. {_SAME_FROZEN}"
+    is_comparable = report.is_first and frozen_of_run and not report.has_loaded_state
+    if is_comparable and (problem := frozen.find_difference(frozen_of_run, report.frozen)):
+        return f"{both} have different frozen weights: {problem}. {_SAME_FROZEN}"
     return None
 
 

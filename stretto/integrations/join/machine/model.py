@@ -33,14 +33,14 @@ class Record(Struct, kw_only=True):
 
     Attributes:
         strategy: the first one.
-        frozen: the digest of the frozen weights; empty if it cannot be compared.
+        frozen: the packed description of the frozen weights; empty if it cannot be compared.
         stages: the first slots, and those that were added each time.
     """
 
     options: Options
     machines: int
     strategy: str = ""
-    frozen: str = ""
+    frozen: bytes = b""
     stages: list[list[Slot]] = []
 
 

@@ -25,7 +25,7 @@ from stretto.agent.agent import Agent
 from stretto.core.linux import free_memory
 from stretto.core.logging import logger
 from stretto.errors import Disagreement, StrettoError, UsageError
-from stretto.integrations.join.machine import checks, data_checks, working_folder
+from stretto.integrations.join.machine import checks, data_checks, frozen, working_folder
 from stretto.integrations.join.machine.layout import Slot
 from stretto.integrations.join.machine.memory import SharedMemory
 from stretto.integrations.join.machine.model import Model, Record, fetch_record
@@ -229,7 +229,7 @@ class Rounds:
         checks.check_first_reports(training)
         if warning := data_checks.check_resume(training, record.machines):
             self._say(warning)
-        if any(one.report.frozen != first.frozen for one in training):
+        if any(frozen.find_difference(first.frozen, one.report.frozen) for one in training):
             self._say("the resumed scripts have different frozen weights. That is right only for a moving average")
         sharing = [s.machine for s in statuses if s.mark not in ("", self._mark) and Path(s.mark).exists()]
         if sharing and self.script is not None and all(self.script.machine < (other or 0) for other in sharing):
@@ -239,7 +239,7 @@ class Rounds:
             )
         working_folder.save_machines(record.machines)
         record.strategy = record.options.strategy or first_strategy(_measure(statuses, training, dict(first.new)))
-        record.frozen = "" if first.has_loaded_state else first.frozen
+        record.frozen = b"" if first.has_loaded_state else first.frozen
 
     @staticmethod
     def _check_memory(slots: Sequence[Slot], *, machines: int) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 from stretto.core.logging import logger
-from stretto.integrations.join.machine import working_folder
+from stretto.integrations.join.machine import frozen, working_folder
 from stretto.integrations.join.machine.command import Command, find_free_port
 from stretto.integrations.join.machine.layout import Slot, find_slots, optimizer_of
 from stretto.integrations.join.machine.memory import SharedMemory
@@ -123,7 +123,7 @@ class Script:
         trained = {name for arrival in arrivals for name in arrival.trained}
         if first.steps:
             self._step_seconds.append(first.seconds / first.steps)
-        is_sharded = any(slot.part for slot in found)
+        distinct = arrivals if any(slot.part for slot in found) else [first]
         return Report(
             steps=first.steps,
             step_seconds=statistics.median(self._step_seconds),
@@ -135,7 +135,7 @@ class Script:
             optimizers=frozenset(map(optimizer_of, trained)),
             rates={name: rates for arrival in reversed(arrivals) for name, rates in arrival.rates.items()},
             data=first.data,
-            frozen=" ".join(sorted({arrival.frozen for arrival in arrivals})) if is_sharded else first.frozen,
+            frozen=frozen.pack(arrival.frozen for arrival in distinct) if is_first else b"",
             has_loaded_state=any(arrival.has_loaded_state for arrival in arrivals),
             former_machines=working_folder.load_machines() if is_first else 0,
         )

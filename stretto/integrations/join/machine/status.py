@@ -24,6 +24,7 @@ class Report(Struct, frozen=True, kw_only=True):
         new: the slots that it has begun to train, each with the checksum of its initial values.
         idle: the tensors that it has trained before, and has kept frozen since the last round.
         optimizers: those whose tensors it has trained since the last round.
+        frozen: in its first report, the packed description of its frozen weights.
         former_machines: in its first report, the number of machines that trained in its folder last time; else 0.
     """
 
@@ -37,7 +38,7 @@ class Report(Struct, frozen=True, kw_only=True):
     optimizers: frozenset[str] = frozenset()
     rates: Rates = {}
     data: DataState = DataState()
-    frozen: str = ""
+    frozen: bytes = b""
     has_loaded_state: bool = False
     former_machines: int = 0
 
