@@ -92,6 +92,14 @@ def has_exited(pid: int) -> bool:
         return True
 
 
+def ignores_signal(pid: int, number: int) -> bool:
+    """Return whether a process ignores a signal; False if it is gone, or if the kernel does not tell."""
+    with suppress(OSError, IndexError):
+        mask = Path(f"/proc/{pid}/status").read_bytes().partition(b"SigIgn:")[2].split()[0]
+        return bool(int(mask, 16) >> (number - 1) & 1)
+    return False
+
+
 def wait_for_exit(pid: int, seconds: float) -> bool:
     """Wait until a process has exited, and return True; or return False after ``seconds``."""
     deadline = time.monotonic() + seconds

@@ -86,6 +86,7 @@ class Supervisor:
         servers_elsewhere: whether other launchers run servers of it.
         restarts: how often an agent may be restarted; None for no limit.
         stop_notice: what to tell the user when a signal stops the run.
+        passes_signal: whether agents get the signal that has stopped the run. Otherwise they get SIGTERM.
 
     Attributes:
         signal: the signal that has stopped the run, if one has.
@@ -102,12 +103,13 @@ class Supervisor:
         servers_elsewhere: bool = False,
         restarts: int | None = None,
         stop_notice: str = "",
+        passes_signal: bool = False,
     ) -> None:
         self._show, self._poller = show, ProcessPoller(self._on_line, self._on_signal)
         self.is_model_lost = False
         self.signal: int | None = None
         self._signaled_at = 0.0
-        self._stop_notice = stop_notice
+        self._stop_notice, self._passes_signal = stop_notice, passes_signal
         self._waiting_notices: list[tuple[float, int, str]] = []
         self.unsaved: AgentProcess | None = None
         self._last_death: AgentProcess | None = None
@@ -217,15 +219,15 @@ class Supervisor:
         self._poller.check_timeouts(now)
         self._check_timeouts(now)
 
-    def stop(self) -> None:
-        """Let the agents save a checkpoint and exit."""
+    def stop(self, number: int = signal.SIGTERM) -> None:
+        """Let the agents save a checkpoint and exit. ``number`` is the signal that has stopped the run."""
         if self._is_ending:
             return
         self._begin_to_end(_SAVE_SECONDS)
         self._is_saving = True
         for agent in self._training_agents:
             if agent.is_running:
-                os.kill(agent.run.group.pgid, signal.SIGTERM)
+                os.kill(agent.run.group.pgid, number if self._passes_signal else signal.SIGTERM)
 
     def terminate(self) -> None:
         """End all processes within a moment, without showing their errors."""
@@ -504,7 +506,7 @@ class Supervisor:
             self.signal, self._signaled_at = number, now
             if self._stop_notice and not self._is_ending:
                 self._print(self._stop_notice)
-            self.stop()
+            self.stop(number)
         elif number == signal.SIGINT or now - self._signaled_at > SAME_SIGNAL_SECONDS:
             self._kill_at = now
 

@@ -24,7 +24,7 @@ from stretto.membership.coordinator_process import CoordinatorOptions
 from stretto.transport.secret import new_secret
 
 MACHINE_MODULE: Final = "stretto.integrations.join.machine"
-STOP_NOTICE: Final = "stopping; the command gets SIGTERM, and only what it saves itself is kept (stop again to kill it)"
+STOP_NOTICE: Final = "stopping; the command gets the signal, and only what it saves is kept (stop again to kill it)"
 
 
 def encode(launch: Launch) -> str:
@@ -39,7 +39,9 @@ def _machine_command(launch: Launch) -> list[str]:
 def run_imitated(launch: Launch, machines: int, options: LaunchOptions, environ: Mapping[str, str]) -> int:
     """Run all machines here, and return the exit code."""
     secret = new_secret()
-    with Supervisor(print_line, piped=True, restarts=options.restarts, stop_notice=STOP_NOTICE) as run:
+    with Supervisor(
+        print_line, piped=True, restarts=options.restarts, stop_notice=STOP_NOTICE, passes_signal=True
+    ) as run:
         request = CoordinatorOptions(
             num_agents=machines, secret=secret, host="127.0.0.1", port=0, min_agents=options.min_agents
         )
@@ -130,6 +132,6 @@ class InvitedMachine:
             self._signal, self._signaled_at = number, now
             print_line(f"stretto: {STOP_NOTICE}", True)
             if run is not None and run.is_running:
-                os.kill(run.group.pgid, signal.SIGTERM)
+                os.kill(run.group.pgid, number)
         elif run is not None and (number == signal.SIGINT or now - self._signaled_at > SAME_SIGNAL_SECONDS):
             run.group.send_signal(signal.SIGKILL)

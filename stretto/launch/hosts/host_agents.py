@@ -58,7 +58,11 @@ class HostAgents:
         self._absent: set[int] = set()
         self._missed_hosts_at = -math.inf
         self.supervisor = Supervisor(
-            self._write_line, piped=True, agents_elsewhere=run.size > 1, restarts=run.job.options.restarts
+            self._write_line,
+            piped=True,
+            agents_elsewhere=run.size > 1,
+            restarts=run.job.options.restarts,
+            passes_signal=bool(run.job.command),
         )
 
     def __enter__(self) -> Self:

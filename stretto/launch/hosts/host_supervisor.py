@@ -154,7 +154,7 @@ class HostSupervisor:
                 )
         is_saving = run.outcome.kind == "stopped" and not run.ends_at_once and not self._cannot_save
         if is_saving:
-            supervisor.stop()
+            supervisor.stop(run.outcome.exit_code - 128)
         elif run.outcome.kind != "finished" or not any(one.is_running and one.has_left for one in supervisor.agents):
             supervisor.terminate()
         serves = supervisor.has_coordinator or run.hosts[self._index].is_hub

@@ -328,11 +328,11 @@ def rolling_back(steps=24, at=(13,), swaps_back=False):
     save(weights=model.state_dict(), other=other)
 
 
-def stopped():
-    """Trains until SIGTERM, and saves after one more step. Machine 0 stops the launcher."""
+def stopped(number):
+    """Trains until this signal, and saves after one more step. Machine 0 stops the launcher."""
     model, signals = make_model(), []
     optimizer = torch.optim.SGD(model.parameters(), 1e-2)
-    signal.signal(signal.SIGTERM, lambda *_: signals.append(1))
+    signal.signal(number, lambda *_: signals.append(1))
     for step in range(1_000_000):
         is_last = bool(signals)
         loss_of(model).backward()
@@ -341,7 +341,7 @@ def stopped():
         if is_last:
             return save(step=step)
         if (step, MACHINE) == (10, 0):
-            os.kill(int(os.environ["LAUNCHER"]), signal.SIGTERM)
+            os.kill(int(os.environ["LAUNCHER"]), number)
     return None
 
 

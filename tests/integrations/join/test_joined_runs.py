@@ -1,6 +1,7 @@
 """Whole runs of ``stretto join --local``. Machine processes and scripts are forked, so that they start quickly."""
 
 import os
+import signal
 import sys
 from dataclasses import dataclass
 from pathlib import Path
@@ -208,9 +209,10 @@ def test_a_machine_that_fails_rejoins_with_the_rates_of_the_others_and_supplies_
 
 
 @pytest.mark.proof
-def test_a_stop_lets_each_script_finish_its_step_and_save(join):
-    ended = join("stopped", "--strategy=local_sgd(1)")
-    assert ended.code == 143
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_a_stop_lets_each_script_finish_its_step_and_save(join, number):
+    ended = join("stopped", "--strategy=local_sgd(1)", number=int(number))
+    assert ended.code == 128 + number
     assert min(ended.saved(machine)["step"] for machine in (0, 1)) > 10
 
 

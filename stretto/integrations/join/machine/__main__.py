@@ -49,7 +49,7 @@ class _Stop:
         self._is_requested.wait()
         assert self.rounds is not None
         if (script := self.rounds.script) is not None:
-            script.terminate()
+            script.terminate(self.exit_code - 128)
             while not script.has_exited:
                 time.sleep(0.1)
         time.sleep(_LEAVE_SECONDS)

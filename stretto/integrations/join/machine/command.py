@@ -14,6 +14,7 @@ from typing import Final
 import msgspec
 import psutil
 
+from stretto.core.linux import ignores_signal
 from stretto.errors import UsageError
 from stretto.integrations.join.settings import VARIABLE, Launch, Settings
 
@@ -62,7 +63,7 @@ class Command:
         words, environ = fill_in(launch.command, settings.machine, settings.machines), _environment(launch, settings)
         self._mark = environ[VARIABLE]
         self._terminated: set[int] | None = None
-        """After :meth:`terminate`: the orphans that have got SIGTERM."""
+        """After :meth:`terminate`: the processes that have been asked to end."""
         self._earlier_children = psutil.Process().children()
         try:
             self._process = subprocess.Popen(words, env=environ)
@@ -77,10 +78,30 @@ class Command:
             return None
         return code if code is None or code >= 0 else 128 - code
 
-    def terminate(self) -> None:
-        """Ask the command to end. It may save a checkpoint first."""
-        self._terminated = set()
-        self._process.send_signal(signal.SIGTERM)
+    def terminate(self, number: int) -> None:
+        """Ask the command to end, with SIGTERM or SIGINT. It may save a checkpoint first."""
+        others = self._find_foreground() if number == signal.SIGINT else []
+        self._terminated = {process.pid for process in others}
+        self._process.send_signal(number)
+        for process in others:
+            with suppress(psutil.Error):
+                process.send_signal(number)
+
+    def _find_foreground(self) -> list[psutil.Process]:
+        """Return the descendants that Ctrl-C in a terminal would reach. Shells and wrappers rely on that, and wait."""
+        found = []
+        for process in self._descendants():
+            with suppress(ProcessLookupError):
+                is_in_session = os.getsid(process.pid) == os.getsid(self._process.pid)
+                if is_in_session and not ignores_signal(process.pid, signal.SIGINT):
+                    found.append(process)
+        return found
+
+    def _descendants(self) -> list[psutil.Process]:
+        with suppress(psutil.Error):
+            if self._process.poll() is None:
+                return list(psutil.Process(self._process.pid).children(recursive=True))
+        return []
 
     def _terminate_orphans(self) -> bool:
         """A shell ends on SIGTERM without passing it on. Ask what it has left, and return whether anything is left."""

@@ -195,10 +195,10 @@ class Script:
         self.close()
         self.report, self.exit_code, self._is_given_up = None, exit_code, True
 
-    def terminate(self) -> None:
-        """Ask the command to end for good. Any thread may call this."""
+    def terminate(self, number: int) -> None:
+        """Ask the command to end for good, with this signal. Any thread may call this."""
         self._is_given_up, self._restart_at = True, None
-        self._command.terminate()
+        self._command.terminate(number)
 
     @property
     def has_exited(self) -> bool:

@@ -1,0 +1,77 @@
+"""What a machine does with the processes of its command. They import no PyTorch, so they start quickly."""
+
+import shlex
+import signal
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from stretto.integrations.join.machine.memory import SharedMemory
+from stretto.integrations.join.machine.script import Script
+from stretto.integrations.join.settings import Launch, Options
+from stretto.launch.process_groups import adopt_orphans
+
+SAVING = """
+import signal, sys, time
+def save(number, _):
+    with open("signals", "a") as file:
+        file.write(signal.Signals(number).name)
+    time.sleep(0.2)
+    sys.exit()
+for number in (signal.SIGINT, signal.SIGTERM):
+    if signal.getsignal(number) != signal.SIG_IGN:
+        signal.signal(number, save)
+open("ready", "w").close()
+while True:
+    time.sleep(0.01)
+"""
+
+
+@pytest.fixture
+def start(tmp_path, monkeypatch):
+    started = []
+
+    def run(line, code, **options):
+        Path("train.py").write_text(code)
+        words = tuple(shlex.split(line.replace("python", sys.executable)))
+        started.append(Script(Launch(command=words, **options), Options(), 0, 2, SharedMemory()))
+        return started[-1]
+
+    monkeypatch.chdir(tmp_path)
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)  # (pytest may be a background job)
+    adopt_orphans(True)
+    yield run
+    for script in started:
+        script.close()
+    adopt_orphans(False)
+    signal.signal(signal.SIGINT, before)
+
+
+def wait_until_ready():
+    while not Path("ready").exists():
+        time.sleep(0.01)
+
+
+def finish(script):
+    while script.exit_code is None:
+        script.wait(0.01)
+    return script.exit_code
+
+
+@pytest.mark.parametrize(
+    ("line", "sent", "received"),
+    [
+        ("python train.py", "SIGINT", "SIGINT"),
+        ("bash -c 'python train.py; true'", "SIGINT", "SIGINT"),
+        ("bash -c 'python train.py; true'", "SIGTERM", "SIGTERM"),
+        ("sh -c 'python train.py & wait'", "SIGINT", "SIGTERM"),
+    ],
+)
+def test_the_script_gets_the_signal_once_or_sigterm_if_its_shell_makes_it_ignore_that(start, line, sent, received):
+    script = start(line, SAVING)
+    wait_until_ready()
+    script.terminate(signal.Signals[sent])
+    finish(script)
+    assert Path("signals").read_text() == received
