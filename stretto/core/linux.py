@@ -100,6 +100,13 @@ def ignores_signal(pid: int, number: int) -> bool:
     return False
 
 
+def has_loaded(pid: int, library: str) -> bool:
+    """Return whether a process has loaded the library with this file name; False if it is gone, or another user's."""
+    with suppress(OSError):
+        return f"/{library}".encode() in Path(f"/proc/{pid}/maps").read_bytes()
+    return False
+
+
 def wait_for_exit(pid: int, seconds: float) -> bool:
     """Wait until a process has exited, and return True; or return False after ``seconds``."""
     deadline = time.monotonic() + seconds

@@ -75,3 +75,45 @@ def test_the_script_gets_the_signal_once_or_sigterm_if_its_shell_makes_it_ignore
     script.terminate(signal.Signals[sent])
     finish(script)
     assert Path("signals").read_text() == received
+
+
+LOADING = """
+import mmap, time
+with open("libtorch_python.so", "w+b") as file:
+    file.truncate(1)
+    library = mmap.mmap(file.fileno(), 1)
+open("ready", "w").close()
+time.sleep(600)
+"""
+
+
+@pytest.fixture
+def said(monkeypatch):
+    lines = []
+    for level in ("warning", "error"):
+        monkeypatch.setattr(f"stretto.core.logging.logger.{level}", lines.append)
+    return lines
+
+
+@pytest.mark.parametrize(
+    ("line", "state", "cause"),
+    [
+        ("python train.py -I", "starting", ""),
+        ("nice env -C . A=1 PYTHONPATH=. python train.py", "starting", ""),
+        ("sh -c 'PYTHONPATH=.:$PYTHONPATH exec python train.py'", "starting", ""),
+        ("sh -c 'PYTHONPATH=. exec python train.py'", "failed", "PYTHONPATH was replaced"),
+        ("sh -c 'PYTHONPATH=. python train.py; true'", "starting", "PYTHONPATH was replaced"),
+        ("python -I train.py", "starting", "option -I"),
+    ],
+)
+def test_a_process_without_hooks_is_named_and_stopped_if_no_other_can_get_them(start, said, line, state, cause):
+    script = start(line, LOADING)
+    wait_until_ready()
+    script.wait(0)
+    assert (script.state, script.has_exited) == (state, state == "failed")
+    assert [cause in text for text in said] == [True] * bool(cause)
+
+
+def test_a_path_that_env_sets_is_kept_and_so_are_the_arguments_of_the_script(start):
+    code = "import sys; assert '/own' in sys.path and sys.argv[1:] == ['PYTHONPATH=x']"
+    assert finish(start("env PYTHONPATH=/own python train.py PYTHONPATH=x", code)) == 0

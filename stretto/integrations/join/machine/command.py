@@ -16,6 +16,7 @@ import psutil
 
 from stretto.core.linux import ignores_signal
 from stretto.errors import UsageError
+from stretto.integrations.join.machine.escapes import Escape, find_escape
 from stretto.integrations.join.settings import VARIABLE, Launch, Settings
 
 _STARTUP: Final = Path(__file__).parents[1] / "script" / "startup"
@@ -31,6 +32,21 @@ def fill_in(command: Sequence[str], machine: int, machines: int) -> list[str]:
     return [word.replace("{machine}", str(machine)).replace("{machines}", str(machines)) for word in command]
 
 
+def _with_hooks(path: str | None) -> str:
+    return os.pathsep.join(filter(None, (str(_STARTUP), path)))
+
+
+def _keep_hooks(command: Sequence[str]) -> list[str]:
+    """Add the hooks to a ``PYTHONPATH`` that the command sets with ``env``."""
+    words, is_for_env = list(command), False
+    for at, word in enumerate(command):
+        if is_for_env and word.startswith("PYTHONPATH="):
+            words[at] = f"PYTHONPATH={_with_hooks(word.partition('=')[2])}"
+        is_setting = "=" in word or word.startswith("-") or command[at - 1] in ("-C", "--chdir", "-u", "--unset")
+        is_for_env = os.path.basename(word) == "env" or (is_for_env and is_setting)
+    return words
+
+
 def find_free_port() -> int:
     with socket.socket() as sock:
         sock.bind(("127.0.0.1", 0))
@@ -41,7 +57,7 @@ def _environment(launch: Launch, settings: Settings) -> dict[str, str]:
     """Return the variables of the command. It is no agent, so it gets none of an agent's, and not the secret."""
     environ = {name: x for name, x in os.environ.items() if not name.startswith("STRETTO_")}
     environ[VARIABLE] = msgspec.json.encode(settings).decode()
-    environ["PYTHONPATH"] = os.pathsep.join(filter(None, (str(_STARTUP), environ.get("PYTHONPATH"))))
+    environ["PYTHONPATH"] = _with_hooks(environ.get("PYTHONPATH"))
     environ.setdefault("PYTHONHASHSEED", str(settings.options.seed))  # (scripts build vocabularies from sets)
     environ.pop("OMP_NUM_THREADS", None)  # (launchers set it for their agents)
     if launch.threads is not None:
@@ -66,7 +82,7 @@ class Command:
         """After :meth:`terminate`: the processes that have been asked to end."""
         self._earlier_children = psutil.Process().children()
         try:
-            self._process = subprocess.Popen(words, env=environ)
+            self._process = subprocess.Popen(_keep_hooks(words), env=environ)
         except OSError as e:
             raise UsageError(f"cannot start {words[0]!r} ({e.strerror}); check the spelling, and PATH") from None
 
@@ -77,6 +93,10 @@ class Command:
         if code is not None and self._terminated is not None and self._terminate_orphans():
             return None
         return code if code is None or code >= 0 else 128 - code
+
+    def find_escape(self) -> Escape | None:
+        """Return a process of the running command that has loaded PyTorch without the hooks."""
+        return find_escape(self._process.pid, _STARTUP)
 
     def terminate(self, number: int) -> None:
         """Ask the command to end, with SIGTERM or SIGINT. It may save a checkpoint first."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 import time
 from collections import deque
@@ -9,6 +10,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 from stretto.core.logging import logger
+from stretto.errors import UsageError
 from stretto.integrations.join.machine import frozen, working_folder
 from stretto.integrations.join.machine.command import Command, find_free_port
 from stretto.integrations.join.machine.layout import Slot, find_slots, optimizer_of
@@ -20,6 +22,8 @@ from stretto.integrations.join.settings import Launch, Options, Settings
 from stretto.launch.agent_process import RestartPolicy
 
 _POLL_SECONDS: Final = 0.1
+_SEARCH_SECONDS: Final = 1.0
+"""The pause between two searches for a process without hooks, until the ranks have arrived."""
 _MEASURED_ROUNDS: Final = 5
 """A step takes the median of this number of intervals, since some of them include an evaluation."""
 
@@ -55,6 +59,7 @@ class Script:
         self._memory.reset_steps()
         self._command = Command(self._launch, settings)
         self._started_at, self._restart_at = time.monotonic(), None
+        self._search_at = self._started_at
         self._holders: dict[Slot, list[int]] = {}
         self._position = 0
         self._seen_steps, self._stepped_at = 0, self._started_at
@@ -113,6 +118,22 @@ class Script:
             self._ranks.close()
             if code:
                 self._command.kill()
+        elif not self._holders and time.monotonic() >= self._search_at:
+            self._search_for_escape()
+
+    def _search_for_escape(self) -> None:
+        escape = self._command.find_escape()
+        self._search_at = time.monotonic() + _SEARCH_SECONDS if escape is None else math.inf
+        if escape is None:
+            return
+        command, event = f"the command of machine {self.machine}", "has loaded PyTorch without Stretto's hooks"
+        if escape.is_final:
+            logger.error(f"{command} is stopped, because it would train alone. It {event}, since {escape.cause}")
+            self.give_up(UsageError.exit_code)
+        else:
+            logger.warning(
+                f"if process {escape.pid} of {command} trains, it trains alone. It {event}, since {escape.cause}"
+            )
 
     def _combine(self, arrivals: list[Arrival]) -> Report:
         first, found = arrivals[0], find_slots(arrivals)
