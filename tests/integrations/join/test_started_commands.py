@@ -117,3 +117,11 @@ def test_a_process_without_hooks_is_named_and_stopped_if_no_other_can_get_them(s
 def test_a_path_that_env_sets_is_kept_and_so_are_the_arguments_of_the_script(start):
     code = "import sys; assert '/own' in sys.path and sys.argv[1:] == ['PYTHONPATH=x']"
     assert finish(start("env PYTHONPATH=/own python train.py PYTHONPATH=x", code)) == 0
+
+
+@pytest.mark.parametrize(
+    ("line", "gpus", "count"), [("false", (), 1), ("false out-{machine}", (), 0), ("false", None, 0), ("true", (), 0)]
+)
+def test_shared_files_are_named_only_when_an_imitated_machine_fails_without_its_own(start, said, line, gpus, count):
+    finish(start(line, "", gpus=gpus))
+    assert sum("write the same files" in text for text in said) == count

@@ -32,6 +32,11 @@ def fill_in(command: Sequence[str], machine: int, machines: int) -> list[str]:
     return [word.replace("{machine}", str(machine)).replace("{machines}", str(machines)) for word in command]
 
 
+def names_machine(command: Sequence[str]) -> bool:
+    """Return whether the command differs by machine, so that each can write its own files."""
+    return any("{machine}" in word for word in command)
+
+
 def _with_hooks(path: str | None) -> str:
     return os.pathsep.join(filter(None, (str(_STARTUP), path)))
 

@@ -26,6 +26,7 @@ from stretto.core.linux import free_memory
 from stretto.core.logging import logger
 from stretto.errors import Disagreement, StrettoError, UsageError
 from stretto.integrations.join.machine import checks, data_checks, frozen, working_folder
+from stretto.integrations.join.machine.command import names_machine
 from stretto.integrations.join.machine.layout import Slot
 from stretto.integrations.join.machine.memory import SharedMemory
 from stretto.integrations.join.machine.model import Model, Record, fetch_record
@@ -232,7 +233,8 @@ class Rounds:
         if any(frozen.find_difference(first.frozen, one.report.frozen) for one in training):
             self._say("the resumed scripts have different frozen weights. That is right only for a moving average")
         sharing = [s.machine for s in statuses if s.mark not in ("", self._mark) and Path(s.mark).exists()]
-        if sharing and self.script is not None and all(self.script.machine < (other or 0) for other in sharing):
+        may_collide = sharing and not names_machine(self._launch.command)
+        if may_collide and self.script is not None and all(self.script.machine < (other or 0) for other in sharing):
             logger.warning(
                 f"machines {self.script.machine} and {sharing[0]} share their working folder, and each script takes "
                 "itself for rank 0; if they write the same files, put {machine} into the output path"

@@ -12,7 +12,7 @@ from typing import Final
 from stretto.core.logging import logger
 from stretto.errors import UsageError
 from stretto.integrations.join.machine import frozen, working_folder
-from stretto.integrations.join.machine.command import Command, find_free_port
+from stretto.integrations.join.machine.command import Command, find_free_port, names_machine
 from stretto.integrations.join.machine.layout import Slot, find_slots, optimizer_of
 from stretto.integrations.join.machine.memory import SharedMemory
 from stretto.integrations.join.machine.ranks import Ranks
@@ -118,6 +118,7 @@ class Script:
             self._ranks.close()
             if code:
                 self._command.kill()
+                self._mention_shared_files()
         elif not self._holders and time.monotonic() >= self._search_at:
             self._search_for_escape()
 
@@ -191,6 +192,14 @@ class Script:
         self._ranks.release(Resume(steps, self._position, rates, are_limits))
 
     # Failures
+
+    def _mention_shared_files(self) -> None:
+        is_imitated, is_first_failure = self._launch.gpus is not None, not (self._restarts.deaths or self._is_given_up)
+        if is_imitated and is_first_failure and not names_machine(self._launch.command):
+            logger.warning(
+                f"the command of machine {self.machine} has failed. If it works alone, the likely cause is that all "
+                "imitated machines write the same files; put {machine} into its output path, as in out-{machine}"
+            )
 
     def restart_if_failed(self) -> None:
         """Other scripts are training, so this one can rejoin them. If all scripts fail, none is restarted."""
