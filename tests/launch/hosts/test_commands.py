@@ -233,3 +233,14 @@ def test_the_cause_of_a_failure_follows_the_earlier_output_and_is_in_the_status(
     command = [sys.executable, "-m", "stretto", "attach"]
     output = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False).stdout
     assert output.rindex("| begins") < output.index("failed: ValueError")
+
+
+@pytest.mark.proof
+def test_ctrl_c_reaches_the_commands_of_joined_hosts_as_sigint(project: Project) -> None:
+    script = "trap 'echo interrupted >&2; exit' INT; echo $$ > began-{machine}; while :; do sleep 0.1; done"
+    command = [sys.executable, "-m", "stretto", "join", *project.run[1:], "--", "sh", "-c", script]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as launcher:
+        project.wait_for_agents()
+        launcher.send_signal(signal.SIGINT)
+        errors = launcher.communicate()[1]
+    assert launcher.returncode == 130 and errors.count("| interrupted") == 2
