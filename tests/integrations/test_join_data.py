@@ -3,10 +3,13 @@
 import contextlib
 import copy
 import itertools
+import multiprocessing
 import random
 import subprocess
 import sys
+import threading
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -413,6 +416,115 @@ def test_the_set_up_is_equal_on_all_machines_and_later_random_numbers_differ():
     assert first.result[0] == second.result[0] != run(script, seed=8).result[0]
     assert not set(flat(first.result[1:])) & set(flat(second.result[1:]))
     assert first.said[0].startswith("No DataLoader is divided")
+
+
+@pytest.mark.parametrize("asks_for_more", [True, False])
+def test_draws_between_passes_are_equal_on_all_machines_and_draws_inside_them_differ(asks_for_more):
+    def script(rank):
+        loader, inside, between = DataLoader(range(49), 4, shuffle=True), [], []
+        for _ in range(3):
+            for batch in itertools.islice(loader, None if asks_for_more else len(loader)):
+                inside += draw()
+                rank.step(batch)
+            between += draw()
+        return inside[3:], between
+
+    first, second = (rank.result for rank in run_all(script))
+    assert len(set(first[0] + second[0])) == len(first[0] + second[0])
+    assert first[1] == second[1] and len(set(first[1])) == 9
+
+
+def test_ranks_keep_their_equal_and_their_different_generators_between_passes():
+    def as_rank(index):
+        def script(rank):
+            torch.manual_seed(index), np.random.seed(index), random.seed(0)
+            rank.train(LOADERS["shuffle"]())
+            return draw()
+
+        return run(script).result
+
+    assert [a == b for a, b in zip(as_rank(0), as_rank(1), strict=True)] == [False, False, True]
+
+
+def test_rollouts_between_passes_differ_if_they_feed_steps_of_their_own():
+    def script(rank):
+        rank.step()
+        rank.train(LOADERS["shuffle"]())
+        return draw()
+
+    first, second = run_all(script)
+    assert not set(first.result) & set(second.result)
+
+
+@pytest.mark.parametrize("kind", ["shuffle", "own sampler", "stream"])
+def test_previews_on_one_machine_change_no_order(kind):
+    def script(rank):
+        loader = LOADERS[kind]()
+        for _ in range(3):
+            for batch in loader:
+                rank.step(batch)
+                previews and next(iter(loader))
+            previews and next(iter(loader))
+
+    previews = False
+    plain = run(script)
+    previews = True
+    assert run(script).batches == plain.batches
+
+
+def test_passes_that_feed_the_same_steps_have_different_orders():
+    def script(rank):
+        loader = DataLoader(range(48), 6, shuffle=True)
+        for _ in range(3):
+            for a, b in zip(itertools.chain(loader), itertools.chain(loader), strict=True):
+                assert not torch.equal(a, b)
+                rank.step(a)
+        rank.step(next(iter(loader)))
+        for _ in range(5):
+            rank.step(torch.cat([next(iter(loader)), next(iter(loader))]))
+        return {tuple(half) for batch in rank.batches[-5:] for half in (batch[:6], batch[6:])}
+
+    assert len(run(script).result) == 10
+
+
+def test_steps_while_a_thread_is_inside_a_stream_change_neither_its_order_nor_share_their_noise():
+    turn = threading.Barrier(2, timeout=60)
+
+    class Slow(IterableDataset):
+        def __iter__(self):
+            for part in range(3):
+                turn.wait(), turn.wait()
+                yield from np.random.permutation(random.sample((torch.randperm(16) + 16 * part).tolist(), 16))
+
+    def script(rank):
+        with ThreadPoolExecutor(1) as pool:
+            batches = pool.submit(lambda: [batch.tolist() for batch in DataLoader(Slow(), 4)])
+            for _ in range(3):
+                turn.wait()
+                rank.step()
+                noise.extend(torch.rand(1 + len(noise)).tolist())
+                turn.wait()
+        noise.extend(draw())
+        return [flat(batches.result())]
+
+    noise = []
+    ranks = run_all(script)
+    assert_each_sample_once_per_epoch(ranks, range(48))
+    assert len(set(noise)) == len(noise) and disagreements(*ranks) == []
+
+
+@pytest.mark.parametrize(
+    ("name", "is_late", "streams"),
+    [("SpawnPoolWorker-1", True, 2), ("SpawnPoolWorker-1", False, 1), ("SpawnProcess-1", True, 1)],
+)
+def test_only_a_pool_that_is_spawned_after_the_optimizer_differs_by_machine(monkeypatch, name, is_late, streams):
+    def first_draw(machine):
+        with patches_are_undone():
+            Division(machine, 2, 7, "auto", print).install(parent_has_optimizer=is_late)
+            return draw()
+
+    monkeypatch.setattr(multiprocessing.current_process(), "name", name)
+    assert len({first_draw(0), first_draw(1)}) == streams
 
 
 class Crops(torch.utils.data.Dataset):

@@ -55,6 +55,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     Attributes:
         address: the Unix socket of the machine process.
         store_port: on an imitated machine, the port that replaces those of ``torch.distributed``; else 0.
+        parent_has_optimizer: whether the process that has started this one had created an optimizer.
     """
 
     machine: int
@@ -62,3 +63,4 @@ class Settings(Struct, frozen=True, kw_only=True):
     options: Options
     address: str
     store_port: int = 0
+    parent_has_optimizer: bool = False

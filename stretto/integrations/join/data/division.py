@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from stretto.core import derive_seed
 from stretto.errors import UsageError
 from stretto.integrations.join.data import patches
 from stretto.integrations.join.data.loaders import Loaders
+from stretto.integrations.join.data.orders import Order
 from stretto.integrations.join.data.passes import PATIENCE, DataProgress, Pass, Place
-from stretto.integrations.join.data.random_streams import RandomStreams, seed_process
-from stretto.integrations.join.data.shares import Order, Seat
+from stretto.integrations.join.data.random_streams import RandomStreams, is_pool_worker, seed_process
+from stretto.integrations.join.data.shares import Seat
 from stretto.integrations.join.data.sources import Source, Sources
 
 _KEPT_EPOCHS: Final = 3
@@ -31,16 +33,20 @@ class Division:
         self._seed, self._say = seed, say
         self._choice = choice if machines > 1 else "own"
         self._seat = Seat(machine, machines, RandomStreams(machine))
-        self._sources = Sources(self._choice)
+        self._sources = Sources(self._choice, self._seat.streams)
         self._progress = DataProgress()
         self._said: set[str] = set()
         self._resumed = False
         self._compared: dict[int, list[tuple[str | None, Order]]] = {}
         """The split and the order of each training loader, in the last epochs."""
 
-    def install(self) -> None:
-        """Seed this process like its counterparts on the other machines, and patch the loaders."""
-        seed_process(self._seed)
+    def install(self, *, parent_has_optimizer: bool = False) -> None:
+        """Seed this process like its counterparts on the other machines, and patch the loaders.
+
+        A pool that is started after the optimizer works for the training, so its seeds differ by machine.
+        """
+        is_own = parent_has_optimizer and is_pool_worker()
+        seed_process(derive_seed(self._seed, self._seat.machine) if is_own else self._seed)
         patches.install(Loaders(self._seat, self._sources, self._progress, self._on_start, self._on_finish))
 
     def on_step(self) -> None:
@@ -50,10 +56,20 @@ class Division:
             UsageError: a loader that is not divided trains.
         """
         self._seat.streams.on_step()
+        former = self._progress.leading
         used = self._progress.on_step()
+        if (leading := self._progress.leading) is not None and leading.divided:
+            if leading is not former:
+                self._seat.streams.on_epoch(leading.order.seed)
+            elif leading in used:  # Lightning and Trainer ask for no batch after the last one
+                self._pause_after(leading)
         if self._choice != "own":
             self._check_undivided(used)
             self._note_divided([each for each in used if each.divided])
+
+    def _pause_after(self, current: Pass) -> None:
+        if self._progress.may_end_training(current):
+            self._seat.streams.pause(self._progress.epoch, current.finished)
 
     @property
     def ends_pass(self) -> bool:
@@ -79,6 +95,7 @@ class Division:
             for index, (split, order) in enumerate(loaders):
                 when = f"epoch {epoch + 1}" + (f" (training loader {index + 1})" if index else "")
                 found |= {f"the split of the training data in {when}": split, f"the order of {when}": order.digest}
+                found |= {f"batch {at}, read by a thread in {when},": one for at, one in order.later_digests.items()}
         return {phrase: value for phrase, value in found.items() if value is not None}
 
     def _on_start(self, current: Pass) -> None:
@@ -101,6 +118,7 @@ class Division:
 
     def _on_finish(self, current: Pass) -> None:
         """Stop a script that has evaluated on a divided loader, unless that loader is known to train."""
+        self._pause_after(current)
         if not current.divided or current.steps or not current.drawn:
             return
         what = f"The script went through {current.source} without an optimizer step, and saw only this machine's share."

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final
@@ -13,7 +14,8 @@ from stretto.core.torch_internals import has_process_group
 from stretto.errors import UsageError
 from stretto.integrations.join.data.digests import length_of, split_digest
 from stretto.integrations.join.data.passes import DataProgress, Pass
-from stretto.integrations.join.data.shares import Dealer, LateSampler, Order, Seat, divide
+from stretto.integrations.join.data.random_streams import is_main_thread
+from stretto.integrations.join.data.shares import Dealer, LateSampler, Seat, divide
 from stretto.integrations.join.data.sources import Source, Sources, batch_samplers_of, dataset_of, sampler_of
 
 _END: Final[Any] = object()
@@ -54,6 +56,10 @@ class Loaders:
         """Begin a pass. Return it, and an iterator over this machine's batches."""
         current = self._describe(loader)
         self.on_start(current)
+        if current.divided:
+            self.seat.streams.note_set_up()
+        if current.divided and current.source.trains and is_main_thread():
+            self.seat.streams.end_pause()
         if current.divided and current.source.is_stream:
             _refuse_unordered(loader, current.source)
             batches = Dealer(make_iterator, self.seat, current.order)
@@ -66,7 +72,6 @@ class Loaders:
     def _describe(self, loader: DataLoader[Any]) -> Pass:
         source, layers = self.sources.of(loader), batch_samplers_of(loader)
         divided = self._divides_now(source)
-        source.order = Order()
         if divided and source.split is None:
             source.split = split_digest(dataset_of(loader))
         skipped, length = sum(getattr(layer, "skip_batches", 0) for layer in layers[:-1]), length_of(loader)
@@ -76,7 +81,7 @@ class Loaders:
             source,
             divided,
             has_gradients=torch.is_grad_enabled(),
-            order=source.order,
+            order=source.begin_order(),
             length=None if length is None else length + skipped,
             batch_size=getattr(layers[-1], "batch_size", None),
             sampler_knows_epoch=epoch > 0,
@@ -116,6 +121,8 @@ class _Batches:
         if batch is _END:
             self._loaders.finish(current)
             raise StopIteration
+        if current.order is current.source.order and current.divided:
+            current.source.iterator = weakref.ref(self)
         if self._looks_ahead:
             self._ahead.append(next(self._batches, _END))
             is_last = self._ahead[0] is _END

@@ -9,7 +9,8 @@ from typing import Final
 import torch
 
 from stretto.integrations.join.data.digests import content_digest, digest
-from stretto.integrations.join.data.shares import Order
+from stretto.integrations.join.data.orders import Order
+from stretto.integrations.join.data.random_streams import is_main_thread
 from stretto.integrations.join.data.sources import Source
 
 PATIENCE: Final = 3
@@ -77,18 +78,23 @@ class DataProgress:
         self.samples = ""
         self._used: dict[Pass, None] = {}
         self._steps_per_batch = 1
+        self._has_other_data = False
+        """Whether a step was made outside the divided passes. Its data may be drawn between them, as rollouts are."""
 
     def on_batch(self, current: Pass, batch: object, *, is_last: bool) -> None:
         if self.steps in _SAMPLED_STEPS and current.has_gradients and len(current.contents) < _SAMPLED_BATCHES:
             current.contents.append(content_digest(batch))
         current.drawn += 1
         current.drew_last = is_last
+        if is_last:
+            current.order.count_as_epoch(has_ended=True)
         current.drew_with_gradients = torch.is_grad_enabled()
         current.thread = get_ident()
         self._used[current] = None
 
     def on_finish(self, current: Pass) -> None:
         current.finished = current.drew_last = True
+        current.order.count_as_epoch(has_ended=True)
         if current.drawn:
             self._used[current] = None
 
@@ -102,7 +108,11 @@ class DataProgress:
             feeds_each_step = each.streak >= PATIENCE and each.drew_with_gradients
             each.source.trains |= not each.finished and (each.divided or feeds_each_step)
         self._follow([each for each in used if each.has_gradients and (each.divided or each.source.trains)])
+        has_batch = any(each.divided and each.drawn > each.drawn_at_last_step for each in used)
+        self._has_other_data |= not has_batch and (self.leading is None or self.leading.finished)
         for each in used:
+            if each is self.leading or each.steps > 1:
+                each.order.count_as_epoch(has_ended=False)
             each.last_step, each.drawn_at_last_step = self.steps, each.drawn
         return used
 
@@ -130,6 +140,11 @@ class DataProgress:
         if last is None or not last.drew_last or not _is_reliable(last):
             return False
         return self.steps - last.last_step == self._steps_per_batch - 1
+
+    def may_end_training(self, current: Pass) -> bool:
+        """Whether the script has all batches of this pass, and what it draws next belongs to no step."""
+        is_over = current is self.leading and current.drew_last and _is_reliable(current)
+        return is_over and current.divided and is_main_thread() and not self._has_other_data
 
     @property
     def place(self) -> Place:

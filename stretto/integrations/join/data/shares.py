@@ -12,7 +12,8 @@ from torch.utils.data import DistributedSampler, Sampler
 
 from stretto.errors import UsageError
 from stretto.integrations.join.data.digests import HEAD, digest, length_of, summarize
-from stretto.integrations.join.data.random_streams import CommonState, RandomStreams
+from stretto.integrations.join.data.orders import Order
+from stretto.integrations.join.data.random_streams import CommonState, RandomStreams, is_main_thread
 
 _STATE_METHODS: Final = ("state_dict", "load_state_dict", "update_state_dict")
 
@@ -27,14 +28,6 @@ class Seat:
 
     def share_of(self, length: int) -> int:
         return len(range(self.machine, length, self.machines))
-
-
-@dataclass
-class Order:
-    """The order of one pass before it is divided."""
-
-    digest: str | None = None
-    """None until the start of the order has been read."""
 
 
 def divide(sampler: Any, seat: Seat, order: Order) -> Any:
@@ -116,7 +109,7 @@ class _SampleShare:
         return self.seat.share_of(len(self.sampler))
 
     def __iter__(self) -> Iterator[Any]:
-        with CommonState(self.seat.streams, self.seat.streams.take_common_seed()):
+        with CommonState(self.seat.streams, self.order.take_seed()):
             indices = iter(self.sampler)
             head = list(islice(indices, HEAD))
         self.order.digest = digest(len(self.sampler), summarize(head))
@@ -152,8 +145,9 @@ class Dealer:
         self, start: Callable[[], Iterator[Any]], seat: Seat, order: Order, check: Callable[[Any], None] | None = None
     ) -> None:
         self._seat, self._order, self._check = seat, order, check
-        self._common = CommonState(seat.streams, seat.streams.next_common_seed())
+        self._common = CommonState(seat.streams, order.peek_seed())
         self._head: list[object] = []
+        self._dealt = 0
         with self._common:
             self.inner = start()
         _pass_on_state(self, self.inner)
@@ -163,7 +157,7 @@ class Dealer:
 
     def __next__(self) -> Any:
         if not self._head:  # not in __init__, because loaders also make iterators that they never use
-            self._seat.streams.take_common_seed()
+            self._order.take_seed()
         with self._common:
             batches = list(islice(self.inner, self._seat.machines))
         self._note(batches)
@@ -179,6 +173,11 @@ class Dealer:
             self._head += map(summarize, batches)
             if len(self._head) >= HEAD or len(batches) < self._seat.machines:
                 self._order.digest = digest(self._head)
+        self._dealt += 1
+        if (
+            self._dealt.bit_count() == 1 and not is_main_thread()
+        ):  # the training may draw from NumPy or Python meanwhile
+            self._order.later_digests = self._order.later_digests | {self._dealt: digest(summarize(batches))}
 
 
 class _RepeatedGroups:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import weakref
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Sampler, SequentialSampler
 
 from stretto.integrations.join.data.choice import named_loaders
 from stretto.integrations.join.data.digests import length_of
-from stretto.integrations.join.data.shares import Order, is_accelerate_wrapper
+from stretto.integrations.join.data.orders import Order, Seeds
+from stretto.integrations.join.data.random_streams import RandomStreams
+from stretto.integrations.join.data.shares import is_accelerate_wrapper
 
 
 @dataclass(eq=False)
@@ -22,22 +24,32 @@ class Source:
     size: int | None
     shuffles: bool
     is_stream: bool
+    order: Order
+    """Of the latest pass."""
     divided: bool | None = None
     """None until the first use."""
     trains: bool = False
     split: str | None = None
-    order: Order = field(default_factory=Order)
-    """Of the latest pass."""
+    iterator: weakref.ref[Any] | None = None
+    """Of the latest pass, once that has yielded a batch."""
 
     def __str__(self) -> str:
         size = "" if self.size is None else f" of {self.size:,} samples"
         return f"loader {self.number} ({self.kind}{size}{', shuffled' if self.shuffles else ''})"
 
+    def begin_order(self) -> Order:
+        """Return the order of a new pass. If the script has dropped the last pass, that may have been a preview."""
+        if self.order.seeds and self.iterator is not None and self.iterator() is None:
+            self.order.seeds.forget_preview()
+        self.order, self.iterator = Order(self.order.seeds), None
+        return self.order
+
 
 class Sources:
     """Numbers the script's loaders, and applies ``--data`` to them."""
 
-    def __init__(self, choice: str) -> None:
+    def __init__(self, choice: str, streams: RandomStreams) -> None:
+        self._streams = streams
         self.choice, self._named = choice, named_loaders(choice)
         self.all: list[Source] = []
         self._by_dataset: dict[int, dict[tuple[int | None, bool], Source]] = {}
@@ -50,7 +62,7 @@ class Sources:
         way = (length_of(dataset), False) if is_stream else (_size(dataset, sampler), _shuffles(sampler))
         known = self._sources_of(dataset)
         if way not in known:
-            known[way] = Source(len(self.all) + 1, type(dataset).__name__, *way, is_stream)
+            known[way] = Source(len(self.all) + 1, type(dataset).__name__, *way, is_stream, Order(Seeds(self._streams)))
             self.all.append(known[way])
         return known[way]
 

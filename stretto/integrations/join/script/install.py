@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 import torch
 import torch.distributed as dist
+from msgspec.structs import replace
 from torch import nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
@@ -30,7 +31,7 @@ def install() -> None:
     """Follow the optimizers, the modules and the data loaders of this process."""
     settings = msgspec.json.decode(os.environ[VARIABLE], type=Settings)
     division = Division(settings.machine, settings.machines, settings.options.seed, settings.options.data, _say)
-    division.install()
+    division.install(parent_has_optimizer=settings.parent_has_optimizer)
     if settings.store_port:
         replace_store_ports(settings.store_port)
     frozen = FrozenWeights()
@@ -43,6 +44,7 @@ def install() -> None:
         rank.add_optimizer(optimizer)
         if not has_hooks:  # (not earlier: torch.compiler takes seconds to import, which an optimizer does anyway)
             has_hooks = True
+            os.environ[VARIABLE] = msgspec.json.encode(replace(settings, parent_has_optimizer=True)).decode()
             register_optimizer_step_pre_hook(torch.compiler.disable(rank.before_step))
             register_optimizer_step_post_hook(torch.compiler.disable(rank.after_step))
 
