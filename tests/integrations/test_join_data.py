@@ -144,6 +144,29 @@ class Pairs:
             yield from (2 * int(pair), 2 * int(pair) + 1)
 
 
+class Forever:
+    def __init__(self, batches):
+        self.batches = batches
+
+    def __iter__(self):
+        return itertools.chain.from_iterable(itertools.repeat(self.batches))
+
+
+class Endless(DataLoader):
+    """Keeps one iterator for all epochs."""
+
+    def __init__(self, *args, **kwargs):
+        super().__init__(*args, **kwargs)
+        vars(self)["batch_sampler"] = Forever(self.batch_sampler)
+        self.running = super().__iter__()
+
+    def __len__(self):
+        return len(self.batch_sampler.batches)
+
+    def __iter__(self):
+        return itertools.islice(self.running, len(self))
+
+
 DATA = list(range(50))
 LOADERS = {
     "shuffle": lambda: DataLoader(DATA, 4, shuffle=True),
@@ -154,6 +177,7 @@ LOADERS = {
     "batch sampler": lambda: DataLoader(DATA, batch_sampler=BatchSampler(Pairs(), 4, False)),
     "batches as samples": lambda: DataLoader(torch.arange(50), None, sampler=BatchSampler(Pairs(), 4, False)),
     "persistent workers": lambda: DataLoader(DATA, 4, shuffle=True, num_workers=1, persistent_workers=True),
+    "endless": lambda: Endless(DATA, 4, shuffle=True),
     "stream": lambda: DataLoader(SizedStream(50), 4),
     "stream with workers": lambda: DataLoader(Stream(50), 5, num_workers=2, persistent_workers=True),
 }
@@ -228,7 +252,120 @@ def test_a_machine_that_is_an_epoch_ahead_still_agrees_on_the_earlier_order():
     assert disagreements(run(for_epochs(1)), run(for_epochs(2), 1)) == []
 
 
+def test_an_endless_loader_that_replaces_its_iterator_keeps_the_order_however_far_workers_have_read():
+    def with_workers(count):
+        def script(rank):
+            loader = Endless(DATA, 4, shuffle=True, num_workers=count, generator=torch.Generator().manual_seed(0))
+            validation, first = Endless(range(40), 4), rank.train(loader)
+            assert flat(batch.tolist() for batch in validation) == list(range(40))
+            loader.running = loader._get_iterator()
+            return first, rank.train(loader)
+
+        return script
+
+    ranks = [run(with_workers(0)), run(with_workers(1), 1)]
+    assert_each_sample_once_per_epoch(ranks, DATA)
+    assert disagreements(*ranks) == []
+
+
+def test_an_endless_loader_with_a_stored_length_or_an_empty_share_is_refused():
+    class Stored(Endless):
+        def __len__(self):
+            return 13
+
+    with pytest.raises(UsageError, match=r"return len\(self.batch_sampler.batches\)"):
+        run(lambda rank: Stored(DATA, 4, shuffle=True))
+    with pytest.raises(UsageError, match="no batch for machine 0"):
+        run(lambda rank: Endless(DATA, 32, shuffle=True, drop_last=True))
+
+
+def test_no_share_ends_with_a_batch_of_one():
+    assert [len(batch) for batch in run(lambda rank: rank.train(LOADERS["shuffle"]())).batches[-3:]] == [4, 3, 2]
+
+
+@pytest.mark.parametrize(
+    "seed", [*range(20), *(pytest.param(seed, marks=pytest.mark.proof) for seed in range(20, 200))]
+)
+def test_drawn_scripts_train_each_sample_once_per_epoch_and_evaluate_everything(seed):
+    chance = random.Random(seed)
+    machines = chance.randint(2, 4)
+    kinds = {
+        "shuffle": lambda data, **options: DataLoader(data, shuffle=True, **options),
+        "subset": lambda data, **options: DataLoader(data, sampler=SubsetRandomSampler(range(len(data))), **options),
+        "list": lambda data, **options: DataLoader(data, sampler=torch.randperm(len(data)).tolist(), **options),
+        "endless": lambda data, **options: Endless(data, shuffle=True, **options),
+        "in order": DataLoader,
+    }
+    names = ["in order"] if chance.random() < 0.2 else list(kinds)[:-1]
+    phases = [
+        (chance.choice(names), chance.randint(40, 150), chance.randint(1, 5), chance.randint(1, 3))
+        for _ in range(chance.randint(1, 3))
+    ]
+
+    def script(rank):
+        trained, workers, previews = [], int(chance.random() < 0.1), chance.random() < 0.5  # these differ by machine
+        for kind, size, batch_size, epochs in phases:
+            rank.division.on_optimizer()
+            data = np.random.permutation(1000)[:size].tolist()
+            loader, validation = kinds[kind](data, batch_size=batch_size, num_workers=workers), DataLoader(range(20), 4)
+            for epoch in range(epochs):
+                if previews and epoch and kind != "endless":
+                    next(iter(loader))
+                last_step = len(rank.batches) + len(loader)
+                trained.append((data, rank.train(loader)))
+                assert rank.ends[-1] == len(rank.batches) == last_step
+                assert len(list(validation)) == len(validation) == 5
+        return trained
+
+    ranks = run_all(script, machines, seed=seed)
+    for epoch in zip(*(rank.result for rank in ranks), strict=True):
+        assert sorted(flat(share for _, share in epoch)) == sorted(epoch[0][0])
+    assert disagreements(ranks[0], ranks[-1]) == []
+
+
 # Which loader
+
+
+def test_a_shuffled_loader_that_only_evaluates_has_its_full_length_until_it_trains():
+    def script(rank):
+        first, second = LOADERS["shuffle"](), DataLoader(range(48), 4, shuffle=True)
+        rank.train(first)
+        with torch.no_grad():
+            batches = list(second)
+        assert len(second) == len(batches) == 12
+        assert len(rank.said) == 1
+        assert len(rank.train(second)) == 24
+
+    assert "its len() was that of all the data" in run(script).said[1]
+
+
+def test_a_loader_in_order_stays_whole_if_the_steps_have_other_data():
+    def script(rank):
+        rank.division.on_optimizer()
+        len(validation := DataLoader(DATA, 4))
+        rank.step()
+        return len(validation), len(list(validation))
+
+    assert run(script).result == (13, 13)
+
+
+def test_a_loader_in_order_that_evaluates_before_the_first_step_has_its_full_length():
+    def script(rank):
+        rank.division.on_optimizer()
+        with torch.no_grad():
+            list(validation := DataLoader(DATA, 4))
+        return len(validation)
+
+    assert run(script).result == 13
+
+
+def test_a_loader_in_order_that_was_divided_and_makes_no_step_stops_at_once():
+    def script(rank):
+        rank.division.on_optimizer()
+        list(DataLoader(DATA, 4))
+
+    with pytest.raises(UsageError, match=r"without an optimizer step.*--data"):
+        run(script)
 
 
 @pytest.mark.parametrize("shuffle", [False, True])
@@ -615,7 +752,9 @@ def test_a_resume_with_restored_generators_continues_with_the_next_order():
 
     def resumed(rank):
         torch.set_rng_state(before[0].result[0])  # the first machine's checkpoint on both
-        return rank.train(LOADERS["shuffle"]()), torch.rand(()).item()
+        samples = rank.train(LOADERS["shuffle"]())
+        rank.step()
+        return samples, torch.rand(()).item()
 
     after = run_all(resumed, seed=8)
     assert [rank.result[0] for rank in after] == [rank.result[1] for rank in before]

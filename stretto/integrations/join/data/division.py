@@ -10,10 +10,10 @@ from stretto.errors import UsageError
 from stretto.integrations.join.data import patches
 from stretto.integrations.join.data.loaders import Loaders
 from stretto.integrations.join.data.orders import Order
-from stretto.integrations.join.data.passes import PATIENCE, DataProgress, Pass, Place
+from stretto.integrations.join.data.passes import DataProgress, Pass, Place
 from stretto.integrations.join.data.random_streams import RandomStreams, is_pool_worker, seed_process
 from stretto.integrations.join.data.shares import Seat
-from stretto.integrations.join.data.sources import Source, Sources
+from stretto.integrations.join.data.sources import PATIENCE, Source, Sources
 
 _KEPT_EPOCHS: Final = 3
 
@@ -49,6 +49,10 @@ class Division:
         seed_process(derive_seed(self._seed, self._seat.machine) if is_own else self._seed)
         patches.install(Loaders(self._seat, self._sources, self._progress, self._on_start, self._on_finish))
 
+    def on_optimizer(self) -> None:
+        """Note that the script has created an optimizer, so that a training may begin."""
+        self._sources.on_optimizer()
+
     def on_step(self) -> None:
         """Note an optimizer step. The first one ends the set-up, and gives this machine its own random stream.
 
@@ -58,6 +62,7 @@ class Division:
         self._seat.streams.on_step()
         former = self._progress.leading
         used = self._progress.on_step()
+        self._sources.on_step([each.source for each in used])
         if (leading := self._progress.leading) is not None and leading.divided:
             if leading is not former:
                 self._seat.streams.on_epoch(leading.order.seed)
@@ -106,15 +111,41 @@ class Division:
                 f"Divided among {self._seat.machines} machines, {source} has no batch for machine "
                 f"{self._seat.machine}. Use fewer machines, or a smaller batch size."
             )
-        if current.has_gradients or not source.divided:
-            return
-        if source.trains or not self._progress.steps or self._choice != "auto":
+        if not current.has_gradients:
+            self._on_evaluation(current)
+        elif current.divided and source.told_share is False:
+            self._say_once(
+                f"The script has evaluated {source}, so its len() was that of all the data. Now it is divided. If a "
+                f"schedule uses that length, divide it by {self._seat.machines}."
+            )
+
+    def _on_evaluation(self, current: Pass) -> None:
+        source = current.source
+        only_evaluates = not source.trains and self._progress.steps > 0 and self._choice == "auto"
+        if current.divided and only_evaluates:
+            raise UsageError(
+                f"The script evaluates {source}, whose endless iterator is divided. {self._how_to_choose()}"
+            )
+        if current.divided:
+            self._say_once(
+                f"Even without gradients, the endless iterator of {source} yields only this machine's share."
+            )
+        elif only_evaluates:
+            source.evaluates = True
+            if source.divided:
+                source.divided = False
+            if source.told_share:
+                self._say_once(
+                    f"The script evaluates all of {source}, but an earlier len() has counted only this machine's "
+                    "batches. Take that length inside torch.no_grad(), or name the training loader with --data."
+                )
+        elif source.divided:
             self._say_once(
                 f"Without gradients, {source} yields all its data. Outside torch.no_grad(), its len() counts only "
                 "this machine's batches."
             )
-        else:
-            source.divided = False
+        elif source.is_in_order and self._choice == "auto":
+            source.evaluates = True
 
     def _on_finish(self, current: Pass) -> None:
         """Stop a script that has evaluated on a divided loader, unless that loader is known to train."""
@@ -122,7 +153,11 @@ class Division:
         if not current.divided or current.steps or not current.drawn:
             return
         what = f"The script went through {current.source} without an optimizer step, and saw only this machine's share."
-        if self._choice == "auto" and self._progress.steps and not current.source.trains:
+        if (
+            self._choice == "auto"
+            and (self._progress.steps or current.source.is_in_order)
+            and not current.source.trains
+        ):
             raise UsageError(f"{what} It is unclear which loader trains. {self._how_to_choose()}")
         self._say_once(f"{what} To see all the data, put the loop inside torch.no_grad().")
 

@@ -11,10 +11,8 @@ import torch
 from stretto.integrations.join.data.digests import content_digest, digest
 from stretto.integrations.join.data.orders import Order
 from stretto.integrations.join.data.random_streams import is_main_thread
-from stretto.integrations.join.data.sources import Source
+from stretto.integrations.join.data.sources import PATIENCE, Source
 
-PATIENCE: Final = 3
-"""After this number of steps it is clear which loaders train."""
 _SAMPLED_STEPS: Final = range(2, 8)
 """Batches after these steps are compared among machines. Earlier ones may have been loaded during the set-up."""
 _SAMPLED_BATCHES: Final = 3

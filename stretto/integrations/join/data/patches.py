@@ -49,6 +49,9 @@ class _Patches:
     def patch_pytorch(self) -> None:
         self.patch_loader(DataLoader)
         self._replace(DataLoader, "__len__", lambda own, loader: self._loaders.length(loader, own(loader)))
+        self._replace(
+            DataLoader, "_get_iterator", lambda own, loader: self._loaders.iterator(loader, partial(own, loader))
+        )
         whole = vars(DataLoader)["_index_sampler"].fget
         divided = self._wrap(whole, lambda own, loader: self._loaders.index_sampler(loader, own(loader)))
         setattr(DataLoader, "_index_sampler", property(divided))  # noqa: B010
@@ -62,7 +65,7 @@ class _Patches:
 
     def _construct(self, original: Callable[..., None], loader: Any, /, *args: Any, **kwargs: Any) -> None:
         original(loader, *args, **kwargs)
-        self._loaders.sources.of(loader)
+        self._loaders.add(loader)
 
     def _construct_iterator(self, original: Callable[..., None], iterator: Any, loader: DataLoader[Any]) -> None:
         """Give each machine's data workers their own random stream. They start in the set-up, and may persist."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from itertools import chain, islice
 from typing import Any, Final
 
-from torch.utils.data import DistributedSampler, Sampler
+from torch.utils.data import BatchSampler, DistributedSampler, Sampler
 
 from stretto.errors import UsageError
 from stretto.integrations.join.data.digests import HEAD, digest, length_of, summarize
@@ -30,17 +30,22 @@ class Seat:
         return len(range(self.machine, length, self.machines))
 
 
-def divide(sampler: Any, seat: Seat, order: Order) -> Any:
+def divide(sampler: Any, seat: Seat, order: Order, *, is_padded: bool = False) -> Any:
     """Return a sampler or batch sampler for this machine's share.
 
     The division lies beneath Accelerate's wrappers, which divide among ranks and skip batches. PyTorch's samplers are
     divided by samples, so machines may differ in batch size and ranks. Other samplers may put related samples side by
     side, so their batches stay whole.
+
+    Args:
+        is_padded: whether Accelerate divides the batches among ranks. Only the last batch may then be short.
     """
     if is_accelerate_wrapper(sampler):
-        return _copy_with(sampler, batch_sampler=divide(sampler.batch_sampler, seat, order))
+        is_padded |= hasattr(sampler, "num_processes")
+        return _copy_with(sampler, batch_sampler=divide(sampler.batch_sampler, seat, order, is_padded=is_padded))
     if _is_plain_batch_sampler(sampler) and _is_plain_sampler(sampler.sampler):
-        return _copy_with(sampler, sampler=divide(sampler.sampler, seat, order))
+        share = _copy_with(sampler, sampler=divide(sampler.sampler, seat, order))
+        return _LastPair(share) if not is_padded and _ends_with_one(share) else share
     if type(sampler) is DistributedSampler:
         if order.digest is None:  # len() also comes here, perhaps after set_epoch() for the next pass
             order.digest = digest(length_of(sampler.dataset), sampler.shuffle and sampler.seed + sampler.epoch)
@@ -60,6 +65,14 @@ def _is_plain_batch_sampler(sampler: object) -> bool:
 def _is_plain_sampler(sampler: object) -> bool:
     modules = (Sampler.__module__, DistributedSampler.__module__, "accelerate.data_loader")
     return type(sampler).__module__ in modules and not hasattr(sampler, "batch_size")
+
+
+def _ends_with_one(batches: Any) -> bool:
+    """Whether the last batch has one sample, and the batch before it can spare one."""
+    if type(batches) is not BatchSampler or batches.drop_last:
+        return False
+    samples = length_of(batches.sampler) or 0
+    return 2 < batches.batch_size < samples and samples % batches.batch_size == 1
 
 
 def _copy_with(original: Any, **attributes: object) -> Any:
@@ -114,6 +127,22 @@ class _SampleShare:
             head = list(islice(indices, HEAD))
         self.order.digest = digest(len(self.sampler), summarize(head))
         yield from islice(chain(head, indices), self.seat.machine, None, self.seat.machines)
+
+
+@dataclass
+class _LastPair:
+    """Moves a sample into a last batch of one, which batch norm would refuse."""
+
+    batches: BatchSampler
+
+    def __len__(self) -> int:
+        return len(self.batches)
+
+    def __iter__(self) -> Iterator[list[int]]:
+        batches = iter(self.batches)
+        yield from islice(batches, len(self) - 2)
+        rest = list(chain.from_iterable(batches))
+        yield from (rest[:-2], rest[-2:])
 
 
 @dataclass

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import weakref
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Sampler, SequentialSampler
 
@@ -13,6 +13,9 @@ from stretto.integrations.join.data.digests import length_of
 from stretto.integrations.join.data.orders import Order, Seeds
 from stretto.integrations.join.data.random_streams import RandomStreams
 from stretto.integrations.join.data.shares import is_accelerate_wrapper
+
+PATIENCE: Final = 3
+"""After this number of steps it is clear which loaders train."""
 
 
 @dataclass(eq=False)
@@ -26,12 +29,22 @@ class Source:
     is_stream: bool
     order: Order
     """Of the latest pass."""
+    batches: int
+    """Of its first loader, undivided; 0 if that has no batch size or no length."""
     divided: bool | None = None
     """None until the first use."""
     trains: bool = False
+    evaluates: bool = False
+    """Whether the present training has used it only without gradients."""
+    told_share: bool | None = None
+    """Whether its latest ``len()`` with gradients enabled was that of a share. None if there was none."""
     split: str | None = None
     iterator: weakref.ref[Any] | None = None
     """Of the latest pass, once that has yielded a batch."""
+
+    @property
+    def is_in_order(self) -> bool:
+        return not self.shuffles and not self.is_stream
 
     def __str__(self) -> str:
         size = "" if self.size is None else f" of {self.size:,} samples"
@@ -54,6 +67,21 @@ class Sources:
         self.all: list[Source] = []
         self._by_dataset: dict[int, dict[tuple[int | None, bool], Source]] = {}
         self._kept: list[object] = []
+        self.begins_training = False
+        """Whether the script has created an optimizer since its last step."""
+
+    def on_optimizer(self) -> None:
+        self.begins_training = True
+        for source in self.all:
+            source.evaluates = False
+
+    def on_step(self, used: list[Source]) -> None:
+        """A loader in order that has not fed the first step of its training was chosen wrongly."""
+        if self.begins_training and self.choice == "auto":
+            for source in self.all:
+                if source.is_in_order and source.divided and not source.trains and source not in used:
+                    source.divided = False
+        self.begins_training = False
 
     def of(self, loader: DataLoader[Any]) -> Source:
         """Return the source of a loader, which is new if no earlier loader read the dataset in this way."""
@@ -62,7 +90,10 @@ class Sources:
         way = (length_of(dataset), False) if is_stream else (_size(dataset, sampler), _shuffles(sampler))
         known = self._sources_of(dataset)
         if way not in known:
-            known[way] = Source(len(self.all) + 1, type(dataset).__name__, *way, is_stream, Order(Seeds(self._streams)))
+            batches = -(-(way[0] or 0) // loader.batch_size) if loader.batch_size else 0
+            known[way] = Source(
+                len(self.all) + 1, type(dataset).__name__, *way, is_stream, Order(Seeds(self._streams)), batches
+            )
             self.all.append(known[way])
         return known[way]
 
@@ -77,10 +108,23 @@ class Sources:
             return self.choice == "all" or source.number in self._named
         shuffled = [other.size or 0 for other in self.all if other.shuffles]
         if source.is_stream:
-            return not shuffled and not any(other.divided for other in self.all)
+            return not shuffled and not any(other.divided and (other.is_stream or other.trains) for other in self.all)
+        if self.begins_training and self._leads_new_training(source):
+            return True
         if any(other.divided and other.is_stream for other in self.all):
             return False
         return source.shuffles and (source.size is None or 2 * source.size > max(shuffled))
+
+    def _leads_new_training(self, source: Source) -> bool:
+        """Loaders that have trained earlier do not compete with those of a new optimizer."""
+        rivals = [other for other in self.all if other is not source and not other.trains]
+        if source.batches < PATIENCE or any(other.divided for other in rivals):
+            return False
+        if source.shuffles:
+            rivals = [other for other in rivals if other.shuffles and other.divided is None]
+        elif not all(other.is_in_order for other in self.all):
+            return False
+        return all((source.size or 0) >= (other.size or 0) for other in rivals)
 
     def _sources_of(self, dataset: object) -> dict[tuple[int | None, bool], Source]:
         if id(dataset) not in self._by_dataset:  # datasets need not be hashable

@@ -7,7 +7,7 @@ connects to the machine process.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import wraps
 from typing import Any
 
@@ -49,6 +49,7 @@ def install() -> None:
             register_optimizer_step_post_hook(torch.compiler.disable(rank.after_step))
 
     _call_after_creation(Optimizer, on_optimizer)
+    _call_after_creation(Optimizer, lambda _: division.on_optimizer(), ["__init__"])  # not by load_state_dict()
     _call_after_creation(nn.Module, frozen.add_module)
     scaler_step = torch.amp.GradScaler.step
 
@@ -59,7 +60,9 @@ def install() -> None:
     torch.amp.GradScaler.step = step  # type: ignore[method-assign,assignment]
 
 
-def _call_after_creation(kind: type, callback: Callable[[Any], None]) -> None:
+def _call_after_creation(
+    kind: type, callback: Callable[[Any], None], methods: Iterable[str] = ("__init__", "__setstate__")
+) -> None:
     """Call ``callback`` with each object of this class that is constructed, copied or loaded."""
 
     def wrap(method: Callable[..., None]) -> Callable[..., None]:
@@ -71,7 +74,7 @@ def _call_after_creation(kind: type, callback: Callable[[Any], None]) -> None:
 
         return wrapper
 
-    for name in ("__init__", "__setstate__"):
+    for name in methods:
         setattr(kind, name, wrap(getattr(kind, name)))
 
 
