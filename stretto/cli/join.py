@@ -74,6 +74,11 @@ class _CommandAfterDashes(click.Command):
     "with their own files. [default: auto]",
 )
 @click.option(
+    "--trust-data",
+    is_flag=True,
+    help="Read no samples to check that all machines have the same dataset, and do not compare the model's inputs.",
+)
+@click.option(
     "--steps",
     type=click.IntRange(1),
     metavar="N",
@@ -142,7 +147,7 @@ def join(invitation: str | None, **given: Any) -> None:
     sys.exit(run(launch, given))
 
 
-_OPTIONS_OF_RUN: Final = ("strategy", "data", "steps")
+_OPTIONS_OF_RUN: Final = ("strategy", "data", "trust_data", "steps")
 _OPTIONS_OF_WAY: Final = {
     "invitation": ("machine",),
     "machines": ("port", "address", *_OPTIONS_OF_RUN),
@@ -160,7 +165,7 @@ def _find_way(given: dict[str, Any]) -> str:
     for name in sorted(others):
         if given[name] is not None and given[name] is not False and given[name] != ():
             if name in _OPTIONS_OF_RUN:
-                raise UsageError(f"the first machine chooses --{name} for all; leave it out here")
+                raise UsageError(f"the first machine chooses --{name.replace('_', '-')} for all; leave it out here")
             way = "an invitation" if ways[0] == "invitation" else f"--{ways[0]}"
             raise UsageError(f"--{name} does not work with {way}; leave it out")
     return ways[0]
@@ -173,7 +178,13 @@ def _make_launch(command: tuple[str, ...], given: dict[str, Any]) -> Launch:
 
         strategy = check_strategy(given["strategy"])
     data = check_choice(given["data"] or "auto")
-    options = Options(strategy=strategy, data=data, last_step=given["steps"], seed=secrets.randbits(31))
+    options = Options(
+        strategy=strategy,
+        data=data,
+        trusts_data=given["trust_data"],
+        last_step=given["steps"],
+        seed=secrets.randbits(31),
+    )
     return Launch(command=command, options=options, restarts=given["restarts"], exchange_gpu=given["exchange_gpu"])
 
 

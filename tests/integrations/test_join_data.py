@@ -11,6 +11,7 @@ import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -26,8 +27,11 @@ from torch.utils.data import (
     get_worker_info,
 )
 
-from stretto.errors import UsageError
+from stretto.errors import Disagreement, UsageError
 from stretto.integrations.join.data import Division, Place, check_choice, patches
+from stretto.integrations.join.machine.data_checks import check_data
+from stretto.integrations.join.machine.status import RoundProgress
+from stretto.integrations.join.messages import DataState
 
 
 @dataclass
@@ -73,9 +77,9 @@ def patches_are_undone():
             np.random.set_bit_generator(numpy)
 
 
-def run(script, machine=0, machines=2, choice="auto", seed=7):
+def run(script, machine=0, machines=2, choice="auto", seed=7, **options):
     said = []
-    rank = Rank(Division(machine, machines, seed, choice, said.append), said)
+    rank = Rank(Division(machine, machines, seed, choice, said.append, **options), said)
     with patches_are_undone():
         rank.division.install()
         rank.result = script(rank)
@@ -760,6 +764,109 @@ def test_a_resume_with_restored_generators_continues_with_the_next_order():
     assert [rank.result[0] for rank in after] == [rank.result[1] for rank in before]
     assert after[0].result[1] != after[1].result[1]
     assert disagreements(before[0], after[1]) == []
+
+
+# The same dataset, and different batches
+
+
+def compare(ranks):
+    states = [DataState(probes=rank.division.probes, samples=rank.division.samples) for rank in ranks]
+    reports = [SimpleNamespace(data=state) for state in states]
+    check_data([SimpleNamespace(machine=m, position=2, report=one) for m, one in enumerate(reports)], RoundProgress())
+
+
+@dataclass
+class Computed:
+    read: Any
+
+    def __len__(self):
+        return 48
+
+    def __getitem__(self, index):
+        return self.read(index)
+
+
+def reading(read, workers=0):
+    def script(rank):
+        for _ in DataLoader(Computed(read), 8, shuffle=True, num_workers=workers, collate_fn=len):
+            rank.step()
+        return draw()
+
+    return script
+
+
+IMAGES = np.random.default_rng(0).integers(1, 255, (48, 8, 8), dtype=np.uint8)
+SAMPLES = {
+    "pixels": lambda index: IMAGES[index],
+    "augmented": lambda index: torch.tensor(IMAGES[index]).bfloat16() * sum(draw()),
+    "label beside noise": lambda index, own=np.random.default_rng(0): (own.random(4), index // 5),  # noqa: B008
+    "tokens": lambda index: {"input_ids": [50_000 + index] * 20},
+    "text": lambda index: f"sentence {index}",
+}
+
+
+@pytest.mark.parametrize("kind", SAMPLES)
+def test_only_a_dataset_in_another_order_stops_the_run(kind):
+    first, backward = run(reading(SAMPLES[kind])), reading(lambda index: SAMPLES[kind](47 - index))
+    compare([first, run(reading(SAMPLES[kind], workers=int(kind == "augmented")), 1)])
+    compare([first, run(backward, 1, is_trusted=True)])
+    with pytest.raises(Disagreement, match=r"At index 2, sample.*sorted\(\).*--trust-data"):
+        compare([first, run(backward, 1)])
+
+
+def test_rounding_and_other_folders_are_no_difference():
+    compare([run(reading(lambda index, m=m: (IMAGES[index] + m, f"/disk{m}/{index}.jpg")), m) for m in (0, 1)])
+
+
+def test_reading_the_samples_changes_no_random_number():
+    script = reading(SAMPLES["augmented"])
+    assert run(script).result == run(script, is_trusted=True).result
+
+
+def test_a_dataset_with_workers_is_never_read_in_the_training_process():
+    read = []
+    assert run(reading(lambda index: read.append(index) or index, workers=1)).division.probes
+    assert not read
+
+
+def test_a_dataset_with_other_keys_trains_and_a_note_says_that_it_is_not_compared():
+    data = {f"key {index}": index for index in DATA}
+    assert "raises KeyError" in run(lambda rank: rank.train(DataLoader(data, 4, sampler=list(data)))).said[0]
+
+
+def test_a_later_dataset_is_compared_only_if_it_begins_a_new_training():
+    def ranks(is_new):
+        def script(rank):
+            rank.train(LOADERS["shuffle"]())
+            loader = DataLoader(own.permutation(50), 4, shuffle=True)
+            is_new and rank.division.on_optimizer()
+            rank.train(loader)
+
+        return run_all(script)
+
+    own = np.random.default_rng(0)
+    compare(ranks(is_new=False))
+    with pytest.raises(Disagreement, match="training dataset 2"):
+        compare(ranks(is_new=True))
+
+
+def test_equal_slices_stop_the_run_despite_dropout_but_random_and_constant_inputs_do_not():
+    def ranks(rows, **options):
+        def script(rank):
+            data, model = torch.randn(40, 4), torch.nn.Sequential(torch.nn.Dropout(), torch.nn.Linear(4, 1))
+            rank.division.on_meeting(16)
+            for step in range(32):
+                model(input=data[rows(step)])
+                rank.step()
+            assert not torch.nn.modules.module._has_any_global_hook()
+
+        return run_all(script, **options)
+
+    compare(ranks(lambda step: torch.randint(40, (4,))))
+    compare(ranks(lambda step: slice(None)))
+    compare(ranks(lambda step: step, is_trusted=True))
+    with pytest.raises(Disagreement, match="get the same batches"):
+        compare(ranks(lambda step: step))
 
 
 # Other packages

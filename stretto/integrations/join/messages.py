@@ -37,16 +37,36 @@ class NewTensor(Struct, frozen=True, array_like=True):
     present: int
 
 
+class Measure(Struct, frozen=True, array_like=True):
+    """One field of a sample.
+
+    Attributes:
+        form: a phrase that must be equal on all machines.
+        means, sizes: the mean and the mean absolute value of each quarter. They may differ by ``tolerance``.
+    """
+
+    form: str
+    means: list[float] = []
+    sizes: list[float] = []
+    tolerance: float = 0.0
+
+
+Probe: TypeAlias = dict[int, dict[str, Measure]]
+"""Some samples of a dataset: by index, and by the name of the field."""
+
+
 class DataState(Struct, frozen=True, kw_only=True):
     """Where the script is in its data.
 
     Attributes:
         fingerprints: digests that must be equal on all machines, by what they describe.
         samples: a digest of early batches, which must differ between machines; empty if it is not known.
+        probes: of the datasets with which the latest training has begun, by a phrase for an error message.
     """
 
     fingerprints: dict[str, str] = {}
     samples: str = ""
+    probes: dict[str, Probe] = {}
     is_resumed_inside_epoch: bool = False
 
 

@@ -18,12 +18,14 @@ class Options(Struct, frozen=True, kw_only=True):
     Attributes:
         strategy: None for the default, whose interval follows the network.
         data: the text of ``--data``.
+        trusts_data: the option ``--trust-data``.
         last_step: the value of ``--steps``.
         seed: the seed of scripts that set none.
     """
 
     strategy: str | None = None
     data: str = "auto"
+    trusts_data: bool = False
     last_step: int | None = None
     seed: int = 0
 

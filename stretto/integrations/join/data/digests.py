@@ -31,7 +31,7 @@ def summarize(item: object) -> list[object]:
 
     Floats count only where there are no integers, and are rounded, because processors compute them differently.
     """
-    arrays = list(_arrays(item))
+    arrays = list(arrays_in(item))
     integers = [array for array in arrays if not array.is_floating_point() and not array.is_complex()]
     if integers:
         return [int(array.sum()) for array in integers]
@@ -40,11 +40,11 @@ def summarize(item: object) -> list[object]:
 
 def content_digest(batch: object) -> str:
     """Return a digest of the samples in a batch. Vectors of integers do not count, because they may be indices."""
-    arrays = [array.detach() for array in _arrays(batch) if array.dim() > 1 or array.is_floating_point()]
+    arrays = [array.detach() for array in arrays_in(batch) if array.dim() > 1 or array.is_floating_point()]
     return digest([f"{array.cpu().sum(dtype=torch.float64).item():.6g}" for array in arrays if not array.is_complex()])
 
 
-def _arrays(item: object) -> Iterator[torch.Tensor]:
+def arrays_in(item: object) -> Iterator[torch.Tensor]:
     if isinstance(item, torch.Tensor):
         if item.layout == torch.strided:
             yield item
@@ -53,7 +53,7 @@ def _arrays(item: object) -> Iterator[torch.Tensor]:
             yield torch.from_numpy(array.astype(np.float64 if array.dtype.kind == "f" else np.int64))
     elif isinstance(item, Mapping | list | tuple):
         for part in item.values() if isinstance(item, Mapping) else item:
-            yield from _arrays(part)
+            yield from arrays_in(part)
 
 
 def split_digest(dataset: Any) -> str:

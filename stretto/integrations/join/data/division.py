@@ -3,19 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
+
+from torch.utils.data import DataLoader
 
 from stretto.core import derive_seed
 from stretto.errors import UsageError
 from stretto.integrations.join.data import patches
+from stretto.integrations.join.data.digests import split_digest
+from stretto.integrations.join.data.inputs import ModelInputs
 from stretto.integrations.join.data.loaders import Loaders
 from stretto.integrations.join.data.orders import Order
 from stretto.integrations.join.data.passes import DataProgress, Pass, Place
-from stretto.integrations.join.data.random_streams import RandomStreams, is_pool_worker, seed_process
+from stretto.integrations.join.data.probes import probe
+from stretto.integrations.join.data.random_streams import RandomStreams, is_main_thread, is_pool_worker, seed_process
 from stretto.integrations.join.data.shares import Seat
-from stretto.integrations.join.data.sources import PATIENCE, Source, Sources
+from stretto.integrations.join.data.sources import PATIENCE, Source, Sources, dataset_of
+from stretto.integrations.join.messages import Probe
 
 _KEPT_EPOCHS: Final = 3
+_PROBED_MEETINGS: Final = 4
+"""A probe is sent this often, since another machine may reach its dataset a little later."""
 
 
 class Division:
@@ -27,9 +35,23 @@ class Division:
         seed: equal on all machines, for scripts without a seed.
         choice: the text of ``--data``.
         say: prints a line.
+        is_trusted: the option ``--trust-data``.
     """
 
-    def __init__(self, machine: int, machines: int, seed: int, choice: str, say: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        machine: int,
+        machines: int,
+        seed: int,
+        choice: str,
+        say: Callable[[str], None],
+        *,
+        is_trusted: bool = False,
+    ) -> None:
+        self._is_trusted = is_trusted
+        self._inputs = ModelInputs(is_enabled=not is_trusted)
+        self._probes: dict[str, Probe] = {}
+        self._probed = self._meetings_since_probe = 0
         self._seed, self._say = seed, say
         self._choice = choice if machines > 1 else "own"
         self._seat = Seat(machine, machines, RandomStreams(machine))
@@ -47,7 +69,8 @@ class Division:
         """
         is_own = parent_has_optimizer and is_pool_worker()
         seed_process(derive_seed(self._seed, self._seat.machine) if is_own else self._seed)
-        patches.install(Loaders(self._seat, self._sources, self._progress, self._on_start, self._on_finish))
+        loaders = Loaders(self._seat, self._sources, self._progress, self._on_divide, self._on_start, self._on_finish)
+        patches.install(loaders, self._inputs)
 
     def on_optimizer(self) -> None:
         """Note that the script has created an optimizer, so that a training may begin."""
@@ -68,9 +91,16 @@ class Division:
                 self._seat.streams.on_epoch(leading.order.seed)
             elif leading in used:  # Lightning and Trainer ask for no batch after the last one
                 self._pause_after(leading)
+        self._inputs.on_step(self._progress.steps, has_loader=leading is not None)
         if self._choice != "own":
+            self._keep_probes([each.source for each in used if each.source.probe])
             self._check_undivided(used)
             self._note_divided([each for each in used if each.divided])
+
+    def on_meeting(self, steps: int) -> None:
+        """Note that the machines have compared their data, and will do so again after this number of steps."""
+        self._inputs.end_at(self._progress.steps + steps)
+        self._meetings_since_probe += 1
 
     def _pause_after(self, current: Pass) -> None:
         if self._progress.may_end_training(current):
@@ -91,7 +121,12 @@ class Division:
     @property
     def samples(self) -> str:
         """A digest of some early training batches, which must differ among machines. Empty while it is unknown."""
-        return self._progress.samples
+        return self._progress.samples or self._inputs.digest
+
+    @property
+    def probes(self) -> dict[str, Probe]:
+        """Samples of new training data, which must be equal on all machines, by a phrase for an error message."""
+        return self._probes if self._meetings_since_probe < _PROBED_MEETINGS else {}
 
     def fingerprints(self) -> dict[str, str]:
         """Return digests that must be equal on the first ranks of all machines, by a phrase for an error message."""
@@ -102,6 +137,36 @@ class Division:
                 found |= {f"the split of the training data in {when}": split, f"the order of {when}": order.digest}
                 found |= {f"batch {at}, read by a thread in {when},": one for at, one in order.later_digests.items()}
         return {phrase: value for phrase, value in found.items() if value is not None}
+
+    def _on_divide(self, source: Source, loader: DataLoader[Any]) -> None:
+        """Before the first pass, note what the machines compare of a dataset."""
+        if source.split is not None:
+            return
+        source.split = split_digest(dataset_of(loader))
+        if not source.is_stream and not self._is_trusted and (obstacle := self._probe(source, loader)):
+            self._say_once(f"The machines do not compare the samples of a {source.kind}, because {obstacle}.")
+
+    def _probe(self, source: Source, loader: DataLoader[Any]) -> str | None:
+        """Return what prevents the probe, if anything does."""
+        if not source.is_of_set_up:
+            return "the script has made it during the training"
+        if not is_main_thread():
+            return "a thread reads it"
+        try:
+            source.probe = probe(loader, self._seat.streams)
+        except Exception as e:  # the dataset may need other keys than numbers
+            return f"reading them by number raises {type(e).__name__}"
+        return None if any(source.probe.values()) else "they are random, or of an unknown type"
+
+    def _keep_probes(self, sources: list[Source]) -> None:
+        if sources:
+            self._probes, self._meetings_since_probe = dict(self.probes), 0
+        for source in dict.fromkeys(sources):
+            self._probed += 1  # (the loaders' numbers differ if one machine makes more loaders)
+            subject = f"training dataset {self._probed} ({source.kind})"
+            self._probes[subject], source.probe = source.probe or {}, None
+        for subject in list(self._probes)[:-_PROBED_MEETINGS]:
+            del self._probes[subject]
 
     def _on_start(self, current: Pass) -> None:
         """A loader that has never trained and is iterated without gradients serves for evaluation."""
@@ -197,7 +262,8 @@ class Division:
         machines = self._seat.machines
         self._say_once(
             f"Dividing {source} among {machines} machines: an epoch takes 1/{machines} of the steps, and a fixed "
-            f"number of steps trains {machines} times the data."
+            f"number of steps trains {machines} times the data. len(dataset) does not change: where the script "
+            f"computes a schedule or an epoch's mean loss from it, use len(loader) or count the samples."
         )
 
     def _keep_fingerprints(self, leading: Pass, others: list[Pass]) -> None:

@@ -13,12 +13,12 @@ from torch.utils.data import DataLoader, get_worker_info
 
 from stretto.core.torch_internals import has_process_group
 from stretto.errors import UsageError
-from stretto.integrations.join.data.digests import length_of, split_digest
+from stretto.integrations.join.data.digests import length_of
 from stretto.integrations.join.data.endless import EndlessBatches, EpochShares, find_wrapped
 from stretto.integrations.join.data.passes import DataProgress, Pass
 from stretto.integrations.join.data.random_streams import is_main_thread
 from stretto.integrations.join.data.shares import Dealer, LateSampler, Seat, divide
-from stretto.integrations.join.data.sources import Source, Sources, batch_samplers_of, dataset_of, sampler_of
+from stretto.integrations.join.data.sources import Source, Sources, batch_samplers_of, sampler_of
 
 _END: Final[Any] = object()
 
@@ -41,6 +41,7 @@ class Loaders:
     seat: Seat
     sources: Sources
     progress: DataProgress
+    on_divide: Callable[[Source, DataLoader[Any]], None]
     on_start: Callable[[Pass], None]
     on_finish: Callable[[Pass], None]
     _made: weakref.WeakKeyDictionary[DataLoader[Any], _Made] = field(default_factory=weakref.WeakKeyDictionary)
@@ -96,17 +97,12 @@ class Loaders:
         if current.source.trains and is_main_thread():
             self.seat.streams.end_pause()
 
-    def _inspect(self, source: Source, loader: DataLoader[Any]) -> None:
-        """Note what the machines compare of a dataset that they divide."""
-        if source.split is None:
-            source.split = split_digest(dataset_of(loader))
-
     def _describe(self, loader: DataLoader[Any]) -> Pass:
         source, layers = self.sources.of(loader), batch_samplers_of(loader)
         source.evaluates &= not torch.is_grad_enabled()
         divided, told_share = self._divides_now(source), source.told_share
         if divided:
-            self._inspect(source, loader)
+            self.on_divide(source, loader)
         skipped, length = sum(getattr(layer, "skip_batches", 0) for layer in layers[:-1]), length_of(loader)
         source.told_share = told_share  # that len() was not the script's
         epoch = getattr(sampler_of(loader), "epoch", None)
@@ -163,7 +159,7 @@ class Loaders:
         return self._made_endless(loader)
 
     def _divide_endless(self, loader: DataLoader[Any], made: _Made, name: str) -> None:
-        self._inspect(made.source, loader)
+        self.on_divide(made.source, loader)
         made.shares = EpochShares(made.batch_sampler, self.seat, made.source.begin_order().take_seed())
         setattr(loader.batch_sampler, name, made.shares)
         if len(loader) != len(made.shares):

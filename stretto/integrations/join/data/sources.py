@@ -13,6 +13,7 @@ from stretto.integrations.join.data.digests import length_of
 from stretto.integrations.join.data.orders import Order, Seeds
 from stretto.integrations.join.data.random_streams import RandomStreams
 from stretto.integrations.join.data.shares import is_accelerate_wrapper
+from stretto.integrations.join.messages import Probe
 
 PATIENCE: Final = 3
 """After this number of steps it is clear which loaders train."""
@@ -39,6 +40,10 @@ class Source:
     told_share: bool | None = None
     """Whether its latest ``len()`` with gradients enabled was that of a share. None if there was none."""
     split: str | None = None
+    is_of_set_up: bool = False
+    """Whether it was made before the first step of a training. Later data may be made by each machine's own model."""
+    probe: Probe | None = None
+    """From its first pass until its first step."""
     iterator: weakref.ref[Any] | None = None
     """Of the latest pass, once that has yielded a batch."""
 
@@ -69,11 +74,12 @@ class Sources:
         self._kept: list[object] = []
         self.begins_training = False
         """Whether the script has created an optimizer since its last step."""
+        self._has_stepped = False
 
     def on_optimizer(self) -> None:
         self.begins_training = True
         for source in self.all:
-            source.evaluates = False
+            source.evaluates, source.is_of_set_up = False, True
 
     def on_step(self, used: list[Source]) -> None:
         """A loader in order that has not fed the first step of its training was chosen wrongly."""
@@ -81,7 +87,7 @@ class Sources:
             for source in self.all:
                 if source.is_in_order and source.divided and not source.trains and source not in used:
                     source.divided = False
-        self.begins_training = False
+        self.begins_training, self._has_stepped = False, True
 
     def of(self, loader: DataLoader[Any]) -> Source:
         """Return the source of a loader, which is new if no earlier loader read the dataset in this way."""
@@ -94,6 +100,7 @@ class Sources:
             known[way] = Source(
                 len(self.all) + 1, type(dataset).__name__, *way, is_stream, Order(Seeds(self._streams)), batches
             )
+            known[way].is_of_set_up = self.begins_training or not self._has_stepped
             self.all.append(known[way])
         return known[way]
 

@@ -11,11 +11,14 @@ from stretto.errors import Disagreement, UsageError
 from stretto.integrations.join.data import DIFFERENT_DATA_ADVICE
 from stretto.integrations.join.machine.plan import Training
 from stretto.integrations.join.machine.status import RoundProgress, Status
+from stretto.integrations.join.messages import Measure, Probe
 
 _SAME_UPDATE: Final = 1e-3
 """Updates count as the same if they differ by less than this part of their norm. GPUs do not round reproducibly."""
 _ENOUGH_NUMBERS: Final = 16
 """With fewer weights, Adam's steps may be almost equal for different data."""
+_DIFFERENT_SAMPLES: Final = 3
+"""Fewer samples may differ through a rare augmentation."""
 _SAME_DATA: Final = (
     "so they train the same data. Name the training DataLoader with --data, or use --data own and give each machine "
     "its own files or seed: {machine} and {machines} in the command are replaced"
@@ -56,9 +59,50 @@ def check_data(training: Sequence[Training], progress: RoundProgress) -> None:
                     f"{subject} differs between machines {machine} and {one.machine}, so they cannot divide the data "
                     f"between them. {DIFFERENT_DATA_ADVICE}"
                 )
+    if progress.round or len({one.position for one in compared}) == 1:  # other checkpoints may have other datasets
+        _check_probes(compared)
     for one, other in combinations((one for one in training if one.report.data.samples), 2):
         if one.report.data.samples == other.report.data.samples:
             raise Disagreement(f"machines {one.machine} and {other.machine} get the same batches, {_SAME_DATA}")
+
+
+def _check_probes(training: Sequence[Training]) -> None:
+    seen: dict[str, tuple[int, Probe]] = {}
+    for one in training:
+        for subject, probe in one.report.data.probes.items():
+            machine, first = seen.setdefault(subject, (one.machine, probe))
+            found = _find_differences(first, probe)
+            if len(found) >= _DIFFERENT_SAMPLES:
+                raise Disagreement(
+                    f"{subject} differs between machines {machine} and {one.machine} in {len(found)} of {len(probe)} "
+                    f"samples that were compared. {found[0]}. The machines may thus train on each other's validation "
+                    "samples. The usual causes are glob(), os.listdir() or a set without sorted(), and a split "
+                    "without a seed. If each machine has data of its own, add --data own. To skip this check, add "
+                    "--trust-data"
+                )
+
+
+def _find_differences(one: Probe, other: Probe) -> list[str]:
+    """Describe the first difference in each sample."""
+    found: dict[int, str] = {}
+    for index, fields in one.items():
+        for name, a in fields.items():
+            if not _are_close(a, b := other.get(index, {}).get(name, a)):
+                text = f"At index {index}, {name} has {_describe(a)} on the former, and {_describe(b)} on the latter"
+                found.setdefault(index, text)
+    return list(found.values())
+
+
+def _are_close(a: Measure, b: Measure) -> bool:
+    pairs = zip(a.means + a.sizes, b.means + b.sizes, strict=True)
+    return a.form == b.form and all(abs(x - y) <= max(a.tolerance, b.tolerance) for x, y in pairs)
+
+
+def _describe(measure: Measure) -> str:
+    if len(measure.means) == 1:
+        return f"the value {measure.means[0]:.10g}"
+    means = ", ".join(f"{mean:.4g}" for mean in measure.means)
+    return f"{measure.form} with the partial means {means}" if means else measure.form
 
 
 def check_updates(statuses: Sequence[Status]) -> None:

@@ -30,7 +30,10 @@ from stretto.integrations.join.settings import VARIABLE, Settings
 def install() -> None:
     """Follow the optimizers, the modules and the data loaders of this process."""
     settings = msgspec.json.decode(os.environ[VARIABLE], type=Settings)
-    division = Division(settings.machine, settings.machines, settings.options.seed, settings.options.data, _say)
+    options = settings.options
+    division = Division(
+        settings.machine, settings.machines, options.seed, options.data, _say, is_trusted=options.trusts_data
+    )
     division.install(parent_has_optimizer=settings.parent_has_optimizer)
     if settings.store_port:
         replace_store_ports(settings.store_port)

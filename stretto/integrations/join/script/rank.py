@@ -187,12 +187,14 @@ class Rank:
             self._is_linked = False
         else:
             self._resume, self._position = resume, resume.position
+            self._division.on_meeting(resume.steps)
 
     def _describe(self) -> Arrival:
         rates = {name: [None if lr is None else float(lr) for lr in found] for name, found in self._rates.items()}
         data = DataState(
             fingerprints=self._division.fingerprints(),
             samples=self._division.samples,
+            probes=self._division.probes,
             is_resumed_inside_epoch=self._division.place.resumed_inside_epoch,
         )
         return Arrival(
