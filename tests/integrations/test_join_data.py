@@ -476,6 +476,14 @@ def test_a_sampler_that_repeats_its_batches_is_refused():
         run(lambda rank: rank.train(DataLoader(DATA, 4, sampler=repeats)))
 
 
+def test_only_a_resume_with_an_unknown_batch_sampler_warns_of_skipping():
+    def last_line(make):
+        return run(lambda rank: (rank.train(make()), rank.division.on_resume())).said[-1]
+
+    assert "multiply their number by 2" in last_line(lambda: DataLoader(DATA, batch_sampler=[[0, 1], [2, 3]]))
+    assert "len(dataset) does not change" in last_line(LOADERS["shuffle"])
+
+
 def test_a_loader_inside_a_stream_is_not_divided_again():
     class Nested(IterableDataset):
         def __iter__(self):

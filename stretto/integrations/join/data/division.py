@@ -97,6 +97,16 @@ class Division:
             self._check_undivided(used)
             self._note_divided([each for each in used if each.divided])
 
+    def on_resume(self) -> None:
+        """Note, after a step, that the training has begun with an optimizer's saved state."""
+        current = self._progress.leading
+        if current and current.divided and current.unknown_sampler and not (current.skipped or current.restored):
+            self._say_once(
+                f"The script resumes with the batch sampler {current.unknown_sampler}. If that skips the batches that "
+                f"were trained, multiply their number by {self._seat.machines}, because it yields the batches of all "
+                "machines. Otherwise this epoch repeats samples."
+            )
+
     def on_meeting(self, steps: int) -> None:
         """Note that the machines have compared their data, and will do so again after this number of steps."""
         self._inputs.end_at(self._progress.steps + steps)

@@ -117,6 +117,9 @@ class Loaders:
             sampler_knows_epoch=epoch > 0,
             first_epoch=epoch,
             skipped=skipped,
+            unknown_sampler=""
+            if type(layers[-1]).__module__.startswith(("torch.", "torchdata."))
+            else type(layers[-1]).__name__,
             restored=getattr(loader, "next_iter_state", None) is not None,
         )
 

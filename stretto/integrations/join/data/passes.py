@@ -47,6 +47,8 @@ class Pass:
     skipped: int = 0
     restored: bool = False
     """Whether a stateful loader has loaded its state."""
+    unknown_sampler: str = ""
+    """The class of its batch sampler, unless that is PyTorch's."""
     ends_on_all_ranks: bool = True
     """Whether all ranks of the machine are known to reach the end at the same step."""
     drawn: int = 0

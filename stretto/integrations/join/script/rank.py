@@ -170,6 +170,8 @@ class Rank:
         self._division.on_step()
         if self._connection is None:
             return
+        if self._has_loaded_state and not self._has_arrived:
+            self._division.on_resume()
         was_postponed = self._is_last and self._steps > 0
         self._is_last = was_postponed or self._division.ends_pass or self._position == self._settings.options.last_step
         self._steps += 1
