@@ -858,7 +858,10 @@ def test_a_later_dataset_is_compared_only_if_it_begins_a_new_training():
         compare(ranks(is_new=True))
 
 
-def test_equal_slices_stop_the_run_despite_dropout_but_random_and_constant_inputs_do_not():
+@pytest.mark.slow
+def test_equal_slices_stop_the_run_despite_dropout_but_random_and_constant_inputs_do_not(monkeypatch):
+    monkeypatch.setattr("torch._dynamo.convert_frame.FRAME_COUNTER", 0)  # other tests compile
+
     def ranks(rows, **options):
         def script(rank):
             data, model = torch.randn(40, 4), torch.nn.Sequential(torch.nn.Dropout(), torch.nn.Linear(4, 1))
@@ -875,6 +878,8 @@ def test_equal_slices_stop_the_run_despite_dropout_but_random_and_constant_input
     compare(ranks(lambda step: step, is_trusted=True))
     with pytest.raises(Disagreement, match="get the same batches"):
         compare(ranks(lambda step: step))
+    torch.compile(lambda x: x + 1, backend="eager", fullgraph=True)(torch.ones(1))
+    compare(ranks(lambda step: step))
 
 
 # Other packages

@@ -70,7 +70,7 @@ class Division:
         is_own = parent_has_optimizer and is_pool_worker()
         seed_process(derive_seed(self._seed, self._seat.machine) if is_own else self._seed)
         loaders = Loaders(self._seat, self._sources, self._progress, self._on_divide, self._on_start, self._on_finish)
-        patches.install(loaders, self._inputs)
+        patches.install(loaders)
 
     def on_optimizer(self) -> None:
         """Note that the script has created an optimizer, so that a training may begin."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from threading import get_ident
 from typing import Any, Final
 
@@ -17,16 +18,21 @@ _EARLIEST_END: Final = 32
 _MAX_TENSORS: Final = 64
 
 
+def _has_compiled() -> bool:
+    """A compiled model would warn of hooks on all modules, and might be compiled again."""
+    compiler = sys.modules.get("torch._dynamo.convert_frame")
+    return compiler is not None and bool(getattr(compiler, "FRAME_COUNTER", True))
+
+
 class ModelInputs:
     """Watches the outermost calls of modules with gradients.
 
     Attributes:
         digest: empty while it is unknown, and if the inputs are constant.
-        is_enabled: False once the script has used ``torch.compile()``, which warns of hooks on all modules.
     """
 
     def __init__(self, *, is_enabled: bool) -> None:
-        self.digest, self.is_enabled = "", is_enabled
+        self.digest, self._is_enabled = "", is_enabled
         self._last_step: int | None = None
         self._hooks: list[RemovableHandle] = []
         self._thread = self._depth = 0
@@ -42,7 +48,7 @@ class ModelInputs:
             self._steps.append(self._pop_digest())
             if len(self._steps) == _STEPS:
                 self._end()
-        elif step + _STEPS == self._last_step and self.is_enabled and not has_loader:
+        elif step + _STEPS == self._last_step and self._is_enabled and not has_loader and not _has_compiled():
             self._thread = get_ident()
             self._hooks = [
                 register_module_forward_pre_hook(self._before_call),

@@ -1,4 +1,4 @@
-"""Changes ``DataLoader``, ``random_split``, ``torch.compile``, Accelerate's loaders and torchdata's loader in place."""
+"""Changes ``DataLoader``, ``random_split``, Accelerate's loaders and torchdata's loader in place."""
 
 from __future__ import annotations
 
@@ -13,16 +13,14 @@ from torch.utils.data import DataLoader, RandomSampler
 from stretto.core import derive_seed
 from stretto.core.late_imports import when_imported
 from stretto.integrations.join.data.digests import length_of
-from stretto.integrations.join.data.inputs import ModelInputs
 from stretto.integrations.join.data.loaders import Loaders
 from stretto.integrations.join.data.passes import Pass
 from stretto.integrations.join.data.random_streams import CommonState
 from stretto.integrations.join.data.sources import batch_samplers_of, sampler_of
 
 
-def install(loaders: Loaders, inputs: ModelInputs) -> None:
+def install(loaders: Loaders) -> None:
     patches = _Patches(loaders)
-    patches.patch_compile(inputs)
     patches.patch_pytorch()
     when_imported("accelerate.data_loader", patches.patch_accelerate)
     when_imported("torchdata.stateful_dataloader", lambda module: patches.patch_loader(module.StatefulDataLoader))
@@ -60,17 +58,6 @@ class _Patches:
         self._replace(vars(torch.utils.data.dataloader)["_BaseDataLoaderIter"], "__init__", self._construct_iterator)
         self._replace(torch.utils.data.dataset, "random_split", self._random_split)
         torch.utils.data.random_split = torch.utils.data.dataset.random_split
-
-    def patch_compile(self, inputs: ModelInputs) -> None:
-        original = torch.compile
-
-        @wraps(original)
-        def noted(*args: Any, **kwargs: Any) -> Any:
-            if not torch.compiler.is_compiling():
-                inputs.is_enabled = False
-            return original(*args, **kwargs)
-
-        setattr(torch, "compile", noted)  # noqa: B010
 
     def patch_loader(self, loader_class: type) -> None:
         self._replace(loader_class, "__init__", self._construct)
