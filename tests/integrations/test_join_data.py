@@ -345,12 +345,12 @@ def test_a_shuffled_loader_that_only_evaluates_has_its_full_length_until_it_trai
 
 def test_a_loader_in_order_stays_whole_if_the_steps_have_other_data():
     def script(rank):
-        rank.division.on_optimizer()
-        len(validation := DataLoader(DATA, 4))
+        len(validation := guessed_loader(rank, shuffle=False))
         rank.step()
         return len(validation), len(list(validation))
 
-    assert run(script).result == (13, 13)
+    rank = run(script)
+    assert rank.result == (13, 13) and "an earlier len()" in rank.said[0]
 
 
 def test_a_loader_in_order_that_evaluates_before_the_first_step_has_its_full_length():
@@ -363,13 +363,57 @@ def test_a_loader_in_order_that_evaluates_before_the_first_step_has_its_full_len
     assert run(script).result == 13
 
 
-def test_a_loader_in_order_that_was_divided_and_makes_no_step_stops_at_once():
+def test_a_lone_loader_in_order_evaluates_everything_before_the_first_step():
     def script(rank):
         rank.division.on_optimizer()
-        list(DataLoader(DATA, 4))
+        validation = DataLoader(DATA, 4)
+        assert (len(validation), torch.cat(list(validation)).tolist()) == (13, DATA)
+        return [rank.train(LOADERS["shuffle"]())]
 
-    with pytest.raises(UsageError, match=r"without an optimizer step.*--data"):
+    assert_each_sample_once_per_epoch(run_all(script), DATA)
+
+
+def guessed_loader(rank, shuffle):
+    """Return a loader that looks like that of a new training."""
+    if shuffle:
+        rank.train(DataLoader(range(120), 20, shuffle=True))
+    rank.division.on_optimizer()
+    DataLoader(range(8), 4)
+    return DataLoader(DATA, 4, shuffle=shuffle)
+
+
+@pytest.mark.parametrize("shuffle", [False, True])
+def test_a_guessed_loader_without_a_step_is_whole_in_eval_mode_and_else_stops_at_once(shuffle):
+    def script(rank):
+        rank.division.on_module(model)
+        return len(list(guessed_loader(rank, shuffle)))
+
+    model = torch.nn.Linear(1, 1)
+    with pytest.raises(UsageError, match=r"without an optimizer step.*no_grad.*--data"):
         run(script)
+    model.eval()
+    assert run(script).result == 13
+
+
+@pytest.mark.parametrize("shuffle", [False, True])
+@pytest.mark.parametrize("keeps_iterator", [False, True])
+def test_a_preview_of_validation_data_does_not_make_it_training_data(shuffle, keeps_iterator):
+    def script(rank):
+        validation = guessed_loader(rank, shuffle)
+        next(batches := iter(validation))
+        if keeps_iterator:
+            rank.train(DataLoader(range(120), 20, shuffle=True))
+        del batches
+        rank.step()
+        return len(list(validation))
+
+    assert run(script).result == 13
+
+
+def test_the_division_of_a_loader_in_order_names_hidden_states():
+    ranks = run_all(lambda rank: [rank.train(guessed_loader(rank, shuffle=False))])
+    assert_each_sample_once_per_epoch(ranks, DATA)
+    assert "hidden state" in ranks[0].said[1]
 
 
 @pytest.mark.parametrize("shuffle", [False, True])

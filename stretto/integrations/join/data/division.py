@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
+from torch import nn
 from torch.utils.data import DataLoader
 
 from stretto.core import derive_seed
@@ -72,6 +73,10 @@ class Division:
         loaders = Loaders(self._seat, self._sources, self._progress, self._on_divide, self._on_start, self._on_finish)
         patches.install(loaders)
 
+    def on_module(self, module: nn.Module) -> None:
+        """Note a new module. Its mode helps to tell an evaluation from a training."""
+        self._sources.on_module(module)
+
     def on_optimizer(self) -> None:
         """Note that the script has created an optimizer, so that a training may begin."""
         self._sources.on_optimizer()
@@ -84,8 +89,10 @@ class Division:
         """
         self._seat.streams.on_step()
         former = self._progress.leading
+        for source in self._sources.on_step(self._progress.open_sources):
+            self._progress.forget(source)
+            self._warn_of_length(source)
         used = self._progress.on_step()
-        self._sources.on_step([each.source for each in used])
         if (leading := self._progress.leading) is not None and leading.divided:
             if leading is not former:
                 self._seat.streams.on_epoch(leading.order.seed)
@@ -188,7 +195,9 @@ class Division:
             )
         if not current.has_gradients:
             self._on_evaluation(current)
-        elif current.divided and source.told_share is False:
+        elif not current.divided:
+            self._warn_of_length(source)
+        elif source.told_share is False:
             self._say_once(
                 f"The script has evaluated {source}, so its len() was that of all the data. Now it is divided. If a "
                 f"schedule uses that length, divide it by {self._seat.machines}."
@@ -209,11 +218,7 @@ class Division:
             source.evaluates = True
             if source.divided:
                 source.divided = False
-            if source.told_share:
-                self._say_once(
-                    f"The script evaluates all of {source}, but an earlier len() has counted only this machine's "
-                    "batches. Take that length inside torch.no_grad(), or name the training loader with --data."
-                )
+            self._warn_of_length(source)
         elif source.divided:
             self._say_once(
                 f"Without gradients, {source} yields all its data. Outside torch.no_grad(), its len() counts only "
@@ -221,6 +226,13 @@ class Division:
             )
         elif source.is_in_order and self._choice == "auto":
             source.evaluates = True
+
+    def _warn_of_length(self, whole: Source) -> None:
+        if whole.told_share:
+            self._say_once(
+                f"The script gets all of {whole}, but an earlier len() has counted only this machine's batches. Take "
+                "that length inside torch.no_grad(), or name the training loader with --data."
+            )
 
     def _on_finish(self, current: Pass) -> None:
         """Stop a script that has evaluated on a divided loader, unless that loader is known to train."""
@@ -233,7 +245,10 @@ class Division:
             and (self._progress.steps or current.source.is_in_order)
             and not current.source.trains
         ):
-            raise UsageError(f"{what} It is unclear which loader trains. {self._how_to_choose()}")
+            raise UsageError(
+                f"{what} It is unclear which loader trains. If this one evaluates, put its loop inside "
+                f"torch.no_grad(). {self._how_to_choose()}"
+            )
         self._say_once(f"{what} To see all the data, put the loop inside torch.no_grad().")
 
     def _check_undivided(self, used: list[Pass]) -> None:
@@ -275,6 +290,11 @@ class Division:
             f"number of steps trains {machines} times the data. len(dataset) does not change: where the script "
             f"computes a schedule or an epoch's mean loss from it, use len(loader) or count the samples."
         )
+        if source.is_in_order:
+            self._say_once(
+                f"The machines take turns in {source}, so a batch does not continue the one before it. If the model "
+                "carries a hidden state from batch to batch, give each machine its own files and add --data own."
+            )
 
     def _keep_fingerprints(self, leading: Pass, others: list[Pass]) -> None:
         """After a resume, only a sampler's ``set_epoch()`` says which epoch an order belongs to."""

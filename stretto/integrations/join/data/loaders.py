@@ -99,7 +99,8 @@ class Loaders:
 
     def _describe(self, loader: DataLoader[Any]) -> Pass:
         source, layers = self.sources.of(loader), batch_samplers_of(loader)
-        source.evaluates &= not torch.is_grad_enabled()
+        if torch.is_grad_enabled():
+            self.sources.on_loop(source)
         divided, told_share = self._divides_now(source), source.told_share
         if divided:
             self.on_divide(source, loader)

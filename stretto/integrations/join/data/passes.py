@@ -98,6 +98,17 @@ class DataProgress:
         if current.drawn:
             self._used[current] = None
 
+    @property
+    def open_sources(self) -> list[Source]:
+        """Those with an unfinished pass that was used since the last step."""
+        return [each.source for each in list(self._used) if not each.finished]
+
+    def forget(self, source: Source) -> None:
+        """The batches that this source has yielded since the last step were only a preview."""
+        for each in list(self._used):
+            if each.source is source:
+                del self._used[each]
+
     def on_step(self) -> list[Pass]:
         """Return the passes that may have fed this step."""
         self.steps += 1

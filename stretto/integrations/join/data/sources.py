@@ -6,8 +6,10 @@ import weakref
 from dataclasses import dataclass
 from typing import Any, Final
 
+from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Sampler, SequentialSampler
 
+from stretto.core.torch_internals import own_parameters
 from stretto.integrations.join.data.choice import named_loaders
 from stretto.integrations.join.data.digests import length_of
 from stretto.integrations.join.data.orders import Order, Seeds
@@ -34,6 +36,8 @@ class Source:
     """Of its first loader, undivided; 0 if that has no batch size or no length."""
     divided: bool | None = None
     """None until the first use."""
+    is_guess: bool = False
+    """Whether it is divided only because a training begins, and no step has confirmed that yet."""
     trains: bool = False
     evaluates: bool = False
     """Whether the present training has used it only without gradients."""
@@ -51,13 +55,18 @@ class Source:
     def is_in_order(self) -> bool:
         return not self.shuffles and not self.is_stream
 
+    @property
+    def is_dropped(self) -> bool:
+        """Whether the script no longer has the iterator of the latest pass."""
+        return self.iterator is not None and self.iterator() is None
+
     def __str__(self) -> str:
         size = "" if self.size is None else f" of {self.size:,} samples"
         return f"loader {self.number} ({self.kind}{size}{', shuffled' if self.shuffles else ''})"
 
     def begin_order(self) -> Order:
         """Return the order of a new pass. If the script has dropped the last pass, that may have been a preview."""
-        if self.order.seeds and self.iterator is not None and self.iterator() is None:
+        if self.order.seeds and self.is_dropped:
             self.order.seeds.forget_preview()
         self.order, self.iterator = Order(self.order.seeds), None
         return self.order
@@ -75,19 +84,35 @@ class Sources:
         self.begins_training = False
         """Whether the script has created an optimizer since its last step."""
         self._has_stepped = False
+        self._modules = weakref.WeakValueDictionary[int, nn.Module]()
+
+    def on_module(self, module: nn.Module) -> None:
+        self._modules[id(module)] = module
 
     def on_optimizer(self) -> None:
         self.begins_training = True
         for source in self.all:
             source.evaluates, source.is_of_set_up = False, True
 
-    def on_step(self, used: list[Source]) -> None:
-        """A loader in order that has not fed the first step of its training was chosen wrongly."""
-        if self.begins_training and self.choice == "auto":
-            for source in self.all:
-                if source.is_in_order and source.divided and not source.trains and source not in used:
-                    source.divided = False
+    def on_loop(self, source: Source) -> None:
+        """A loop with gradients begins. After ``model.eval()`` it is no reason for a guess."""
+        source.evaluates = False
+        if self.divides(source) and source.is_guess and self._is_in_eval_mode():
+            source.divided = source.is_guess = False
+
+    def _is_in_eval_mode(self) -> bool:
+        modules = list(self._modules.values())
+        trainable = [m for m in modules if any(p is not None and p.requires_grad for p in own_parameters(m).values())]
+        return bool(trainable) and not any(module.training for module in trainable)
+
+    def on_step(self, used: list[Source]) -> list[Source]:
+        """Return the wrong guesses, which are whole from now on. A right one alone feeds its training's first step."""
+        guesses = [source for source in self.all if source.is_guess] if self.begins_training else []
+        feeding = {source for source in used if source.divided and not source.is_dropped}
+        for source in guesses:
+            source.divided, source.is_guess = feeding == {source}, False
         self.begins_training, self._has_stepped = False, True
+        return [source for source in guesses if not source.divided]
 
     def of(self, loader: DataLoader[Any]) -> Source:
         """Return the source of a loader, which is new if no earlier loader read the dataset in this way."""
@@ -107,7 +132,9 @@ class Sources:
     def divides(self, source: Source) -> bool:
         """Return whether the source is divided. The first call decides."""
         if source.divided is None:
-            source.divided = self._choose(source)
+            is_chosen = self._choose(source)
+            source.is_guess = not is_chosen and self._leads_new_training(source)
+            source.divided = is_chosen or source.is_guess
         return source.divided
 
     def _choose(self, source: Source) -> bool:
@@ -116,20 +143,20 @@ class Sources:
         shuffled = [other.size or 0 for other in self.all if other.shuffles]
         if source.is_stream:
             return not shuffled and not any(other.divided and (other.is_stream or other.trains) for other in self.all)
-        if self.begins_training and self._leads_new_training(source):
-            return True
         if any(other.divided and other.is_stream for other in self.all):
             return False
         return source.shuffles and (source.size is None or 2 * source.size > max(shuffled))
 
     def _leads_new_training(self, source: Source) -> bool:
         """Loaders that have trained earlier do not compete with those of a new optimizer."""
+        if self.choice != "auto" or not self.begins_training or source.is_stream:
+            return False
         rivals = [other for other in self.all if other is not source and not other.trains]
         if source.batches < PATIENCE or any(other.divided for other in rivals):
             return False
         if source.shuffles:
             rivals = [other for other in rivals if other.shuffles and other.divided is None]
-        elif not all(other.is_in_order for other in self.all):
+        elif not all(other.is_in_order for other in self.all) or not _has_test_loader(source, rivals):
             return False
         return all((source.size or 0) >= (other.size or 0) for other in rivals)
 
@@ -141,6 +168,11 @@ class Sources:
             except TypeError:  # a list; its id must not be used again
                 self._kept.append(dataset)
         return self._by_dataset[id(dataset)]
+
+
+def _has_test_loader(source: Source, others: list[Source]) -> bool:
+    """Without a smaller loader that waits for its turn, a loader in order may itself be the one that evaluates."""
+    return any(other.divided is None and 2 * (other.size or 0) <= (source.size or 0) for other in others)
 
 
 def dataset_of(loader: DataLoader[Any]) -> Any:

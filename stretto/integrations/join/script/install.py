@@ -54,6 +54,7 @@ def install() -> None:
     _call_after_creation(Optimizer, on_optimizer)
     _call_after_creation(Optimizer, lambda _: division.on_optimizer(), ["__init__"])  # not by load_state_dict()
     _call_after_creation(nn.Module, frozen.add_module)
+    _call_after_creation(nn.Module, division.on_module)
     scaler_step = torch.amp.GradScaler.step
 
     @wraps(scaler_step)
