@@ -886,7 +886,58 @@ def test_a_dataset_with_other_keys_trains_and_a_note_says_that_it_is_not_compare
     assert "raises KeyError" in run(lambda rank: rank.train(DataLoader(data, 4, sampler=list(data)))).said[0]
 
 
-def test_a_later_dataset_is_compared_only_if_it_begins_a_new_training():
+@pytest.fixture
+def warned(monkeypatch):
+    monkeypatch.setattr("stretto.core.logging.logger.warning", (lines := []).append)
+    return lines
+
+
+def test_rollouts_of_each_machine_get_one_warning_and_a_split_of_different_data_stops(warned):
+    def ranks(select):
+        def script(rank):
+            rank.division.on_optimizer()
+            for _ in range(2):
+                rank.train(DataLoader(select(own.permutation(50)), 4, shuffle=True))
+
+        return run_all(script)
+
+    own = np.random.default_rng(0)
+    compare(rollouts := ranks(list))
+    for rank in rollouts:
+        rank.division.on_meeting(4)
+    compare(rollouts)
+    assert ["--data own" in line for line in warned] == [True]
+    with pytest.raises(Disagreement, match="training dataset 1"):
+        compare(ranks(lambda data: torch.utils.data.Subset(data, range(40))))
+
+
+def test_a_dataset_that_reads_from_an_iterator_loses_no_sample():
+    def script(rank):
+        data = Computed(lambda _: next(data.lines))
+        data.lines = iter(range(48))
+        return rank.train(DataLoader(torch.utils.data.Subset(data, range(48)), 4, shuffle=True))
+
+    rank = run(script)
+    assert rank.result == list(range(24)) and "holds an iterator" in rank.said[0]
+
+
+def test_each_worker_opens_its_own_file_if_the_dataset_opens_it_lazily(tmp_path):
+    def read(index):
+        if not files:
+            files.append((get_worker_info().id, (tmp_path / "data").open("rb")))
+        ((opener, file),) = files
+        assert opener == get_worker_info().id
+        file.seek(index)
+        return file.read(1)[0]
+
+    files = []
+    (tmp_path / "data").write_bytes(bytes(range(48)))
+    ranks = run_all(lambda rank: [rank.train(DataLoader(Computed(read), 4, shuffle=True, num_workers=2))])
+    assert_each_sample_once_per_epoch(ranks, range(48))
+    assert ranks[0].division.probes
+
+
+def test_a_later_dataset_is_compared_only_if_it_begins_a_new_training(warned):
     def ranks(is_new):
         def script(rank):
             rank.train(LOADERS["shuffle"]())
@@ -898,8 +949,9 @@ def test_a_later_dataset_is_compared_only_if_it_begins_a_new_training():
 
     own = np.random.default_rng(0)
     compare(ranks(is_new=False))
-    with pytest.raises(Disagreement, match="training dataset 2"):
-        compare(ranks(is_new=True))
+    assert not warned
+    compare(ranks(is_new=True))
+    assert "training dataset 2" in warned[0]
 
 
 @pytest.mark.slow

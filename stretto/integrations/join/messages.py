@@ -51,8 +51,16 @@ class Measure(Struct, frozen=True, array_like=True):
     tolerance: float = 0.0
 
 
-Probe: TypeAlias = dict[int, dict[str, Measure]]
-"""Some samples of a dataset: by index, and by the name of the field."""
+class Probe(Struct, frozen=True, array_like=True):
+    """Some samples of a dataset.
+
+    Attributes:
+        samples: by index, and by the name of the field.
+        may_differ: whether each machine's model may have made the dataset, so that a difference is only a warning.
+    """
+
+    samples: dict[int, dict[str, Measure]]
+    may_differ: bool = False
 
 
 class DataState(Struct, frozen=True, kw_only=True):

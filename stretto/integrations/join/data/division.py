@@ -16,7 +16,7 @@ from stretto.integrations.join.data.inputs import ModelInputs
 from stretto.integrations.join.data.loaders import Loaders
 from stretto.integrations.join.data.orders import Order
 from stretto.integrations.join.data.passes import DataProgress, Pass, Place
-from stretto.integrations.join.data.probes import probe
+from stretto.integrations.join.data.probes import has_position, probe
 from stretto.integrations.join.data.random_streams import RandomStreams, is_main_thread, is_pool_worker, seed_process
 from stretto.integrations.join.data.shares import Seat
 from stretto.integrations.join.data.sources import PATIENCE, Source, Sources, dataset_of
@@ -118,6 +118,7 @@ class Division:
         """Note that the machines have compared their data, and will do so again after this number of steps."""
         self._inputs.end_at(self._progress.steps + steps)
         self._meetings_since_probe += 1
+        self._probes = {subject: one for subject, one in self._probes.items() if not one.may_differ}  # (one warning)
 
     def _pause_after(self, current: Pass) -> None:
         if self._progress.may_end_training(current):
@@ -169,11 +170,13 @@ class Division:
             return "the script has made it during the training"
         if not is_main_thread():
             return "a thread reads it"
+        if has_position(dataset_of(loader)):
+            return "it holds an iterator, an open file or a queue"
         try:
-            source.probe = probe(loader, self._seat.streams)
+            source.probe = Probe(probe(loader, self._seat.streams), source.may_be_generated)
         except Exception as e:  # the dataset may need other keys than numbers
             return f"reading them by number raises {type(e).__name__}"
-        return None if any(source.probe.values()) else "they are random, or of an unknown type"
+        return None if any(source.probe.samples.values()) else "they are random, or of an unknown type"
 
     def _keep_probes(self, sources: list[Source]) -> None:
         if sources:
@@ -181,7 +184,7 @@ class Division:
         for source in dict.fromkeys(sources):
             self._probed += 1  # (the loaders' numbers differ if one machine makes more loaders)
             subject = f"training dataset {self._probed} ({source.kind})"
-            self._probes[subject], source.probe = source.probe or {}, None
+            self._probes[subject], source.probe = source.probe or Probe({}), None
         for subject in list(self._probes)[:-_PROBED_MEETINGS]:
             del self._probes[subject]
 

@@ -11,10 +11,10 @@ from typing import Any, Final
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import ConcatDataset, DataLoader, Subset
 
 from stretto.integrations.join.data.random_streams import CommonState, RandomStreams
-from stretto.integrations.join.messages import Measure, Probe
+from stretto.integrations.join.messages import Measure
 
 _SAMPLES, _FIELDS, _PARTS = 12, 8, 4
 _TOLERANCE: Final = 0.03
@@ -22,7 +22,7 @@ _TOLERANCE: Final = 0.03
 _TIMEOUT_SECONDS: Final = 120
 
 
-def probe(loader: DataLoader[Any], streams: RandomStreams) -> Probe:
+def probe(loader: DataLoader[Any], streams: RandomStreams) -> dict[int, dict[str, Measure]]:
     """Return the measures of samples at fixed indices. Call it in the main thread.
 
     Augmentation draws the same global random numbers on all machines. A field that still differs between two readings
@@ -39,6 +39,14 @@ def probe(loader: DataLoader[Any], streams: RandomStreams) -> Probe:
         index: {name: measure for name, measure in fields.items() if name not in varying}
         for index, fields in zip(indices, first, strict=True)
     }
+
+
+def has_position(dataset: object) -> bool:
+    """Return whether a dataset holds an iterator, an open file or a queue. Reading a sample may then use it up."""
+    if isinstance(dataset, Subset | ConcatDataset):
+        return any(map(has_position, [dataset.dataset] if isinstance(dataset, Subset) else dataset.datasets))
+    attributes = getattr(dataset, "__dict__", {}).values()
+    return any(isinstance(x, Iterator) or hasattr(type(x), "get_nowait") for x in attributes)
 
 
 def _reader(loader: DataLoader[Any], indices: list[int]) -> DataLoader[Any]:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from torch import nn
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Sampler, SequentialSampler
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Sampler, SequentialSampler, Subset
 
 from stretto.core.torch_internals import own_parameters
 from stretto.integrations.join.data.choice import named_loaders
@@ -46,6 +46,8 @@ class Source:
     split: str | None = None
     is_of_set_up: bool = False
     """Whether it was made before the first step of a training. Later data may be made by each machine's own model."""
+    may_be_generated: bool = False
+    """Whether it may hold rollouts: it was made after an optimizer, and is no split for the first training."""
     probe: Probe | None = None
     """From its first pass until its first step."""
     iterator: weakref.ref[Any] | None = None
@@ -126,6 +128,8 @@ class Sources:
                 len(self.all) + 1, type(dataset).__name__, *way, is_stream, Order(Seeds(self._streams)), batches
             )
             known[way].is_of_set_up = self.begins_training or not self._has_stepped
+            is_split = isinstance(dataset, Subset)
+            known[way].may_be_generated = self._has_stepped or (self.begins_training and not is_split)
             self.all.append(known[way])
         return known[way]
 

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from itertools import combinations
 from typing import Final
 
+from stretto.core.logging import logger
 from stretto.errors import Disagreement, UsageError
 from stretto.integrations.join.data import DIFFERENT_DATA_ADVICE
 from stretto.integrations.join.machine.plan import Training
@@ -22,6 +23,11 @@ _DIFFERENT_SAMPLES: Final = 3
 _SAME_DATA: Final = (
     "so they train the same data. Name the training DataLoader with --data, or use --data own and give each machine "
     "its own files or seed: {machine} and {machines} in the command are replaced"
+)
+_OTHER_SAMPLES: Final = (
+    "The machines may thus train on each other's validation samples. The usual causes are glob(), os.listdir() or a "
+    "set without sorted(), and a split without a seed. If each machine has data of its own, such as rollouts, add "
+    "--data own, so that it trains all of them. To skip this check, add --trust-data"
 )
 
 
@@ -68,26 +74,30 @@ def check_data(training: Sequence[Training], progress: RoundProgress) -> None:
 
 def _check_probes(training: Sequence[Training]) -> None:
     seen: dict[str, tuple[int, Probe]] = {}
+    warnings: dict[str, str] = {}
     for one in training:
         for subject, probe in one.report.data.probes.items():
             machine, first = seen.setdefault(subject, (one.machine, probe))
             found = _find_differences(first, probe)
-            if len(found) >= _DIFFERENT_SAMPLES:
-                raise Disagreement(
-                    f"{subject} differs between machines {machine} and {one.machine} in {len(found)} of {len(probe)} "
-                    f"samples that were compared. {found[0]}. The machines may thus train on each other's validation "
-                    "samples. The usual causes are glob(), os.listdir() or a set without sorted(), and a split "
-                    "without a seed. If each machine has data of its own, add --data own. To skip this check, add "
-                    "--trust-data"
-                )
+            if len(found) < _DIFFERENT_SAMPLES:
+                continue
+            text = (
+                f"{subject} differs between machines {machine} and {one.machine} in {len(found)} of "
+                f"{len(probe.samples)} samples that were compared. {found[0]}. {_OTHER_SAMPLES}"
+            )
+            if not probe.may_differ:
+                raise Disagreement(text)
+            warnings.setdefault(subject, text)
+    for text in warnings.values():
+        logger.warning(text)
 
 
 def _find_differences(one: Probe, other: Probe) -> list[str]:
     """Describe the first difference in each sample."""
     found: dict[int, str] = {}
-    for index, fields in one.items():
+    for index, fields in one.samples.items():
         for name, a in fields.items():
-            if not _are_close(a, b := other.get(index, {}).get(name, a)):
+            if not _are_close(a, b := other.samples.get(index, {}).get(name, a)):
                 text = f"At index {index}, {name} has {_describe(a)} on the former, and {_describe(b)} on the latter"
                 found.setdefault(index, text)
     return list(found.values())
