@@ -119,6 +119,19 @@ def regression(steps=24, widths=(16, 16, 16), seeds=None, frozen=None, same_batc
     sys.exit(exit_code)
 
 
+def permuted():
+    """Shuffles without a loader, for the first time before its first step."""
+    model, x, orders = nn.Sequential(nn.Dropout(0.2), make_model()), torch.randn(160, 8), []
+    optimizer = torch.optim.SGD(model.parameters(), 1e-2)
+    for _ in range(2):
+        orders.append(torch.randperm(160))
+        for rows in orders[-1].split(4):
+            model(x[rows]).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    save(order=orders[-1].tolist())
+
+
 def several_optimizers(steps=24, freeze_at=None, unfreeze_at=None, add_at=None):
     """Like a GAN, it trains two networks in turn. On machine 1 the first and the last step are skipped."""
     first, second, late = make_model(), make_model(), make_model()

@@ -249,6 +249,15 @@ def test_the_summary_does_not_call_models_equal_that_differ(join, script, strate
 
 
 @pytest.mark.proof
+def test_an_equal_first_epoch_stops_with_advice_that_works(join, monkeypatch):
+    monkeypatch.setattr("torch._dynamo.convert_frame.FRAME_COUNTER", 0)  # other tests compile
+    ended = join("permuted", EXACT)
+    assert ended.code and "add --trust-data to accept that" in ended.said
+    ended = join("permuted", EXACT, "--trust-data")
+    assert ended.code == 0 and ended.saved(0) != ended.saved(1)
+
+
+@pytest.mark.proof
 def test_a_lack_of_memory_is_named_before_the_first_round(join, monkeypatch):
     monkeypatch.setattr("stretto.integrations.join.machine.rounds.free_memory", lambda: 100)
     ended = join("regression", EXACT)
