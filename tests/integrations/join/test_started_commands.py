@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from stretto.core.linux import has_exited
 from stretto.integrations.join.machine.memory import SharedMemory
 from stretto.integrations.join.machine.script import Script
-from stretto.integrations.join.settings import Launch, Options
+from stretto.integrations.join.settings import VARIABLE, Launch, Options
 from stretto.launch.process_groups import adopt_orphans
 
 SAVING = """
@@ -75,6 +76,17 @@ def test_the_script_gets_the_signal_once_or_sigterm_if_its_shell_makes_it_ignore
     script.terminate(signal.Signals[sent])
     finish(script)
     assert Path("signals").read_text() == received
+
+
+def test_a_process_that_is_started_after_the_optimizer_ends_with_a_failed_command(start):
+    code = f"""
+import json, os, pathlib, subprocess
+os.environ["{VARIABLE}"] = json.dumps(json.loads(os.environ["{VARIABLE}"]) | dict(parent_has_optimizer=True))
+pathlib.Path("child").write_text(str(subprocess.Popen(["sleep", "30"]).pid))
+raise SystemExit(1)
+"""
+    finish(start("python train.py", code))
+    assert has_exited(int(Path("child").read_text()))
 
 
 LOADING = """

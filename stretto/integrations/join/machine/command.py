@@ -82,7 +82,8 @@ class Command:
 
     def __init__(self, launch: Launch, settings: Settings) -> None:
         words, environ = fill_in(launch.command, settings.machine, settings.machines), _environment(launch, settings)
-        self._mark = environ[VARIABLE]
+        self._mark = settings.address
+        """The part of the settings that is unique to this start. The hooks change another part."""
         self._terminated: set[int] | None = None
         """After :meth:`terminate`: the processes that have been asked to end."""
         self._earlier_children = psutil.Process().children()
@@ -155,5 +156,5 @@ class Command:
 
     def _has_started(self, process: psutil.Process) -> bool:
         with suppress(psutil.Error):
-            return bool(process.environ().get(VARIABLE) == self._mark)
+            return self._mark in process.environ().get(VARIABLE, "")
         return False
