@@ -358,6 +358,24 @@ def stopped(number):
     return None
 
 
+def interrupted_in_a_round():
+    """Machine 0 catches a KeyboardInterrupt while it waits in a round, and makes further steps."""
+    weights = nn.Parameter(torch.zeros(2))
+    optimizer = torch.optim.SGD([weights], lr=1.0)
+    signal.signal(signal.SIGALRM, signal.default_int_handler)
+    for step in range(24):
+        if (step, MACHINE) == (10, 0):
+            signal.alarm(1)
+        while (step, MACHINE) == (10, 1) and not Path("caught").exists():
+            time.sleep(0.05)
+        weights.grad = -torch.eye(2)[MACHINE]
+        try:
+            optimizer.step()
+        except KeyboardInterrupt:
+            Path("caught").touch()
+    save(weights=weights.detach())
+
+
 def no_training(exit_code=0):
     sys.exit(exit_code)
 

@@ -258,6 +258,13 @@ def test_an_equal_first_epoch_stops_with_advice_that_works(join, monkeypatch):
 
 
 @pytest.mark.proof
+def test_a_script_that_catches_an_interrupt_inside_a_round_leaves_the_run_and_can_save(join):
+    ended = join("interrupted_in_a_round", EXACT)
+    assert ended.code == 0 and "trains alone from here on" in ended.said
+    assert min(ended.saved(machine)["weights"][machine] for machine in (0, 1)) >= 16
+
+
+@pytest.mark.proof
 def test_a_lack_of_memory_is_named_before_the_first_round(join, monkeypatch):
     monkeypatch.setattr("stretto.integrations.join.machine.rounds.free_memory", lambda: 100)
     ended = join("regression", EXACT)

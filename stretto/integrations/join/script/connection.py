@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from stretto.core.linux import end_with_pipe
+from stretto.core.logging import logger
 from stretto.errors import UsageError
 from stretto.integrations.join.messages import (
     HAS_STEPPED,
@@ -55,9 +56,21 @@ class MachineConnection:
     def meet(self, arrival: Arrival, tensors: TrainedTensors) -> Resume:
         """Follow the orders of the machine process. All ranks wait here, so none waits in a collective that times out.
 
+        An exception, such as that of Ctrl-C, leaves orders unanswered. So it ends the connection for good.
+
         Raises:
             UsageError: the machine process refuses this process.
         """
+        if self._connection.closed:
+            logger.warning("an exception has interrupted an exchange, so this script trains alone from here on")
+            return Resume(None)
+        try:
+            return self._follow_orders(arrival, tensors)
+        except BaseException:
+            self._connection.close()
+            raise
+
+    def _follow_orders(self, arrival: Arrival, tensors: TrainedTensors) -> Resume:
         message = msgspec.msgpack.encode(arrival)
         while True:
             try:
