@@ -64,6 +64,7 @@ class AgentComponents:
         trace: the event log of an agent without a channel.
         track: the trackers that the run writes to, as text.
         is_explicit: whether the script has asked the agent to guess nothing.
+        needs_same_build: whether all agents need the same build of PyTorch, and not only the same release.
 
     Attributes:
         guesses: answers what only the stack or the heap of the script could tell.
@@ -90,6 +91,7 @@ class AgentComponents:
         is_explicit: bool = False,
     ) -> None:
         self.is_explicit = is_explicit
+        self.needs_same_build = True
         self.guesses: Guesses = explicit if is_explicit else implicit
         self.link, self.label = (channel.link, channel.participant.label) if channel else ("none", 0)
         world = world_of(channel.view).agents if channel else World(0, (Member(0, "here", 0, ()),))

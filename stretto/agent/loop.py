@@ -77,6 +77,10 @@ class Loop:
         """The script makes the weights equal, divides the data and seeds its generators. Call it after ``join()``."""
         self._components.leave_process_to_script()
 
+    def allow_other_builds(self) -> None:
+        """This agent only exchanges weights, so the others may have other builds of its PyTorch release."""
+        self._components.needs_same_build = False
+
     @property
     def edits(self) -> ManualEdits | None:
         """Finds weights that were changed by hand. Call its ``compare()`` before each step of an optimizer that is not

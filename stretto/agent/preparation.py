@@ -20,7 +20,7 @@ from stretto.training.base_weights import find_base_weights
 from stretto.training.buckets.bucket import BufferRule
 from stretto.training.buckets.complex_parameters import RealPairs, with_real_parameters
 from stretto.training.buckets.nonfinite import NonFiniteRule, check_rule
-from stretto.training.model_state import model_digest, signature, torch_release
+from stretto.training.model_state import model_digest, signature, torch_version
 
 _MODELS: Final = "the models given to prepare()"
 
@@ -55,7 +55,8 @@ class Preparation:
         requested = self._strategy_choice.check_first(requested, models)
         components.modules += modules
         rules = buffers if nonfinite == "warn" else f"{buffers}\nnonfinite {nonfinite}"
-        description = self._describe_torch(requested) + signature(models, optimizers, str(requested), rules)
+        version = torch_version(with_build=components.needs_same_build)
+        description = f"torch {version}\n{signature(models, optimizers, str(requested), rules)}"
         digest = self._start_from_same_state(models, others, description)
         if isinstance(requested, Strategy):
             chosen = requested
@@ -75,11 +76,6 @@ class Preparation:
         components.checkpointer.on_prepared()
         components.own_batches.on_prepared()
         components.event_log.event("prepare", strategy=str(chosen), buffers=buffers, digest=digest)
-
-    def _describe_torch(self, strategy: object) -> str:
-        """Agents need the same release, unless they share only weights: no optimizer's arithmetic, and no shuffling."""
-        exchanges_weights = isinstance(strategy, Strategy) and strategy.signal == "pseudo_gradient"
-        return "" if exchanges_weights and self._components.step.is_set_up_by_script else f"torch {torch_release()}\n"
 
     def _start_from_same_state(self, models: list[nn.Module], others: list[Any], description: str) -> str:
         """Copy the state of the first agent to all, and return the checksum of all weights.

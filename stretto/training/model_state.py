@@ -30,9 +30,10 @@ def signature(models: Sequence[nn.Module], optimizers: Sequence[Optimizer], stra
     return "\n".join(lines)
 
 
-def torch_release() -> str:
-    """Return the version of PyTorch without its build, such as ``+cu128``. Builds differ no more than processors do."""
-    return str(torch.__version__).partition("+")[0]
+def torch_version(*, with_build: bool) -> str:
+    """Return the version of PyTorch, with or without its build, such as ``+cu128``."""
+    version = str(torch.__version__)
+    return version if with_build else version.partition("+")[0]
 
 
 def trained_parameters(models: Sequence[nn.Module], exchanged: Container[int]) -> str:

@@ -272,7 +272,13 @@ def test_a_lack_of_memory_is_named_before_the_first_round(join, monkeypatch):
 
 
 @pytest.mark.proof
-def test_machines_may_have_different_releases_of_pytorch(join, monkeypatch):
-    monkeypatch.setattr("stretto.agent.preparation.torch_release", lambda: f"2.{os.environ['STRETTO_RANK']}")
+@pytest.mark.parametrize(("version", "is_accepted"), [("2.99.0+cu{}", True), ("2.99.{}", False)])
+def test_machine_processes_may_differ_in_the_build_of_pytorch_only(join, monkeypatch, version, is_accepted):
+    class OfMachine(type(torch.__version__)):
+        def __str__(self):
+            return version.format(os.environ.get("STRETTO_RANK", "0"))
+
+    monkeypatch.setattr(torch, "__version__", OfMachine(torch.__version__))
     ended = join("regression", EXACT)
-    assert ended.code == 0 and ended.has_one_model()
+    assert (ended.code == 0) == is_accepted
+    assert ended.has_one_model() if is_accepted else "torch 2.99.1" in ended.said

@@ -86,6 +86,7 @@ def main(launch: Launch) -> int:
     if label_file is not None:
         label_file.write_text(str(agent.label), encoding="ascii")
     agent.loop.leave_setup_to_script()
+    agent.loop.allow_other_builds()
     agent.prints_summary = False
     if launch.threads is None:
         torch.set_num_threads(usable_cores())  # (the ranks are idle during an exchange)
