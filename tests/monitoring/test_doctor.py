@@ -63,7 +63,7 @@ def test_a_good_machine_has_no_problems() -> None:
     [
         ({"address": "127.0.0.1"}, "set STRETTO_INTERFACE to the interface that leads to them, one of: eth0"),
         ({"files": 64}, "ulimit -n"),
-        ({"threads": 8}, "8 threads on 4 cores"),
+        ({"threads": 8}, "8 threads on 4 cores: export OMP_NUM_THREADS=4"),
         ({"memory": 1 << 20}, "of memory are free"),
         ({"shared": 1 << 20}, "--shm-size"),
         ({"secret": "there is no secret"}, "STRETTO_SECRET_FILE"),

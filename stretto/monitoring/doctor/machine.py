@@ -109,7 +109,8 @@ def machine_findings(info: MachineInfo, *, alone: bool) -> Iterator[Finding]:
     else:
         yield Finding("ok", f"a process may open {info.files:,} files")
     if info.threads > info.cores:
-        yield Finding("bad", f"torch uses {info.threads} threads on {info.cores} cores", "unset OMP_NUM_THREADS")
+        remedy = f"export OMP_NUM_THREADS={info.cores}"  # (without the variable, PyTorch ignores a container's quota)
+        yield Finding("bad", f"torch uses {info.threads} threads on {info.cores} cores", remedy)
     else:
         yield Finding("ok", f"{info.cores} cores; torch uses {info.threads} threads, which the agents here share")
     if info.gpus:
