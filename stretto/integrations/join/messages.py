@@ -88,7 +88,7 @@ class Arrival(Struct, frozen=True, kw_only=True):
         is_last: whether the script may save its model next, so that all machines need the same weights.
         has_replaced_weights: whether it has loaded other weights since the last arrival, and trained on from them.
         trained: the names of the tensors that were not frozen since the last arrival.
-        frozen: in the first arrival, a digest of the weights that are not trained.
+        frozen: in the first arrival, a JSON list with a ``FrozenTensor`` for each tensor that is not trained.
         has_loaded_state: whether the first optimizer had a state before its first step.
         is_elastic_restart: whether torchrun has restarted the ranks.
     """
