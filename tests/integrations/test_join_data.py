@@ -1090,3 +1090,30 @@ def test_trainer_trains_its_share_and_evaluates_everything(accelerate, stream, t
     assert seen == {True: dict.fromkeys(DATA, 2), False: dict.fromkeys(range(30), 6)}
     assert ranks[0].ends[-1] == len(ranks[0].batches) == 8
     assert disagreements(*ranks) == []
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("step", [3, 7, 10])
+def test_trainer_resumes_with_the_batches_of_an_uninterrupted_run(accelerate, step, tmp_path):
+    transformers = pytest.importorskip("transformers")
+
+    def train(rank, folder, checkpoint=None):
+        class Model(torch.nn.Linear):
+            def forward(self, labels):
+                self.batch = labels
+                return {"loss": self.weight.sum()}
+
+        class Steps(transformers.TrainerCallback):
+            def on_optimizer_step(self, *_, model, **__):
+                rank.step(model.batch)
+
+        arguments = transformers.TrainingArguments(
+            folder, 4, num_train_epochs=3, save_steps=step, use_cpu=True, disable_tqdm=True, remove_unused_columns=False
+        )
+        collate = lambda samples: {"labels": torch.tensor(samples)}  # noqa: E731
+        transformers.Trainer(Model(1, 1), arguments, collate, DATA, callbacks=[Steps()]).train(checkpoint)
+
+    whole = [run(lambda rank, m=m: train(rank, tmp_path / str(m)), m) for m in (0, 1)]
+    resumed = run_all(lambda rank: train(rank, tmp_path / "next", f"{tmp_path}/0/checkpoint-{step}"), seed=8)
+    assert Counter(flat(whole[0].batches + whole[1].batches)) == dict.fromkeys(DATA, 3)
+    assert [rank.batches for rank in resumed] == [rank.batches[step:] for rank in whole]

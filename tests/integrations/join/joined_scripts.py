@@ -231,6 +231,25 @@ def under_fsdp(steps=20):
     dist.destroy_process_group()
 
 
+def frozen_under_fsdp(biases):
+    """Only the second rank's shard of the frozen layer depends on the machine."""
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
+
+    fork_ranks(2)
+    model = make_model()
+    model[0].requires_grad_(False).bias[-1] = biases[MACHINE]
+    mesh = init_device_mesh("cpu", (2,))
+    fully_shard(model[0], mesh=mesh)
+    optimizer = torch.optim.Adam(fully_shard(model, mesh=mesh)[2].parameters(), 3e-2)
+    for _ in range(8):
+        loss_of(model).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    save(weights={name: x.full_tensor() for name, x in model.state_dict().items()})
+    join_ranks()
+
+
 def failing(victim=1, at=10, steps=400, kills="script", add_at=None):
     """Each step adds 1 to one weight for each machine, times a learning rate that decays. One machine fails once."""
     weights, late = nn.Parameter(torch.zeros(3)), nn.Parameter(torch.zeros(3))

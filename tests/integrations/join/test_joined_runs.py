@@ -282,3 +282,11 @@ def test_machine_processes_may_differ_in_the_build_of_pytorch_only(join, monkeyp
     ended = join("regression", EXACT)
     assert (ended.code == 0) == is_accepted
     assert ended.has_one_model() if is_accepted else "torch 2.99.1" in ended.said
+
+
+@pytest.mark.proof
+def test_a_frozen_base_is_compared_in_all_shards_of_fsdp(join):
+    ended = join("frozen_under_fsdp", EXACT, "--steps=8", biases=(1, 1))
+    assert ended.code == 0 and ended.has_one_model() and "cannot read" not in ended.said
+    ended = join("frozen_under_fsdp", EXACT, biases=(1, 2))
+    assert ended.code and "0.bias of the former is different" in ended.said

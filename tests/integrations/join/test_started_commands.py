@@ -14,6 +14,7 @@ from stretto.integrations.join.machine.script import Script
 from stretto.integrations.join.settings import VARIABLE, Launch, Options
 from stretto.launch.process_groups import adopt_orphans
 
+TORCHRUN = "python -m torch.distributed.run --standalone --local-addr=127.0.0.1 train.py"
 SAVING = """
 import signal, sys, time
 def save(number, _):
@@ -68,6 +69,8 @@ def finish(script):
         ("bash -c 'python train.py; true'", "SIGINT", "SIGINT"),
         ("bash -c 'python train.py; true'", "SIGTERM", "SIGTERM"),
         ("sh -c 'python train.py & wait'", "SIGINT", "SIGTERM"),
+        pytest.param(TORCHRUN, "SIGINT", "SIGINT", marks=pytest.mark.proof),
+        pytest.param(f"bash -c '{TORCHRUN}; true'", "SIGINT", "SIGINT", marks=pytest.mark.proof),
     ],
 )
 def test_the_script_gets_the_signal_once_or_sigterm_if_its_shell_makes_it_ignore_that(start, line, sent, received):
