@@ -20,7 +20,7 @@ from stretto.training.base_weights import find_base_weights
 from stretto.training.buckets.bucket import BufferRule
 from stretto.training.buckets.complex_parameters import RealPairs, with_real_parameters
 from stretto.training.buckets.nonfinite import NonFiniteRule, check_rule
-from stretto.training.model_state import model_digest, signature, torch_version
+from stretto.training.model_state import model_digest, signature
 
 _MODELS: Final = "the models given to prepare()"
 
@@ -55,8 +55,7 @@ class Preparation:
         requested = self._strategy_choice.check_first(requested, models)
         components.modules += modules
         rules = buffers if nonfinite == "warn" else f"{buffers}\nnonfinite {nonfinite}"
-        version = torch_version(with_build=components.needs_same_build)
-        description = f"torch {version}\n{signature(models, optimizers, str(requested), rules)}"
+        description = signature(models, optimizers, str(requested), rules, with_build=components.needs_same_build)
         digest = self._start_from_same_state(models, others, description)
         if isinstance(requested, Strategy):
             chosen = requested

@@ -17,9 +17,24 @@ from stretto.errors import DataError
 from stretto.training.buckets.parameters import parameter_infos
 
 
-def signature(models: Sequence[nn.Module], optimizers: Sequence[Optimizer], strategy: str, buffers: str) -> str:
-    """Describe what must be equal on all agents, one property per line."""
-    lines = [f"strategy {strategy}", f"buffers {buffers}"]
+def signature(
+    models: Sequence[nn.Module],
+    optimizers: Sequence[Optimizer],
+    strategy: str,
+    buffers: str,
+    *,
+    with_build: bool = True,
+) -> str:
+    """Describe what must be equal on all agents, one property per line.
+
+    Saved states of outer optimizers are named after this text, so a change loses them. It has PyTorch's build, such
+    as ``+cu128``, only ``with_build``.
+
+    >>> signature([], [], "diloco", "").splitlines() == [f"torch {torch.__version__}", "strategy diloco", "buffers "]
+    True
+    """
+    version = torch.__version__ if with_build else str(torch.__version__).partition("+")[0]
+    lines = [f"torch {version}", f"strategy {strategy}", f"buffers {buffers}"]
     for i, model in enumerate(models):
         lines += [
             f"model {i} {k} {tuple(v.shape)} {v.dtype}" for k, v in model.state_dict().items() if isinstance(v, Tensor)
@@ -28,12 +43,6 @@ def signature(models: Sequence[nn.Module], optimizers: Sequence[Optimizer], stra
         lines += [f"model {i} {k} requires_grad={p.requires_grad}" for k, p in model.named_parameters()]
     lines += [f"optimizer {type(o).__name__} with {[len(g['params']) for g in o.param_groups]}" for o in optimizers]
     return "\n".join(lines)
-
-
-def torch_version(*, with_build: bool) -> str:
-    """Return the version of PyTorch, with or without its build, such as ``+cu128``."""
-    version = str(torch.__version__)
-    return version if with_build else version.partition("+")[0]
 
 
 def trained_parameters(models: Sequence[nn.Module], exchanged: Container[int]) -> str:
