@@ -1,0 +1,1 @@
+"""What unchanged scripts learn under ``stretto join``, beside what they learn alone."""

@@ -1,0 +1,67 @@
+"""Trains unchanged scripts alone and under ``stretto join --local N``, and compares their held-out losses.
+
+    python -m benchmarks.learning.joined --data FOLDER
+
+The folder holds fashion-mnist/, shakespeare/ and banking77/. The scripts are in ``recipes.py``.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+from statistics import median
+from tempfile import TemporaryDirectory
+from typing import Final
+
+from benchmarks import pages
+from benchmarks.learning import recipes
+from stretto.errors import ScriptFailed
+from stretto.experiments.benchmarks.tables import Section, machine
+
+_RESULT: Final = re.compile(r"^(?:0\| )?trained for (\S+) s to the held-out loss (\S+)", re.MULTILINE)
+
+
+def _train(data: Path, recipe: str, machines: int, seed: int) -> tuple[float, float]:
+    """Return the held-out loss and the seconds of the training loop on the first machine."""
+    launcher = [sys.executable, "-m", "stretto", "join", f"--local={machines}", "--"] if machines > 1 else []
+    command = [*launcher, sys.executable, recipes.__file__, str(data.resolve()), recipe, str(seed)]
+    with TemporaryDirectory() as folder:
+        environ = os.environ | {"OMP_NUM_THREADS": "1"}
+        done = subprocess.run(command, cwd=folder, env=environ, capture_output=True, text=True, check=False)
+    if done.returncode or (found := _RESULT.search(done.stdout)) is None:
+        raise ScriptFailed(f"{recipe} has failed on {machines} machines:\n{done.stderr}")
+    print(f"{recipe}, {machines} machines, seed {seed}: loss {found[2]} in {found[1]} s", flush=True)
+    return float(found[2]), float(found[1])
+
+
+def _compare(data: Path, recipe: str, counts: list[int], seeds: int) -> tuple[str, ...]:
+    runs = [[_train(data, recipe, count, seed) for count in (1, *counts)] for seed in range(seeds)]
+    (alone, seconds), *joined = ([*map(median, zip(*column, strict=True))] for column in zip(*runs, strict=True))
+    cells = (f"{loss:.4g} ({loss / alone - 1:+.1%}), {taken:.0f} s" for loss, taken in joined)
+    return recipe, f"{alone:.4g}, {seconds:.0f} s", *cells
+
+
+def main() -> None:
+    parser = pages.make_parser(__doc__)
+    parser.add_argument("--recipes", nargs="+", choices=recipes.RECIPES, default=list(recipes.RECIPES))
+    parser.add_argument("--machines", nargs="+", type=int, default=[2, 4, 8])
+    parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--data", type=Path, default=os.environ.get("STRETTO_DATA"))
+    options, where = pages.parse(parser), machine()
+    if options.data is None:
+        parser.error("name the folder of the data with --data")
+    names, counts, seeds = (["policy"], [2], 1) if options.quick else (options.recipes, options.machines, options.seeds)
+    table = Section(
+        title="Held-out loss and time, in the same epochs",
+        about=f"Medians; seeds: {seeds}. The imitated machines share the cores, so the times show no speedup.",
+        headers=("recipe", "alone", *(f"{count} machines" for count in counts)),
+        cells=tuple(_compare(options.data, name, counts, seeds) for name in names),
+    )
+    pages.write(options.folder, "joined", "What joined machines learn", "", [table], where)
+
+
+if __name__ == "__main__":
+    pages.run(main)

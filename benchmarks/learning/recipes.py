@@ -1,0 +1,307 @@
+"""Ordinary trainings for one machine. This script knows nothing of Stretto: ``python recipes.py DATA RECIPE SEED``.
+
+The optimizers, their rates and their schedules are those of public recipes, and are not tuned. Models, batches and
+epochs are cut down so that a training takes less than a minute of one core.
+"""
+
+from __future__ import annotations
+
+import csv
+import gzip
+import math
+import sys
+import time
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+from typing import Any, Final, TypeAlias
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+from torch.optim import SGD, Adadelta, Adam, AdamW, Optimizer
+from torch.optim.lr_scheduler import LambdaLR
+from torch.utils.data import DataLoader, TensorDataset
+
+Split: TypeAlias = tuple[Tensor, Tensor]
+_BERT: Final = "google/bert_uncased_L-2_H-128_A-2"
+_CHARACTERS, _CONTEXT = 65, 32
+
+
+def _cross_entropy(model: nn.Module, x: Tensor, y: Tensor) -> Tensor:
+    return functional.cross_entropy(model(x).flatten(0, -2), y.flatten())
+
+
+@dataclass
+class Training:
+    """``schedule`` maps the step and the number of all steps to the factor on the learning rates."""
+
+    model: nn.Module
+    optimizers: Sequence[Optimizer]
+    data: tuple[Split, Split]
+    batch_size: int
+    epochs: int
+    schedule: Callable[[int, int], float] = lambda step, steps: 1.0
+    loss: Callable[[Any, Tensor, Tensor], Tensor] = _cross_entropy
+    max_norm: float | None = None
+
+    def step(self, x: Tensor, y: Tensor) -> None:
+        self.loss(self.model, x, y).backward()
+        if self.max_norm is not None:
+            nn.utils.clip_grad_norm_(self.model.parameters(), self.max_norm)
+        for optimizer in self.optimizers:
+            optimizer.step()
+            optimizer.zero_grad()
+
+    @torch.no_grad()
+    def held_out_loss(self) -> float:
+        x, y = self.data[1]
+        self.model.eval()
+        batches = zip(x.split(256), y.split(256), strict=True)
+        return sum(float(self.loss(self.model, *batch)) * len(batch[0]) for batch in batches) / len(x)
+
+    def run(self) -> None:
+        loader = DataLoader(TensorDataset(*self.data[0]), self.batch_size, shuffle=True)
+        steps = self.epochs * len(loader)
+        schedulers = [LambdaLR(optimizer, lambda step: self.schedule(step, steps)) for optimizer in self.optimizers]
+        self.model.train()
+        for _ in range(self.epochs):
+            for x, y in loader:
+                self.step(x, y)
+                for scheduler in schedulers:
+                    scheduler.step()
+
+
+# Data
+
+
+@cache
+def _clothes(folder: Path, count: int) -> tuple[Split, Split]:
+    def read(name: str, header: int) -> Tensor:
+        content = gzip.decompress((folder / "fashion-mnist" / f"{name}-ubyte.gz").read_bytes())
+        return torch.frombuffer(bytearray(content[header:]), dtype=torch.uint8)
+
+    def split(name: str, count: int) -> Split:
+        images = read(f"{name}-images-idx3", 16).view(-1, 1, 28, 28)[:count] / 255
+        return functional.avg_pool2d(images, 2), read(f"{name}-labels-idx1", 8)[:count].long()
+
+    return split("train", count), split("t10k", 4000)
+
+
+@cache
+def _plays(folder: Path) -> tuple[Split, Split]:
+    text = torch.tensor(list((folder / "shakespeare" / "input.txt").read_bytes())).unique(return_inverse=True)[1]
+    rows = text.unfold(0, _CONTEXT + 1, _CONTEXT + 1)
+    return (rows[:-2000, :-1], rows[:-2000, 1:]), (rows[-2000:, :-1], rows[-2000:, 1:])
+
+
+@cache
+def _questions(folder: Path) -> tuple[Split, Split]:
+    from transformers import BertTokenizer  # noqa: PLC0415
+
+    tokenizer = BertTokenizer.from_pretrained(_BERT)
+
+    def split(name: str) -> Split:
+        with (folder / "banking77" / f"{name}.csv").open(encoding="utf-8", newline="") as file:
+            texts, labels = zip(*list(csv.reader(file))[1:], strict=True)
+        tokens = tokenizer(list(texts), padding="max_length", truncation=True, max_length=16, return_tensors="pt")
+        return tokens.input_ids, torch.tensor([*map(sorted(set(labels)).index, labels)])
+
+    return split("train"), split("test")
+
+
+# Models
+
+
+class _Bert(nn.Module):
+    def __init__(self) -> None:
+        from transformers import BertForSequenceClassification  # noqa: PLC0415
+
+        super().__init__()
+        self.net = BertForSequenceClassification.from_pretrained(_BERT, num_labels=77)
+        self.net.bert.embeddings.requires_grad_(False)
+
+    def forward(self, tokens: Tensor) -> Any:
+        return self.net(tokens, attention_mask=tokens > 0).logits
+
+
+class _Lstm(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.embed = nn.Embedding(_CHARACTERS, 32)
+        self.lstm = nn.LSTM(32, 128, batch_first=True)
+        self.head = nn.Linear(128, _CHARACTERS)
+
+    def forward(self, tokens: Tensor) -> Any:
+        return self.head(self.lstm(self.embed(tokens))[0])
+
+
+class _Gpt(nn.Module):
+    def __init__(self, width: int = 48) -> None:
+        super().__init__()
+        self.embed = nn.Embedding(_CHARACTERS, width)
+        self.positions = nn.Parameter(torch.empty(_CONTEXT, width))
+        self.blocks = nn.ModuleList(
+            nn.TransformerEncoderLayer(width, 2, 4 * width, 0.0, "gelu", batch_first=True, norm_first=True, bias=False)
+            for _ in range(2)
+        )
+        self.head = nn.Sequential(nn.LayerNorm(width, bias=False), nn.Linear(width, _CHARACTERS, bias=False))
+        self.mask = nn.Transformer.generate_square_subsequent_mask(_CONTEXT)
+        for p in _matrices(self):
+            nn.init.normal_(p, std=0.02)
+
+    def forward(self, tokens: Tensor) -> Any:
+        x = self.embed(tokens) + self.positions
+        for block in self.blocks:
+            x = block(x, self.mask, is_causal=True)
+        return self.head(x)
+
+
+class _Muon(Optimizer):
+    """Computes in float32. ``torch.optim.Muon`` uses bfloat16, in which many CPUs are very slow."""
+
+    def __init__(self, parameters: Iterable[Tensor], lr: float, weight_decay: float) -> None:
+        super().__init__(parameters, {"lr": lr, "weight_decay": weight_decay})
+
+    @torch.no_grad()
+    def step(self, closure: Any = None) -> Any:
+        (group,) = self.param_groups
+        for p in group["params"]:
+            momentum = self.state[p].setdefault("momentum", torch.zeros_like(p)).lerp_(p.grad, 0.05)
+            update, aspect = p.grad.lerp(momentum, 0.95), p.shape[0] / p.shape[1]
+            x = (update.T if aspect > 1 else update) / (update.norm() + 1e-7)
+            for _ in range(5):
+                gram = x @ x.T
+                x = x.addmm(gram.addmm(gram, gram, beta=-4.775, alpha=2.0315), x, beta=3.4445)
+            p.mul_(1 - group["lr"] * group["weight_decay"])
+            p.sub_(x.T * aspect**0.5 if aspect > 1 else x, alpha=group["lr"])
+
+
+def _matrices(model: nn.Module) -> list[Tensor]:
+    return [p for p in model.parameters() if p.ndim > 1]
+
+
+def _trained(model: nn.Module, without: Sequence[Tensor] = ()) -> list[Tensor]:
+    return [p for p in model.parameters() if p.requires_grad and all(p is not other for other in without)]
+
+
+# Recipes
+
+
+def bert(folder: Path) -> Training:
+    """Fine-tuning BERT-Tiny: AdamW at 3e-4, falling linearly"""
+    model = _Bert()
+    optimizer = AdamW(_trained(model), 3e-4, fused=True)
+    return Training(model, [optimizer], _questions(folder), 16, 3, lambda step, steps: 1 - step / steps)
+
+
+def lstm(folder: Path, lr: float = 1e-3) -> Training:
+    """Character LSTM: Adam at its default rate"""
+    model = _Lstm()
+    return Training(model, [Adam(model.parameters(), lr, fused=True)], _plays(folder), 16, 1)
+
+
+def lstm_high(folder: Path) -> Training:
+    """The same LSTM at 8 times that rate"""
+    return lstm(folder, 8e-3)
+
+
+def batch_norm(folder: Path) -> Training:
+    """CNN with batch norm: SGD at 0.01 with momentum"""
+    model = nn.Sequential()
+    for inputs, outputs, stride in (1, 16, 1), (16, 32, 2), (32, 32, 1), (32, 64, 2):
+        model.extend([nn.Conv2d(inputs, outputs, 3, stride, 1, bias=False), nn.BatchNorm2d(outputs), nn.ReLU()])
+    model.extend([nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(64, 10)])
+    return Training(model, [SGD(model.parameters(), 0.01, 0.9, weight_decay=5e-4)], _clothes(folder, 20000), 64, 4)
+
+
+def muon(folder: Path) -> Training:
+    """GPT with Muon at 0.02 and AdamW at 3e-4, as in Muon's usage example"""
+    model = _Gpt()
+    hidden = _matrices(model.blocks)
+    optimizers = [_Muon(hidden, 0.02, 0.01), AdamW(_trained(model, hidden), 3e-4, (0.9, 0.95), fused=True)]
+    return Training(model, optimizers, _plays(folder), 16, 1, lambda step, steps: min(1, (1 - step / steps) / 0.4))
+
+
+def lora(folder: Path) -> Training:
+    """BERT-Tiny with LoRA, as in PEFT's example for classification"""
+    from peft import LoraConfig, get_peft_model  # noqa: PLC0415
+
+    def schedule(step: int, steps: int) -> float:
+        return min(step / steps / 0.06, (1 - step / steps) / 0.94)
+
+    model = _Bert()
+    model.net = get_peft_model(model.net, LoraConfig(task_type="SEQ_CLS", r=8, lora_alpha=16, lora_dropout=0.1))
+    return Training(model, [AdamW(_trained(model), 3e-4, fused=True)], _questions(folder), 32, 4, schedule)
+
+
+def gpt(folder: Path) -> Training:
+    """GPT with AdamW at 1e-3 and 100 steps of warm-up, as in nanoGPT's character model"""
+
+    def schedule(step: int, steps: int) -> float:
+        return (step + 1) / 101 if step < 100 else 0.55 + 0.45 * math.cos(math.pi * (step - 100) / (steps - 100))
+
+    model = _Gpt()
+    groups: list[dict[str, Any]] = [{"params": _matrices(model), "weight_decay": 0.1}]
+    groups.append({"params": _trained(model, _matrices(model)), "weight_decay": 0.0})
+    return Training(model, [AdamW(groups, 1e-3, (0.9, 0.99), fused=True)], _plays(folder), 12, 1, schedule, max_norm=1)
+
+
+def adadelta(folder: Path) -> Training:
+    """CNN with dropout and Adadelta at 1.0, as in PyTorch's MNIST example"""
+    model = nn.Sequential(nn.Conv2d(1, 8, 3), nn.ReLU(), nn.Conv2d(8, 16, 3), nn.ReLU(), nn.MaxPool2d(2), nn.Flatten())
+    model.extend([nn.Dropout(0.25), nn.Linear(400, 128), nn.ReLU(), nn.Dropout(0.5), nn.Linear(128, 10)])
+    optimizer = Adadelta(model.parameters(), 1.0)
+    return Training(model, [optimizer], _clothes(folder, 60000), 64, 3, lambda step, steps: 0.7 ** (3 * step // steps))
+
+
+def vae(folder: Path) -> Training:
+    """Variational autoencoder with Adam at 1e-3, as in PyTorch's example"""
+
+    def loss(model: nn.ModuleList, x: Tensor, _: Tensor) -> Tensor:
+        mean, log_variance = model[0](x.flatten(1)).chunk(2, 1)
+        decoded = model[1](mean + torch.randn_like(mean) * (log_variance / 2).exp())
+        error = functional.binary_cross_entropy_with_logits(decoded, x.flatten(1), reduction="sum")
+        return (error + torch.sum(mean.square() + log_variance.exp() - log_variance - 1) / 2) / len(x)
+
+    model = nn.ModuleList(
+        nn.Sequential(nn.Linear(a, 400), nn.ReLU(), nn.Linear(400, b)) for a, b in [(196, 40), (20, 196)]
+    )
+    return Training(model, [Adam(model.parameters(), 1e-3, fused=True)], _clothes(folder, 60000), 128, 4, loss=loss)
+
+
+def policy(folder: Path) -> Training:
+    """Policy gradient with GRPO's advantages, and the network and rate of Stable-Baselines3's PPO
+
+    The policy is rewarded for naming the class of an image. The held-out loss is 1 minus the expected reward.
+    """
+
+    def loss(model: nn.Module, x: Tensor, y: Tensor) -> Any:
+        choice = torch.distributions.Categorical(logits=model(x))
+        if not model.training:
+            return 1 - choice.log_prob(y).exp().mean()
+        actions = choice.sample((8,))
+        rewards = (actions == y).float()
+        return -((rewards - rewards.mean(0)) / (rewards.std(0) + 1e-4) * choice.log_prob(actions)).mean()
+
+    model = nn.Sequential(nn.Flatten(), nn.Linear(196, 64), nn.Tanh(), nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 10))
+    optimizer = Adam(model.parameters(), 3e-4, eps=1e-5, fused=True)
+    return Training(model, [optimizer], _clothes(folder, 60000), 64, 2, loss=loss, max_norm=0.5)
+
+
+RECIPES: Final[dict[str, Callable[[Path], Training]]] = {
+    make.__name__: make for make in (bert, lstm, lstm_high, batch_norm, muon, lora, gpt, adadelta, vae, policy)
+}
+
+
+def main(folder: str, recipe: str, seed: str) -> None:
+    torch.manual_seed(int(seed))
+    training = RECIPES[recipe](Path(folder))
+    began = time.monotonic()
+    training.run()
+    print(f"trained for {time.monotonic() - began:.1f} s to the held-out loss {training.held_out_loss():.5f}")
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
