@@ -20,7 +20,8 @@ from benchmarks.headline.end_to_end import QUICK_TASK, TASK
 from benchmarks.headline.tasks import CONTEXT, WINDOWS
 from stretto.experiments.benchmarks.tables import Section, machine
 from stretto.strategies.adaptive_outer import Adaptive
-from stretto.strategies.isotropic_outer import Isotropic, update_for
+from stretto.strategies.isotropic_outer import Isotropic
+from stretto.strategies.outer_step import update_for
 
 REPEATS: Final = 20
 _VOCABULARY: Final = 65

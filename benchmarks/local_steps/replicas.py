@@ -20,7 +20,7 @@ from stretto import workloads
 from stretto.codecs import Identity
 from stretto.core import Codec, Strategy, TensorInfo
 from stretto.errors import DataError
-from stretto.strategies.isotropic_outer import update_for
+from stretto.strategies.outer_step import update_for
 from stretto.training.local.pseudo_gradients import _divide
 from stretto.workloads import shakespeare
 from stretto.workloads.base import Split

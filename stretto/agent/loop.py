@@ -138,6 +138,10 @@ class Loop:
         assert isinstance(synchronizer, LocalTrainingSynchronizer)
         synchronizer.pseudo_gradients.share = share
 
+    def allow_idle_agents(self) -> None:
+        """Let the outer step count only agents with an update. All agents call it before ``prepare()``."""
+        self._components.synchronizers.has_idle_agents = True
+
     def compute_exchanges_on(self, device: torch.device) -> None:
         """Use this GPU for the exchanges of parameters that are in CPU memory. Call it before ``prepare()``."""
         self._components.synchronizers.device = device

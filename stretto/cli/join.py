@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 import os
 import re
 import secrets
@@ -85,6 +86,13 @@ class _CommandAfterDashes(click.Command):
     help="The script's last optimizer step, if it does not end with a pass over the data. That step exchanges weights.",
 )
 @click.option(
+    "--lr-factor",
+    type=float,
+    metavar="X",
+    help="Multiply all learning rates by X inside optimizer steps; 1 keeps the script's rates. [default: for Adam and "
+    "its relatives, the square root of the number of machines that divide an epoch; 1 with --strategy or --steps]",
+)
+@click.option(
     "--exchange-gpu",
     type=click.IntRange(0),
     metavar="K",
@@ -147,7 +155,7 @@ def join(invitation: str | None, **given: Any) -> None:
     sys.exit(run(launch, given))
 
 
-_OPTIONS_OF_RUN: Final = ("strategy", "data", "trust_data", "steps")
+_OPTIONS_OF_RUN: Final = ("strategy", "data", "trust_data", "steps", "lr_factor")
 _OPTIONS_OF_WAY: Final = {
     "invitation": ("machine",),
     "machines": ("port", "address", *_OPTIONS_OF_RUN),
@@ -177,11 +185,14 @@ def _make_launch(command: tuple[str, ...], given: dict[str, Any]) -> Launch:
         from stretto.integrations.join.strategy import check_strategy  # noqa: PLC0415  (imports torch)
 
         strategy = check_strategy(given["strategy"])
+    if (factor := given["lr_factor"]) is not None and not 0 < factor < math.inf:
+        raise UsageError(f"--lr-factor {factor:g}: give a number above 0; 1 keeps the script's learning rates")
     data = check_choice(given["data"] or "auto")
     options = Options(
         strategy=strategy,
         data=data,
         trusts_data=given["trust_data"],
+        lr_factor=factor,
         last_step=given["steps"],
         seed=secrets.randbits(31),
     )

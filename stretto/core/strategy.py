@@ -44,7 +44,7 @@ class OuterOptimizer(Protocol):
     """Computes from the mean over agents what to subtract from the shared weights, as in DiLoCo.
 
     It works on flat pieces of the model, each with a state of its own. It is not told the shapes of the parameters. An
-    optimizer of this package that needs them gets them through ``update_for()`` in ``strategies/isotropic_outer.py``.
+    optimizer of this package that needs them gets them through ``update_for()`` in ``strategies/outer_step.py``.
     All agents compute the step, so equal arguments must give equal bits.
     """
 

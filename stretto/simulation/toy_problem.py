@@ -18,7 +18,7 @@ from stretto.core import CodecState, Strategy
 from stretto.data import Ranges
 from stretto.simulation.checks import InvariantError
 from stretto.simulation.server_history import History
-from stretto.strategies.isotropic_outer import update_for
+from stretto.strategies.outer_step import update_for
 from stretto.strategies.server_options import ServerOptions
 from stretto.strategies.weight_updates import Replace
 

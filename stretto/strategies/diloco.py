@@ -8,7 +8,7 @@ from stretto.collectives.topologies.auto import Auto
 from stretto.core import Codec, OuterOptimizer, Strategy, Topology
 from stretto.core.registry import call_text, parse_or_check, register
 from stretto.errors import UsageError
-from stretto.strategies import adaptive_outer, isotropic_outer  # noqa: F401  (register their names)
+from stretto.strategies import adaptive_outer, isotropic_outer, steady_outer  # noqa: F401  (register their names)
 from stretto.strategies.outer_optimizers import Nesterov
 from stretto.strategies.schedules import Every
 from stretto.strategies.weight_updates import Replace

@@ -10,18 +10,18 @@ from typing import ClassVar, Final
 import torch
 from torch import Tensor
 
-from stretto.core import CodecState, OuterOptimizer
+from stretto.core import CodecState
 from stretto.core.registry import register
 from stretto.strategies.adaptive_outer import Adaptive, cosine_between, relative_length, trust_at
 from stretto.strategies.singular_values import MAX_ROWS, equalize
 
-_LR: Final = 1.5
-_MOMENTUM: Final = 0.6
-_MAX_KEPT: Final = 2.0
+LR: Final = 1.5
+MOMENTUM: Final = 0.6
+MAX_KEPT: Final = 2.0
 """What is kept of the velocity is at most this multiple of the mean. Equal means in a row reach 1.5."""
-_TRUST_GAIN: Final = 0.25
+TRUST_GAIN: Final = 0.25
 """The trust of a matrix begins at this value, and rises by at most this much at an exchange."""
-_TRUSTED_AGENTS: Final = 4
+TRUSTED_AGENTS: Final = 4
 """The mean of fewer agents is nearly as long as their own steps. With them, the full step made LoRA diverge."""
 _QUIET: Final = 16
 """A row or column is not raised if it is this many times smaller than the largest element of its block."""
@@ -72,15 +72,15 @@ class Isotropic:
             agents: the number of agents in ``mean``.
             parameters: the tensors whose elements ``mean`` has, in order. Only their shapes and devices are used.
         """
-        if mean.is_meta or not any(map(_is_matrix, parameters)):
+        if mean.is_meta or not any(map(is_matrix, parameters)):
             return Adaptive().update(mean, state, part, agents)
         step, sizes = mean * part, [p.numel() for p in parameters]
         velocity = torch.zeros_like(mean) if state is None else state["velocity"].clone()
         vectors = [(step[:0], velocity[:0])]
         former_trusts, trusts = iter((state or {}).get("trusts", ())), []
         for p, own_step, own_velocity in zip(parameters, step.split(sizes), velocity.split(sizes), strict=True):
-            if _is_matrix(p):
-                trusts.append(_step_matrix(p, own_step, own_velocity, next(former_trusts, _TRUST_GAIN), agents))
+            if is_matrix(p):
+                trusts.append(_step_matrix(p, own_step, own_velocity, next(former_trusts, TRUST_GAIN), agents))
             else:
                 vectors.append((own_step, own_velocity))
         return step, _step_vectors(vectors, state, agents) | {"velocity": velocity, "trusts": trusts}
@@ -92,28 +92,29 @@ class Isotropic:
         return Adaptive().state_from_momentum(velocity)
 
 
-def update_for(
-    agents: int, outer: OuterOptimizer, mean: Tensor, state: CodecState, parameters: Sequence[Tensor] = ()
-) -> tuple[Tensor, CodecState]:
-    """Return ``outer.update()``. Pass on the number of agents and the parameters if ``outer`` takes them."""
-    if type(outer) is Isotropic:
-        return outer.update(mean, state, agents=agents, parameters=parameters)
-    return outer.update(mean, state, agents=agents) if type(outer) is Adaptive else outer.update(mean, state)
-
-
 def _step_matrix(parameter: Tensor, step: Tensor, velocity: Tensor, trust: float, agents: int) -> float:
     """Turn the mean in ``step`` into the step, and update ``velocity``. Both are 1-d. Return the new trust."""
     if not step.any():
         return trust
+    equalize_blocks(parameter, step, MAX_ROWS)
+    trust = next_trust(trust, cosine_between(step, velocity), agents)
+    kept = min(MOMENTUM * trust, MAX_KEPT * relative_length(step, velocity))
+    velocity.mul_(kept).add_(step)  # (no add_(alpha=): only some processors round its product)
+    step.add_(velocity * (MOMENTUM * trust)).mul_(1 + (LR - 1) * trust)
+    return trust
+
+
+def next_trust(trust: float, cosine: float, agents: int) -> float:
+    """Return the trust after an exchange with this cosine between the step and the velocity."""
+    return min(trust + TRUST_GAIN, max(2, agents) / TRUSTED_AGENTS, trust_at(cosine))
+
+
+def equalize_blocks(parameter: Tensor, step: Tensor, max_rows: int) -> None:
+    """Equalize the mean of a matrix in place. ``step`` is 1-d."""
     device = parameter.device if step.is_cpu and not parameter.is_mps else step.device  # (MPS has no float64)
-    for blocks in _stacks_of_blocks(step.view(_matrix_shape(parameter)), device):
+    for blocks in _stacks_of_blocks(step.view(_matrix_shape(parameter)), device, max_rows):
         mean = blocks.float().to(device)
         blocks.copy_(torch.where(_is_unused(mean), mean, equalize(mean)))
-    trust = min(trust + _TRUST_GAIN, max(2, agents) / _TRUSTED_AGENTS, trust_at(cosine_between(step, velocity)))
-    kept = min(_MOMENTUM * trust, _MAX_KEPT * relative_length(step, velocity))
-    velocity.mul_(kept).add_(step)  # (no add_(alpha=): only some processors round its product)
-    step.add_(velocity * (_MOMENTUM * trust)).mul_(1 + (_LR - 1) * trust)
-    return trust
 
 
 def _is_unused(mean: Tensor) -> Tensor:
@@ -135,7 +136,7 @@ def _step_vectors(vectors: Sequence[tuple[Tensor, Tensor]], state: CodecState, a
     return after
 
 
-def _is_matrix(parameter: Tensor) -> bool:
+def is_matrix(parameter: Tensor) -> bool:
     return min(_matrix_shape(parameter)) > 1
 
 
@@ -144,10 +145,10 @@ def _matrix_shape(parameter: Tensor) -> tuple[int, int]:
     return max(((math.prod(shape[:i]), math.prod(shape[i:])) for i in range(len(shape) + 1)), key=min)
 
 
-def _stacks_of_blocks(matrix: Tensor, device: torch.device) -> Iterator[Tensor]:
+def _stacks_of_blocks(matrix: Tensor, device: torch.device, max_rows: int) -> Iterator[Tensor]:
     """Divide a matrix into blocks of about equal size. Yield views of several blocks, for :func:`equalize`."""
     wide = matrix.T if matrix.shape[0] > matrix.shape[1] else matrix
-    rows = math.ceil(len(wide) / math.ceil(len(wide) / MAX_ROWS))
+    rows = math.ceil(len(wide) / math.ceil(len(wide) / max_rows))
     whole = len(wide) - len(wide) % rows
     columns = _MAX_COLUMNS * (1 if device.type == "cpu" else _LARGER_ON_GPU)
     for part in wide.tensor_split(math.ceil(wide.shape[1] / _MAX_COLUMNS), dim=1):

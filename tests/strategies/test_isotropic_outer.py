@@ -28,6 +28,7 @@ from stretto.strategies.adaptive_outer import Adaptive
 from stretto.strategies.isotropic_outer import Isotropic
 
 DILOCO = "diloco(2, outer=isotropic, codec=int4)"
+STEADY = "diloco(2, outer=steady, codec=int4)"
 STREAMING = "streaming_diloco(4, 2, 2, outer=isotropic, codec=int4)"
 aten = torch.ops.aten
 
@@ -249,6 +250,7 @@ def train(
         (DILOCO, torch.float32, False),
         proof(STREAMING, torch.float32, False),
         proof(DILOCO, torch.float32, True),
+        proof(STEADY, torch.float32, True),
         proof(DILOCO, torch.bfloat16, False),
         proof(STREAMING, torch.bfloat16, True),
     ],
@@ -278,7 +280,7 @@ def test_the_outer_step_of_agents_knows_the_shapes_of_parameters() -> None:
 @pytest.mark.network
 @pytest.mark.proof
 @pytest.mark.parametrize("is_streamed", [False, True])
-@pytest.mark.parametrize("strategy", [DILOCO, STREAMING])
+@pytest.mark.parametrize("strategy", [DILOCO, STREAMING, STEADY])
 def test_resuming_is_exact(strategy: str, is_streamed: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(synchronizers, "MIN_ROUND_BYTES", int(is_streamed))
     agents(2, train, strategy, torch.float32, str(tmp_path), 17)
@@ -305,7 +307,7 @@ def train_and_die(agent: Agent, life: int, strategy: str, stop: str) -> str:
 
 @pytest.mark.network
 @pytest.mark.proof
-@pytest.mark.parametrize("strategy", [DILOCO, STREAMING])
+@pytest.mark.parametrize("strategy", [DILOCO, STREAMING, STEADY])
 def test_an_agent_that_rejoins_makes_the_same_outer_steps(strategy: str, tmp_path: Path) -> None:
     stop = tmp_path / "stop"
     with running(3, train_and_die, strategy, str(stop), folder=tmp_path) as run:

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from stretto.core import steps_between
 from stretto.core.registry import parse
-from stretto.strategies.isotropic_outer import update_for
+from stretto.strategies.outer_step import update_for
 
 STEPS, RATE = 22, 0.1
 SIZES = (80, 5000, 3)

@@ -76,6 +76,7 @@ class Synchronizers:
         self._position, self._state, self._peers, self._step = position, state, peers, step
         self._communicator, self._bucket_bytes = communicator, bucket_bytes
         self._joins_late, self.device = position.is_waiting, CPU
+        self.has_idle_agents = False
         self._backward_queue: deque[GradientSynchronizer] = deque()
 
     def add(
@@ -173,6 +174,7 @@ class Synchronizers:
             network=self._network_between_hosts,
             hosts=lambda: self._position.world.agents.hosts,
             device=self.device,
+            has_idle_agents=self.has_idle_agents,
             has_stand_ins=step.is_set_up_by_script,
         )
         exchanges = Exchanges(step, self._peers, prepared)

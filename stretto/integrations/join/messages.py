@@ -76,6 +76,7 @@ class DataState(Struct, frozen=True, kw_only=True):
     samples: str = ""
     probes: dict[str, Probe] = {}
     is_resumed_inside_epoch: bool = False
+    is_divided: bool = False
 
 
 class Arrival(Struct, frozen=True, kw_only=True):
@@ -130,12 +131,14 @@ class Resume(Struct, frozen=True, tag=True):
         position: see :class:`Arrival`. All ranks get the same one.
         rates: use these learning rates instead of the script's.
         rates_are_limits: use them only where the script's own are higher.
+        factor: the default factor on the learning rates.
     """
 
     steps: int | None
     position: int = 0
     rates: Rates = {}
     rates_are_limits: bool = False
+    factor: float = 1.0
 
 
 class Refuse(Struct, frozen=True, tag=True):

@@ -20,6 +20,7 @@ class Options(Struct, frozen=True, kw_only=True):
         data: the text of ``--data``.
         trusts_data: the option ``--trust-data``.
         last_step: the value of ``--steps``.
+        lr_factor: the value of ``--lr-factor``.
         seed: the seed of scripts that set none.
     """
 
@@ -27,6 +28,7 @@ class Options(Struct, frozen=True, kw_only=True):
     data: str = "auto"
     trusts_data: bool = False
     last_step: int | None = None
+    lr_factor: float | None = None
     seed: int = 0
 
 

@@ -12,9 +12,10 @@ from stretto.collectives import AllReduce
 from stretto.core import Strategy, steps_between
 from stretto.errors import UsageError
 from stretto.strategies import diloco
-from stretto.strategies.isotropic_outer import Isotropic
+from stretto.strategies.steady_outer import Steady
 
 _FIRST_INTERVAL: Final = 16
+"""Also the shortest one: see ``Steady``."""
 _MIN_EXCHANGES: Final = 4
 """The steps so far must be enough for this number of intervals. So a short training does not lose all its exchanges."""
 _ISOTROPIC_SECONDS: Final = 6e-8
@@ -65,7 +66,7 @@ class Costs:
 
     @property
     def allow_isotropic(self) -> bool:
-        """The outer step runs on the CPU. Beside a fast GPU, only the cheaper adaptive step may be affordable."""
+        """The outer step runs on the CPU. Beside a fast GPU, only a step without equalizing may be affordable."""
         return self.matrix_elements * _ISOTROPIC_SECONDS / self.cores <= max(1, _ISOTROPIC_STEPS * self.step_seconds)
 
 
@@ -75,23 +76,23 @@ def first_strategy(costs: Costs) -> str:
 
 
 def next_strategy(present: Strategy, costs: Costs, steps: int) -> str:
-    """Return the default strategy after this number of steps. Its interval is the one that ``auto`` would take.
+    """Return the default strategy after this number of steps. Its interval follows that of ``auto``.
 
-    >>> present = diloco(16, outer="isotropic", codec="int4")
+    >>> present = diloco(16, outer="steady", codec="int4")
     >>> next_strategy(present, Costs(1.0, 0.01, 10**6, 8), steps=1000)
-    'diloco(2, outer=isotropic, codec=int4)'
+    'diloco(16, outer=steady, codec=int4)'
     >>> next_strategy(present, Costs(1.0, 1e6, 10**6, 8), steps=1000)
-    'diloco(128, outer=isotropic, codec=int4)'
+    'diloco(128, outer=steady, codec=int4)'
     >>> next_strategy(present, Costs(0.3, 30.0, 10**9, 8), steps=1000)
-    'diloco(16, outer=adaptive, codec=int4)'
+    'diloco(16, outer=steady(false), codec=int4)'
     """
-    interval, is_isotropic = round(steps_between(present.schedule)), isinstance(present.outer, Isotropic)
+    interval, is_isotropic = round(steps_between(present.schedule)), present.outer == Steady()
     if is_isotropic and not costs.allow_isotropic:
         return _diloco(interval, is_isotropic=False)
     longest = max(interval, 1 << (max(1, steps // _MIN_EXCHANGES).bit_length() - 1))
     chosen = min(longest, interval_for(costs.step_seconds, costs.exchange_seconds, interval))
-    return _diloco(chosen, is_isotropic=is_isotropic)
+    return _diloco(max(_FIRST_INTERVAL, chosen), is_isotropic=is_isotropic)
 
 
 def _diloco(interval: int, *, is_isotropic: bool) -> str:
-    return str(diloco(interval, outer="isotropic" if is_isotropic else "adaptive", codec="int4"))
+    return str(diloco(interval, outer=Steady(equalizes=is_isotropic), codec="int4"))

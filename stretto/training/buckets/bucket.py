@@ -104,6 +104,7 @@ class BucketOptions:
         device: where pseudo-gradients of parameters in CPU memory are computed.
         has_stand_ins: whether the models only stand in for those of a script. Their owner then finds the tensors that
             an exchange has written by their version counters.
+        has_idle_agents: whether agents may exchange without an update. The outer step does not count those.
     """
 
     allocate: Callable[[int], Tensor]
@@ -116,6 +117,7 @@ class BucketOptions:
     hosts: Callable[[], tuple[int, ...]] = tuple
     device: torch.device = CPU
     has_stand_ins: bool = False
+    has_idle_agents: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,9 +23,8 @@ from stretto.collectives.reduce_scatter import GROUP_SIZE
 from stretto.core import Strategy, TensorInfo
 from stretto.core.devices import CPU, upload
 from stretto.core.logging import logger
-from stretto.strategies.adaptive_outer import Adaptive
-from stretto.strategies.isotropic_outer import Isotropic
 from stretto.strategies.outer_optimizers import rates_of
+from stretto.strategies.outer_step import SELF_TUNING
 from stretto.training.buckets.bucket import BucketOptions
 
 _MAX_NUMEL: Final = 1 << 27
@@ -45,7 +44,7 @@ class DeviceArithmetic:
         self._exchange, self._hosts, self._default = strategy.exchange, options.hosts, options.device
         self._is_first_agent = options.is_first_agent
         outer, codec = strategy.outer, strategy.codec
-        self._knows_outer = rates_of(outer) is not None or type(outer) in (Adaptive, Isotropic)
+        self._knows_outer = rates_of(outer) is not None or type(outer) in SELF_TUNING
         self._codec: Int8 | Int4 | None = None
         if (type(codec) is Int8 or type(codec) is Int4) and not (codec.random or codec.allows_nonfinite):
             self._codec = codec

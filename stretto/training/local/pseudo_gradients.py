@@ -40,9 +40,8 @@ from stretto.core.devices import CPU, WorkingCopies, all_finite, copy_each, each
 from stretto.core.round import RoundResult
 from stretto.core.torch_internals import tree_map
 from stretto.errors import Diverged, UsageError
-from stretto.strategies.adaptive_outer import Adaptive
-from stretto.strategies.isotropic_outer import Isotropic, update_for
 from stretto.strategies.outer_optimizers import rates_of
+from stretto.strategies.outer_step import SELF_TUNING, update_for
 from stretto.strategies.weight_updates import Interpolate, KeepLocalProgress, Replace, RestartFromShared
 from stretto.training.buckets.bucket import BUCKET_BYTES, Bucket, BucketOptions, exchanged_parameters
 from stretto.training.buckets.exchanged_models import ExchangedModels
@@ -106,7 +105,7 @@ class PseudoGradients:
             and strategy.beside is None
             and not isinstance(strategy.landing, RestartFromShared),
             # (Saved runs may have the state of any other optimizer for whole buckets.)
-            divides=self._rates is not None or type(strategy.outer) in (Adaptive, Isotropic),
+            divides=self._rates is not None or type(strategy.outer) in SELF_TUNING,
             in_place=keeps_mean_encoded(strategy),
             compression=_compression(strategy.codec),
         )
@@ -138,6 +137,7 @@ class PseudoGradients:
             for index in range(len(self.buckets))
         ]
         """For each bucket the state of the outer optimizer, or a list of states: :meth:`_has_states_by_piece`."""
+        self._has_idle_agents = options.has_idle_agents
         self._contributors = 0
         """The number of agents in the mean that is being applied."""
         self._hooks = [p.register_hook(partial(self._weighted, index)) for index, p in enumerate(self.parameters)]
@@ -451,6 +451,8 @@ class PseudoGradients:
             self._nonfinite_buckets.add(index)
 
     def _find_changed(self, index: int, weights: Sequence[Tensor]) -> list[bool]:
+        if not self.share:
+            return [False] * len(weights)
         return find_changed(self._start_weights.get(index, self._shared_weights[index]), weights)
 
     def _choose_device(self, piece: Piece) -> torch.device:
@@ -502,7 +504,7 @@ class PseudoGradients:
             change, like = widened(mean.elements), piece.select(self._shared_weights[index])
             _zero_unchanged(change, like, mean.flags)  # (a codec may have sent a residual)
             if outer_step and self._rates is None and (finite := kernels.is_finite(change)):
-                change = self._update_outer_optimizer(piece, change, working)
+                change = self._update_outer_optimizer(piece, change, self._count_agents(mean), working)
                 _zero_unchanged(change, like, mean.flags)
             velocity = working.of(self._velocity(index)[span]) if momentum else None
             exact = shared = list(map(working.of, like))
@@ -513,7 +515,11 @@ class PseudoGradients:
             if exact is not shared:
                 half_precision.split(exact, shared)
 
-    def _update_outer_optimizer(self, piece: Piece, mean: Tensor, working: WorkingCopies) -> Tensor:
+    def _count_agents(self, mean: _Mean) -> int:
+        """Return the number of updates in a mean. The flags tell that, also to an agent that has just joined."""
+        return round(self._contributors * max(mean.flags, default=0)) if self._has_idle_agents else self._contributors
+
+    def _update_outer_optimizer(self, piece: Piece, mean: Tensor, agents: int, working: WorkingCopies) -> Tensor:
         """Return the step for the mean of a piece, and keep the new state."""
         states, at = self._outer_states, piece.bucket
         if self._has_states_by_piece(at):
@@ -521,7 +527,7 @@ class PseudoGradients:
         parameters, before = piece.select(self.buckets[piece.bucket].parameters), working.to_device(states[at])
         if mean.is_cpu and self.on_device.lacks_room:  # (the isotropic step would use the device of the parameters)
             parameters = [mean.new_empty(()).expand(p.shape) for p in parameters]
-        step, after = update_for(self._contributors, self._outer_optimizer, mean, before, parameters)
+        step, after = update_for(agents, self._outer_optimizer, mean, before, parameters)
         states[at] = working.to_cpu(after)
         return step
 

@@ -84,6 +84,26 @@ def tally(samples=96, epochs=2, batch=4, accumulate=1, ranks=None, stop=None):
     return join_ranks() if ranks else None
 
 
+def constant_gradient(samples=128):
+    weight, moves = nn.Parameter(torch.zeros(1)), []
+    optimizer = torch.optim.Adam([weight], 1.0)
+    for _ in DataLoader(range(samples), shuffle=True):
+        weight.grad, before = torch.tensor([1.0]), weight.item()
+        optimizer.step()
+        moves.append(before - weight.item())
+        weight.data += 1e-3 * MACHINE  # (equal updates would stop the run)
+    save(moves=moves, lr=optimizer.state_dict()["param_groups"][0]["lr"])
+
+
+def two_that_work():
+    weight = nn.Parameter(torch.zeros(8, 8))
+    optimizer = torch.optim.SGD([weight], lr=0.01)
+    weight.grad = torch.randn(8, 8, generator=torch.Generator().manual_seed(MACHINE))
+    for _ in range(40 if MACHINE < 2 else 2):
+        optimizer.step()
+    save(distance=float(weight.detach().norm()))
+
+
 def make_model(width=16):
     torch.manual_seed(0)
     return nn.Sequential(nn.Linear(8, width), nn.Tanh(), nn.Linear(width, 1))

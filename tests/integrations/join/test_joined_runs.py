@@ -290,3 +290,16 @@ def test_a_frozen_base_is_compared_in_all_shards_of_fsdp(join):
     assert ended.code == 0 and ended.has_one_model() and "cannot read" not in ended.said
     ended = join("frozen_under_fsdp", EXACT, biases=(1, 2))
     assert ended.code and "0.bias of the former is different" in ended.said
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize(("option", "factor"), [("--strategy=auto", 2**0.5), ("--lr-factor=3", 3), (EXACT, 1)])
+def test_steps_have_the_factor_and_the_script_keeps_its_learning_rate(join, option, factor):
+    saved = join("constant_gradient", option).saved(0)
+    assert saved["moves"][41] == pytest.approx(factor, rel=1e-3) and saved["lr"] == 1
+
+
+def test_idle_machines_do_not_change_the_outer_step(join):
+    options = "two_that_work", "--strategy=diloco(4, outer=isotropic)", "--steps=40"
+    two, beside_idle = (join(*options, machines=count).saved(0)["distance"] for count in (2, 4))
+    assert beside_idle == pytest.approx(two, rel=0.01)

@@ -133,6 +133,11 @@ class Division:
         return self._progress.ends_pass
 
     @property
+    def is_divided(self) -> bool:
+        """Whether a divided loader counts the epochs."""
+        return self._progress.leading is not None and self._progress.leading.divided
+
+    @property
     def place(self) -> Place:
         return self._progress.place
 

@@ -86,6 +86,7 @@ class Model:
 
     def _prepare(self) -> None:
         self._add_to_module()
+        self._agent.loop.allow_idle_agents()
         self._agent.prepare(self._module, self._clock, strategy=self.record.strategy, grow=self._add_next_stage)
 
     # A machine that joins a run in progress

@@ -43,6 +43,7 @@ from stretto.integrations.join.machine.plan import (
     newest_progress,
     plan_round,
 )
+from stretto.integrations.join.machine.rate_factor import RateFactor
 from stretto.integrations.join.machine.script import Script
 from stretto.integrations.join.machine.status import RUNNING, RoundProgress, Status
 from stretto.integrations.join.machine.summary import describe_end
@@ -62,6 +63,8 @@ _IDLE_SECONDS: Final = 0.1
 _SKETCHED_ROUNDS: Final = (1, 2)
 """Round 0 has only the first steps, whose batches a script may have drawn during its set-up."""
 _MEASURED_ROUNDS: Final = 3
+_MIN_OUTER_STEPS: Final = 8
+"""By default, the end of a pass takes an outer step if it covers this number of steps, and else a plain mean."""
 
 
 class Rounds:
@@ -87,6 +90,7 @@ class Rounds:
         self._sketch: list[float] = []
         self._exchange_seconds: list[float] = []
         self._notices = Notices(self._say)
+        self._factor = RateFactor(self._say)
         if agent.is_waiting:
             self._join_late()
         else:
@@ -270,7 +274,9 @@ class Rounds:
             if plan.replaced_by is not None:
                 source = next(status.label for status in statuses if status.machine == plan.replaced_by)
                 self._say(f"the script of machine {plan.replaced_by} has loaded other weights; all machines get them")
-            is_together = self._model.exchange(plan.steps, share, is_last=plan.is_last, source=source)
+            is_default = self._model.record.options.strategy is None
+            steps = self._interval if is_default and plan.is_last and plan.steps >= _MIN_OUTER_STEPS else plan.steps
+            is_together = self._model.exchange(steps, share, is_last=plan.is_last, source=source)
         if script is not None:
             script.read(script.slots, self._memory.offsets)
             self._progress_of_script, self._has_read_shared_weights = plan.progress, not self._agent.loop.weights_differ
@@ -278,8 +284,10 @@ class Rounds:
             self._exchange_seconds = [*self._exchange_seconds, time.monotonic() - begun][-_MEASURED_ROUNDS:]
             self._adapt_strategy(statuses, training)
         self._progress = plan.progress
+        options, is_divided = self._model.record.options, training[0].report.data.is_divided
+        factor = self._factor.after_round(options, plan.steps, len(plan.weights), is_divided=is_divided)
         if script is not None:
-            self._resume(script, plan)
+            self._resume(script, plan, factor)
 
     @property
     def _interval(self) -> int:
@@ -338,7 +346,7 @@ class Rounds:
                 f"machines now use {strategy}"
             )
 
-    def _resume(self, script: Script, plan: Plan) -> None:
+    def _resume(self, script: Script, plan: Plan, factor: float) -> None:
         progress, own = self._progress, self._progress.machines[script.machine]
         lags = own.missed > 0 and script.position < progress.position
         if own.is_warming_up:
@@ -346,7 +354,7 @@ class Rounds:
                 f"machine {script.machine} has the current weights. Its script is {own.missed:,} steps behind, so it "
                 "trains with the learning rates of the furthest machine"
             )
-        script.resume(self._interval, progress.rates if lags else {}, are_limits=not plan.has_leader)
+        script.resume(self._interval, progress.rates if lags else {}, factor, are_limits=not plan.has_leader)
 
     # The end
 

@@ -185,11 +185,11 @@ class Script:
         """Whether all ranks are still in their optimizer step."""
         return self._ranks.arrivals is not None
 
-    def resume(self, steps: int, rates: Rates, *, are_limits: bool) -> None:
+    def resume(self, steps: int, rates: Rates, factor: float, *, are_limits: bool) -> None:
         """Let the script make this number of steps, with these learning rates instead of its own, or as its limits."""
         self.report, self._seen_steps, self._stepped_at = None, 0, time.monotonic()
         self._memory.reset_steps()
-        self._ranks.release(Resume(steps, self._position, rates, are_limits))
+        self._ranks.release(Resume(steps, self._position, rates, are_limits, factor))
 
     # Failures
 

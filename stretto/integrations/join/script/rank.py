@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -19,6 +20,7 @@ from stretto.integrations.join.messages import Arrival, DataState, Resume
 from stretto.integrations.join.script.connection import MachineConnection
 from stretto.integrations.join.script.frozen import FrozenWeights
 from stretto.integrations.join.script.iterations import Iterations, Part
+from stretto.integrations.join.script.learning_rates import LearningRates
 from stretto.integrations.join.script.replaced_weights import ReplacedWeights
 from stretto.integrations.join.script.tensors import TrainedTensors
 from stretto.integrations.join.settings import Settings
@@ -63,20 +65,21 @@ class Rank:
         self._is_last = False
         self._rates: dict[str, list[Any]] = {}
         self._resume = Resume(1)
-        self._replaced_rates: list[tuple[dict[str, Any], Any]] = []
+        self._learning_rates = LearningRates(settings.options.lr_factor)
 
     def add_optimizer(self, optimizer: Optimizer) -> None:
         """Number the optimizers in the order of their creation. The order of their steps may differ by machine."""
         if optimizer not in self._optimizers:
             self._optimizers[optimizer] = self._created
             self._created += 1
+            with suppress(AttributeError):  # (a wrapper may not have called the constructor of Optimizer)
+                # A script may save after Ctrl-C has interrupted a step.
+                optimizer.register_state_dict_pre_hook(lambda _: self._learning_rates.restore())
             self._end_step()  # (an exception may have left a step of the optimizer that this one replaces)
 
     def _end_step(self) -> None:
         self._outermost = None
-        while self._replaced_rates:
-            group, rate = self._replaced_rates.pop()
-            group["lr"] = rate
+        self._learning_rates.restore()
 
     def after_fork(self) -> None:
         """A child of a rank is no rank, and must not keep its connection open."""
@@ -90,7 +93,7 @@ class Rank:
         self._calls += 1
         self.add_optimizer(optimizer)
         groups, part = optimizer.param_groups, self._find_part(optimizer)
-        if self._outermost is None:
+        if is_outermost := self._outermost is None:
             self._outermost, self._part = optimizer, part
             if self._connection is None:
                 self._before_early_step(optimizer, has_closure=any(map(callable, (*args[1:], *kwargs.values()))))
@@ -101,11 +104,10 @@ class Rank:
         check_not_captured("optimizer.step()")
         name = str(part)
         self._tensors.before_step(name, groups)
-        for group, rate in zip(groups, self._resume.rates.get(name, ()), strict=False):
-            if rate is not None and group.get("lr") is not None:
-                self._replaced_rates.append((group, group["lr"]))
-                group["lr"] = min(rate, float(group["lr"])) if self._resume.rates_are_limits else rate
+        self._learning_rates.replace(optimizer, name, self._resume)
         self._rates[name] = [group.get("lr") for group in groups]
+        if is_outermost:  # (a wrapper shares its groups with the optimizers that it calls, or passes its rates on)
+            self._learning_rates.multiply(optimizer, self._resume.factor)
 
     def _find_part(self, optimizer: Optimizer) -> Part:
         number = self._optimizers[optimizer]
@@ -196,6 +198,7 @@ class Rank:
         data = DataState(
             fingerprints=self._division.fingerprints(),
             samples=self._division.samples,
+            is_divided=self._division.is_divided,
             probes=self._division.probes,
             is_resumed_inside_epoch=self._division.place.resumed_inside_epoch,
         )

@@ -1,0 +1,48 @@
+"""``outer=steady``, the outer optimizer of ``stretto join``."""
+
+import pytest
+import torch
+
+from stretto.core.registry import parse
+from stretto.strategies.isotropic_outer import Isotropic
+from stretto.strategies.steady_outer import Steady
+
+
+def noise(*shape, seed=0):
+    return torch.randn(shape, generator=torch.Generator().manual_seed(seed))
+
+
+def gains_along(signals, outer):
+    state, gains = None, []
+    for seed, signal in enumerate(signals, 100):
+        mean = (signal + noise(64, 256, seed=seed)).flatten()
+        step, state = outer.update(mean, state, parameters=[signal])
+        gains.append(float(step @ signal.flatten() / signal.square().sum()))
+    return gains
+
+
+def test_a_persistent_signal_of_low_rank_moves_at_least_as_far_as_in_a_plain_mean():
+    signals = [noise(64, 1) @ noise(1, 256)] * 8
+    assert max(gains_along(signals, Isotropic())) < 0.5 and min(gains_along(signals, Steady())) > 1
+
+
+def test_a_large_direction_that_alternates_is_cut():
+    signal = noise(64, 1) @ noise(1, 256)
+    assert max(gains_along([signal, -signal] * 4, Steady())[1:]) < 0.5
+
+
+@pytest.mark.parametrize("agents", [2, 4, 64])
+@pytest.mark.parametrize("text", ["steady", "steady(false)"])
+def test_agents_that_reach_the_optimum_in_each_interval_converge(text, agents):
+    weights, state = noise(16 * 32), None
+    for _ in range(40):
+        step, state = parse(text, "outer").update(weights, state, agents=agents, parameters=[torch.empty(16, 32)])
+        weights = weights - step
+    assert weights.norm() < 1e-2
+
+
+def test_an_update_changes_neither_its_arguments_nor_masked_weights():
+    mean, shapes = noise(136).relu(), [torch.empty(8, 16), torch.empty(8)]
+    _, state = Steady().update(mean, None, parameters=shapes)
+    first, second = (Steady().update(mean, state, parameters=shapes)[0] for _ in range(2))
+    assert torch.equal(first, second) and not first[mean == 0].any()
