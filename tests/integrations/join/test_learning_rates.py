@@ -30,7 +30,20 @@ def test_an_explicit_strategy_and_a_fixed_number_of_steps_get_no_factor(options,
 def test_a_rate_is_multiplied_only_inside_the_step_and_keeps_its_type(kind, extra, option, expected):
     own, rates = torch.tensor(1.0), LearningRates(option)
     optimizer = getattr(torch.optim, kind)([{"params": [torch.zeros(1)], **extra}], own)
-    rates.multiply(optimizer, 2)
+    optimizer.register_state_dict_post_hook(rates.save_own)
+    for _ in range(2):
+        rates.restore()
+        rates.multiply(optimizer, 2)
+    assert optimizer.state_dict()["param_groups"][0]["lr"] == 1
     assert optimizer.param_groups[0]["lr"].item() == expected
     rates.restore()
     assert optimizer.param_groups[0]["lr"] is own and own == 1
+
+
+def test_the_factor_stays_out_of_a_rate_that_decays_inside_each_step():
+    optimizer, rates = torch.optim.Adam([torch.zeros(1)], 1.0), LearningRates(3)
+    for _ in range(3):
+        rates.multiply(optimizer, 1)
+        optimizer.param_groups[0]["lr"] *= 0.5
+        rates.restore()
+    assert optimizer.param_groups[0]["lr"] == 0.125

@@ -73,8 +73,7 @@ class Rank:
             self._optimizers[optimizer] = self._created
             self._created += 1
             with suppress(AttributeError):  # (a wrapper may not have called the constructor of Optimizer)
-                # A script may save after Ctrl-C has interrupted a step.
-                optimizer.register_state_dict_pre_hook(lambda _: self._learning_rates.restore())
+                optimizer.register_state_dict_post_hook(self._learning_rates.save_own)
             self._end_step()  # (an exception may have left a step of the optimizer that this one replaces)
 
     def _end_step(self) -> None:
