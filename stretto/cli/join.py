@@ -21,11 +21,12 @@ from stretto.cli import _event_logs, _options, _runs_on_hosts
 from stretto.cli._runs_on_hosts import say
 from stretto.core.linux import usable_cores
 from stretto.errors import UsageError
-from stretto.integrations.join import invitation as invitations
-from stretto.integrations.join.data import check_choice
-from stretto.integrations.join.invitation import Invitation, read_invitation
-from stretto.integrations.join.launcher import MACHINE_MODULE, InvitedMachine, encode, run_imitated
-from stretto.integrations.join.settings import Launch, Options
+from stretto.hooks.data import check_choice
+from stretto.hooks.settings import Options
+from stretto.joined import invitation as invitations
+from stretto.joined.invitation import Invitation, read_invitation
+from stretto.joined.launch import Launch
+from stretto.joined.launcher import MACHINE_MODULE, InvitedMachine, encode, run_imitated
 from stretto.launch.cluster_file import DEFAULT_PORT
 from stretto.launch.hosts import launcher
 from stretto.launch.hosts.run import Job
@@ -182,7 +183,7 @@ def _find_way(given: dict[str, Any]) -> str:
 def _make_launch(command: tuple[str, ...], given: dict[str, Any]) -> Launch:
     strategy = None
     if given["strategy"] is not None:
-        from stretto.integrations.join.strategy import check_strategy  # noqa: PLC0415  (imports torch)
+        from stretto.joined.strategy import check_strategy  # noqa: PLC0415  (imports torch)
 
         strategy = check_strategy(given["strategy"])
     if (factor := given["lr_factor"]) is not None and not 0 < factor < math.inf:

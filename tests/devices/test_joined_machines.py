@@ -86,7 +86,7 @@ torch.save(model.state_dict(), f"{sys.argv[2]}-{sys.argv[1]}.pt")
 """
 WITH_STANDIN = """
 import sys
-if "stretto.integrations.join.machine" in sys.orig_argv:
+if "stretto.joined.machine" in sys.orig_argv:
     import support.standin
     from stretto.agent.prepare import synchronizers
     from stretto.training.local import device_arithmetic as module

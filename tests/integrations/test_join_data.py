@@ -28,10 +28,10 @@ from torch.utils.data import (
 )
 
 from stretto.errors import Disagreement, UsageError
-from stretto.integrations.join.data import Division, Place, check_choice, patches
-from stretto.integrations.join.machine.data_checks import check_data
-from stretto.integrations.join.machine.status import RoundProgress
-from stretto.integrations.join.messages import DataState
+from stretto.hooks.data import Division, Place, check_choice, patches
+from stretto.hooks.data_messages import DataState
+from stretto.joined.protocol.data_checks import check_data
+from stretto.joined.protocol.status import RoundProgress
 
 
 @dataclass
@@ -544,7 +544,7 @@ def test_an_unknown_choice_is_refused(text):
 
 @pytest.mark.slow
 def test_the_choice_is_checked_without_torch():
-    code = "import sys; from stretto.integrations.join.data import check_choice; sys.exit('torch' in sys.modules)"
+    code = "import sys; from stretto.hooks.data import check_choice; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 

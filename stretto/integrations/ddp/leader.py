@@ -10,7 +10,6 @@ from typing import Any, Final
 
 import torch
 from torch import Tensor
-from torch.optim import Optimizer
 
 from stretto.agent.join import join
 from stretto.autotune import Auto
@@ -24,6 +23,7 @@ from stretto.membership.standing import Standing, save_standing
 from stretto.strategies.traits import averages_in_backward
 from stretto.training.buckets.manual_edits import ManualEdits
 from stretto.training.checksum import checksum
+from stretto.training.clock import Clock
 from stretto.training.local.frozen_layers import FrozenLayers, keeps_own_weights
 from stretto.training.local.own_edits import any_agent_has_own_edits
 from stretto.training.model_state import model_digest
@@ -31,19 +31,6 @@ from stretto.training.model_state import model_digest
 _SYNCHRONIZING: Final = "an evaluation or a checkpoint of rank 0"
 _FROZEN_STEPS: Final = 8
 """A layer counts as frozen if no optimizer step has trained it for this number of steps."""
-
-
-class Clock(Optimizer):
-    """An optimizer without parameters, whose steps tell the agent that a step of the script has ended.
-
-    The script's own optimizers cannot tell that: with local steps, a ``GradScaler`` skips other steps on each machine.
-    """
-
-    def __init__(self) -> None:
-        super().__init__([{"params": []}], {})
-
-    def step(self, closure: Any = None) -> None:  # type: ignore[override]
-        """Do nothing but call the hooks."""
 
 
 class Leader:

@@ -7,8 +7,8 @@ import torch
 from torch import nn
 from torch.testing._internal.two_tensor import TwoTensor
 
-from stretto.integrations.join.machine import frozen
-from stretto.integrations.join.script import frozen as script
+from stretto.hooks.script import frozen as script
+from stretto.joined.protocol import frozen
 from stretto.training.checksum import checksum
 
 TYPES = [torch.float16, torch.bfloat16, torch.float32]

@@ -15,9 +15,10 @@ from support.ports import free_port
 
 from stretto.cli import main
 from stretto.errors import UsageError
-from stretto.integrations.join.invitation import Invitation, read_invitation
-from stretto.integrations.join.machine import command
-from stretto.integrations.join.settings import Launch, Options, Settings
+from stretto.hooks.settings import Options, Settings
+from stretto.joined.invitation import Invitation, read_invitation
+from stretto.joined.launch import Launch
+from stretto.joined.machine import command
 from stretto.launch.process_groups import adopt_orphans
 
 SCRIPTS = str(Path(__file__).with_name("joined_scripts.py"))

@@ -3,13 +3,14 @@
 import pytest
 
 from stretto.errors import Disagreement, UsageError
-from stretto.integrations.join.machine import checks, data_checks
-from stretto.integrations.join.machine.layout import Slot, find_slots
-from stretto.integrations.join.machine.notices import Notices
-from stretto.integrations.join.machine.plan import Training, assign_machines, is_over, plan_round
-from stretto.integrations.join.machine.status import Contribution, Report, RoundProgress, Status
-from stretto.integrations.join.messages import Arrival, DataState, NewTensor
-from stretto.integrations.join.script.iterations import Iterations, Part
+from stretto.hooks.data_messages import DataState
+from stretto.hooks.messages import Arrival, NewTensor
+from stretto.hooks.script.iterations import Iterations, Part
+from stretto.joined.protocol import checks, data_checks
+from stretto.joined.protocol.layout import Slot, find_slots
+from stretto.joined.protocol.notices import Notices
+from stretto.joined.protocol.plan import Training, assign_machines, is_over, plan_round
+from stretto.joined.protocol.status import Contribution, Report, RoundProgress, Status
 
 SLOT = Slot("0.0.0.0", "", (3,), "torch.float32")
 

@@ -12,8 +12,8 @@ import torch
 from support import forked, processes
 
 from stretto.cli import main
-from stretto.integrations.join.launcher import MACHINE_MODULE
-from stretto.integrations.join.machine import command
+from stretto.joined.launcher import MACHINE_MODULE
+from stretto.joined.machine import command
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]
 SCRIPTS = str(Path(__file__).with_name("joined_scripts.py"))
@@ -266,7 +266,7 @@ def test_a_script_that_catches_an_interrupt_inside_a_round_leaves_the_run_and_ca
 
 @pytest.mark.proof
 def test_a_lack_of_memory_is_named_before_the_first_round(join, monkeypatch):
-    monkeypatch.setattr("stretto.integrations.join.machine.rounds.free_memory", lambda: 100)
+    monkeypatch.setattr("stretto.joined.machine.rounds.free_memory", lambda: 100)
     ended = join("regression", EXACT)
     assert ended.code == 0 and ended.said.index("2 imitated machines need") < ended.said.index("weights together")
 

@@ -3,9 +3,9 @@
 import pytest
 import torch
 
-from stretto.integrations.join.machine.rate_factor import RateFactor
-from stretto.integrations.join.script.learning_rates import LearningRates
-from stretto.integrations.join.settings import Options
+from stretto.hooks.script.learning_rates import LearningRates
+from stretto.hooks.settings import Options
+from stretto.joined.protocol.rate_factor import RateFactor
 
 
 def test_the_factor_ramps_up_to_the_root_of_the_machines_that_contribute_and_is_named_once():

@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 
 from stretto.core.linux import has_exited
-from stretto.integrations.join.machine.memory import SharedMemory
-from stretto.integrations.join.machine.script import Script
-from stretto.integrations.join.settings import VARIABLE, Launch, Options
+from stretto.hooks.settings import VARIABLE, Options
+from stretto.joined.launch import Launch
+from stretto.joined.machine.memory import SharedMemory
+from stretto.joined.machine.script import Script
 from stretto.launch.process_groups import adopt_orphans
 
 TORCHRUN = "python -m torch.distributed.run --standalone --local-addr=127.0.0.1 train.py"

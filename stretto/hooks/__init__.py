@@ -1,0 +1,1 @@
+"""What ``stretto join`` installs in the Python of the training script."""

@@ -1,0 +1,25 @@
+"""Divides the training data of an unchanged script among machines. docs/details/joined-data.md has the rules.
+
+Every machine computes the same order of the samples and takes its share, so the machines need not communicate.
+Names are imported on first use, so that the command line checks ``--data`` without loading torch.
+"""
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+from stretto.hooks.data.choice import DIFFERENT_DATA_ADVICE as DIFFERENT_DATA_ADVICE
+from stretto.hooks.data.choice import check_choice as check_choice
+
+if TYPE_CHECKING:
+    from stretto.hooks.data.division import Division as Division
+    from stretto.hooks.data.passes import Place as Place
+
+_MODULES = {"Division": "division", "Place": "passes"}
+
+
+def __getattr__(name: str) -> Any:
+    if name not in _MODULES:
+        raise AttributeError(f"{__name__} has no {name!r}")
+    return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)

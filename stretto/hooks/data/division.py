@@ -1,0 +1,332 @@
+"""Divides the loaders that ``--data`` chooses, and checks at each step that these are the loaders that train."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from torch import nn
+from torch.utils.data import DataLoader
+
+from stretto.core import derive_seed
+from stretto.errors import UsageError
+from stretto.hooks.data import patches
+from stretto.hooks.data.digests import split_digest
+from stretto.hooks.data.inputs import ModelInputs
+from stretto.hooks.data.loaders import Loaders
+from stretto.hooks.data.orders import Order
+from stretto.hooks.data.passes import DataProgress, Pass, Place
+from stretto.hooks.data.probes import has_position, probe
+from stretto.hooks.data.random_streams import RandomStreams, is_main_thread, is_pool_worker, seed_process
+from stretto.hooks.data.shares import Seat
+from stretto.hooks.data.sources import PATIENCE, Source, Sources, dataset_of
+from stretto.hooks.data_messages import Probe
+
+_KEPT_EPOCHS: Final = 3
+_PROBED_MEETINGS: Final = 4
+"""A probe is sent this often, since another machine may reach its dataset a little later."""
+
+
+class Division:
+    """The data of one rank.
+
+    Args:
+        machine: the number of this machine, from 0.
+        machines: the number of machines.
+        seed: equal on all machines, for scripts without a seed.
+        choice: the text of ``--data``.
+        say: prints a line.
+        is_trusted: the option ``--trust-data``.
+    """
+
+    def __init__(
+        self,
+        machine: int,
+        machines: int,
+        seed: int,
+        choice: str,
+        say: Callable[[str], None],
+        *,
+        is_trusted: bool = False,
+    ) -> None:
+        self._is_trusted = is_trusted
+        self._inputs = ModelInputs(is_enabled=not is_trusted)
+        self._probes: dict[str, Probe] = {}
+        self._probed = self._meetings_since_probe = 0
+        self._seed, self._say = seed, say
+        self._choice = choice if machines > 1 else "own"
+        self._seat = Seat(machine, machines, RandomStreams(machine))
+        self._sources = Sources(self._choice, self._seat.streams)
+        self._progress = DataProgress()
+        self._said: set[str] = set()
+        self._resumed = False
+        self._compared: dict[int, list[tuple[str | None, Order]]] = {}
+        """The split and the order of each training loader, in the last epochs."""
+
+    def install(self, *, parent_has_optimizer: bool = False) -> None:
+        """Seed this process like its counterparts on the other machines, and patch the loaders.
+
+        A pool that is started after the optimizer works for the training, so its seeds differ by machine.
+        """
+        is_own = parent_has_optimizer and is_pool_worker()
+        seed_process(derive_seed(self._seed, self._seat.machine) if is_own else self._seed)
+        loaders = Loaders(self._seat, self._sources, self._progress, self._on_divide, self._on_start, self._on_finish)
+        patches.install(loaders)
+
+    def on_module(self, module: nn.Module) -> None:
+        """Note a new module. Its mode helps to tell an evaluation from a training."""
+        self._sources.on_module(module)
+
+    def on_optimizer(self) -> None:
+        """Note that the script has created an optimizer, so that a training may begin."""
+        self._sources.on_optimizer()
+
+    def on_step(self) -> None:
+        """Note an optimizer step. The first one ends the set-up, and gives this machine its own random stream.
+
+        Raises:
+            UsageError: a loader that is not divided trains.
+        """
+        self._seat.streams.on_step()
+        former = self._progress.leading
+        for source in self._sources.on_step(self._progress.open_sources):
+            self._progress.forget(source)
+            self._warn_of_length(source)
+        used = self._progress.on_step()
+        if (leading := self._progress.leading) is not None and leading.divided:
+            if leading is not former:
+                self._seat.streams.on_epoch(leading.order.seed)
+            elif leading in used:  # Lightning and Trainer ask for no batch after the last one
+                self._pause_after(leading)
+        self._inputs.on_step(self._progress.steps, has_loader=leading is not None)
+        if self._choice != "own":
+            self._keep_probes([each.source for each in used if each.source.probe])
+            self._check_undivided(used)
+            self._note_divided([each for each in used if each.divided])
+
+    def on_resume(self) -> None:
+        """Note, after a step, that the training has begun with an optimizer's saved state."""
+        current = self._progress.leading
+        if current and current.divided and current.unknown_sampler and not (current.skipped or current.restored):
+            self._say_once(
+                f"The script resumes with the batch sampler {current.unknown_sampler}. If that skips the batches that "
+                f"were trained, multiply their number by {self._seat.machines}, because it yields the batches of all "
+                "machines. Otherwise this epoch repeats samples."
+            )
+
+    def on_meeting(self, steps: int) -> None:
+        """Note that the machines have compared their data, and will do so again after this number of steps."""
+        self._inputs.end_at(self._progress.steps + steps)
+        self._meetings_since_probe += 1
+        self._probes = {subject: one for subject, one in self._probes.items() if not one.may_differ}  # (one warning)
+
+    def _pause_after(self, current: Pass) -> None:
+        if self._progress.may_end_training(current):
+            self._seat.streams.pause(self._progress.epoch, current.finished)
+
+    @property
+    def ends_pass(self) -> bool:
+        """Whether the latest step may be the last of a pass over the training data. Equal on all ranks.
+
+        It is true for two steps of a pass if the first of them cannot know about the second.
+        """
+        return self._progress.ends_pass
+
+    @property
+    def is_divided(self) -> bool:
+        """Whether a divided loader counts the epochs."""
+        return self._progress.leading is not None and self._progress.leading.divided
+
+    @property
+    def place(self) -> Place:
+        return self._progress.place
+
+    @property
+    def samples(self) -> str:
+        """A digest of some early training batches, which must differ among machines. Empty while it is unknown."""
+        return self._progress.samples or self._inputs.digest
+
+    @property
+    def probes(self) -> dict[str, Probe]:
+        """Samples of new training data, which must be equal on all machines, by a phrase for an error message."""
+        return self._probes if self._meetings_since_probe < _PROBED_MEETINGS else {}
+
+    def fingerprints(self) -> dict[str, str]:
+        """Return digests that must be equal on the first ranks of all machines, by a phrase for an error message."""
+        found: dict[str, str | None] = {}
+        for epoch, loaders in self._compared.items():
+            for index, (split, order) in enumerate(loaders):
+                when = f"epoch {epoch + 1}" + (f" (training loader {index + 1})" if index else "")
+                found |= {f"the split of the training data in {when}": split, f"the order of {when}": order.digest}
+                found |= {f"batch {at}, read by a thread in {when},": one for at, one in order.later_digests.items()}
+        return {phrase: value for phrase, value in found.items() if value is not None}
+
+    def _on_divide(self, source: Source, loader: DataLoader[Any]) -> None:
+        """Before the first pass, note what the machines compare of a dataset."""
+        if source.split is not None:
+            return
+        source.split = split_digest(dataset_of(loader))
+        if not source.is_stream and not self._is_trusted and (obstacle := self._probe(source, loader)):
+            self._say_once(f"The machines do not compare the samples of a {source.kind}, because {obstacle}.")
+
+    def _probe(self, source: Source, loader: DataLoader[Any]) -> str | None:
+        """Return what prevents the probe, if anything does."""
+        if not source.is_of_set_up:
+            return "the script has made it during the training"
+        if not is_main_thread():
+            return "a thread reads it"
+        if has_position(dataset_of(loader)):
+            return "it holds an iterator, an open file or a queue"
+        try:
+            source.probe = Probe(probe(loader, self._seat.streams), source.may_be_generated)
+        except Exception as e:  # the dataset may need other keys than numbers
+            return f"reading them by number raises {type(e).__name__}"
+        return None if any(source.probe.samples.values()) else "they are random, or of an unknown type"
+
+    def _keep_probes(self, sources: list[Source]) -> None:
+        if sources:
+            self._probes, self._meetings_since_probe = dict(self.probes), 0
+        for source in dict.fromkeys(sources):
+            self._probed += 1  # (the loaders' numbers differ if one machine makes more loaders)
+            subject = f"training dataset {self._probed} ({source.kind})"
+            self._probes[subject], source.probe = source.probe or Probe({}), None
+        for subject in list(self._probes)[:-_PROBED_MEETINGS]:
+            del self._probes[subject]
+
+    def _on_start(self, current: Pass) -> None:
+        """A loader that has never trained and is iterated without gradients serves for evaluation."""
+        source = current.source
+        if current.divided and current.length == 0 and source.size:
+            raise UsageError(
+                f"Divided among {self._seat.machines} machines, {source} has no batch for machine "
+                f"{self._seat.machine}. Use fewer machines, or a smaller batch size."
+            )
+        if not current.has_gradients:
+            self._on_evaluation(current)
+        elif not current.divided:
+            self._warn_of_length(source)
+        elif source.told_share is False:
+            self._say_once(
+                f"The script has evaluated {source}, so its len() was that of all the data. Now it is divided. If a "
+                f"schedule uses that length, divide it by {self._seat.machines}."
+            )
+
+    def _on_evaluation(self, current: Pass) -> None:
+        source = current.source
+        only_evaluates = not source.trains and self._progress.steps > 0 and self._choice == "auto"
+        if current.divided and only_evaluates:
+            raise UsageError(
+                f"The script evaluates {source}, whose endless iterator is divided. {self._how_to_choose()}"
+            )
+        if current.divided:
+            self._say_once(
+                f"Even without gradients, the endless iterator of {source} yields only this machine's share."
+            )
+        elif only_evaluates:
+            source.evaluates = True
+            if source.divided:
+                source.divided = False
+            self._warn_of_length(source)
+        elif source.divided:
+            self._say_once(
+                f"Without gradients, {source} yields all its data. Outside torch.no_grad(), its len() counts only "
+                "this machine's batches."
+            )
+        elif source.is_in_order and self._choice == "auto":
+            source.evaluates = True
+
+    def _warn_of_length(self, whole: Source) -> None:
+        if whole.told_share:
+            self._say_once(
+                f"The script gets all of {whole}, but an earlier len() has counted only this machine's batches. Take "
+                "that length inside torch.no_grad(), or name the training loader with --data."
+            )
+
+    def _on_finish(self, current: Pass) -> None:
+        """Stop a script that has evaluated on a divided loader, unless that loader is known to train."""
+        self._pause_after(current)
+        if not current.divided or current.steps or not current.drawn:
+            return
+        what = f"The script went through {current.source} without an optimizer step, and saw only this machine's share."
+        if (
+            self._choice == "auto"
+            and (self._progress.steps or current.source.is_in_order)
+            and not current.source.trains
+        ):
+            raise UsageError(
+                f"{what} It is unclear which loader trains. If this one evaluates, put its loop inside "
+                f"torch.no_grad(). {self._how_to_choose()}"
+            )
+        self._say_once(f"{what} To see all the data, put the loop inside torch.no_grad().")
+
+    def _check_undivided(self, used: list[Pass]) -> None:
+        has_divided = any(each.divided for each in used)
+        whole = [each for each in used if not each.divided and self._feeds_steps(each, has_divided=has_divided)]
+        if whole:
+            why = "" if whole[0].has_gradients else " because it is iterated without gradients"
+            raise UsageError(
+                f"The script trains on {whole[0].source}, which is not divided{why}, so all machines would train the "
+                f"same samples. {self._how_to_choose()}"
+            )
+        if self._progress.steps == PATIENCE and self._progress.leading is None:
+            self._say_once(
+                "No DataLoader is divided. Each machine draws from its own random stream. If the script reads its data "
+                "in a fixed order, give each machine its own files with {machine} in the command, and add --data own."
+            )
+
+    def _feeds_steps(self, whole: Pass, *, has_divided: bool) -> bool:
+        """An evaluation has no steps inside its loop, unless the script takes a batch for validation now and then."""
+        if has_divided:
+            return whole.streak >= PATIENCE and whole.drew_with_gradients and self._choice == "auto"
+        is_only_data = self._progress.leading is None and whole.drew_with_gradients
+        return (whole.steps if is_only_data else whole.streak) >= PATIENCE
+
+    def _note_divided(self, divided: list[Pass]) -> None:
+        leading = self._progress.leading
+        if leading is None or not divided or (leading.steps > 1 and all(each.steps > 1 for each in divided)):
+            return
+        for each in divided:
+            if not each.finished:
+                self._announce(each.source)
+        if self._progress.epoch not in self._compared:
+            self._keep_fingerprints(leading, [each for each in divided if each.source is not leading.source])
+
+    def _announce(self, source: Source) -> None:
+        machines = self._seat.machines
+        self._say_once(
+            f"Dividing {source} among {machines} machines: an epoch takes 1/{machines} of the steps, and a fixed "
+            f"number of steps trains {machines} times the data. len(dataset) does not change: where the script "
+            f"computes a schedule or an epoch's mean loss from it, use len(loader) or count the samples."
+        )
+        if source.is_in_order:
+            self._say_once(
+                f"The machines take turns in {source}, so a batch does not continue the one before it. If the model "
+                "carries a hidden state from batch to batch, give each machine its own files and add --data own."
+            )
+
+    def _keep_fingerprints(self, leading: Pass, others: list[Pass]) -> None:
+        """After a resume, only a sampler's ``set_epoch()`` says which epoch an order belongs to."""
+        if not self._compared:
+            self._resumed = self._seat.streams.restored or leading.restored or leading.skipped + leading.first_epoch > 0
+        self._compared[self._progress.epoch] = [
+            (
+                each.source.split,
+                Order() if each.restored or (self._resumed and not each.sampler_knows_epoch) else each.order,
+            )
+            for each in (leading, *others)
+            if not each.finished or each is leading
+        ]
+        if len(self._compared) > _KEPT_EPOCHS:
+            del self._compared[min(self._compared)]
+
+    def _how_to_choose(self) -> str:
+        loaders = "; ".join(map(str, self._sources.all[:8]))
+        return (
+            "Name the loaders that train with --data loader=NUMBER, or loader=1,2 for several. If each machine has "
+            f"files of its own, add --data own. The script has made: {loaders}."
+        )
+
+    def _say_once(self, line: str) -> None:
+        if line not in self._said and len(self._said) < 8:  # some scripts make a new dataset for each epoch
+            self._said.add(line)
+            self._say(line)

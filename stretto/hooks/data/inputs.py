@@ -1,0 +1,87 @@
+"""What the model receives in a few steps. Without a loader, only this shows that machines train the same batches."""
+
+from __future__ import annotations
+
+import sys
+from threading import get_ident
+from typing import Any, Final
+
+import torch
+from torch.nn.modules.module import register_module_forward_hook, register_module_forward_pre_hook
+from torch.utils.hooks import RemovableHandle
+
+from stretto.hooks.data.digests import arrays_in, digest
+
+_STEPS: Final = 3
+_EARLIEST_END: Final = 32
+"""Earlier batches may have been drawn during the set-up, as the first rollout of reinforcement learning is."""
+_MAX_TENSORS: Final = 64
+
+
+def _has_compiled() -> bool:
+    """A compiled model would warn of hooks on all modules, and might be compiled again."""
+    compiler = sys.modules.get("torch._dynamo.convert_frame")
+    return compiler is not None and bool(getattr(compiler, "FRAME_COUNTER", True))
+
+
+class ModelInputs:
+    """Watches the outermost calls of modules with gradients.
+
+    Attributes:
+        digest: empty while it is unknown, and if the inputs are constant.
+    """
+
+    def __init__(self, *, is_enabled: bool) -> None:
+        self.digest, self._is_enabled = "", is_enabled
+        self._last_step: int | None = None
+        self._hooks: list[RemovableHandle] = []
+        self._thread = self._depth = 0
+        self._tensors: list[torch.Tensor] = []
+        self._steps: list[str] = []
+
+    def end_at(self, step: int) -> None:
+        """Watch the steps up to this one. Only the first call counts."""
+        self._last_step = self._last_step or max(step, _EARLIEST_END)
+
+    def on_step(self, step: int, *, has_loader: bool) -> None:
+        if self._hooks:
+            self._steps.append(self._pop_digest())
+            if len(self._steps) == _STEPS:
+                self._end()
+        elif step + _STEPS == self._last_step and self._is_enabled and not has_loader and not _has_compiled():
+            self._thread = get_ident()
+            self._hooks = [
+                register_module_forward_pre_hook(self._before_call),
+                register_module_forward_hook(self._after_call, with_kwargs=True, always_call=True),
+            ]
+
+    def _end(self) -> None:
+        while self._hooks:
+            (hook := self._hooks.pop()).remove()
+            vars(torch.nn.modules.module)["_global_forward_hooks_with_kwargs"].pop(hook.id, None)  # remove() forgets it
+        if all(self._steps) and len(set(self._steps)) == _STEPS:
+            self.digest = digest(self._steps)
+
+    def _before_call(self, *_: object) -> None:
+        self._depth += get_ident() == self._thread
+
+    def _after_call(self, _: object, *inputs_and_output: Any) -> None:
+        """Computes nothing, since a checkpointed layer must repeat the same operations."""
+        if get_ident() != self._thread:
+            return
+        self._depth -= 1
+        if not self._depth and torch.is_grad_enabled() and len(self._tensors) < _MAX_TENSORS:
+            found = arrays_in(inputs_and_output[:-1])
+            self._tensors += [x for x in found if type(x) is torch.Tensor and x.grad_fn is None and x.numel() > 1]
+
+    def _pop_digest(self) -> str:
+        tensors, self._tensors = self._tensors, []
+        try:
+            sums = [
+                f"{x.detach().cpu().abs().sum(dtype=torch.float64).item():.9g}"
+                for x in tensors
+                if x.dtype != torch.bool
+            ]
+        except RuntimeError:  # a tensor of vmap() has no values outside it
+            return ""
+        return digest(sums) if sums else ""

@@ -1,0 +1,243 @@
+"""What a ``DataLoader`` does in a joined run: its length, its indices and its iterator."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final
+
+import torch
+from torch.utils.data import DataLoader, get_worker_info
+
+from stretto.core.torch_internals import has_process_group
+from stretto.errors import UsageError
+from stretto.hooks.data.digests import length_of
+from stretto.hooks.data.endless import EndlessBatches, EpochShares, find_wrapped
+from stretto.hooks.data.passes import DataProgress, Pass
+from stretto.hooks.data.random_streams import is_main_thread
+from stretto.hooks.data.shares import Dealer, LateSampler, Seat, divide
+from stretto.hooks.data.sources import Source, Sources, batch_samplers_of, sampler_of
+
+_END: Final[Any] = object()
+
+
+@dataclass
+class _Made:
+    """A loader as ``DataLoader.__init__`` has left it. A subclass may then make it endless."""
+
+    source: Source
+    batch_sampler: Any
+    is_endless: bool = False
+    shares: EpochShares | None = None
+    """If it is endless and divided."""
+
+
+@dataclass(frozen=True)
+class Loaders:
+    """The patched methods of all loaders call this."""
+
+    seat: Seat
+    sources: Sources
+    progress: DataProgress
+    on_divide: Callable[[Source, DataLoader[Any]], None]
+    on_start: Callable[[Pass], None]
+    on_finish: Callable[[Pass], None]
+    _made: weakref.WeakKeyDictionary[DataLoader[Any], _Made] = field(default_factory=weakref.WeakKeyDictionary)
+
+    def add(self, loader: DataLoader[Any]) -> None:
+        source = self.sources.of(loader)
+        if type(loader).__iter__ is not DataLoader.__iter__:
+            self._made[loader] = _Made(source, loader.batch_sampler)
+
+    def are_followed(self) -> bool:
+        """A loader inside a data worker or inside divided data is a part of the dataset, and is left alone."""
+        return get_worker_info() is None and not self.seat.streams.common_is_active
+
+    def _divides_now(self, source: Source) -> bool:
+        return torch.is_grad_enabled() and not source.evaluates and self.sources.divides(source)
+
+    def index_sampler(self, loader: DataLoader[Any], whole: Any) -> Any:
+        if self._made_endless(loader):
+            return whole
+        source = self.sources.of(loader)
+        if source.is_stream:
+            return whole
+        return LateSampler(whole, lambda: self._sampler_now(source, whole))
+
+    def _sampler_now(self, source: Source, whole: Any) -> Any:
+        return divide(whole, self.seat, source.order) if self._divides_now(source) else whole
+
+    def length(self, loader: DataLoader[Any], own_length: int) -> int:
+        """Return ``len(loader)``. With a sampler, the loader's own length is already that of the share."""
+        source = self.sources.of(loader)
+        if torch.is_grad_enabled():
+            source.told_share = self._divides_now(source)
+        return self.seat.share_of(own_length) if source.is_stream and self._divides_now(source) else own_length
+
+    def start(self, loader: DataLoader[Any], make_iterator: Callable[[], Any]) -> tuple[Pass, Any]:
+        """Begin a pass. Return it, and an iterator over this machine's batches."""
+        current = self._describe(loader)
+        self._begin(current)
+        if current.divided and current.source.is_stream:
+            _refuse_unordered(loader, current.source)
+            batches = Dealer(make_iterator, self.seat, current.order)
+            current.skipped += _restored_batches(batches.inner) // self.seat.machines
+            return current, batches
+        iterator = make_iterator()
+        current.skipped += _restored_batches(iterator)
+        return current, iterator
+
+    def _begin(self, current: Pass) -> None:
+        self.on_start(current)
+        if not current.divided:
+            return
+        self.seat.streams.note_set_up()
+        if current.source.trains and is_main_thread():
+            self.seat.streams.end_pause()
+
+    def _describe(self, loader: DataLoader[Any]) -> Pass:
+        source, layers = self.sources.of(loader), batch_samplers_of(loader)
+        if torch.is_grad_enabled():
+            self.sources.on_loop(source)
+        divided, told_share = self._divides_now(source), source.told_share
+        if divided:
+            self.on_divide(source, loader)
+        skipped, length = sum(getattr(layer, "skip_batches", 0) for layer in layers[:-1]), length_of(loader)
+        source.told_share = told_share  # that len() was not the script's
+        epoch = getattr(sampler_of(loader), "epoch", None)
+        epoch = epoch if isinstance(epoch, int) else 0
+        return Pass(
+            source,
+            divided,
+            has_gradients=torch.is_grad_enabled(),
+            order=source.begin_order(),
+            length=None if length is None else length + skipped,
+            batch_size=getattr(layers[-1], "batch_size", None),
+            sampler_knows_epoch=epoch > 0,
+            first_epoch=epoch,
+            skipped=skipped,
+            unknown_sampler=""
+            if type(layers[-1]).__module__.startswith(("torch.", "torchdata."))
+            else type(layers[-1]).__name__,
+            restored=getattr(loader, "next_iter_state", None) is not None,
+        )
+
+    def iterate(self, loader: DataLoader[Any], make_iterator: Callable[[], Any]) -> Iterator[Any]:
+        """Return the iterator for the script."""
+        if self._find_endless(loader):
+            return iter(make_iterator())
+        current, batches = self.start(loader, make_iterator)
+        if current.source.is_stream:  # the ranks' parts of a stream may differ in length
+            current.ends_on_all_ranks = current.length is not None or not has_process_group()
+        # Only the next batch shows the end of a stream. A stateful loader would save that batch as trained.
+        looks_ahead = current.source.is_stream and current.has_gradients and not hasattr(loader, "state_dict")
+        return _Batches(self, current, batches, looks_ahead and not has_process_group())
+
+    def finish(self, current: Pass) -> None:
+        if not current.finished:
+            self.progress.on_finish(current)
+            self.on_finish(current)
+
+    # Endless loaders
+
+    def iterator(self, loader: DataLoader[Any], make_iterator: Callable[[], Any]) -> Any:
+        """Return a new iterator of the loader itself."""
+        if (made := self._find_endless(loader)) is None:
+            return make_iterator()
+        if made.shares is not None:
+            made.shares.rewind()
+        return EndlessBatches(make_iterator(), partial(self._next_pass, made), self.progress.on_batch)
+
+    def _made_endless(self, loader: DataLoader[Any]) -> _Made | None:
+        made = self._made.get(loader)
+        return made if made is not None and made.is_endless else None
+
+    def _find_endless(self, loader: DataLoader[Any]) -> _Made | None:
+        made = self._made.get(loader)
+        if made is not None and not made.is_endless and (name := find_wrapped(loader, made.batch_sampler)):
+            made.is_endless = True
+            if self._divides_now(made.source):
+                self._divide_endless(loader, made, name)
+        return self._made_endless(loader)
+
+    def _divide_endless(self, loader: DataLoader[Any], made: _Made, name: str) -> None:
+        self.on_divide(made.source, loader)
+        made.shares = EpochShares(made.batch_sampler, self.seat, made.source.begin_order().take_seed())
+        setattr(loader.batch_sampler, name, made.shares)
+        if len(loader) != len(made.shares):
+            raise UsageError(
+                f"The machines cannot divide {made.source}, because {type(loader).__name__} would still yield "
+                f"{len(loader):,} batches in each epoch. Let its __len__ return len(self.batch_sampler.{name}), or "
+                "give each machine its own files and add --data own."
+            )
+        if not len(loader):
+            self._next_pass(made, None)  # refuses the empty share, whose endless repetition would hang
+
+    def _next_pass(self, made: _Made, last: Pass | None) -> Pass:
+        if last is not None:
+            self.finish(last)
+        shares, whole = made.shares, made.batch_sampler
+        current = Pass(
+            made.source,
+            divided=shares is not None,
+            has_gradients=torch.is_grad_enabled(),
+            order=made.source.order if shares is None else shares.begin_epoch(),
+            length=len(whole if shares is None else shares),
+            batch_size=getattr(whole, "batch_size", None),
+            sampler_knows_epoch=False,
+        )
+        self._begin(current)
+        return current
+
+
+class _Batches:
+    """Counts the batches of a pass. It has the other attributes of the loader's own iterator."""
+
+    def __init__(self, loaders: Loaders, current: Pass, batches: Any, looks_ahead: bool) -> None:
+        self._loaders, self._pass, self._batches, self._looks_ahead = loaders, current, batches, looks_ahead
+        self._ahead: list[Any] = []
+
+    def __iter__(self) -> _Batches:
+        return self
+
+    def __next__(self) -> Any:
+        current = self._pass
+        batch = self._ahead.pop() if self._ahead else next(self._batches, _END)
+        if batch is _END:
+            self._loaders.finish(current)
+            raise StopIteration
+        if current.order is current.source.order and current.divided:
+            current.source.iterator = weakref.ref(self)
+        if self._looks_ahead:
+            self._ahead.append(next(self._batches, _END))
+            is_last = self._ahead[0] is _END
+        else:
+            is_last = current.skipped + current.drawn + 1 == current.length
+        self._loaders.progress.on_batch(current, batch, is_last=is_last)
+        return batch
+
+    def __len__(self) -> int:
+        return len(self._own_iterator())
+
+    def __getattr__(self, name: str) -> Any:
+        if "_batches" not in vars(self):  # while it is copied
+            raise AttributeError(name)
+        return getattr(self._own_iterator(), name)
+
+    def _own_iterator(self) -> Any:
+        return self._batches.inner if isinstance(self._batches, Dealer) else self._batches
+
+
+def _restored_batches(iterator: object) -> int:
+    """Return the number of batches that a new iterator has behind it, because a stateful loader has restored it."""
+    return getattr(iterator, "_num_yielded", 0)
+
+
+def _refuse_unordered(loader: DataLoader[Any], source: Source) -> None:
+    if loader.num_workers > 1 and not loader.in_order:
+        raise UsageError(
+            f"The machines cannot divide {source}, because in_order=False gives each of them another order. Remove "
+            "that argument, or give each machine its own files and add --data own."
+        )

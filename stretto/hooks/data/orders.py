@@ -1,0 +1,65 @@
+"""The seeds of a loader's orders. Each epoch's seed follows from that of the epoch before, whatever lies between."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from stretto.hooks.data.random_streams import RandomStreams, common_seed
+
+
+class Seeds:
+    """The seeds of one source. Passes that are no epochs get different orders too, since a script may train on them."""
+
+    def __init__(self, streams: RandomStreams) -> None:
+        self._streams = streams
+        self._seeding: int | None = None
+        self._base = 0
+        self._taken = 0
+        self._is_between_epochs = False
+
+    def peek(self) -> int:
+        """Return the next seed. The seeds begin anew when the script seeds or restores PyTorch's generator."""
+        if not self._streams.is_current(self._seeding):
+            self._seeding, first = self._streams.begin_orders()
+            self.follow(first, has_ended=False)
+        return common_seed(self._base, self._taken)
+
+    def take(self) -> int:
+        seed = self.peek()
+        self._taken += 1
+        return seed
+
+    def follow(self, seed: int, *, has_ended: bool) -> None:
+        """Continue after the epoch that has this seed."""
+        self._base, self._taken, self._is_between_epochs = seed, 0, has_ended
+
+    def forget_preview(self) -> None:
+        """Give the seed of a preview out again. Only once, since a script may look until it finds a certain batch."""
+        if self._is_between_epochs and self._taken == 1:
+            self.follow(self._base, has_ended=False)
+
+
+@dataclass
+class Order:
+    """The order of one pass before it is divided."""
+
+    seeds: Seeds | None = None
+    """None if the seed is given."""
+    seed: int | None = None
+    digest: str | None = None
+    """None until the start of the order has been read."""
+    later_digests: dict[int, str] = field(default_factory=dict)
+    """By the number of batches, if a thread reads them."""
+    is_epoch: bool = False
+
+    def peek_seed(self) -> int:
+        return self.seeds.peek() if self.seeds else self.seed or 0
+
+    def take_seed(self) -> int:
+        self.seed = self.seeds.take() if self.seeds else self.seed or 0
+        return self.seed
+
+    def count_as_epoch(self, *, has_ended: bool) -> None:
+        if self.seeds and self.seed is not None and (has_ended or not self.is_epoch):
+            self.is_epoch = True
+            self.seeds.follow(self.seed, has_ended=has_ended)

@@ -1,0 +1,178 @@
+"""Follows the passes over loaders: which of them feed the optimizer's steps, and how far they are."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from threading import get_ident
+from typing import Final
+
+import torch
+
+from stretto.hooks.data.digests import content_digest, digest
+from stretto.hooks.data.orders import Order
+from stretto.hooks.data.random_streams import is_main_thread
+from stretto.hooks.data.sources import PATIENCE, Source
+
+_SAMPLED_STEPS: Final = range(2, 8)
+"""Batches after these steps are compared among machines. Earlier ones may have been loaded during the set-up."""
+_SAMPLED_BATCHES: Final = 3
+
+
+@dataclass(frozen=True)
+class Place:
+    """Where this machine is in its training data. A script without a training loader has the defaults."""
+
+    epoch: int = 0
+    batches: int = 0
+    """Drawn in this epoch, with those that a resume has skipped."""
+    batches_per_epoch: int | None = None
+    batch_size: int | None = None
+    """Of one rank."""
+    resumed_inside_epoch: bool = False
+
+
+@dataclass(eq=False)
+class Pass:
+    """One iteration over a loader."""
+
+    source: Source
+    divided: bool
+    has_gradients: bool
+    order: Order
+    length: int | None
+    batch_size: int | None
+    sampler_knows_epoch: bool
+    first_epoch: int = 0
+    """The lowest number that this epoch can have."""
+    skipped: int = 0
+    restored: bool = False
+    """Whether a stateful loader has loaded its state."""
+    unknown_sampler: str = ""
+    """The class of its batch sampler, unless that is PyTorch's."""
+    ends_on_all_ranks: bool = True
+    """Whether all ranks of the machine are known to reach the end at the same step."""
+    drawn: int = 0
+    drew_last: bool = False
+    drew_with_gradients: bool = False
+    finished: bool = False
+    """Whether the script has asked for a batch after the last one."""
+    steps: int = 0
+    streak: int = 0
+    """The number of consecutive steps that each had a new batch from this pass."""
+    last_step: int = 0
+    drawn_at_last_step: int = 0
+    thread: int = 0
+    contents: list[str] = field(default_factory=list)
+
+
+class DataProgress:
+    """Owns the step counter, the epoch, and the passes that were used since the last step."""
+
+    def __init__(self) -> None:
+        self.steps = 0
+        self.epoch = -1
+        self.leading: Pass | None = None
+        """The training pass that counts the epochs."""
+        self.ends_pass = False
+        self.resumed_inside_epoch = False
+        self.samples = ""
+        self._used: dict[Pass, None] = {}
+        self._steps_per_batch = 1
+        self._has_other_data = False
+        """Whether a step was made outside the divided passes. Its data may be drawn between them, as rollouts are."""
+
+    def on_batch(self, current: Pass, batch: object, *, is_last: bool) -> None:
+        if self.steps in _SAMPLED_STEPS and current.has_gradients and len(current.contents) < _SAMPLED_BATCHES:
+            current.contents.append(content_digest(batch))
+        current.drawn += 1
+        current.drew_last = is_last
+        if is_last:
+            current.order.count_as_epoch(has_ended=True)
+        current.drew_with_gradients = torch.is_grad_enabled()
+        current.thread = get_ident()
+        self._used[current] = None
+
+    def on_finish(self, current: Pass) -> None:
+        current.finished = current.drew_last = True
+        current.order.count_as_epoch(has_ended=True)
+        if current.drawn:
+            self._used[current] = None
+
+    @property
+    def open_sources(self) -> list[Source]:
+        """Those with an unfinished pass that was used since the last step."""
+        return [each.source for each in list(self._used) if not each.finished]
+
+    def forget(self, source: Source) -> None:
+        """The batches that this source has yielded since the last step were only a preview."""
+        for each in list(self._used):
+            if each.source is source:
+                del self._used[each]
+
+    def on_step(self) -> list[Pass]:
+        """Return the passes that may have fed this step."""
+        self.steps += 1
+        used, self._used = list(self._used), {}
+        for each in used:
+            each.steps += 1
+            each.streak = each.streak + 1 if each.last_step == self.steps - 1 else 1
+            feeds_each_step = each.streak >= PATIENCE and each.drew_with_gradients
+            each.source.trains |= not each.finished and (each.divided or feeds_each_step)
+        self._follow([each for each in used if each.has_gradients and (each.divided or each.source.trains)])
+        has_batch = any(each.divided and each.drawn > each.drawn_at_last_step for each in used)
+        self._has_other_data |= not has_batch and (self.leading is None or self.leading.finished)
+        for each in used:
+            if each is self.leading or each.steps > 1:
+                each.order.count_as_epoch(has_ended=False)
+            each.last_step, each.drawn_at_last_step = self.steps, each.drawn
+        return used
+
+    def _follow(self, training: list[Pass]) -> None:
+        """Find the leading pass: the longest open one. A look at one batch between two steps does not replace it."""
+        if not training:
+            self.ends_pass = self._ends_after_several_steps()
+            return
+        leading = max(reversed(training), key=self._priority)
+        if leading is self.leading:
+            self._steps_per_batch = self.steps - leading.last_step
+        else:
+            self.resumed_inside_epoch |= self.leading is None and leading.skipped > 0
+            self.leading, self.epoch = leading, max(self.epoch + 1, leading.first_epoch)
+        if not self.samples and len(set(leading.contents)) == _SAMPLED_BATCHES:  # constant batches tell nothing
+            self.samples = digest(leading.contents)
+        self.ends_pass = _is_reliable(leading) and _has_no_further_step(leading)
+
+    def _priority(self, current: Pass) -> tuple[bool, bool, int, bool]:
+        return not current.finished, current.divided, current.length or 0, current is self.leading
+
+    def _ends_after_several_steps(self) -> bool:
+        """A script that makes several steps with each batch does so with the last batch too."""
+        last = self.leading
+        if last is None or not last.drew_last or not _is_reliable(last):
+            return False
+        return self.steps - last.last_step == self._steps_per_batch - 1
+
+    def may_end_training(self, current: Pass) -> bool:
+        """Whether the script has all batches of this pass, and what it draws next belongs to no step."""
+        is_over = current is self.leading and current.drew_last and _is_reliable(current)
+        return is_over and current.divided and is_main_thread() and not self._has_other_data
+
+    @property
+    def place(self) -> Place:
+        if (current := self.leading) is None:
+            return Place()
+        batches = current.skipped + current.drawn
+        return Place(self.epoch, batches, current.length, current.batch_size, self.resumed_inside_epoch)
+
+
+def _is_reliable(current: Pass) -> bool:
+    """Whether all ranks see the end at the same step. A thread that prefetches is ahead by chance."""
+    return current.ends_on_all_ranks and current.thread == get_ident()
+
+
+def _has_no_further_step(current: Pass) -> bool:
+    """With gradient accumulation, a script may leave the last batches without a step."""
+    if current.drew_last or current.length is None:
+        return current.drew_last
+    remaining = current.length - current.skipped - current.drawn
+    return 0 <= remaining < current.drawn - current.drawn_at_last_step and (current.steps > 1 or remaining == 0)

@@ -1,0 +1,126 @@
+"""Changes ``DataLoader``, ``random_split``, Accelerate's loaders and torchdata's loader in place."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial, wraps
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+from torch.utils.data import DataLoader, RandomSampler
+
+from stretto.core import derive_seed
+from stretto.core.late_imports import when_imported
+from stretto.hooks.data.digests import length_of
+from stretto.hooks.data.loaders import Loaders
+from stretto.hooks.data.passes import Pass
+from stretto.hooks.data.random_streams import CommonState
+from stretto.hooks.data.sources import batch_samplers_of, sampler_of
+
+
+def install(loaders: Loaders) -> None:
+    patches = _Patches(loaders)
+    patches.patch_pytorch()
+    when_imported("accelerate.data_loader", patches.patch_accelerate)
+    when_imported("torchdata.stateful_dataloader", lambda module: patches.patch_loader(module.StatefulDataLoader))
+
+
+class _Patches:
+    """Each replacement gets the original function as its first argument."""
+
+    def __init__(self, loaders: Loaders) -> None:
+        self._loaders = loaders
+        self._prepared: WeakKeyDictionary[DataLoader[Any], Pass | None] = WeakKeyDictionary()
+        """The loaders inside Accelerate's loaders, and their passes. Accelerate's loaders count the batches."""
+
+    def _wrap(self, original: Callable[..., Any], replacement: Callable[..., Any]) -> Callable[..., Any]:
+        @wraps(original)
+        def patched(*args: Any, **kwargs: Any) -> Any:
+            return replacement(original, *args, **kwargs) if self._loaders.are_followed() else original(*args, **kwargs)
+
+        return patched
+
+    def _replace(self, owner: object, name: str, replacement: Callable[..., Any]) -> None:
+        setattr(owner, name, self._wrap(getattr(owner, name), replacement))
+
+    # PyTorch and torchdata
+
+    def patch_pytorch(self) -> None:
+        self.patch_loader(DataLoader)
+        self._replace(DataLoader, "__len__", lambda own, loader: self._loaders.length(loader, own(loader)))
+        self._replace(
+            DataLoader, "_get_iterator", lambda own, loader: self._loaders.iterator(loader, partial(own, loader))
+        )
+        whole = vars(DataLoader)["_index_sampler"].fget
+        divided = self._wrap(whole, lambda own, loader: self._loaders.index_sampler(loader, own(loader)))
+        setattr(DataLoader, "_index_sampler", property(divided))  # noqa: B010
+        self._replace(vars(torch.utils.data.dataloader)["_BaseDataLoaderIter"], "__init__", self._construct_iterator)
+        self._replace(torch.utils.data.dataset, "random_split", self._random_split)
+        torch.utils.data.random_split = torch.utils.data.dataset.random_split
+
+    def patch_loader(self, loader_class: type) -> None:
+        self._replace(loader_class, "__init__", self._construct)
+        self._replace(loader_class, "__iter__", self._iterate)
+
+    def _construct(self, original: Callable[..., None], loader: Any, /, *args: Any, **kwargs: Any) -> None:
+        original(loader, *args, **kwargs)
+        self._loaders.add(loader)
+
+    def _construct_iterator(self, original: Callable[..., None], iterator: Any, loader: DataLoader[Any]) -> None:
+        """Give each machine's data workers their own random stream. They start in the set-up, and may persist."""
+        original(iterator, loader)
+        if torch.is_grad_enabled():
+            state = vars(iterator)
+            state["_base_seed"] = derive_seed(state["_base_seed"], self._loaders.seat.machine)
+
+    def _iterate(self, original: Callable[..., Any], loader: DataLoader[Any]) -> Any:
+        if loader not in self._prepared:
+            return self._loaders.iterate(loader, partial(original, loader))
+        self._prepared[loader], batches = self._loaders.start(loader, partial(original, loader))
+        return batches
+
+    def _random_split(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """In the set-up the script's own stream is common, and gives the same split as without Stretto."""
+        streams = self._loaders.seat.streams
+        if streams.is_common():
+            return original(*args, **kwargs)
+        with CommonState(streams, streams.take_common_seed()):
+            return original(*args, **kwargs)
+
+    # Accelerate
+
+    def patch_accelerate(self, module: Any) -> None:
+        self._replace(module, "prepare_data_loader", self._prepare)
+        self._replace(module.DataLoaderShard, "__iter__", self._iterate_prepared)
+        self._replace(module.DataLoaderDispatcher, "__iter__", self._iterate_prepared)
+
+    def _prepare(self, original: Callable[..., Any], /, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
+        """Accelerate gives the sampler a generator only with several ranks. Machines with one need the same order."""
+        sampler = sampler_of(dataloader)
+        if isinstance(sampler, RandomSampler) and sampler.generator is None and self._loaders.sources.choice != "own":
+            seed = self._loaders.seat.streams.take_common_seed()
+            sampler.generator = torch.Generator(torch.get_default_device()).manual_seed(seed)
+        return original(dataloader, *args, **kwargs)
+
+    def _iterate_prepared(self, original: Callable[..., Iterator[Any]], loader: Any) -> Iterator[Any]:
+        """Accelerate's loaders read one batch ahead, and may read on the first rank only."""
+        inner, current = loader.base_dataloader, None
+        self._prepared[inner] = None
+        for batch in original(loader):
+            current = current or _adopt(self._prepared[inner], loader)
+            if current is not None:
+                self._loaders.progress.on_batch(current, batch, is_last=loader.end_of_dataloader)
+            yield batch
+        if current is not None:
+            self._loaders.finish(current)
+
+
+def _adopt(current: Pass | None, loader: Any) -> Pass | None:
+    """Complete the pass of an inner loader with what Accelerate's loader knows."""
+    if current is not None:
+        current.first_epoch = max(current.first_epoch, loader.iteration)
+        current.skipped += loader.skip_batches
+        if (length := length_of(loader)) is not None:
+            current.length = length + sum(getattr(each, "skip_batches", 0) for each in batch_samplers_of(loader)[:-1])
+    return current

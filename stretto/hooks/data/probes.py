@@ -1,0 +1,119 @@
+"""Reads a few samples of a dataset and measures them, so that machines can tell whether they have the same data."""
+
+from __future__ import annotations
+
+import random
+import zlib
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, is_dataclass
+from itertools import islice
+from typing import Any, Final
+
+import numpy as np
+import torch
+from torch.utils.data import ConcatDataset, DataLoader, Subset
+
+from stretto.hooks.data.random_streams import CommonState, RandomStreams
+from stretto.hooks.data_messages import Measure
+
+_SAMPLES, _FIELDS, _PARTS = 12, 8, 4
+_TOLERANCE: Final = 0.03
+"""Relative to the size of the values. Decoders and processors round differently."""
+_TIMEOUT_SECONDS: Final = 120
+
+
+def probe(loader: DataLoader[Any], streams: RandomStreams) -> dict[int, dict[str, Measure]]:
+    """Return the measures of samples at fixed indices. Call it in the main thread.
+
+    Augmentation draws the same global random numbers on all machines. A field that still differs between two readings
+    has another source of chance, and is left out.
+    """
+    size = len(loader.dataset)  # type: ignore[arg-type]
+    indices = sorted({size * (2 * at + 1) // (2 * _SAMPLES) for at in range(_SAMPLES)})
+    with CommonState(streams, 0):
+        read = list(_reader(loader, indices))
+    first, second = read[1 : len(indices) + 1], read[len(indices) + 1 :]
+    pairs = zip(first, second, strict=True)
+    varying = {name for one, other in pairs for name in one | other if one.get(name) != other.get(name)}
+    return {
+        index: {name: measure for name, measure in fields.items() if name not in varying}
+        for index, fields in zip(indices, first, strict=True)
+    }
+
+
+def has_position(dataset: object) -> bool:
+    """Return whether a dataset holds an iterator, an open file or a queue. Reading a sample may then use it up."""
+    if isinstance(dataset, Subset | ConcatDataset):
+        return any(map(has_position, [dataset.dataset] if isinstance(dataset, Subset) else dataset.datasets))
+    attributes = getattr(dataset, "__dict__", {}).values()
+    return any(isinstance(x, Iterator) or hasattr(type(x), "get_nowait") for x in attributes)
+
+
+def _reader(loader: DataLoader[Any], indices: list[int]) -> DataLoader[Any]:
+    """Read the samples twice, after one that lets the dataset set itself up.
+
+    If the loader has workers, one of them reads. A file that the dataset opened here would be shared by later workers.
+    """
+    options: dict[str, Any] = {}
+    if loader.num_workers:
+        options = {name: getattr(loader, name) for name in ("worker_init_fn", "multiprocessing_context")}
+        options |= {"num_workers": 1, "timeout": _TIMEOUT_SECONDS}
+    collate = _Collate(len(indices))
+    return DataLoader(loader.dataset, sampler=[indices[0], *indices, *indices], collate_fn=collate, **options)
+
+
+@dataclass
+class _Collate:
+    """Measures a sample, and seeds the reading of the next one in the same way with and without a worker."""
+
+    period: int
+    calls: int = 0
+
+    def __call__(self, batch: Any) -> dict[str, Measure]:
+        seed, self.calls = self.calls % self.period, self.calls + 1
+        random.seed(seed)
+        np.random.seed(seed)
+        torch.default_generator.manual_seed(seed)
+        return _measure_sample(batch[0] if isinstance(batch, list) and len(batch) == 1 else batch)
+
+
+def _measure_sample(sample: object) -> dict[str, Measure]:
+    """Text counts only in samples without numbers, and without its folders. It often is the path of a file."""
+    arrays = islice(((name, x) for name, x in _fields(sample, "sample") if not isinstance(x, str)), _FIELDS)
+    if found := {name: _measure(array) for name, array in arrays}:
+        return found
+    texts = islice(_fields(sample, "sample"), _FIELDS)
+    return {
+        name: Measure(f"text with checksum {zlib.crc32(ascii(x.rpartition('/')[2]).encode())}") for name, x in texts
+    }
+
+
+def _fields(item: Any, name: str) -> Iterator[tuple[str, Any]]:
+    """Yield the arrays and the texts in a sample."""
+    if isinstance(item, str):
+        yield name, item
+    elif isinstance(item, torch.Tensor):
+        if item.layout == torch.strided:
+            yield from _fields((item.float() if item.is_floating_point() else item).numpy(force=True), name)
+    elif hasattr(item, "__array_interface__") or _is_numbers(item):
+        if (array := np.asarray(item)).dtype.kind in "biuf":
+            yield name, array
+    elif isinstance(item, Mapping | list | tuple):
+        for key in sorted(item, key=str) if isinstance(item, Mapping) else range(len(item)):
+            yield from _fields(item[key], f"{name}[{key!r}]")
+    elif is_dataclass(item) or hasattr(item, "to_dict"):
+        yield from _fields(item.to_dict() if hasattr(item, "to_dict") else vars(item), name)
+
+
+def _is_numbers(item: object) -> bool:
+    return all(isinstance(x, int | float) for x in (item if isinstance(item, list) else [item]))
+
+
+def _measure(array: Any) -> Measure:
+    """Labels and tokens must be equal. Floats, pixels and sound may be rounded."""
+    values = np.nan_to_num(array.astype(np.float64).ravel(), posinf=0, neginf=0)
+    parts = [part for part in np.array_split(values, _PARTS) if part.size]
+    means, sizes = [float(part.mean()) for part in parts], [float(np.abs(part).mean()) for part in parts]
+    is_rounded = array.dtype.kind == "f" or (array.itemsize <= 2 and array.size > 1)
+    tolerance = _TOLERANCE * max(sizes, default=0.0) + 1e-6 if is_rounded else 0.0
+    return Measure(f"shape {list(array.shape)}", means, sizes, tolerance)

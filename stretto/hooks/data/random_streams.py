@@ -1,0 +1,251 @@
+"""Two random streams: each machine's own, and a common one for the order and the splits of the data.
+
+PyTorch's generator keeps its seed beside its state, only to answer ``torch.initial_seed()``. Here the state is the
+machine's own stream, and that seed is the common stream. So ``torch.manual_seed()`` sets both streams, and a
+checkpoint with ``torch.get_rng_state()`` saves both, without a patch.
+"""
+
+from __future__ import annotations
+
+import copy
+import multiprocessing
+import os
+import random
+import threading
+from contextlib import ExitStack
+from typing import Any, Final
+
+import numpy as np
+import torch
+
+from stretto.core import derive_seed
+from stretto.core.devices import accelerator_in_use
+from stretto.hooks.data.thread_generator import ThreadGenerator
+
+_WORD: Final = 1 << 32
+_MARK: Final = 0x5374
+"""The upper half of the common seeds. It shows that a restored state comes from a joined run."""
+
+
+def seed_process(seed: int) -> None:
+    """Seed a rank like the same rank of the other machines.
+
+    The ranks of one machine get different seeds, as they do without Stretto.
+    """
+    seed = derive_seed(seed, _local_rank()) % _WORD
+    random.seed(seed)
+    torch.manual_seed(seed)
+    if (
+        np.random.mtrand.get_bit_generator().seed_seq is not None
+    ):  # None if the script seeded NumPy before it imported torch
+        np.random.seed(seed)
+
+
+def _local_rank() -> int:
+    """Return the rank that a launcher has set, or else the rank among the children of ``multiprocessing``."""
+    if "LOCAL_RANK" in os.environ:
+        return int(os.environ["LOCAL_RANK"])
+    child = multiprocessing.current_process().name.rpartition("-")[2]
+    return int(child) - 1 if child.isdigit() else 0
+
+
+def is_pool_worker() -> bool:
+    """While a spawned process imports the script, only its name tells what it is."""
+    return "PoolWorker-" in multiprocessing.current_process().name
+
+
+def common_seed(*numbers: int) -> int:
+    return _MARK * _WORD + derive_seed(*numbers) % _WORD
+
+
+class RandomStreams:
+    """Owns the global generators of PyTorch, NumPy and Python."""
+
+    def __init__(self, machine: int) -> None:
+        self._machine = machine
+        self._written: int | None = None
+        """The last common seed that this process wrote."""
+        self._seedings = 0
+        """How often the script was found to have seeded or restored PyTorch's generator."""
+        self._separated = False
+        self._is_paused = False
+        self._set_up: list[int] = []
+        """A number from each generator at the end of the first set-up."""
+        self._seedings_of_set_up = 0
+        self._has_stepped = False
+        self.restored = False
+        """Whether the set-up has restored the generators from a checkpoint of a joined run."""
+        self._borrowers: set[int] = set()
+        """The threads that are inside a :class:`CommonState`."""
+        self._parked: tuple[Any, Any] = None, None
+        """Meanwhile, the script's state of Python's generator, and its bit generator of NumPy."""
+        self._locks: dict[int, threading.RLock] = {}
+
+    @property
+    def _lock(self) -> threading.RLock:
+        """Never held while the script's code runs. A forked process gets a new one."""
+        return self._locks.setdefault(os.getpid(), threading.RLock())
+
+    # This machine's stream
+
+    def on_step(self) -> None:
+        """Give this machine its own stream: at the first step, and after the script has seeded or restored it."""
+        if self.is_common():
+            self.take_common_seed()
+            self._separate()
+        elif self._is_paused:
+            self._separate()
+
+    def note_set_up(self) -> None:
+        """Call this before a divided pass. How many numbers the script draws from then on depends on its batches."""
+        seedings = self._seedings + (torch.initial_seed() != self._written)
+        if not self._has_stepped and seedings != self._seedings_of_set_up:
+            self._set_up, self._seedings_of_set_up = self._peek(), seedings
+
+    def pause(self, *place: int) -> None:
+        """Make the generators equal on all machines that are at this place, because another set-up may follow."""
+        if self._set_up and not self.is_common():
+            self._seed([derive_seed(number, *place) for number in self._set_up])
+            self._is_paused = True
+
+    def end_pause(self) -> None:
+        if self._is_paused and not self.is_common():
+            self._separate()
+
+    def is_common(self) -> bool:
+        """Whether the global generators are as the script has seeded them, and thus equal on all machines."""
+        return not self._separated or torch.initial_seed() != self._written
+
+    def _separate(self) -> None:
+        """Seed each generator from itself, so that ranks with equal generators still have equal ones."""
+        self._seed([derive_seed(number, self._machine) for number in self._peek()])
+        self._separated, self._has_stepped, self._is_paused = True, True, False
+
+    def _peek(self) -> list[int]:
+        """Return the next number of each generator, and leave the generators as they are."""
+        python, cpu = random.Random(0), torch.Generator()
+        with self._lock:
+            state, bits = self._parked if self._borrowers else _get_states()
+            python.setstate(state)
+            cpu.set_state(torch.get_rng_state())
+        drawn = [python.getrandbits(63), int(copy.deepcopy(bits).random_raw())]
+        drawn.append(int(torch.randint(_WORD, (), generator=cpu, device="cpu")))
+        kind = accelerator_in_use()
+        return [*drawn, torch.get_device_module(kind).initial_seed()] if kind else drawn
+
+    def _seed(self, seeds: list[int]) -> None:
+        python, numpy, cpu, *device = seeds
+        with self._lock:
+            if self._borrowers:
+                self._parked = random.Random(python).getstate(), np.random.MT19937(numpy)
+            else:
+                random.seed(python)
+                np.random.seed(numpy % _WORD)
+            common = torch.initial_seed()
+            torch.default_generator.manual_seed(cpu)
+            self._write(common)
+        if device and (kind := accelerator_in_use()):
+            torch.get_device_module(kind).manual_seed(device[0])
+
+    # The common stream
+
+    def take_common_seed(self) -> int:
+        """Return a seed that is equal on all machines, and advance the common stream."""
+        with self._lock:
+            seed = torch.initial_seed()
+            if seed != self._written:
+                self._separated = False
+                self._seedings += 1
+                self.restored |= not self._has_stepped and seed // _WORD == _MARK
+            self._write(common := common_seed(seed))
+            return common
+
+    def begin_orders(self) -> tuple[int, int]:
+        """Return the number of the script's latest seeding, and the seed from which a loader's orders follow."""
+        with self._lock:
+            seed, written = torch.initial_seed(), self._written
+            taken = self.take_common_seed()
+            return self._seedings, taken if seed == written else seed
+
+    def is_current(self, seeding: int | None) -> bool:
+        with self._lock:
+            return seeding == self._seedings and torch.initial_seed() == self._written
+
+    def on_epoch(self, seed: int | None) -> None:
+        """Keep the seed of the epoch's order where a checkpoint saves it."""
+        with self._lock:
+            self._write(self.take_common_seed() if seed is None else seed)
+
+    def _write(self, seed: int) -> None:
+        state = torch.get_rng_state()
+        state[:8].view(torch.int64)[0] = seed
+        torch.set_rng_state(state)
+        self._written = seed
+
+    # The generators of Python and NumPy, which all threads share
+
+    @property
+    def common_is_active(self) -> bool:
+        return threading.get_ident() in self._borrowers
+
+    def lend(self, states: tuple[Any, Any]) -> None:
+        with self._lock:
+            if not self._borrowers:
+                self._parked = _get_states()
+            self._borrowers.add(threading.get_ident())
+            _set_states(*states)
+
+    def take_back(self) -> tuple[Any, Any]:
+        """Return the borrower's states."""
+        with self._lock:
+            states = _get_states()
+            self._borrowers.discard(threading.get_ident())
+            if not self._borrowers:
+                _set_states(*self._parked)
+            return states
+
+
+def _get_states() -> tuple[Any, Any]:
+    return random.getstate(), np.random.mtrand.get_bit_generator()
+
+
+def _set_states(python: Any, numpy: Any) -> None:
+    random.setstate(python)
+    np.random.mtrand.set_bit_generator(numpy)
+
+
+def is_main_thread() -> bool:
+    return threading.current_thread() is threading.main_thread()
+
+
+class CommonState:
+    """A context in which the global generators are equal on all machines. Each use continues the previous use."""
+
+    def __init__(self, streams: RandomStreams, seed: int) -> None:
+        self._streams = streams
+        seed = derive_seed(seed)
+        self._states = random.Random(seed).getstate(), np.random.MT19937(seed)
+        self._generator = torch.Generator().manual_seed(seed)
+        self._undo = ExitStack()
+
+    def __enter__(self) -> None:
+        if self._streams.common_is_active:  # a stream reads an iterator that the script has made earlier
+            return
+        self._streams.lend(self._states)
+        self._undo.callback(self._give_back)
+        if is_main_thread():
+            self._swap()
+            self._undo.callback(self._swap)
+        else:
+            self._undo.enter_context(ThreadGenerator(self._generator))
+
+    def __exit__(self, *_: object) -> None:
+        self._undo.close()
+
+    def _give_back(self) -> None:
+        self._states = self._streams.take_back()
+
+    def _swap(self) -> None:
+        state = torch.get_rng_state()
+        torch.set_rng_state(self._generator.get_state())
+        self._generator.set_state(state)

@@ -1,0 +1,232 @@
+"""One machine's share of an order. The script's samplers are never changed, so other loaders may use them too."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from itertools import chain, islice
+from typing import Any, Final
+
+from torch.utils.data import BatchSampler, DistributedSampler, Sampler
+
+from stretto.errors import UsageError
+from stretto.hooks.data.digests import HEAD, digest, length_of, summarize
+from stretto.hooks.data.orders import Order
+from stretto.hooks.data.random_streams import CommonState, RandomStreams, is_main_thread
+
+_STATE_METHODS: Final = ("state_dict", "load_state_dict", "update_state_dict")
+
+
+@dataclass(frozen=True)
+class Seat:
+    """Which of the machines this one is."""
+
+    machine: int
+    machines: int
+    streams: RandomStreams
+
+    def share_of(self, length: int) -> int:
+        return len(range(self.machine, length, self.machines))
+
+
+def divide(sampler: Any, seat: Seat, order: Order, *, is_padded: bool = False) -> Any:
+    """Return a sampler or batch sampler for this machine's share.
+
+    The division lies beneath Accelerate's wrappers, which divide among ranks and skip batches. PyTorch's samplers are
+    divided by samples, so machines may differ in batch size and ranks. Other samplers may put related samples side by
+    side, so their batches stay whole.
+
+    Args:
+        is_padded: whether Accelerate divides the batches among ranks. Only the last batch may then be short.
+    """
+    if is_accelerate_wrapper(sampler):
+        is_padded |= hasattr(sampler, "num_processes")
+        return _copy_with(sampler, batch_sampler=divide(sampler.batch_sampler, seat, order, is_padded=is_padded))
+    if _is_plain_batch_sampler(sampler) and _is_plain_sampler(sampler.sampler):
+        share = _copy_with(sampler, sampler=divide(sampler.sampler, seat, order))
+        return _LastPair(share) if not is_padded and _ends_with_one(share) else share
+    if type(sampler) is DistributedSampler:
+        if order.digest is None:  # len() also comes here, perhaps after set_epoch() for the next pass
+            order.digest = digest(length_of(sampler.dataset), sampler.shuffle and sampler.seed + sampler.epoch)
+        return _with_more_ranks(sampler, seat)
+    return (_SampleShare if _is_plain_sampler(sampler) else _BatchShare)(sampler, seat, order)
+
+
+def is_accelerate_wrapper(sampler: object) -> bool:
+    return type(sampler).__module__ == "accelerate.data_loader" and hasattr(sampler, "batch_sampler")
+
+
+def _is_plain_batch_sampler(sampler: object) -> bool:
+    kind = type(sampler)
+    return kind.__name__ == "BatchSampler" and kind.__module__.startswith(("torch.", "torchdata."))
+
+
+def _is_plain_sampler(sampler: object) -> bool:
+    modules = (Sampler.__module__, DistributedSampler.__module__, "accelerate.data_loader")
+    return type(sampler).__module__ in modules and not hasattr(sampler, "batch_size")
+
+
+def _ends_with_one(batches: Any) -> bool:
+    """Whether the last batch has one sample, and the batch before it can spare one."""
+    if type(batches) is not BatchSampler or batches.drop_last:
+        return False
+    samples = length_of(batches.sampler) or 0
+    return 2 < batches.batch_size < samples and samples % batches.batch_size == 1
+
+
+def _copy_with(original: Any, **attributes: object) -> Any:
+    changed = copy.copy(original)
+    vars(changed).update(attributes)
+    return changed
+
+
+def _with_more_ranks(sampler: DistributedSampler[Any], seat: Seat) -> DistributedSampler[Any]:
+    """With this numbering a machine gets the same positions of the order, whatever its number of ranks."""
+    ranks, rank = sampler.num_replicas * seat.machines, sampler.rank * seat.machines + seat.machine
+    wider: DistributedSampler[Any] = DistributedSampler(
+        sampler.dataset, ranks, rank, sampler.shuffle, sampler.seed, sampler.drop_last
+    )
+    wider.set_epoch(sampler.epoch)
+    return wider
+
+
+def _pass_on_state(wrapper: object, inner: object) -> None:
+    """Let a stateful loader save and restore ``inner``. It looks for the methods without ``__getattr__``."""
+    vars(wrapper).update({name: getattr(inner, name) for name in _STATE_METHODS if hasattr(inner, name)})
+
+
+class LateSampler:
+    """Asks for the sampler at each use, because a loader with persistent workers keeps the first one that it gets."""
+
+    def __init__(self, whole: object, current: Callable[[], Any]) -> None:
+        self._current = current
+        _pass_on_state(self, whole)
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._current())
+
+    def __len__(self) -> int:
+        return len(self._current())
+
+
+@dataclass
+class _SampleShare:
+    """Every Nth index of one of PyTorch's samplers. These use the global generator only for their first index."""
+
+    sampler: Any
+    seat: Seat
+    order: Order
+
+    def __len__(self) -> int:
+        return self.seat.share_of(len(self.sampler))
+
+    def __iter__(self) -> Iterator[Any]:
+        with CommonState(self.seat.streams, self.order.take_seed()):
+            indices = iter(self.sampler)
+            head = list(islice(indices, HEAD))
+        self.order.digest = digest(len(self.sampler), summarize(head))
+        yield from islice(chain(head, indices), self.seat.machine, None, self.seat.machines)
+
+
+@dataclass
+class _LastPair:
+    """Moves a sample into a last batch of one, which batch norm would refuse."""
+
+    batches: BatchSampler
+
+    def __len__(self) -> int:
+        return len(self.batches)
+
+    def __iter__(self) -> Iterator[list[int]]:
+        batches = iter(self.batches)
+        yield from islice(batches, len(self) - 2)
+        rest = list(chain.from_iterable(batches))
+        yield from (rest[:-2], rest[-2:])
+
+
+@dataclass
+class _BatchShare:
+    """Every Nth batch of any batch sampler."""
+
+    sampler: Any
+    seat: Seat
+    order: Order
+
+    @property
+    def batch_size(self) -> Any:
+        return self.sampler.batch_size  # for Accelerate's split_batches
+
+    def __len__(self) -> int:
+        return self.seat.share_of(len(self.sampler))
+
+    def __iter__(self) -> Iterator[Any]:
+        return Dealer(lambda: iter(self.sampler), self.seat, self.order, _RepeatedGroups(self.sampler).check)
+
+
+class Dealer:
+    """Reads one batch for each machine, and returns this machine's.
+
+    The inner iterator is thus equally far on all machines, and its saved state needs no addition.
+    """
+
+    def __init__(
+        self, start: Callable[[], Iterator[Any]], seat: Seat, order: Order, check: Callable[[Any], None] | None = None
+    ) -> None:
+        self._seat, self._order, self._check = seat, order, check
+        self._common = CommonState(seat.streams, order.peek_seed())
+        self._head: list[object] = []
+        self._dealt = 0
+        with self._common:
+            self.inner = start()
+        _pass_on_state(self, self.inner)
+
+    def __iter__(self) -> Dealer:
+        return self
+
+    def __next__(self) -> Any:
+        if not self._head:  # not in __init__, because loaders also make iterators that they never use
+            self._order.take_seed()
+        with self._common:
+            batches = list(islice(self.inner, self._seat.machines))
+        self._note(batches)
+        if len(batches) <= self._seat.machine:
+            raise StopIteration
+        return batches[self._seat.machine]
+
+    def _note(self, batches: list[Any]) -> None:
+        if self._check is not None:
+            for batch in batches:
+                self._check(batch)
+        if len(self._head) < HEAD:
+            self._head += map(summarize, batches)
+            if len(self._head) >= HEAD or len(batches) < self._seat.machines:
+                self._order.digest = digest(self._head)
+        self._dealt += 1
+        if (
+            self._dealt.bit_count() == 1 and not is_main_thread()
+        ):  # the training may draw from NumPy or Python meanwhile
+            self._order.later_digests = self._order.later_digests | {self._dealt: digest(summarize(batches))}
+
+
+class _RepeatedGroups:
+    """Refuses a sampler that repeats samples within a batch and then repeats the batch, as GRPO's does.
+
+    Its script uses only some of the repeats, so machines that take turns would train the same samples.
+    """
+
+    def __init__(self, sampler: object) -> None:
+        self._name = type(getattr(sampler, "sampler", sampler)).__name__
+        self._seen: list[list[int]] = []
+
+    def check(self, batch: object) -> None:
+        if len(self._seen) > 64 or not isinstance(batch, list) or len(batch) < 2:
+            return
+        if not isinstance(batch[0], int) or batch[0] != batch[1]:
+            return
+        if batch in self._seen:
+            raise UsageError(
+                f"{self._name} repeats its batches, so it cannot be divided among machines. Add --data own, and give "
+                "each machine its own files or its own seed: {machine} in the command is replaced by its number."
+            )
+        self._seen.append(list(batch))

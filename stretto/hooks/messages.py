@@ -1,0 +1,110 @@
+"""The messages between the ranks of a script and their machine process.
+
+A rank sends an :class:`Arrival` from inside an optimizer step. It then follows orders, and confirms each one with an
+empty message, until it gets :class:`Resume`. Weights travel through shared memory.
+"""
+
+from __future__ import annotations
+
+from typing import Final, TypeAlias
+
+from msgspec import Struct
+
+from stretto.hooks.data_messages import DataState
+
+HEADER_BYTES: Final = 4096
+"""The shared memory begins with two numbers (int64), and weights follow."""
+STEPS, HAS_STEPPED = 0, 1
+"""These numbers: the steps that rank 0 has begun since its last arrival, and whether it has updated any weights."""
+
+Rates: TypeAlias = dict[str, list[float | None]]
+"""For each optimizer, the learning rates of its parameter groups."""
+
+
+class NewTensor(Struct, frozen=True, array_like=True):
+    """A tensor that an optimizer of this rank has begun to train.
+
+    Attributes:
+        name: its place in the optimizers.
+        shape: of the part that this rank holds.
+        shard: for a ``DTensor``, which part that is. None for other tensors.
+        initial, present: checksums of its values before its first step, and now.
+    """
+
+    name: str
+    shape: tuple[int, ...]
+    dtype: str
+    shard: str | None
+    initial: int
+    present: int
+
+
+class Arrival(Struct, frozen=True, kw_only=True):
+    """A rank has made the steps that it was told to make, or has reached the end of a pass over the data.
+
+    Attributes:
+        ranks: the size of the script's world.
+        position: the steps of the script so far, with those of a checkpoint that it has loaded.
+        steps, seconds: since the last arrival.
+        is_last: whether the script may save its model next, so that all machines need the same weights.
+        has_replaced_weights: whether it has loaded other weights since the last arrival, and trained on from them.
+        trained: the names of the tensors that were not frozen since the last arrival.
+        frozen: in the first arrival, a JSON list with a ``FrozenTensor`` for each tensor that is not trained.
+        has_loaded_state: whether the first optimizer had a state before its first step.
+        is_elastic_restart: whether torchrun has restarted the ranks.
+    """
+
+    rank: int
+    ranks: int
+    position: int
+    steps: int
+    seconds: float = 0.0
+    is_last: bool = False
+    has_replaced_weights: bool = False
+    new: list[NewTensor] = []
+    trained: list[str] = []
+    rates: Rates = {}
+    data: DataState = DataState()
+    frozen: str = ""
+    has_loaded_state: bool = False
+    is_elastic_restart: bool = False
+
+
+class Write(Struct, frozen=True, tag=True):
+    """Write these tensors to these offsets of the shared memory. ``initial``: as they were before their first step."""
+
+    offsets: dict[str, int]
+    initial: bool = False
+
+
+class Read(Struct, frozen=True, tag=True):
+    """Overwrite these tensors with the values at these offsets."""
+
+    offsets: dict[str, int]
+
+
+class Resume(Struct, frozen=True, tag=True):
+    """Go on training.
+
+    Attributes:
+        steps: arrive again after this number of steps. None: never, because another rank has ended.
+        position: see :class:`Arrival`. All ranks get the same one.
+        rates: use these learning rates instead of the script's.
+        rates_are_limits: use them only where the script's own are higher.
+        factor: the default factor on the learning rates.
+    """
+
+    steps: int | None
+    position: int = 0
+    rates: Rates = {}
+    rates_are_limits: bool = False
+    factor: float = 1.0
+
+
+class Refuse(Struct, frozen=True, tag=True):
+    """This process cannot take part."""
+
+    reason: str
+
+
+Order: TypeAlias = Write | Read | Resume | Refuse

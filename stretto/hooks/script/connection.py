@@ -1,0 +1,101 @@
+"""The connection of a rank to its machine process."""
+
+from __future__ import annotations
+
+import mmap
+import os
+import socket
+from multiprocessing.connection import Connection
+from typing import Final
+
+import msgspec
+import torch
+from torch import Tensor
+
+from stretto.core.linux import end_with_pipe
+from stretto.core.logging import logger
+from stretto.errors import UsageError
+from stretto.hooks.messages import (
+    HAS_STEPPED,
+    HEADER_BYTES,
+    STEPS,
+    Arrival,
+    Order,
+    Read,
+    Refuse,
+    Resume,
+    Write,
+)
+from stretto.hooks.script.tensors import TrainedTensors
+
+_decode: Final = msgspec.msgpack.Decoder(Order).decode
+_GONE: Final = "stretto: this training ends, because its `stretto join` has ended"
+
+
+class MachineConnection:
+    """The rank ends with the machine process. Nothing else would end it: torchrun gives each rank its own session."""
+
+    def __init__(self, address: str) -> None:
+        try:
+            with socket.socket(socket.AF_UNIX) as sock:
+                sock.settimeout(None)
+                sock.connect(f"\0{address}")
+                self._memory_file, lifeline = socket.recv_fds(sock, 1, 2)[1]
+                self._connection = Connection(sock.detach())
+        except (OSError, ValueError):
+            raise SystemExit(_GONE) from None
+        os.set_inheritable(self._memory_file, False)
+        end_with_pipe(lifeline)
+        self._header = memoryview(mmap.mmap(self._memory_file, HEADER_BYTES)).cast("q")
+        self._memory = torch.empty(0, dtype=torch.uint8, device="cpu")
+
+    def publish_steps(self, steps: int) -> None:
+        """Let the machine process see the steps since the last arrival, also after this process has ended."""
+        self._header[STEPS], self._header[HAS_STEPPED] = steps, 1
+
+    def meet(self, arrival: Arrival, tensors: TrainedTensors) -> Resume:
+        """Follow the orders of the machine process. All ranks wait here, so none waits in a collective that times out.
+
+        An exception, such as that of Ctrl-C, leaves orders unanswered. So it ends the connection for good.
+
+        Raises:
+            UsageError: the machine process refuses this process.
+        """
+        if self._connection.closed:
+            logger.warning("an exception has interrupted an exchange, so this script trains alone from here on")
+            return Resume(None)
+        try:
+            return self._follow_orders(arrival, tensors)
+        except BaseException:
+            self._connection.close()
+            raise
+
+    def _follow_orders(self, arrival: Arrival, tensors: TrainedTensors) -> Resume:
+        message = msgspec.msgpack.encode(arrival)
+        while True:
+            try:
+                self._connection.send_bytes(message)
+                order: Order = _decode(self._connection.recv_bytes())
+            except (OSError, EOFError):
+                raise SystemExit(_GONE) from None
+            match order:
+                case Write():
+                    tensors.write(self._map(), order.offsets, initial=order.initial)
+                case Read():
+                    tensors.read(self._map(), order.offsets)
+                case Refuse():
+                    raise UsageError(order.reason)
+                case Resume():
+                    return order
+            message = b""
+
+    def _map(self) -> Tensor:
+        """Return the shared memory. It grows when further tensors are trained."""
+        size = os.fstat(self._memory_file).st_size
+        if size != len(self._memory):
+            self._memory = torch.frombuffer(mmap.mmap(self._memory_file, size), dtype=torch.uint8)
+        return self._memory
+
+    def close(self) -> None:
+        self._connection.close()
+        os.close(self._memory_file)

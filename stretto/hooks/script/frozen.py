@@ -1,0 +1,129 @@
+"""Describes the weights that a script does not train. These weights never travel, so all machines need the same."""
+
+from __future__ import annotations
+
+import gc
+import json
+import math
+from collections.abc import Collection, Iterator, Sequence
+from typing import Final, NamedTuple
+from weakref import WeakValueDictionary
+
+import torch
+from torch import Tensor, nn
+
+from stretto.core.logging import logger
+from stretto.core.torch_internals import has_storage, own_children, own_parameters
+from stretto.hooks.script.tensors import local_part
+from stretto.training.checksum import checksum, inner_tensors
+
+_HALF_TYPES: Final = (torch.float16, torch.bfloat16)
+_SAMPLES: Final = 8
+_GOLDEN_RATIO: Final = (5**0.5 - 1) / 2
+"""Its multiples spread the samples over the rows and the columns of any matrix."""
+_CHUNK: Final = 1 << 20
+
+
+class FrozenTensor(NamedTuple):
+    """What machines compare of a tensor.
+
+    Attributes:
+        rounding: its dtype, and the half types that hold its values exactly. Libraries load a model in a half type and
+            convert parts of it to float32, so the dtype alone does not tell how the values were rounded.
+        values: some elements, and the root mean square of all. Empty if only the checksum can be compared.
+    """
+
+    name: str
+    checksum: int
+    size: int
+    rounding: str = ""
+    values: tuple[float, ...] = ()
+
+
+class FrozenWeights:
+    """Knows the modules that were created before the first step."""
+
+    def __init__(self) -> None:
+        self._modules: WeakValueDictionary[int, nn.Module] | None = WeakValueDictionary()
+        self._frozen: dict[int, list[FrozenTensor]] = {}
+        self._trainable: set[int] = set()
+
+    def add_module(self, module: nn.Module) -> None:
+        if self._modules is not None:
+            self._modules[id(module)] = module
+
+    def record(self) -> None:
+        """Compute the checksums. Call it before the first step, while moving averages are still equal."""
+        assert self._modules is not None
+        gc.collect()  # (modules that the script has dropped must be gone on all machines)
+        modules, self._modules = list(self._modules.values()), None
+        parameters = _name_parameters(modules)
+        if all(p.requires_grad for _, p in parameters):
+            return
+        unread = []
+        for name, p in parameters:
+            try:
+                self._add(name, p)
+            except Exception as e:  # (a subclass of Tensor may raise anything, and a check must not end the training)
+                unread.append(f"{name} ({type(e).__name__})")
+        if unread:
+            more = f" and {len(unread) - 1:,} more" if len(unread) > 1 else ""
+            logger.warning(
+                f"cannot read the tensor {unread[0]}{more} for the comparison of frozen weights; make sure that all "
+                "machines load the same pretrained model"
+            )
+
+    def _add(self, name: str, p: Tensor) -> None:
+        parts = _plain_parts(name, local_part(p))
+        if p.requires_grad:
+            self._trainable.update(checksum(x) for _, x in parts)
+        else:
+            self._frozen[id(p)] = [_describe(*part) for part in parts]
+
+    def digest(self, trained: Collection[int]) -> str:
+        """Return each :class:`FrozenTensor`, as JSON, except copies of trained weights such as a moving average.
+
+        Args:
+            trained: the ``id`` of each tensor that an optimizer has trained since. A GAN freezes its networks in turn.
+        """
+        copied = self._trainable | {x.checksum for key in trained for x in self._frozen.get(key, ())}
+        return json.dumps([x for parts in self._frozen.values() for x in parts if x.checksum not in copied])
+
+
+def _name_parameters(modules: Sequence[nn.Module]) -> list[tuple[str, Tensor]]:
+    """Return each parameter once, with its path from the class of its outermost module."""
+    parents = {id(child): (module, name) for module in modules for name, child in own_children(module).items()}
+    found: dict[int, tuple[str, Tensor]] = {}
+    for module in modules:
+        top, path, seen = module, "", set()
+        while id(top) in parents and id(top) not in seen:
+            seen.add(id(top))
+            top, name = parents[id(top)]
+            path = f".{name}{path}"
+        for name, p in own_parameters(module).items():
+            if p is not None:
+                found.setdefault(id(p), (f"{type(top).__name__}{path}.{name}", p))
+    return list(found.values())
+
+
+def _plain_parts(name: str, x: Tensor) -> Iterator[tuple[str, Tensor]]:
+    if inner := inner_tensors(x):
+        for key, part in inner.items():
+            yield from _plain_parts(f"{name}.{key}", part.detach())
+    elif x.numel() and has_storage(x) and not x.is_meta and x.untyped_storage().nbytes():
+        yield name, x.int_repr() if x.is_quantized else x
+
+
+def _describe(name: str, x: Tensor) -> FrozenTensor:
+    exact = FrozenTensor(name, checksum(x), x.numel())
+    if x.dtype not in (*_HALF_TYPES, torch.float32):
+        return exact
+    flat = x.reshape(-1)
+    chunks = flat.split(_CHUNK)
+    samples = torch.stack([flat[int((i + 1) * _GOLDEN_RATIO % 1 * len(flat))] for i in range(_SAMPLES)]).tolist()
+    squares = sum(torch.stack([chunk.float().square().sum() for chunk in chunks]).tolist())
+    if not math.isfinite(squares):
+        return exact
+    halves = [half for half in _HALF_TYPES if half != x.dtype and all(c.to(half).to(x.dtype).equal(c) for c in chunks)]
+    values = tuple(float(f"{value:.5g}") for value in (*samples, math.sqrt(squares / len(flat))))
+    return exact._replace(rounding=str([x.dtype, *halves]), values=values)

@@ -1,0 +1,89 @@
+"""Installs the hooks of ``stretto join`` in a process that has just imported torch.
+
+Most such processes never train: launchers, data workers, compilers. Only a process whose optimizer makes a step
+connects to the machine process.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable
+from functools import wraps
+from typing import Any
+
+import msgspec
+import torch
+import torch.distributed as dist
+from msgspec.structs import replace
+from torch import nn
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+
+from stretto.core.logging import logger
+from stretto.hooks.data import Division
+from stretto.hooks.script.frozen import FrozenWeights
+from stretto.hooks.script.rank import Rank
+from stretto.hooks.script.store_port import replace_store_ports
+from stretto.hooks.settings import VARIABLE, Settings
+
+
+def install() -> None:
+    """Follow the optimizers, the modules and the data loaders of this process."""
+    settings = msgspec.json.decode(os.environ[VARIABLE], type=Settings)
+    options = settings.options
+    division = Division(
+        settings.machine, settings.machines, options.seed, options.data, _say, is_trusted=options.trusts_data
+    )
+    division.install(parent_has_optimizer=settings.parent_has_optimizer)
+    if settings.store_port:
+        replace_store_ports(settings.store_port)
+    frozen = FrozenWeights()
+    rank = Rank(settings, division, frozen)
+    os.register_at_fork(after_in_child=rank.after_fork)
+    has_hooks = False
+
+    def on_optimizer(optimizer: Optimizer) -> None:
+        nonlocal has_hooks
+        rank.add_optimizer(optimizer)
+        if not has_hooks:  # (not earlier: torch.compiler takes seconds to import, which an optimizer does anyway)
+            has_hooks = True
+            os.environ[VARIABLE] = msgspec.json.encode(replace(settings, parent_has_optimizer=True)).decode()
+            register_optimizer_step_pre_hook(torch.compiler.disable(rank.before_step))
+            register_optimizer_step_post_hook(torch.compiler.disable(rank.after_step))
+
+    _call_after_creation(Optimizer, on_optimizer)
+    _call_after_creation(Optimizer, lambda _: division.on_optimizer(), ["__init__"])  # not by load_state_dict()
+    _call_after_creation(nn.Module, frozen.add_module)
+    _call_after_creation(nn.Module, division.on_module)
+    scaler_step = torch.amp.GradScaler.step
+
+    @wraps(scaler_step)
+    def step(scaler: Any, optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
+        return rank.step_with_scaler(optimizer, lambda: scaler_step(scaler, optimizer, *args, **kwargs))
+
+    torch.amp.GradScaler.step = step  # type: ignore[method-assign,assignment]
+
+
+def _call_after_creation(
+    kind: type, callback: Callable[[Any], None], methods: Iterable[str] = ("__init__", "__setstate__")
+) -> None:
+    """Call ``callback`` with each object of this class that is constructed, copied or loaded."""
+
+    def wrap(method: Callable[..., None]) -> Callable[..., None]:
+        @wraps(method)
+        def wrapper(self: Any, *args: Any, **kwargs: Any) -> None:
+            method(self, *args, **kwargs)
+            if not torch.compiler.is_compiling():
+                callback(self)
+
+        return wrapper
+
+    for name in methods:
+        setattr(kind, name, wrap(getattr(kind, name)))
+
+
+def _say(text: str) -> None:
+    """Show a message once on each machine."""
+    is_distributed = dist.is_available() and dist.is_initialized()
+    if (dist.get_rank() == 0) if is_distributed else os.environ.get("RANK", "0") == "0":
+        logger.info(text)

@@ -1,0 +1,221 @@
+"""One rank of the script: counts its steps, and meets the machine process inside an optimizer step when that is due."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any, TypeVar
+from weakref import WeakKeyDictionary
+
+import torch
+import torch.distributed as dist
+from torch.optim import Optimizer
+from torch.utils.data import get_worker_info
+
+from stretto.core.devices import check_not_captured
+from stretto.hooks.data import Division
+from stretto.hooks.data_messages import DataState
+from stretto.hooks.messages import Arrival, Resume
+from stretto.hooks.script.connection import MachineConnection
+from stretto.hooks.script.frozen import FrozenWeights
+from stretto.hooks.script.iterations import Iterations, Part
+from stretto.hooks.script.learning_rates import LearningRates
+from stretto.hooks.script.replaced_weights import ReplacedWeights
+from stretto.hooks.script.tensors import TrainedTensors
+from stretto.hooks.settings import Settings
+from stretto.training.local.master_weights import MasterWeights
+
+T = TypeVar("T")
+
+
+class Rank:
+    """The hooks around each ``optimizer.step()`` of this process.
+
+    The training begins with the first step whose learning rate is not 0. Earlier steps change no weights, and
+    ``torch.distributed.checkpoint`` makes such a step before it loads a checkpoint.
+    """
+
+    def __init__(self, settings: Settings, division: Division, frozen: FrozenWeights) -> None:
+        self._settings, self._division, self._frozen = settings, division, frozen
+        self._tensors, self._iterations = TrainedTensors(), Iterations()
+        self._replaced = ReplacedWeights()
+        self._masters: MasterWeights | None = None
+        """Those that optimizers keep in their state, and not in their parameter groups."""
+        self._optimizers = WeakKeyDictionary[Optimizer, int]()
+        self._created = 0
+        self._calls = 0
+        self._parts: dict[tuple[int, int], Part] = {}
+        self._connection: MachineConnection | None = None
+        self._is_linked = True
+        """False in a process that takes no part, or no longer."""
+        self._outermost: Optimizer | None = None
+        """The optimizer whose step is in progress. It may call the steps of other optimizers."""
+        self._part: Part | None = None
+        """What that step updates; None if the step does not count."""
+        self._world = 0, 1
+        self._has_arrived = False
+        self._has_loaded_state = False
+        self._empty_steps = 0
+        """The steps before the training that had neither a learning rate nor gradients."""
+        self._position = 0
+        self._steps = 0
+        """Since the last arrival."""
+        self._resumed_at = 0.0
+        self._is_last = False
+        self._rates: dict[str, list[Any]] = {}
+        self._resume = Resume(1)
+        self._learning_rates = LearningRates(settings.options.lr_factor)
+
+    def add_optimizer(self, optimizer: Optimizer) -> None:
+        """Number the optimizers in the order of their creation. The order of their steps may differ by machine."""
+        if optimizer not in self._optimizers:
+            self._optimizers[optimizer] = self._created
+            self._created += 1
+            with suppress(AttributeError):  # (a wrapper may not have called the constructor of Optimizer)
+                optimizer.register_state_dict_post_hook(self._learning_rates.save_own)
+            self._end_step()  # (an exception may have left a step of the optimizer that this one replaces)
+
+    def _end_step(self) -> None:
+        self._outermost = None
+        self._learning_rates.restore()
+
+    def after_fork(self) -> None:
+        """A child of a rank is no rank, and must not keep its connection open."""
+        if self._connection is not None:
+            self._connection.close()
+            self._connection, self._is_linked = None, False
+
+    def before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> None:
+        if not self._is_linked:
+            return
+        self._calls += 1
+        self.add_optimizer(optimizer)
+        groups, part = optimizer.param_groups, self._find_part(optimizer)
+        if is_outermost := self._outermost is None:
+            self._outermost, self._part = optimizer, part
+            if self._connection is None:
+                self._before_early_step(optimizer, has_closure=any(map(callable, (*args[1:], *kwargs.values()))))
+            elif self._iterations.would_begin_step(part):
+                self._replaced.before_step()
+        if self._connection is None:
+            return
+        check_not_captured("optimizer.step()")
+        name = str(part)
+        self._tensors.before_step(name, groups)
+        self._learning_rates.replace(optimizer, name, self._resume)
+        self._rates[name] = [group.get("lr") for group in groups]
+        if is_outermost:  # (a wrapper shares its groups with the optimizers that it calls, or passes its rates on)
+            self._learning_rates.multiply(optimizer, self._resume.factor)
+
+    def _find_part(self, optimizer: Optimizer) -> Part:
+        number = self._optimizers[optimizer]
+        key = number, next((id(p) for group in optimizer.param_groups for p in group["params"]), 0)
+        if key not in self._parts:
+            self._parts[key] = Part(number, sum(other == number for other, _ in self._parts))
+        return self._parts[key]
+
+    def _before_early_step(self, optimizer: Optimizer, *, has_closure: bool) -> None:
+        """Begin the training, if this step can change weights."""
+        groups = optimizer.param_groups
+        if get_worker_info() is not None:
+            self._is_linked = False
+        elif any(group.get("lr") is None or float(group["lr"]) != 0 for group in groups):
+            self._begin(optimizer)
+        elif not has_closure and not any(p.grad is not None and p.grad.any() for g in groups for p in g["params"]):
+            self._part = None
+            self._empty_steps += 1
+
+    def _begin(self, optimizer: Optimizer) -> None:
+        states = [*optimizer.state.values(), *optimizer.param_groups]
+        counted = max((int(state.get("step", 0)) for state in states if isinstance(state, dict)), default=0)
+        own = self._position + self._empty_steps
+        self._has_loaded_state = counted > own or (own == 0 and any(optimizer.state.values()))
+        if counted > own:
+            self._position = counted
+        self._frozen.record()
+        if dist.is_available() and dist.is_initialized():
+            self._world = dist.get_rank(), dist.get_world_size()
+        self._iterations = Iterations()
+        self._connection = MachineConnection(self._settings.address)
+        self._resumed_at = time.monotonic()
+
+    def after_step(self, optimizer: Optimizer, *_: object) -> None:
+        if optimizer is not self._outermost:
+            return
+        self._end_step()
+        if self._part is None or not self._is_linked:
+            return
+        self._iterations.on_call(self._part)
+        if self._iterations.begins_step:
+            self._count_step()
+        if self._connection is not None and self._world[0] == 0:
+            self._connection.publish_steps(self._steps)
+        is_due = self._is_last or self._steps >= (self._resume.steps or 0)
+        if self._connection is not None and is_due and self._iterations.can_exchange(is_last=self._is_last):
+            self._meet(self._connection)
+        else:
+            self._replaced.after_step()
+
+    def step_with_scaler(self, optimizer: Optimizer, step: Callable[[], T]) -> T:
+        """Return ``step()``, of a ``GradScaler``. A step that it skips counts too, as it does for the script."""
+        calls = self._calls
+        result = step()
+        if calls == self._calls and self._outermost is None:
+            self.before_step(optimizer, (), {})
+            self.after_step(optimizer)
+        return result
+
+    def _count_step(self) -> None:
+        self._position += 1
+        self._division.on_step()
+        if self._connection is None:
+            return
+        if self._has_loaded_state and not self._has_arrived:
+            self._division.on_resume()
+        was_postponed = self._is_last and self._steps > 0
+        self._is_last = was_postponed or self._division.ends_pass or self._position == self._settings.options.last_step
+        self._steps += 1
+
+    def _meet(self, connection: MachineConnection) -> None:
+        with torch.inference_mode(False), torch.no_grad():
+            self._masters = self._masters or MasterWeights(self._tensors.trained_tensors)
+            self._masters.find(list(self._optimizers))
+            resume = connection.meet(self._describe(), self._tensors)
+            self._masters.follow()
+        self._replaced.watch(self._tensors.trained_tensors)
+        self._tensors.begin_interval()
+        self._has_arrived, self._steps, self._resumed_at = True, 0, time.monotonic()
+        if resume.steps is None:
+            self._is_linked = False
+        else:
+            self._resume, self._position = resume, resume.position
+            self._division.on_meeting(resume.steps)
+
+    def _describe(self) -> Arrival:
+        rates = {name: [None if lr is None else float(lr) for lr in found] for name, found in self._rates.items()}
+        data = DataState(
+            fingerprints=self._division.fingerprints(),
+            samples=self._division.samples,
+            is_divided=self._division.is_divided,
+            batches_per_pass=self._division.place.batches_per_epoch or 0,
+            probes=self._division.probes,
+            is_resumed_inside_epoch=self._division.place.resumed_inside_epoch,
+        )
+        return Arrival(
+            rank=self._world[0],
+            ranks=self._world[1],
+            position=self._position,
+            steps=self._steps,
+            seconds=time.monotonic() - self._resumed_at,
+            is_last=self._is_last,
+            has_replaced_weights=self._replaced.pop_replaced(),
+            new=self._tensors.describe_new(),
+            trained=self._tensors.trained,
+            rates=rates,
+            data=data,
+            frozen="" if self._has_arrived else self._frozen.digest(set(self._tensors.ids)),
+            has_loaded_state=self._has_loaded_state,
+            is_elastic_restart=os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0",
+        )

@@ -1,0 +1,73 @@
+"""Runs at the start of each Python process of a command under ``stretto join``, which puts this folder on the path.
+
+It installs Stretto's hooks right after ``import torch``. It uses only the standard library, and no recent syntax,
+because the command may start any Python.
+"""
+
+from __future__ import annotations
+
+import importlib.machinery
+import importlib.util
+import os
+import sys
+
+
+def _install_hooks() -> None:
+    try:
+        from stretto.hooks.script import install  # noqa: PLC0415
+    except (ImportError, SyntaxError) as e:
+        from torch.optim.optimizer import register_optimizer_step_pre_hook  # noqa: PLC0415
+
+        message = (
+            f"stretto: the training runs in {sys.executable}, which cannot import Stretto ({e}); install the same "
+            "version of Stretto into that Python"
+        )
+        register_optimizer_step_pre_hook(lambda *_: sys.exit(message))
+    else:
+        install.install()
+
+
+class _AfterTorch:
+    """A finder that lets the other finders find torch, and installs the hooks when torch is imported."""
+
+    def __init__(self) -> None:
+        self._is_searching = False
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> importlib.machinery.ModuleSpec | None:
+        if name != "torch" or self._is_searching:
+            return None
+        self._is_searching = True
+        try:
+            spec = importlib.util.find_spec(name)
+        finally:
+            self._is_searching = False
+        if spec is None or spec.loader is None:
+            return spec
+        execute = spec.loader.exec_module
+
+        def execute_and_install(module: object) -> None:
+            execute(module)  # type: ignore[arg-type]
+            sys.meta_path.remove(self)  # (not earlier: libraries look for torch without importing it)
+            _install_hooks()
+
+        spec.loader.exec_module = execute_and_install  # type: ignore[method-assign]
+        return spec
+
+
+def _run_hidden_module() -> None:
+    """Run the ``sitecustomize`` that Python would have run without this one."""
+    here = os.path.dirname(os.path.abspath(__file__))
+    sys.path[:] = [folder for folder in sys.path if os.path.abspath(folder) != here]
+    spec = importlib.machinery.PathFinder.find_spec("sitecustomize")
+    if spec is not None and spec.loader is not None:
+        sys.modules["sitecustomize"] = module = importlib.util.module_from_spec(spec)
+        spec.loader.exec_module(module)
+
+
+if __name__ == "sitecustomize":
+    if "STRETTO_JOIN" in os.environ:
+        if "torch" in sys.modules:
+            _install_hooks()
+        else:
+            sys.meta_path.insert(0, _AfterTorch())
+    _run_hidden_module()

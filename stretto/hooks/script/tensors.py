@@ -1,0 +1,153 @@
+"""The tensors that the optimizers of one rank train: whole parameters, shards, or master weights."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+from weakref import ReferenceType, ref
+
+import torch
+from torch import Tensor
+
+from stretto.core.torch_internals import local_tensor
+from stretto.errors import UsageError
+from stretto.hooks.messages import NewTensor
+from stretto.training.checksum import checksum
+
+
+def local_part(p: Tensor) -> Tensor:
+    """Return the real numbers that this rank holds of a parameter. Autograd does not see writes to the result."""
+    x = local_tensor(p).data
+    return torch.view_as_real(x) if x.is_complex() else x
+
+
+def _describe_shard(p: Any) -> str | None:
+    """Return which part of a ``DTensor`` this rank holds. Replicas of a part get the same text."""
+    if not hasattr(p, "to_local"):
+        return None
+    mesh = p.device_mesh
+    places = zip(p.placements, mesh.get_coordinate(), mesh.shape, strict=True)
+    return ",".join(f"{how}:{index}/{size}" for how, index, size in places if size > 1 and not how.is_replicate())
+
+
+@dataclass(slots=True)
+class _Trained:
+    """``initial``: the values before the first step, until the machine process has had the chance to ask for them."""
+
+    name: str
+    tensor: ReferenceType[Tensor]
+    shape: torch.Size
+    initial: Tensor | None
+
+
+class _LastStep(NamedTuple):
+    """What an optimizer held when it was last searched for new tensors."""
+
+    ids: list[list[int]]
+    frozen: list[Tensor]
+
+
+def _is_trained(p: Tensor) -> bool:
+    return p.requires_grad or p.grad is not None  # (master weights may only be given their gradients)
+
+
+class TrainedTensors:
+    """Names each tensor by the place where an optimizer has held it first, and copies tensors to and from memory."""
+
+    def __init__(self) -> None:
+        self._by_id: dict[int, _Trained] = {}
+        self._by_name: dict[str, _Trained] = {}
+        self._last_steps: dict[str, _LastStep] = {}
+        self._trained: dict[str, None] = {}
+
+    @property
+    def ids(self) -> list[int]:
+        """The ``id`` of each tensor."""
+        return list(self._by_id)
+
+    @property
+    def trained(self) -> list[str]:
+        """The names of the tensors that were not frozen since :meth:`begin_interval`."""
+        return list(self._trained)
+
+    @property
+    def trained_tensors(self) -> list[Tensor]:
+        return [p for name in self._trained if (p := self._by_name[name].tensor()) is not None]
+
+    def before_step(self, optimizer: str, groups: Sequence[Mapping[str, Any]]) -> None:
+        """The optimizer with this name is about to update these parameter groups. This runs in each step."""
+        ids, last = [[*map(id, group["params"])] for group in groups], self._last_steps.get(optimizer)
+        if last is not None and last.ids == ids and not any(map(_is_trained, last.frozen)):
+            return
+        self._last_steps[optimizer] = last = _LastStep(ids, [])
+        for number, group in enumerate(groups):
+            for index, p in enumerate(group["params"]):
+                if not _is_trained(p):
+                    last.frozen.append(p)
+                elif local_part(p).numel():
+                    self._trained[self._find(p, f"{optimizer}.{number}.{index}").name] = None
+
+    def _find(self, p: Tensor, place: str) -> _Trained:
+        known = self._by_id.get(id(p))
+        if known is not None and known.tensor() is p:
+            return known
+        name = place
+        while name in self._by_name:  # (the script has put another tensor in this place)
+            name += "+"
+        x = local_part(p)
+        found = self._by_id[id(p)] = self._by_name[name] = _Trained(name, ref(p), x.shape, x.to("cpu", copy=True))
+        return found
+
+    def describe_new(self) -> list[NewTensor]:
+        """Describe the tensors that were first trained since :meth:`begin_interval`."""
+        found = []
+        for one in self._by_name.values():
+            if one.initial is not None and (p := one.tensor()) is not None:
+                dtype, checksums = str(one.initial.dtype), (checksum(one.initial), checksum(self._present(one, p)))
+                found.append(NewTensor(one.name, tuple(one.shape), dtype, _describe_shard(p), *checksums))
+        return found
+
+    def begin_interval(self) -> None:
+        for one in self._by_name.values():
+            one.initial = None
+        self._last_steps.clear()
+        self._trained.clear()
+
+    def write(self, memory: Tensor, offsets: Mapping[str, int], *, initial: bool) -> None:
+        """Write tensors into ``memory`` (uint8), as float32 or float64."""
+        for name, offset in offsets.items():
+            one = self._by_name[name]
+            if initial:
+                assert one.initial is not None
+                _view(memory, offset, one.initial).copy_(one.initial)
+            elif (p := one.tensor()) is not None:
+                x = self._present(one, p)
+                shared = _view(memory, offset, x)
+                if shared.dtype == x.dtype:
+                    shared.copy_(x)
+                else:  # Add only the change, so that the shared weights keep what bfloat16 has rounded away.
+                    shared.add_(x.to("cpu").float().sub_(shared.to(x.dtype)))
+
+    def read(self, memory: Tensor, offsets: Mapping[str, int]) -> None:
+        """Overwrite tensors with their values in ``memory``."""
+        for name, offset in offsets.items():
+            one = self._by_name[name]
+            if (p := one.tensor()) is not None:
+                x = self._present(one, p)
+                x.copy_(_view(memory, offset, x).to(x.dtype))
+
+    @staticmethod
+    def _present(one: _Trained, p: Tensor) -> Tensor:
+        x = local_part(p)
+        if x.shape != one.shape:
+            raise UsageError(
+                f"a trained tensor has changed its shape from {list(one.shape)} to {list(x.shape)}, so stretto join "
+                "cannot exchange it; resize parameters before the first step, and do not offload them to disk"
+            )
+        return x
+
+
+def _view(memory: Tensor, offset: int, like: Tensor) -> Tensor:
+    dtype = torch.float64 if like.dtype == torch.float64 else torch.float32
+    return memory[offset : offset + like.numel() * dtype.itemsize].view(dtype).view(like.shape)

@@ -1,0 +1,49 @@
+"""What the machines of a run agree on, and what a machine tells its command through the environment."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import Struct
+
+VARIABLE: Final = "STRETTO_JOIN"
+"""Holds the :class:`Settings` as JSON. ``script/startup/sitecustomize.py`` has this name too."""
+
+
+class Options(Struct, frozen=True, kw_only=True):
+    """The options of ``stretto join`` that hold for the whole run. The first machine chooses them.
+
+    Attributes:
+        strategy: None for the default, whose interval follows the network.
+        data: the text of ``--data``.
+        trusts_data: the option ``--trust-data``.
+        last_step: the value of ``--steps``.
+        lr_factor: the value of ``--lr-factor``.
+        seed: the seed of scripts that set none.
+    """
+
+    strategy: str | None = None
+    data: str = "auto"
+    trusts_data: bool = False
+    last_step: int | None = None
+    lr_factor: float | None = None
+    seed: int = 0
+
+
+class Settings(Struct, frozen=True, kw_only=True):
+    """What each Python process of the command knows.
+
+    Attributes:
+        address: the Unix socket of the machine process.
+        shares: for each machine, its part of the data as a small whole number; empty if all parts are equal.
+        store_port: on an imitated machine, the port that replaces those of ``torch.distributed``; else 0.
+        parent_has_optimizer: whether the process that has started this one had created an optimizer.
+    """
+
+    machine: int
+    machines: int
+    options: Options
+    address: str
+    shares: tuple[int, ...] = ()
+    store_port: int = 0
+    parent_has_optimizer: bool = False

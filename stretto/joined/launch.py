@@ -1,0 +1,33 @@
+"""What a launcher tells the machine process that it starts."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import Struct
+
+from stretto.hooks.settings import Options
+
+LABEL_FILE: Final = "label"
+"""In the state folder of an invited machine: empty while the machine joins, and then the number that it was given."""
+
+
+class Launch(Struct, frozen=True, kw_only=True):
+    """The argument of a machine process.
+
+    Attributes:
+        command: the training on one machine, with placeholders.
+        restarts: how often the command may be restarted; None for no limit.
+        threads: ``OMP_NUM_THREADS`` for the command; None leaves it unset.
+        gpus: for imitated machines, the GPUs that they divide among themselves. None on a real machine.
+        exchange_gpu: the index of the GPU on which the machine process computes exchanges; None for the CPU.
+        is_invited: whether the machine has a launcher of its own, as in a run with an invitation.
+    """
+
+    command: tuple[str, ...]
+    options: Options = Options()
+    restarts: int | None = None
+    threads: str | None = None
+    gpus: tuple[str, ...] | None = None
+    exchange_gpu: int | None = None
+    is_invited: bool = False

@@ -1,0 +1,110 @@
+"""What ``stretto join`` starts on each machine: ``python -m stretto.joined.machine LAUNCH``."""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+import sys
+import threading
+import time
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import torch
+
+from stretto.agent.join import join
+from stretto.core.linux import usable_cores
+from stretto.core.logging import logger
+from stretto.errors import StrettoError, UsageError
+from stretto.joined.launch import LABEL_FILE, Launch
+from stretto.joined.machine.rounds import CommandFailed, Rounds
+from stretto.launch.process_groups import adopt_orphans
+
+_NO_LIMIT: Final = "1e9"
+_LEAVE_SECONDS: Final = 5.0
+"""How long a stopped machine waits for the round in progress, after its command has ended."""
+
+
+class _Stop:
+    """Passes SIGTERM and SIGINT on to the command. Rounds go on while it runs, since it may save after a step."""
+
+    def __init__(self) -> None:
+        self.rounds: Rounds | None = None
+        self.exit_code = 0
+        self._is_requested = threading.Event()
+        threading.Thread(target=self._watch, name="stretto stop", daemon=True).start()
+        for number in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(number, self._handle)
+
+    def _handle(self, number: int, _: object) -> None:
+        self.exit_code = 128 + number
+        if self.rounds is None:
+            sys.exit(self.exit_code)
+        self.rounds.is_stopping = True
+        self._is_requested.set()
+
+    def _watch(self) -> None:
+        self._is_requested.wait()
+        assert self.rounds is not None
+        if (script := self.rounds.script) is not None:
+            script.terminate(self.exit_code - 128)
+            while not script.has_exited:
+                time.sleep(0.1)
+        time.sleep(_LEAVE_SECONDS)
+        os._exit(self.exit_code)
+
+
+def _open_gpu(index: int) -> torch.device:
+    """Return this GPU. The driver takes its memory now, before the script looks how much is free.
+
+    Raises:
+        UsageError: there is no such GPU.
+    """
+    count = torch.accelerator.device_count() if torch.accelerator.is_available() else 0
+    if index >= count:
+        raise UsageError(
+            f"--exchange-gpu {index}: the PyTorch of Stretto sees {count} GPUs on this machine; give a lower "
+            "number, or leave the option out"
+        )
+    torch.accelerator.set_device_index(index)
+    return torch.empty(1, device=torch.accelerator.current_accelerator()).device
+
+
+def main(launch: Launch) -> int:
+    """Take part in the run that the environment describes, and return the exit code."""
+    stop = _Stop()
+    adopt_orphans(True)
+    label_file = Path(os.environ["STRETTO_STATE"]) / LABEL_FILE if launch.is_invited else None
+    if label_file is not None:
+        label_file.touch()
+    if launch.is_invited and os.environ["STRETTO_RANK"] == "0":  # (lines about waiting would hide the invitation)
+        logger.setLevel(logging.WARNING)
+    agent = join(environ={**os.environ, "STRETTO_PATIENCE": _NO_LIMIT})  # (a script may evaluate for any time)
+    logger.setLevel(logging.INFO)
+    if label_file is not None:
+        label_file.write_text(str(agent.label), encoding="ascii")
+    agent.loop.leave_setup_to_script()
+    agent.loop.allow_other_builds()
+    agent.prints_summary = False
+    if launch.threads is None:
+        torch.set_num_threads(usable_cores())  # (the ranks are idle during an exchange)
+    try:
+        if launch.exchange_gpu is not None:
+            agent.loop.compute_exchanges_on(_open_gpu(launch.exchange_gpu))
+        stop.rounds = Rounds(agent, launch, speaks_for_all=launch.is_invited)
+        code = stop.rounds.run()
+    except StrettoError as e:
+        logger.error(str(e))
+        code = e.code if isinstance(e, CommandFailed) else e.exit_code
+    agent.leave()
+    return stop.exit_code if code is None else code
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(main(msgspec.json.decode(sys.argv[1], type=Launch)))
+    except StrettoError as error:
+        logger.error(str(error))
+        sys.exit(error.exit_code)

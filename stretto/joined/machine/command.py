@@ -1,0 +1,161 @@
+"""Starts and ends the user's command."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import subprocess
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import psutil
+
+from stretto.core.linux import ignores_signal
+from stretto.errors import UsageError
+from stretto.hooks.settings import VARIABLE, Settings
+from stretto.joined.launch import Launch
+from stretto.joined.machine.escapes import Escape, find_escape
+
+_STARTUP: Final = Path(__file__).parents[2] / "hooks" / "script" / "startup"
+_KILL_SECONDS: Final = 10.0
+
+
+def fill_in(command: Sequence[str], machine: int, machines: int) -> list[str]:
+    """Replace the placeholders. Other braces stay, as in arguments that are JSON.
+
+    >>> fill_in(["--shard={machine}/{machines}", '{"a": 1}'], 1, 3)
+    ['--shard=1/3', '{"a": 1}']
+    """
+    return [word.replace("{machine}", str(machine)).replace("{machines}", str(machines)) for word in command]
+
+
+def names_machine(command: Sequence[str]) -> bool:
+    """Return whether the command differs by machine, so that each can write its own files."""
+    return any("{machine}" in word for word in command)
+
+
+def _with_hooks(path: str | None) -> str:
+    return os.pathsep.join(filter(None, (str(_STARTUP), path)))
+
+
+def _keep_hooks(command: Sequence[str]) -> list[str]:
+    """Add the hooks to a ``PYTHONPATH`` that the command sets with ``env``."""
+    words, is_for_env = list(command), False
+    for at, word in enumerate(command):
+        if is_for_env and word.startswith("PYTHONPATH="):
+            words[at] = f"PYTHONPATH={_with_hooks(word.partition('=')[2])}"
+        is_setting = "=" in word or word.startswith("-") or command[at - 1] in ("-C", "--chdir", "-u", "--unset")
+        is_for_env = os.path.basename(word) == "env" or (is_for_env and is_setting)
+    return words
+
+
+def find_free_port() -> int:
+    with socket.socket() as sock:
+        sock.bind(("127.0.0.1", 0))
+        return int(sock.getsockname()[1])
+
+
+def _environment(launch: Launch, settings: Settings) -> dict[str, str]:
+    """Return the variables of the command. It is no agent, so it gets none of an agent's, and not the secret."""
+    environ = {name: x for name, x in os.environ.items() if not name.startswith("STRETTO_")}
+    environ[VARIABLE] = msgspec.json.encode(settings).decode()
+    environ["PYTHONPATH"] = _with_hooks(environ.get("PYTHONPATH"))
+    environ.setdefault("PYTHONHASHSEED", str(settings.options.seed))  # (scripts build vocabularies from sets)
+    environ.pop("OMP_NUM_THREADS", None)  # (launchers set it for their agents)
+    if launch.threads is not None:
+        environ["OMP_NUM_THREADS"] = launch.threads
+    if launch.gpus:
+        each = max(1, len(launch.gpus) // settings.machines)
+        environ["CUDA_VISIBLE_DEVICES"] = ",".join(launch.gpus[settings.machine * each % len(launch.gpus) :][:each])
+    return environ
+
+
+class Command:
+    """One start of the command.
+
+    Raises:
+        UsageError: there is no such program.
+    """
+
+    def __init__(self, launch: Launch, settings: Settings) -> None:
+        words, environ = fill_in(launch.command, settings.machine, settings.machines), _environment(launch, settings)
+        self._mark = settings.address
+        """The part of the settings that is unique to this start. The hooks change another part."""
+        self._terminated: set[int] | None = None
+        """After :meth:`terminate`: the processes that have been asked to end."""
+        self._earlier_children = psutil.Process().children()
+        try:
+            self._process = subprocess.Popen(_keep_hooks(words), env=environ)
+        except OSError as e:
+            raise UsageError(f"cannot start {words[0]!r} ({e.strerror}); check the spelling, and PATH") from None
+
+    @property
+    def exit_code(self) -> int | None:
+        """As a shell gives it; None while the command runs."""
+        code = self._process.poll()
+        if code is not None and self._terminated is not None and self._terminate_orphans():
+            return None
+        return code if code is None or code >= 0 else 128 - code
+
+    def find_escape(self) -> Escape | None:
+        """Return a process of the running command that has loaded PyTorch without the hooks."""
+        return find_escape(self._process.pid, _STARTUP)
+
+    def terminate(self, number: int) -> None:
+        """Ask the command to end, with SIGTERM or SIGINT. It may save a checkpoint first."""
+        others = self._find_foreground() if number == signal.SIGINT else []
+        self._terminated = {process.pid for process in others}
+        self._process.send_signal(number)
+        for process in others:
+            with suppress(psutil.Error):
+                process.send_signal(number)
+
+    def _find_foreground(self) -> list[psutil.Process]:
+        """Return the descendants that Ctrl-C in a terminal would reach. Shells and wrappers rely on that, and wait."""
+        found = []
+        for process in self._descendants():
+            with suppress(ProcessLookupError):
+                is_in_session = os.getsid(process.pid) == os.getsid(self._process.pid)
+                if is_in_session and not ignores_signal(process.pid, signal.SIGINT):
+                    found.append(process)
+        return found
+
+    def _descendants(self) -> list[psutil.Process]:
+        with suppress(psutil.Error):
+            if self._process.poll() is None:
+                return list(psutil.Process(self._process.pid).children(recursive=True))
+        return []
+
+    def _terminate_orphans(self) -> bool:
+        """A shell ends on SIGTERM without passing it on. Ask what it has left, and return whether anything is left."""
+        assert self._terminated is not None
+        orphans = [child for child in psutil.Process().children() if self._has_started(child)]
+        for process in orphans:
+            if process.pid not in self._terminated:
+                self._terminated.add(process.pid)
+                with suppress(psutil.Error):
+                    process.terminate()
+        return bool(orphans)
+
+    def kill(self) -> None:
+        """Kill all that the command has started. torchrun starts each rank in a session of its own."""
+        self._process.kill()
+        self._process.wait()
+        found = [child for child in psutil.Process().children(recursive=True) if self._has_started(child)]
+        for process in found:
+            with suppress(psutil.Error):
+                process.kill()
+        psutil.wait_procs(found, _KILL_SECONDS)
+        for orphan in psutil.Process().children():  # (an orphan that has ended has no variables left to show its mark)
+            if orphan not in self._earlier_children:
+                with suppress(ChildProcessError):
+                    os.waitpid(orphan.pid, os.WNOHANG)
+
+    def _has_started(self, process: psutil.Process) -> bool:
+        with suppress(psutil.Error):
+            return self._mark in process.environ().get(VARIABLE, "")
+        return False

@@ -1,0 +1,171 @@
+"""The connections of a machine process to the ranks of its script."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import socket
+import struct
+import threading
+import time
+from collections import deque
+from collections.abc import Mapping
+from contextlib import suppress
+from multiprocessing.connection import Connection, wait
+from typing import Final
+
+import msgspec
+
+from stretto.errors import UsageError
+from stretto.hooks.messages import Arrival, Order, Refuse, Resume
+
+_PATIENCE: Final = 600.0
+"""Seconds that the first rank at a meeting waits for the last one. They have just averaged their gradients."""
+_CREDENTIALS: Final = struct.Struct("3i")
+_SECOND_TRAINING: Final = (
+    "a second training has begun in this command, and stretto join links only one; start each training with its own "
+    "stretto join"
+)
+
+
+class Ranks:
+    """Listens for the ranks of one start of the command.
+
+    Args:
+        memory_file: the descriptor of the shared memory, which each rank is given.
+
+    Attributes:
+        address: of the Unix socket, in the abstract namespace.
+        have_ended: whether a rank has ended after a meeting. The other ranks then train on by themselves.
+    """
+
+    def __init__(self, memory_file: int) -> None:
+        self.address, self.have_ended = f"stretto-join-{secrets.token_hex(16)}", False
+        self._memory_file = memory_file
+        self._listener = socket.socket(socket.AF_UNIX)
+        self._listener.bind(f"\0{self.address}")
+        self._listener.listen()
+        self._connections: dict[Connection, int | None] = {}
+        """Each with its rank, once it has arrived."""
+        self._former: set[Connection] = set()
+        """Those of a world that has lost a rank."""
+        self._lifelines: list[int] = []
+        """A pipe to each rank. The kernel kills the rank when its pipe is closed."""
+        self._arrivals: dict[int, Arrival] = {}
+        self._first_arrived_at = 0.0
+        self._accepted = deque[Connection]()
+        self._acceptor = threading.Thread(target=self._accept_all, name="stretto ranks", daemon=True)
+        self._acceptor.start()
+
+    @property
+    def arrivals(self) -> list[Arrival] | None:
+        """What each rank has sent, if all ranks are waiting."""
+        found = [self._arrivals[rank] for rank in sorted(self._arrivals)]
+        return found if found and len(found) == found[0].ranks else None
+
+    def poll(self, seconds: float) -> None:
+        """Wait for messages, and handle them.
+
+        Raises:
+            UsageError: only some ranks have arrived for a long time.
+        """
+        while self._accepted:
+            self._connections[self._accepted.popleft()] = None
+        for ready in wait([*self._connections, *self._former], seconds):
+            assert isinstance(ready, Connection)
+            self._receive(ready)
+        if self._arrivals and self.arrivals is None and time.monotonic() - self._first_arrived_at > _PATIENCE:
+            first = next(iter(self._arrivals.values()))
+            missing = min(set(range(first.ranks)) - set(self._arrivals))
+            raise UsageError(
+                f"rank {first.rank} has waited for {_PATIENCE:g} s in optimizer step {first.position:,}, which rank "
+                f"{missing} has not reached; stretto join needs all ranks to call optimizer.step() equally often"
+            )
+
+    def _accept_all(self) -> None:
+        """Runs in a thread. A rank that connects during an exchange would keep the other ranks in a collective."""
+        with suppress(OSError):  # (the listener was shut down)
+            while True:
+                self._accept(self._listener.accept()[0])
+
+    def _accept(self, sock: socket.socket) -> None:
+        with sock, suppress(OSError):
+            _, user, _ = _CREDENTIALS.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
+            if user == os.geteuid():  # (any user can connect to an abstract socket)
+                watched, kept = os.pipe()
+                self._lifelines.append(kept)
+                with open(watched, "rb"):
+                    socket.send_fds(sock, [b"m"], [self._memory_file, watched])
+                self._accepted.append(Connection(sock.detach()))
+
+    def _receive(self, connection: Connection) -> None:
+        if connection.closed:
+            return
+        try:
+            arrival = msgspec.msgpack.decode(connection.recv_bytes(), type=Arrival)
+        except (OSError, EOFError):
+            self._drop(connection)
+            return
+        if connection in self._former:
+            _send(connection, Resume(None))
+        elif self._connections[connection] is None and not self._admits(arrival):
+            _send(connection, Refuse(_SECOND_TRAINING))
+        else:
+            self._first_arrived_at = self._first_arrived_at if self._arrivals else time.monotonic()
+            self._connections[connection], self._arrivals[arrival.rank] = arrival.rank, arrival
+            self.have_ended = False
+
+    def _admits(self, arrival: Arrival) -> bool:
+        is_taken = arrival.rank in self._connections.values()
+        return not is_taken and (not self.have_ended or arrival.is_elastic_restart)
+
+    def _drop(self, connection: Connection) -> None:
+        connection.close()
+        self._former.discard(connection)
+        if self._connections.pop(connection, None) is None:
+            return
+        self.have_ended = True
+        for other, rank in list(self._connections.items()):
+            if rank is not None:
+                self._former.add(other)
+                del self._connections[other]
+            if rank in self._arrivals:
+                _send(other, Resume(None))
+        self._arrivals.clear()
+
+    def order(self, orders: Mapping[int, Order]) -> None:
+        """Let the waiting ranks carry out these orders side by side, and wait until they have, or have ended."""
+        by_rank = {rank: connection for connection, rank in self._connections.items()}
+        asked = [(by_rank[rank], order) for rank, order in orders.items() if rank in by_rank]
+        for connection, order in asked:
+            _send(connection, order)
+        ended = []
+        for connection, _ in asked:
+            try:
+                connection.recv_bytes()
+            except (OSError, EOFError):
+                ended.append(connection)
+        for connection in ended:
+            self._drop(connection)
+
+    def release(self, order: Resume | Refuse) -> None:
+        """End the meeting."""
+        for connection, rank in self._connections.items():
+            if rank in self._arrivals:
+                _send(connection, order)
+        self._arrivals.clear()
+
+    def close(self) -> None:
+        with suppress(OSError):  # (it is closed already)
+            self._listener.shutdown(socket.SHUT_RDWR)
+        self._acceptor.join()
+        for connection in (*self._accepted, *self._connections, *self._former):
+            connection.close()
+        self._listener.close()
+        while self._lifelines:
+            os.close(self._lifelines.pop())
+
+
+def _send(connection: Connection, order: Order) -> None:
+    with suppress(OSError):  # (the rank has ended, which the next read shows)
+        connection.send_bytes(msgspec.msgpack.encode(order))

@@ -1,0 +1,243 @@
+"""The script of this machine, across the restarts of its command."""
+
+from __future__ import annotations
+
+import math
+import statistics
+import time
+from collections import deque
+from collections.abc import Collection, Iterable, Mapping
+from typing import Final
+
+from stretto.core.logging import logger
+from stretto.errors import UsageError
+from stretto.hooks.messages import Arrival, Rates, Read, Resume, Write
+from stretto.hooks.settings import Options, Settings
+from stretto.joined.launch import Launch
+from stretto.joined.machine import working_folder
+from stretto.joined.machine.command import Command, find_free_port, names_machine
+from stretto.joined.machine.memory import SharedMemory
+from stretto.joined.machine.ranks import Ranks
+from stretto.joined.protocol import frozen
+from stretto.joined.protocol.layout import Slot, find_slots, optimizer_of
+from stretto.joined.protocol.status import Report, State
+from stretto.launch.agent_process import RestartPolicy
+
+_POLL_SECONDS: Final = 0.1
+_SEARCH_SECONDS: Final = 1.0
+"""The pause between two searches for a process without hooks, until the ranks have arrived."""
+_MEASURED_ROUNDS: Final = 5
+"""A step takes the median of this number of intervals, since some of them include an evaluation."""
+
+
+class Script:
+    """Trains one share of the data.
+
+    Attributes:
+        report: what its ranks have sent, while they wait in an optimizer step.
+        exit_code: of the command, if it has ended.
+    """
+
+    def __init__(self, launch: Launch, options: Options, machine: int, machines: int, memory: SharedMemory) -> None:
+        self.machine, self._machines = machine, machines
+        self._launch, self._options, self._memory = launch, options, memory
+        self._restarts = RestartPolicy(launch.restarts)
+        self._restart_at: float | None = None
+        self._is_given_up = False
+        self._failed_at = -1
+        self._step_seconds = deque[float](maxlen=_MEASURED_ROUNDS)
+        self._start()
+
+    def _start(self) -> None:
+        self._ranks = Ranks(self._memory.file)
+        port = 0 if self._launch.gpus is None else find_free_port()
+        settings = Settings(
+            machine=self.machine,
+            machines=self._machines,
+            options=self._options,
+            address=self._ranks.address,
+            store_port=port,
+        )
+        self._memory.reset_steps()
+        self._command = Command(self._launch, settings)
+        self._started_at, self._restart_at = time.monotonic(), None
+        self._search_at = self._started_at
+        self._holders: dict[Slot, list[int]] = {}
+        self._position = 0
+        self._seen_steps, self._stepped_at = 0, self._started_at
+        self.report: Report | None = None
+        self.exit_code: int | None = None
+
+    @property
+    def state(self) -> State:
+        if self.exit_code is not None and self._restart_at is None:
+            return "failed" if self.exit_code or (self._restarts.deaths and not self._holders) else "finished"
+        if self.report is not None:
+            return "waiting"
+        if self._restart_at is not None or not self._holders:
+            return "starting"
+        return "ending" if self._ranks.have_ended else "stepping"
+
+    @property
+    def position(self) -> int:
+        """The steps that the script has made."""
+        return self._position + (0 if self.report else self._memory.steps)
+
+    @property
+    def slots(self) -> Collection[Slot]:
+        return self._holders.keys()
+
+    # Between two rounds
+
+    def wait(self, seconds: float) -> None:
+        """Wait until the ranks have arrived or the command has ended, but at most this long."""
+        self._start_if_due()
+        deadline, state = time.monotonic() + seconds, self.state
+        if self.exit_code is not None:
+            time.sleep(seconds)
+            return
+        self._poll(0.0)
+        while self.state == state and (left := deadline - time.monotonic()) > 0:
+            self._poll(min(left, _POLL_SECONDS))
+        if self._memory.steps != self._seen_steps:
+            self._seen_steps, self._stepped_at = self._memory.steps, time.monotonic()
+
+    @property
+    def quiet_seconds(self) -> float:
+        """For how long the script has made no step."""
+        return time.monotonic() - self._stepped_at
+
+    def _poll(self, seconds: float) -> None:
+        self._ranks.poll(seconds)
+        if (arrivals := self._ranks.arrivals) is not None:
+            self.report = self.report or self._combine(arrivals)
+            return
+        if self.report is not None:  # (a rank has ended while it waited)
+            self.report = None
+            self._memory.reset_steps(has_stepped=True)
+        if (code := self._command.exit_code) is not None:
+            self.exit_code = code
+            self._ranks.close()
+            if code:
+                self._command.kill()
+                self._mention_shared_files()
+        elif not self._holders and time.monotonic() >= self._search_at:
+            self._search_for_escape()
+
+    def _search_for_escape(self) -> None:
+        escape = self._command.find_escape()
+        self._search_at = time.monotonic() + _SEARCH_SECONDS if escape is None else math.inf
+        if escape is None:
+            return
+        command, event = f"the command of machine {self.machine}", "has loaded PyTorch without Stretto's hooks"
+        if escape.is_final:
+            logger.error(f"{command} is stopped, because it would train alone. It {event}, since {escape.cause}")
+            self.give_up(UsageError.exit_code)
+        else:
+            logger.warning(
+                f"if process {escape.pid} of {command} trains, it trains alone. It {event}, since {escape.cause}"
+            )
+
+    def _combine(self, arrivals: list[Arrival]) -> Report:
+        first, found = arrivals[0], find_slots(arrivals)
+        if is_first := bool(first.frozen):
+            self._holders.clear()
+        self._holders |= {slot: ranks for slot, (_, ranks) in found.items()}
+        self._position = max(arrival.position for arrival in arrivals)
+        trained = {name for arrival in arrivals for name in arrival.trained}
+        if first.steps:
+            self._step_seconds.append(first.seconds / first.steps)
+        distinct = arrivals if any(slot.part for slot in found) else [first]
+        return Report(
+            steps=first.steps,
+            step_seconds=statistics.median(self._step_seconds),
+            is_first=is_first,
+            is_last=first.is_last,
+            has_replaced_weights=any(arrival.has_replaced_weights for arrival in arrivals),
+            new=[(slot, checksum) for slot, (checksum, _) in found.items()],
+            idle=sorted({slot.tensor for slot in self._holders} - trained),
+            optimizers=frozenset(map(optimizer_of, trained)),
+            rates={name: rates for arrival in reversed(arrivals) for name, rates in arrival.rates.items()},
+            data=first.data,
+            frozen=frozen.pack(arrival.frozen for arrival in distinct) if is_first else b"",
+            has_loaded_state=any(arrival.has_loaded_state for arrival in arrivals),
+            former_machines=working_folder.load_machines() if is_first else 0,
+        )
+
+    # In a round
+
+    def write(self, slots: Iterable[Slot], offsets: Mapping[Slot, int], *, initial: bool = False) -> None:
+        """Let the ranks write these slots into the shared memory. Ranks that hold the same slots take turns."""
+        by_rank: dict[int, dict[str, int]] = {}
+        for turn, slot in enumerate(slots):
+            ranks = self._holders[slot]
+            by_rank.setdefault(ranks[turn % len(ranks)], {})[slot.tensor] = offsets[slot]
+        self._ranks.order({rank: Write(own, initial) for rank, own in by_rank.items()})
+
+    def read(self, slots: Iterable[Slot], offsets: Mapping[Slot, int]) -> None:
+        """Let the ranks overwrite these slots with the values in the shared memory."""
+        by_rank: dict[int, dict[str, int]] = {}
+        for slot in slots:
+            for rank in self._holders[slot]:
+                by_rank.setdefault(rank, {})[slot.tensor] = offsets[slot]
+        self._ranks.order({rank: Read(own) for rank, own in by_rank.items()})
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether all ranks are still in their optimizer step."""
+        return self._ranks.arrivals is not None
+
+    def resume(self, steps: int, rates: Rates, factor: float, *, are_limits: bool) -> None:
+        """Let the script make this number of steps, with these learning rates instead of its own, or as its limits."""
+        self.report, self._seen_steps, self._stepped_at = None, 0, time.monotonic()
+        self._memory.reset_steps()
+        self._ranks.release(Resume(steps, self._position, rates, are_limits, factor))
+
+    # Failures
+
+    def _mention_shared_files(self) -> None:
+        is_imitated, is_first_failure = self._launch.gpus is not None, not (self._restarts.deaths or self._is_given_up)
+        if is_imitated and is_first_failure and not names_machine(self._launch.command):
+            logger.warning(
+                f"the command of machine {self.machine} has failed. If it works alone, the likely cause is that all "
+                "imitated machines write the same files; put {machine} into its output path, as in out-{machine}"
+            )
+
+    def restart_if_failed(self) -> None:
+        """Other scripts are training, so this one can rejoin them. If all scripts fail, none is restarted."""
+        if self.state != "failed" or self._is_given_up or not self.exit_code:
+            return
+        is_stuck, self._failed_at = self.position <= self._failed_at, max(self._failed_at, self.position)
+        self._restarts = self._restarts.after_death(time.monotonic() - self._started_at, by_error=is_stuck)
+        event = f"the command of machine {self.machine} ended with exit code {self.exit_code}"
+        if refusal := self._restarts.refusal:
+            self._is_given_up = True
+            logger.warning(f"{event}; {refusal}, and the others continue without it")
+        else:
+            self._restart_at = time.monotonic() + self._restarts.delay
+            logger.warning(f"{event}; {self._restarts}")
+            self._start_if_due()
+
+    def _start_if_due(self) -> None:
+        if self._restart_at is not None and time.monotonic() >= self._restart_at:
+            self._start()
+
+    def give_up(self, exit_code: int) -> None:
+        """End the command for good."""
+        self.close()
+        self.report, self.exit_code, self._is_given_up = None, exit_code, True
+
+    def terminate(self, number: int) -> None:
+        """Ask the command to end for good, with this signal. Any thread may call this."""
+        self._is_given_up, self._restart_at = True, None
+        self._command.terminate(number)
+
+    @property
+    def has_exited(self) -> bool:
+        """Any thread may ask."""
+        return self._command.exit_code is not None
+
+    def close(self) -> None:
+        """Leave nothing running."""
+        self._command.kill()
+        self._ranks.close()

@@ -1,0 +1,80 @@
+"""Finds machines that cannot train one model together."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Sequence
+from typing import Final
+
+from stretto.errors import Disagreement
+from stretto.joined.protocol import frozen
+from stretto.joined.protocol.layout import Slot, find_difference
+from stretto.joined.protocol.plan import Training
+from stretto.joined.protocol.status import Report
+
+_SAME_LAYOUT: Final = "Give all machines the same model and options, and with a sharded model the same number of ranks"
+_SAME_FROZEN: Final = (
+    "Frozen weights do not travel, so give all machines the same pretrained model. If the script quantizes it, "
+    "load it in the same dtype everywhere"
+)
+_BYTES_PER_WEIGHT: Final = 16
+"""Four times float32: the present and the shared weights, the momentum, and the residual of the codec."""
+
+
+def check_first_reports(training: Sequence[Training]) -> None:
+    """Raise Disagreement if the scripts do not begin to train the same model."""
+    first = training[0]
+    for one in training[1:]:
+        both, own, other = f"machines {first.machine} and {one.machine}", first.report, one.report
+        if problem := _compare_slots(_slots(own), _slots(other), is_complete=first.position == one.position):
+            raise Disagreement(f"{both} train different tensors: {problem}. {_SAME_LAYOUT}")
+        checksums = [[checksum for _, checksum in report.new] for report in (own, other)]
+        if dict(own.new) != dict(other.new) and sorted(checksums[0]) == sorted(checksums[1]):
+            raise Disagreement(
+                f"{both} give the same parameters to their optimizers in different orders; pass lists of parameters "
+                "that were not made from a set"
+            )
+        is_resumed = own.has_loaded_state or other.has_loaded_state
+        if not is_resumed and (problem := frozen.find_difference(own.frozen, other.frozen)):
+            raise Disagreement(f"{both} have different frozen weights: {problem}. {_SAME_FROZEN}")
+
+
+def find_misfit(one: Training, slots: Collection[Slot], frozen_of_run: bytes) -> str | None:
+    """Return why a script cannot take part in a training that has begun; None if it can.
+
+    Args:
+        frozen_of_run: the description of the run's frozen weights; empty if it may include a moving average.
+    """
+    report, both = one.report, f"the run and machine {one.machine}"
+    own = _slots(report)
+    problem = _compare_slots(slots, own) if report.is_first else find_difference(slots, own, is_complete=False)
+    if problem:
+        return f"{both} train different tensors: {problem}. {_SAME_LAYOUT}"
+    is_comparable = report.is_first and frozen_of_run and not report.has_loaded_state
+    if is_comparable and (problem := frozen.find_difference(frozen_of_run, report.frozen)):
+        return f"{both} have different frozen weights: {problem}. {_SAME_FROZEN}"
+    return None
+
+
+def find_lack_of_memory(slots: Collection[Slot], free: int, machines: int) -> str | None:
+    """Return a warning if this number of machine processes need more than ``free`` bytes for these slots."""
+    weights = sum(math.prod(slot.shape) for slot in slots)
+    needed = weights * _BYTES_PER_WEIGHT * machines
+    if needed <= free:
+        return None
+    who = f"{machines} imitated machines need" if machines > 1 else "this machine needs"
+    return (
+        f"{who} about {needed / 1e6:,.0f} MB of CPU memory to exchange {weights:,} weights, but only {free / 1e6:,.0f} "
+        "MB are free, so the system may kill the training; give the machine or its container more memory, or train "
+        "fewer weights, as with LoRA"
+    )
+
+
+def _slots(report: Report) -> list[Slot]:
+    return [slot for slot, _ in report.new]
+
+
+def _compare_slots(own: Collection[Slot], other: Collection[Slot], *, is_complete: bool = False) -> str | None:
+    if not {slot.tensor for slot in own} & {slot.tensor for slot in other}:
+        return "they have none in common"
+    return find_difference(own, other, is_complete=is_complete)

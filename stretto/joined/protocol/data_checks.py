@@ -1,0 +1,129 @@
+"""Finds machines that divide different data, or that train the same data."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from itertools import combinations
+from typing import Final
+
+from stretto.core.logging import logger
+from stretto.errors import Disagreement, UsageError
+from stretto.hooks.data import DIFFERENT_DATA_ADVICE
+from stretto.hooks.data_messages import Measure, Probe
+from stretto.joined.protocol.plan import Training
+from stretto.joined.protocol.status import RoundProgress, Status
+
+_SAME_UPDATE: Final = 1e-3
+"""Updates count as the same if they differ by less than this part of their norm. GPUs do not round reproducibly."""
+_ENOUGH_NUMBERS: Final = 16
+"""With fewer weights, Adam's steps may be almost equal for different data."""
+_DIFFERENT_SAMPLES: Final = 3
+"""Fewer samples may differ through a rare augmentation."""
+_SAME_DATA: Final = (
+    "so they train the same data. Name the training DataLoader with --data, or use --data own and give each machine "
+    "its own files or seed: {machine} and {machines} in the command are replaced"
+)
+_FIRST_EPOCH: Final = (
+    "If the script has no DataLoader and shuffles for each epoch, as with torch.randperm(), only its first epoch is "
+    "the same: add --trust-data to accept that"
+)
+_OTHER_SAMPLES: Final = (
+    "The machines may thus train on each other's validation samples. The usual causes are glob(), os.listdir() or a "
+    "set without sorted(), and a split without a seed. If each machine has data of its own, such as rollouts, add "
+    "--data own, so that it trains all of them. To skip this check, add --trust-data"
+)
+
+
+def check_resume(training: Sequence[Training], machines: int) -> str | None:
+    """Check that the scripts divide the epoch that they resume as before. Return a warning if that is not known.
+
+    Raises:
+        UsageError: they do not.
+    """
+    resumed = [one.report for one in training if one.report.data.is_resumed_inside_epoch]
+    known = {report.former_machines for report in resumed} - {0}
+    advice = "the rest of that epoch would repeat some samples and leave out others"
+    if former := known - {machines}:
+        raise UsageError(
+            f"the scripts resume inside an epoch that {min(former)} machines began, and there are {machines} now, so "
+            f"{advice}. Use {min(former)} machines, or a checkpoint from the end of an epoch"
+        )
+    if resumed and not known:
+        return (
+            f"the scripts resume inside an epoch. If the checkpoint is not of a run with {machines} machines, {advice}"
+        )
+    return None
+
+
+def check_data(training: Sequence[Training], progress: RoundProgress) -> None:
+    """Raise Disagreement if the machines divide different data. A restarted script may draw other random numbers."""
+    lagging = {machine for machine, own in progress.machines.items() if own.missed}
+    compared = [one for one in training if one.machine not in lagging and not (progress.round and one.report.is_first)]
+    seen: dict[str, tuple[int, str]] = {}
+    for one in compared:
+        for subject, digest in one.report.data.fingerprints.items():
+            machine, first = seen.setdefault(subject, (one.machine, digest))
+            if digest != first:
+                raise Disagreement(
+                    f"{subject} differs between machines {machine} and {one.machine}, so they cannot divide the data "
+                    f"between them. {DIFFERENT_DATA_ADVICE}"
+                )
+    if progress.round or len({one.position for one in compared}) == 1:  # other checkpoints may have other datasets
+        _check_probes(compared)
+    for one, other in combinations((one for one in training if one.report.data.samples), 2):
+        if one.report.data.samples == other.report.data.samples:
+            raise Disagreement(
+                f"machines {one.machine} and {other.machine} get the same batches, {_SAME_DATA}. {_FIRST_EPOCH}"
+            )
+
+
+def _check_probes(training: Sequence[Training]) -> None:
+    seen: dict[str, tuple[int, Probe]] = {}
+    warnings: dict[str, str] = {}
+    for one in training:
+        for subject, probe in one.report.data.probes.items():
+            machine, first = seen.setdefault(subject, (one.machine, probe))
+            found = _find_differences(first, probe)
+            if len(found) < _DIFFERENT_SAMPLES:
+                continue
+            text = (
+                f"{subject} differs between machines {machine} and {one.machine} in {len(found)} of "
+                f"{len(probe.samples)} samples that were compared. {found[0]}. {_OTHER_SAMPLES}"
+            )
+            if not probe.may_differ:
+                raise Disagreement(text)
+            warnings.setdefault(subject, text)
+    for text in warnings.values():
+        logger.warning(text)
+
+
+def _find_differences(one: Probe, other: Probe) -> list[str]:
+    """Describe the first difference in each sample."""
+    found: dict[int, str] = {}
+    for index, fields in one.samples.items():
+        for name, a in fields.items():
+            if not _are_close(a, b := other.samples.get(index, {}).get(name, a)):
+                text = f"At index {index}, {name} has {_describe(a)} on the former, and {_describe(b)} on the latter"
+                found.setdefault(index, text)
+    return list(found.values())
+
+
+def _are_close(a: Measure, b: Measure) -> bool:
+    pairs = zip(a.means + a.sizes, b.means + b.sizes, strict=True)
+    return a.form == b.form and all(abs(x - y) <= max(a.tolerance, b.tolerance) for x, y in pairs)
+
+
+def _describe(measure: Measure) -> str:
+    if len(measure.means) == 1:
+        return f"the value {measure.means[0]:.10g}"
+    means = ", ".join(f"{mean:.4g}" for mean in measure.means)
+    return f"{measure.form} with the partial means {means}" if means else measure.form
+
+
+def check_updates(statuses: Sequence[Status]) -> None:
+    """Raise Disagreement if two machines have computed the same update."""
+    for one, other in combinations((status for status in statuses if any(status.sketch)), 2):
+        tolerance = _SAME_UPDATE if sum(map(bool, one.sketch)) >= _ENOUGH_NUMBERS else 0.0
+        if math.dist(one.sketch, other.sketch) <= tolerance * math.hypot(*one.sketch):
+            raise Disagreement(f"machines {one.machine} and {other.machine} compute the same updates, {_SAME_DATA}")

@@ -1,0 +1,74 @@
+"""Compares the frozen weights of two machines, which may have loaded one model in different floating-point types."""
+
+from __future__ import annotations
+
+import zlib
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+import msgspec
+
+from stretto.hooks.script.frozen import FrozenTensor
+
+_MAX_TENSORS: Final = 4096
+"""More tensors get one checksum for all, since the run's record must fit into one message: 400 kB by default."""
+_RELATIVE_ERROR: Final = 0.005
+"""bfloat16 rounds by up to 2**-8, and float16 by up to 2**-11."""
+_ABSOLUTE_ERROR: Final = 2.0**-24
+"""The smallest float16."""
+
+
+def pack(digests: Iterable[str]) -> bytes:
+    """Combine what the ranks of a machine have sent about their frozen weights."""
+    sent = (x for digest in digests for x in msgspec.json.decode(digest, type=list[FrozenTensor]))
+    found = {(x.checksum, x.size): x for x in sent}
+    tensors = list(found.values())
+    if len(tensors) > _MAX_TENSORS:
+        name = f"one of {len(tensors):,} tensors (so many must have the same dtype everywhere)"
+        tensors = [FrozenTensor(name, zlib.crc32(str(sorted(found)).encode()), 0)]
+    return zlib.compress(msgspec.json.encode(tensors))
+
+
+def find_difference(own: bytes, other: bytes) -> str | None:
+    """Describe a tensor whose values only one of two machines has; None if there is none.
+
+    Tensors are matched by their values. Their names depend on wrappers such as DDP, which only one machine may have.
+    """
+    if own == other:
+        return None
+    first, second = (msgspec.json.decode(zlib.decompress(x), type=list[FrozenTensor]) for x in (own, other))
+    if name := _find_unmatched(first, second):
+        return f"{name} of the former is different or missing on the latter"
+    if name := _find_unmatched(second, first):
+        return f"{name} of the latter is different or missing on the former"
+    return None
+
+
+def _find_unmatched(own: Sequence[FrozenTensor], other: Sequence[FrozenTensor]) -> str | None:
+    checksums = {x.checksum for x in other}
+    ordered = sorted((x for x in other if x.values), key=_first_value)
+    return next((x.name for x in own if x.checksum not in checksums and not _has_rounded_copy(x, ordered)), None)
+
+
+def _has_rounded_copy(x: FrozenTensor, ordered: Sequence[FrozenTensor]) -> bool:
+    if not x.values:
+        return False
+    value = _first_value(x)
+    start = bisect_left(ordered, value - _tolerance(value), key=_first_value)
+    end = bisect_right(ordered, value + _tolerance(value), key=_first_value)
+    return any(_differ_by_rounding(x, y) for y in ordered[start:end])
+
+
+def _differ_by_rounding(x: FrozenTensor, y: FrozenTensor) -> bool:
+    """Copies that were rounded alike would have the same checksum."""
+    pairs = zip(x.values, y.values, strict=True)
+    return x.size == y.size and x.rounding != y.rounding and all(abs(a - b) <= _tolerance(a) for a, b in pairs)
+
+
+def _first_value(x: FrozenTensor) -> float:
+    return x.values[0]
+
+
+def _tolerance(value: float) -> float:
+    return abs(value) * _RELATIVE_ERROR + _ABSOLUTE_ERROR

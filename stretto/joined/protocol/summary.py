@@ -1,0 +1,48 @@
+"""The last lines of a run: which machine has the final model, and what that model lacks."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from stretto.joined.protocol.plan import find_final
+from stretto.joined.protocol.status import Contribution, RoundProgress, Status
+
+
+def describe_end(
+    statuses: Sequence[Status], progress: RoundProgress, machines: int, *, has_own_data: bool
+) -> list[str]:
+    final = find_final(statuses, progress)
+    if final is None or final.machine is None:
+        return [f"no script has finished; the furthest one made {_steps(progress.position)}"]
+    by_machine = {status.machine: status for status in statuses}
+    last_round = progress.machines[final.machine].round
+    included = (final.progress_of_script or progress).machines
+    lines, equal, is_unexchanged = [], [], False
+    for machine in range(machines):
+        status, own = by_machine.get(machine), included.get(machine, Contribution())
+        finished = status if status is not None and status.state == "finished" else None
+        if finished is not None and finished.has_shared_weights and progress.machines[machine].round == last_round:
+            equal.append(machine)
+        is_unexchanged |= finished is not None and not finished.has_shared_weights
+        end = progress.position if finished is None else finished.position
+        if missing := own.dropped + (0 if machine == final.machine else max(0, end - own.reached)):
+            lines.append(
+                f"the final model lacks {_steps(missing)} on the data of machine {machine}"
+                if finished is not None
+                else f"the final model lacks about {_steps(missing)} on the data of machine {machine}, which "
+                f"failed or lagged{', and more if its data is larger' if has_own_data else ''}"
+            )
+    if is_unexchanged:
+        lines.append(f"to exchange weights in the last step, name it: --steps {final.position}")
+    if final.position < progress.position:
+        lines.append(f"a script that failed had come further, to step {progress.position:,}")
+    holders = equal if final.machine in equal else [final.machine]
+    if len(holders) == machines:
+        return [f"all machines have the final model, after {_steps(final.position)} on each", *lines]
+    names = ", ".join(by_machine[machine].name for machine in holders)
+    who = f"machines {names} have" if len(holders) > 1 else f"machine {names} has"
+    return [f"only {who} the final model, after {_steps(final.position)}", *lines]
+
+
+def _steps(count: int) -> str:
+    return "1 step" if count == 1 else f"{count:,} steps"

@@ -1,0 +1,20 @@
+"""Counts the steps of a training whose optimizers are in other processes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from torch.optim import Optimizer
+
+
+class Clock(Optimizer):
+    """An optimizer without parameters, whose steps tell the agent that a step of the script has ended.
+
+    The script's own optimizers cannot tell that: with local steps, a ``GradScaler`` skips other steps on each machine.
+    """
+
+    def __init__(self) -> None:
+        super().__init__([{"params": []}], {})
+
+    def step(self, closure: Any = None) -> None:  # type: ignore[override]
+        """Do nothing but call the hooks."""
