@@ -11,6 +11,7 @@ import shlex
 import shutil
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -94,6 +95,12 @@ class _CommandAfterDashes(click.Command):
     "its relatives, the square root of the number of machines that divide an epoch; 1 with --strategy or --steps]",
 )
 @click.option(
+    "--share",
+    metavar="X",
+    help="The speed of this machine relative to the others, which sets its share of the data. With --hosts or --local, "
+    "one number for each machine, as in 2,1,1.",
+)
+@click.option(
     "--exchange-gpu",
     type=click.IntRange(0),
     metavar="K",
@@ -152,6 +159,8 @@ def join(invitation: str | None, **given: Any) -> None:
     if way != "hosts" and "{" not in launch.command[0] and shutil.which(launch.command[0]) is None:
         hint = "to run a script, put python before it" if launch.command[0].endswith(".py") else "check PATH"
         raise UsageError(f"there is no program {launch.command[0]!r}; {hint}")
+    if way in ("invitation", "machines"):
+        launch = replace(launch, shares=_parse_shares(given["share"], 1))
     run = {"invitation": _accept, "machines": _invite, "hosts": _run_on_hosts, "local": _imitate}[way]
     sys.exit(run(launch, given))
 
@@ -200,6 +209,17 @@ def _make_launch(command: tuple[str, ...], given: dict[str, Any]) -> Launch:
     return Launch(command=command, options=options, restarts=given["restarts"], exchange_gpu=given["exchange_gpu"])
 
 
+def _parse_shares(text: str | None, count: int) -> tuple[float, ...]:
+    if text is None:
+        return ()
+    with suppress(ValueError):
+        shares = tuple(map(float, text.split(",")))
+        if len(shares) == count and all(0 < share < math.inf for share in shares):
+            return shares
+    wanted = "one number above 0, for this machine" if count == 1 else f"{count} numbers above 0, separated by commas"
+    raise UsageError(f"--share {text}: give {wanted}")
+
+
 def _launch_options(machines: int, given: dict[str, Any]) -> LaunchOptions:
     if (given["min_machines"] or 0) > machines:
         raise UsageError(f"--min-machines {given['min_machines']} of {machines} machines: give 1 to {machines}")
@@ -213,7 +233,7 @@ def _begin_event_log(launch: Launch) -> dict[str, str]:
 def _imitate(launch: Launch, given: dict[str, Any]) -> int:
     machines = given["local"]
     threads = os.environ.get("OMP_NUM_THREADS", str(max(1, usable_cores() // machines)))
-    launch = replace(launch, threads=threads, gpus=_find_gpus())
+    launch = replace(launch, threads=threads, gpus=_find_gpus(), shares=_parse_shares(given["share"], machines))
     return run_imitated(launch, machines, _launch_options(machines, given), _begin_event_log(launch))
 
 
@@ -286,7 +306,7 @@ def _run_on_hosts(launch: Launch, given: dict[str, Any]) -> int:
     job = Job(
         script=MACHINE_MODULE,
         is_module=True,
-        arguments=(encode(launch),),
+        arguments=(encode(replace(launch, shares=_parse_shares(given["share"], machines))),),
         command=launch.command,
         link="tcp",
         options=options,

@@ -22,6 +22,7 @@ class Launch(Struct, frozen=True, kw_only=True):
         gpus: for imitated machines, the GPUs that they divide among themselves. None on a real machine.
         exchange_gpu: the index of the GPU on which the machine process computes exchanges; None for the CPU.
         is_invited: whether the machine has a launcher of its own, as in a run with an invitation.
+        shares: the relative speed of this machine, or those of all machines by their numbers; empty if not given.
     """
 
     command: tuple[str, ...]
@@ -31,3 +32,4 @@ class Launch(Struct, frozen=True, kw_only=True):
     gpus: tuple[str, ...] | None = None
     exchange_gpu: int | None = None
     is_invited: bool = False
+    shares: tuple[float, ...] = ()

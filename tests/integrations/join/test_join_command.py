@@ -39,6 +39,8 @@ STRETTO = [sys.executable, "-m", "stretto"]
         ("--local 2 --strategy allreduce -- sh", "stretto torchrun"),
         ("--local 2 --strategy gossip_sgd -- sh", "needs a mean of all machines"),
         ("--local 2 --strategy delayed_nesterov -- sh", "needs a mean of all machines"),
+        ("--local 2 --share 2 -- sh", "give 2 numbers above 0"),
+        ("--machines 2 --share nan -- sh", "give one number above 0"),
         ("--hosts a:2,b -- sh", "without a number of agents"),
         (f"{INVITATION.text} --steps 5 -- sh", "the first machine chooses --steps"),
         (f"{INVITATION.text} --machine 3 -- sh", "0 to 2"),
