@@ -4,19 +4,11 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Iterable
-from typing import ClassVar
 
+from stretto.hooks.shared.errors import StrettoError as StrettoError
+from stretto.hooks.shared.errors import UsageError as UsageError
 
-class StrettoError(Exception):
-    """Base class of all exceptions that Stretto raises on purpose."""
-
-    exit_code: ClassVar[int] = 1
-
-
-class UsageError(StrettoError):
-    """An argument is invalid, or a combination is not supported. The message says what to change."""
-
-    exit_code = 2
+StrettoError.__module__ = UsageError.__module__ = __name__  # (tracebacks show the public name)
 
 
 class UnknownName(UsageError):

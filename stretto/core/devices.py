@@ -15,33 +15,12 @@ from torch import Tensor
 
 from stretto.core.kernels import is_finite, total
 from stretto.core.torch_internals import flatten, tree_map
-from stretto.errors import UsageError
+from stretto.hooks.shared.devices import accelerator_in_use as accelerator_in_use
+from stretto.hooks.shared.devices import check_not_captured as check_not_captured
 
 CPU: Final = torch.device("cpu")
 _JOINED_BYTES: Final = 8 << 20
 """Tensors are joined for a copy up to this size. That bounds the memory which copies take on the device."""
-
-
-def accelerator_in_use() -> str | None:
-    """Return the type of the accelerator, such as ``"cuda"``, if this process has used it.
-
-    This does not start it. MPS does not tell, and counts as unused.
-    """
-    accelerator = torch.accelerator.current_accelerator()
-    if accelerator is None:
-        return None
-    module = torch.get_device_module(accelerator)
-    return accelerator.type if hasattr(module, "is_initialized") and module.is_initialized() else None
-
-
-def check_not_captured(call: str) -> None:
-    """Raise UsageError if a CUDA graph is being captured. Its replays run no Python code, and so no hooks."""
-    kind = accelerator_in_use()
-    if kind is not None and getattr(torch.get_device_module(kind), "is_current_stream_capturing", bool)():
-        raise UsageError(
-            f"{call} is captured in a CUDA graph. Stretto cannot see the replays of a graph, so it would never "
-            f"exchange: call {call} outside of the graph, as torch.cuda.make_graphed_callables() lets you"
-        )
 
 
 @cache

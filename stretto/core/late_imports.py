@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Mapping
 from importlib import import_module
-from importlib.machinery import ModuleSpec
-from importlib.util import find_spec
-from types import ModuleType
 from typing import Any
 
 
@@ -25,37 +21,3 @@ def import_on_use(package: str, modules: Mapping[str, str]) -> Callable[[str], A
         return getattr(import_module(f"{package}.{modules[name]}"), name)
 
     return get
-
-
-def when_imported(name: str, callback: Callable[[ModuleType], None]) -> None:
-    """Call ``callback(module)`` now if the script has imported this module, or else as soon as it does."""
-    if name in sys.modules:
-        callback(sys.modules[name])
-    else:
-        sys.meta_path.insert(0, _Watcher(name, callback))
-
-
-class _Watcher:
-    """Lets the other finders find one module, and calls a function when it is loaded."""
-
-    def __init__(self, name: str, callback: Callable[[ModuleType], None]) -> None:
-        self._name, self._callback = name, callback
-
-    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        if name != self._name:
-            return None
-        sys.meta_path.remove(self)
-        spec: Any = find_spec(name)
-        if spec is None:
-            return None
-        self._loader, spec.loader = spec.loader, self
-        watched: ModuleSpec = spec
-        return watched
-
-    def create_module(self, spec: ModuleSpec) -> Any:
-        return self._loader.create_module(spec)
-
-    def exec_module(self, module: Any) -> None:
-        module.__loader__ = module.__spec__.loader = self._loader
-        self._loader.exec_module(module)
-        self._callback(module)

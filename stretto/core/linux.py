@@ -70,16 +70,6 @@ def end_with_parent(number: signal.Signals | None = None) -> None:
     libc().prctl(_PR_SET_PDEATHSIG, int(number or signal.SIGKILL), 0, 0, 0)
 
 
-def end_with_pipe(descriptor: int) -> None:
-    """Let the kernel kill this process when the other end of this pipe is closed. Nobody may write to the pipe."""
-    import fcntl  # noqa: PLC0415
-
-    os.set_inheritable(descriptor, False)
-    fcntl.fcntl(descriptor, fcntl.F_SETOWN, os.getpid())
-    fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGKILL)
-    fcntl.fcntl(descriptor, fcntl.F_SETFL, os.O_ASYNC)
-
-
 def has_exited(pid: int) -> bool:
     """Return whether a process has exited. If it is a child of this process, its exit code can still be collected."""
     try:

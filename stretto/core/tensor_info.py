@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
-import hashlib
 import math
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
+from stretto.hooks.shared.seeds import derive_seed as derive_seed
+
 if TYPE_CHECKING:
     import torch
     from torch import Tensor
-
-
-def derive_seed(*numbers: int) -> int:
-    """Hash the numbers to a 63-bit seed, so that similar inputs give independent random sequences."""
-    raw = ":".join(map(str, numbers)).encode()
-    return int.from_bytes(hashlib.blake2s(raw, digest_size=8).digest()) >> 1
 
 
 LayerRole: TypeAlias = Literal["weight", "bias", "norm", "embedding"]

@@ -19,6 +19,13 @@ from torch.optim import Optimizer
 from torch.utils import _pytree
 from torch.utils.data import RandomSampler
 
+from stretto.hooks.shared.torch_internals import has_process_group as has_process_group
+from stretto.hooks.shared.torch_internals import has_storage as has_storage
+from stretto.hooks.shared.torch_internals import local_tensor as local_tensor
+from stretto.hooks.shared.torch_internals import own_children as own_children
+from stretto.hooks.shared.torch_internals import own_parameters as own_parameters
+from stretto.hooks.shared.torch_internals import tree_leaves as tree_leaves
+
 T = TypeVar("T", bound=Tensor)
 
 # Tensors
@@ -38,11 +45,6 @@ def add_each_(tensors: Sequence[Tensor], others: Sequence[Tensor], alpha: float)
 def subtract_each(tensors: Sequence[Tensor], others: Sequence[Tensor]) -> Sequence[Tensor]:
     """Return ``tensor - other`` for each tensor, in one call for all."""
     return torch._foreach_sub(list(tensors), list(others))
-
-
-def tree_leaves(tree: Any, is_leaf: Callable[[Any], bool] | None = None) -> list[Any]:
-    """Return the values in nested lists, tuples, dicts and other containers that PyTorch knows."""
-    return _pytree.tree_leaves(tree, is_leaf=is_leaf)
 
 
 def tree_map(function: Callable[[Any], Any], tree: Any) -> Any:
@@ -68,11 +70,6 @@ def as_subclass(cls: type[T], x: Tensor, requires_grad: bool) -> T:
 def storage_id(storage: UntypedStorage) -> int:
     """Return a number that is equal for the storages of tensors that are views of each other."""
     return int(storage._cdata)
-
-
-def has_storage(x: Tensor) -> bool:
-    """Return whether ``x.untyped_storage()`` exists. Sparse tensors have none."""
-    return torch._C._has_storage(x)
 
 
 def count_uses(storages: Iterable[UntypedStorage]) -> int:
@@ -129,16 +126,6 @@ NormBase: Final = nn.modules.batchnorm._NormBase
 """The base class of all batch norms and instance norms."""
 
 
-def own_parameters(module: nn.Module) -> Mapping[str, nn.Parameter | None]:
-    """Return the dict in which a module keeps its parameters, without those of its children. It shows later changes."""
-    return module._parameters
-
-
-def own_children(module: nn.Module) -> Mapping[str, nn.Module | None]:
-    """Return the dict in which a module keeps its children. It shows later changes."""
-    return module._modules
-
-
 def own_buffers(module: nn.Module) -> Mapping[str, Tensor | None]:
     """Return the dict in which a module keeps its buffers, without those of its children. It shows later changes."""
     return module._buffers
@@ -181,16 +168,6 @@ def has_num_samples(sampler: RandomSampler) -> bool:
 
 
 # torch.distributed
-
-
-def has_process_group() -> bool:
-    """Return whether this process uses ``torch.distributed``. Some builds of PyTorch lack it."""
-    return torch.distributed.is_available() and torch.distributed.is_initialized()
-
-
-def local_tensor(x: Tensor) -> Tensor:
-    """Return this process's part of a ``DTensor``, outside of autograd; any other tensor as it is."""
-    return getattr(x, "_local_tensor", x)
 
 
 def set_local_tensor(dtensor: Any, local: Tensor) -> None:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from msgspec import Struct
+from dataclasses import dataclass, field
+
+from .encoding import Message
 
 
-class Measure(Struct, frozen=True, array_like=True):
+@dataclass(frozen=True)
+class Measure(Message):
     """One field of a sample.
 
     Attributes:
@@ -14,12 +17,13 @@ class Measure(Struct, frozen=True, array_like=True):
     """
 
     form: str
-    means: list[float] = []
-    sizes: list[float] = []
+    means: list[float] = field(default_factory=list)
+    sizes: list[float] = field(default_factory=list)
     tolerance: float = 0.0
 
 
-class Probe(Struct, frozen=True, array_like=True):
+@dataclass(frozen=True)
+class Probe(Message):
     """Some samples of a dataset.
 
     Attributes:
@@ -31,7 +35,8 @@ class Probe(Struct, frozen=True, array_like=True):
     may_differ: bool = False
 
 
-class DataState(Struct, frozen=True, kw_only=True):
+@dataclass(frozen=True, kw_only=True)
+class DataState(Message):
     """Where the script is in its data.
 
     Attributes:
@@ -41,9 +46,9 @@ class DataState(Struct, frozen=True, kw_only=True):
         batches_per_pass: of one rank, in the present pass; 0 if that is not known.
     """
 
-    fingerprints: dict[str, str] = {}
+    fingerprints: dict[str, str] = field(default_factory=dict)
     samples: str = ""
-    probes: dict[str, Probe] = {}
+    probes: dict[str, Probe] = field(default_factory=dict)
     is_resumed_inside_epoch: bool = False
     is_divided: bool = False
     batches_per_pass: int = 0

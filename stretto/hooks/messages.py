@@ -6,11 +6,11 @@ empty message, until it gets :class:`Resume`. Weights travel through shared memo
 
 from __future__ import annotations
 
-from typing import Final, TypeAlias
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple, TypeAlias
 
-from msgspec import Struct
-
-from stretto.hooks.data_messages import DataState
+from .data_messages import DataState
+from .encoding import Message
 
 HEADER_BYTES: Final = 4096
 """The shared memory begins with two numbers (int64), and weights follow."""
@@ -21,7 +21,8 @@ Rates: TypeAlias = dict[str, list[float | None]]
 """For each optimizer, the learning rates of its parameter groups."""
 
 
-class NewTensor(Struct, frozen=True, array_like=True):
+@dataclass(frozen=True)
+class NewTensor(Message):
     """A tensor that an optimizer of this rank has begun to train.
 
     Attributes:
@@ -39,7 +40,24 @@ class NewTensor(Struct, frozen=True, array_like=True):
     present: int
 
 
-class Arrival(Struct, frozen=True, kw_only=True):
+class FrozenTensor(NamedTuple):
+    """What machines compare of a tensor.
+
+    Attributes:
+        rounding: its dtype, and the half types that hold its values exactly. Libraries load a model in a half type and
+            convert parts of it to float32, so the dtype alone does not tell how the values were rounded.
+        values: some elements, and the root mean square of all. Empty if only the checksum can be compared.
+    """
+
+    name: str
+    checksum: int
+    size: int
+    rounding: str = ""
+    values: tuple[float, ...] = ()
+
+
+@dataclass(frozen=True, kw_only=True)
+class Arrival(Message):
     """A rank has made the steps that it was told to make, or has reached the end of a pass over the data.
 
     Attributes:
@@ -61,29 +79,32 @@ class Arrival(Struct, frozen=True, kw_only=True):
     seconds: float = 0.0
     is_last: bool = False
     has_replaced_weights: bool = False
-    new: list[NewTensor] = []
-    trained: list[str] = []
-    rates: Rates = {}
-    data: DataState = DataState()
+    new: list[NewTensor] = field(default_factory=list)
+    trained: list[str] = field(default_factory=list)
+    rates: Rates = field(default_factory=dict)
+    data: DataState = field(default_factory=DataState)
     frozen: str = ""
     has_loaded_state: bool = False
     is_elastic_restart: bool = False
 
 
-class Write(Struct, frozen=True, tag=True):
+@dataclass(frozen=True)
+class Write(Message):
     """Write these tensors to these offsets of the shared memory. ``initial``: as they were before their first step."""
 
     offsets: dict[str, int]
     initial: bool = False
 
 
-class Read(Struct, frozen=True, tag=True):
+@dataclass(frozen=True)
+class Read(Message):
     """Overwrite these tensors with the values at these offsets."""
 
     offsets: dict[str, int]
 
 
-class Resume(Struct, frozen=True, tag=True):
+@dataclass(frozen=True)
+class Resume(Message):
     """Go on training.
 
     Attributes:
@@ -96,12 +117,13 @@ class Resume(Struct, frozen=True, tag=True):
 
     steps: int | None
     position: int = 0
-    rates: Rates = {}
+    rates: Rates = field(default_factory=dict)
     rates_are_limits: bool = False
     factor: float = 1.0
 
 
-class Refuse(Struct, frozen=True, tag=True):
+@dataclass(frozen=True)
+class Refuse(Message):
     """This process cannot take part."""
 
     reason: str

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Final
 
-from msgspec import Struct
+from .encoding import Message
 
 VARIABLE: Final = "STRETTO_JOIN"
 """Holds the :class:`Settings` as JSON. ``script/startup/sitecustomize.py`` has this name too."""
 
 
-class Options(Struct, frozen=True, kw_only=True):
+@dataclass(frozen=True, kw_only=True)
+class Options(Message):
     """The options of ``stretto join`` that hold for the whole run. The first machine chooses them.
 
     Attributes:
@@ -30,7 +32,8 @@ class Options(Struct, frozen=True, kw_only=True):
     seed: int = 0
 
 
-class Settings(Struct, frozen=True, kw_only=True):
+@dataclass(frozen=True, kw_only=True)
+class Settings(Message):
     """What each Python process of the command knows.
 
     Attributes:

@@ -12,7 +12,7 @@ from typing import Any, Final, TypeAlias, TypeGuard
 import torch
 from torch import Tensor, nn
 
-from stretto.training.checksum import checksum
+from stretto.hooks.shared.checksum import checksum
 
 MIN_BYTES: Final = 32 << 20
 """Fewer frozen weights are treated like all others."""

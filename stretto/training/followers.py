@@ -19,7 +19,7 @@ from torch.optim import ASGD, Optimizer
 from stretto.checkpoint.state_dict import Stateful
 from stretto.core.logging import logger
 from stretto.core.torch_internals import tree_leaves
-from stretto.training.checksum import checksum
+from stretto.hooks.shared.checksum import checksum
 from stretto.training.peers import MAX_NUMBERS, Peers
 from stretto.training.position import Position
 from stretto.training.prepared_models import PreparedModels

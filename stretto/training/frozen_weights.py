@@ -7,8 +7,8 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor
 
+from stretto.hooks.shared.checksum import checksum
 from stretto.training.buckets.exchanged_models import ExchangedModels
-from stretto.training.checksum import checksum
 
 
 class FrozenWeights:

@@ -15,7 +15,7 @@ from stretto.checkpoint import CheckpointStorage, Keep, create_part, flatten, sa
 from stretto.checkpoint.filesystem import RemoteStore
 from stretto.checkpoint.state_tree import flatten_with_frozen
 from stretto.errors import DataError
-from stretto.training.checksum import checksum
+from stretto.hooks.shared.checksum import checksum
 
 
 def write(storage: CheckpointStorage, step: int, base: Tensor, *, after_copy: float = 1.0) -> None:

@@ -11,7 +11,7 @@ from support.processes import agents
 from torch import Tensor, nn
 
 from stretto.agent.agent import Agent
-from stretto.training.checksum import checksum
+from stretto.hooks.shared.checksum import checksum
 
 pytestmark = [standin_only, pytest.mark.network]
 STEPS = 4

@@ -16,8 +16,8 @@ from support.split_agents import run_split, whole
 from torch import nn
 
 from stretto.agent.agent import Agent
+from stretto.hooks.shared.checksum import checksum
 from stretto.parallel.replica.rounds import WholeRounds
-from stretto.training.checksum import checksum
 
 pytestmark = [pytest.mark.network, pytest.mark.proof, pytest.mark.skipif(COUNT < 4, reason="it needs four GPUs")]
 USUAL = "diloco(2, outer=nesterov, codec=int4)"

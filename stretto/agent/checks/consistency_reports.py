@@ -25,7 +25,7 @@ from stretto.communicator.session.step_comparison import MAX_NORM, PLATEAU
 from stretto.core.devices import device_name, to_cpu
 from stretto.core.round import BACKWARD, DELAYED_BACKWARD
 from stretto.core.storages import byte_view
-from stretto.training.checksum import checksum
+from stretto.hooks.shared.checksum import checksum
 from stretto.training.position import Position
 from stretto.training.state import TrainingState
 from stretto.training.step import END_OF_TRAINING

@@ -15,11 +15,11 @@ from torch import Tensor, nn
 
 from stretto.agent.combining.batch_norm import normalize
 from stretto.agent.combining.values import Values
-from stretto.core.late_imports import when_imported
 from stretto.core.logging import logger
 from stretto.core.round import METRIC_CALL
 from stretto.core.torch_internals import has_process_group
 from stretto.errors import UsageError
+from stretto.hooks.shared.import_watch import when_imported
 
 _joined: Final[list[Values]] = []
 

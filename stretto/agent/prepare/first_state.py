@@ -20,8 +20,8 @@ from stretto.checkpoint import flatten, packing
 from stretto.checkpoint.state_dict import Stateful, load_local_state_dict, local_state_dict
 from stretto.core.storages import byte_view
 from stretto.errors import UsageError
+from stretto.hooks.shared.checksum import checksum
 from stretto.training.base_weights import Key
-from stretto.training.checksum import checksum
 from stretto.training.guesses import Guesses
 from stretto.training.model_state import model_tensors
 from stretto.training.peers import Peers

@@ -9,12 +9,12 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from stretto.hooks.data.choice import DIFFERENT_DATA_ADVICE as DIFFERENT_DATA_ADVICE
-from stretto.hooks.data.choice import check_choice as check_choice
+from .choice import DIFFERENT_DATA_ADVICE as DIFFERENT_DATA_ADVICE
+from .choice import check_choice as check_choice
 
 if TYPE_CHECKING:
-    from stretto.hooks.data.division import Division as Division
-    from stretto.hooks.data.passes import Place as Place
+    from .division import Division as Division
+    from .passes import Place as Place
 
 _MODULES = {"Division": "division", "Place": "passes"}
 

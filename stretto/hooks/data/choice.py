@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from stretto.errors import UsageError
+from ..shared.errors import UsageError
 
 DIFFERENT_DATA_ADVICE: Final = (
     "The machines would train some samples twice and others never. Give them the same files, seeds, batch size and "

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import hashlib
+import struct
 from collections.abc import Iterator, Mapping, Sized
 from typing import Any, Final
 
-import numpy as np
 import torch
 from torch.utils.data import ConcatDataset, Subset
+
+from .optional_numpy import HAS_NUMPY, np
 
 HEAD: Final = 8
 """An order is recognized by this number of its first samples or batches."""
@@ -48,7 +50,12 @@ def arrays_in(item: object) -> Iterator[torch.Tensor]:
     if isinstance(item, torch.Tensor):
         if item.layout == torch.strided:
             yield item
-    elif isinstance(item, int | float | np.number | np.ndarray):
+    elif isinstance(item, float):
+        yield torch.tensor(item, dtype=torch.float64, device="cpu")
+    elif isinstance(item, int):
+        if not isinstance(item, bool) and item.bit_length() < 64:
+            yield torch.tensor(item, device="cpu")
+    elif HAS_NUMPY and isinstance(item, np.number | np.ndarray):
         if (array := np.array(item)).dtype.kind in "iuf":
             yield torch.from_numpy(array.astype(np.float64 if array.dtype.kind == "f" else np.int64))
     elif isinstance(item, Mapping | list | tuple):
@@ -70,4 +77,7 @@ def split_digest(dataset: Any) -> str:
 
 def _indices_digest(indices: Any) -> str:
     indices = indices.cpu() if isinstance(indices, torch.Tensor) else indices
-    return hashlib.blake2s(np.asarray(indices).tobytes(), digest_size=8).hexdigest()
+    if HAS_NUMPY:
+        return hashlib.blake2s(np.asarray(indices).tobytes(), digest_size=8).hexdigest()
+    numbers = torch.as_tensor(indices, device="cpu").flatten().tolist()
+    return hashlib.blake2s(struct.pack(f"{len(numbers)}q", *numbers), digest_size=8).hexdigest()

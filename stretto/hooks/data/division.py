@@ -8,19 +8,19 @@ from typing import Any, Final
 from torch import nn
 from torch.utils.data import DataLoader
 
-from stretto.core import derive_seed
-from stretto.errors import UsageError
-from stretto.hooks.data import patches
-from stretto.hooks.data.digests import split_digest
-from stretto.hooks.data.inputs import ModelInputs
-from stretto.hooks.data.loaders import Loaders
-from stretto.hooks.data.orders import Order
-from stretto.hooks.data.passes import DataProgress, Pass, Place
-from stretto.hooks.data.probes import has_position, probe
-from stretto.hooks.data.random_streams import RandomStreams, is_main_thread, is_pool_worker, seed_process
-from stretto.hooks.data.shares import Seat
-from stretto.hooks.data.sources import PATIENCE, Source, Sources, dataset_of
-from stretto.hooks.data_messages import Probe
+from ..data_messages import Probe
+from ..shared.errors import UsageError
+from ..shared.seeds import derive_seed
+from . import patches
+from .digests import split_digest
+from .inputs import ModelInputs
+from .loaders import Loaders
+from .orders import Order
+from .passes import DataProgress, Pass, Place
+from .probes import has_position, probe
+from .random_streams import RandomStreams, is_main_thread, is_pool_worker, seed_process
+from .shares import Seat
+from .sources import PATIENCE, Source, Sources, dataset_of
 
 _KEPT_EPOCHS: Final = 3
 _PROBED_MEETINGS: Final = 4

@@ -12,11 +12,11 @@ from typing import Any
 
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler
 
-from stretto.hooks.data.digests import length_of
-from stretto.hooks.data.orders import Order
-from stretto.hooks.data.passes import Pass
-from stretto.hooks.data.random_streams import common_seed
-from stretto.hooks.data.shares import Seat, divide
+from .digests import length_of
+from .orders import Order
+from .passes import Pass
+from .random_streams import common_seed
+from .shares import Seat, divide
 
 
 def find_wrapped(loader: DataLoader[Any], original: object) -> str | None:

@@ -11,14 +11,14 @@ from typing import Any, Final
 import torch
 from torch.utils.data import DataLoader, get_worker_info
 
-from stretto.core.torch_internals import has_process_group
-from stretto.errors import UsageError
-from stretto.hooks.data.digests import length_of
-from stretto.hooks.data.endless import EndlessBatches, EpochShares, find_wrapped
-from stretto.hooks.data.passes import DataProgress, Pass
-from stretto.hooks.data.random_streams import is_main_thread
-from stretto.hooks.data.shares import Dealer, LateSampler, Seat, divide
-from stretto.hooks.data.sources import Source, Sources, batch_samplers_of, sampler_of
+from ..shared.errors import UsageError
+from ..shared.torch_internals import has_process_group
+from .digests import length_of
+from .endless import EndlessBatches, EpochShares, find_wrapped
+from .passes import DataProgress, Pass
+from .random_streams import is_main_thread
+from .shares import Dealer, LateSampler, Seat, divide
+from .sources import Source, Sources, batch_samplers_of, sampler_of
 
 _END: Final[Any] = object()
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from stretto.hooks.data.random_streams import RandomStreams, common_seed
+from .random_streams import RandomStreams, common_seed
 
 
 class Seeds:

@@ -8,10 +8,10 @@ from typing import Final
 
 import torch
 
-from stretto.hooks.data.digests import content_digest, digest
-from stretto.hooks.data.orders import Order
-from stretto.hooks.data.random_streams import is_main_thread
-from stretto.hooks.data.sources import PATIENCE, Source
+from .digests import content_digest, digest
+from .orders import Order
+from .random_streams import is_main_thread
+from .sources import PATIENCE, Source
 
 _SAMPLED_STEPS: Final = range(2, 8)
 """Batches after these steps are compared among machines. Earlier ones may have been loaded during the set-up."""

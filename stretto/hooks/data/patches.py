@@ -10,13 +10,13 @@ from weakref import WeakKeyDictionary
 import torch
 from torch.utils.data import DataLoader, RandomSampler
 
-from stretto.core import derive_seed
-from stretto.core.late_imports import when_imported
-from stretto.hooks.data.digests import length_of
-from stretto.hooks.data.loaders import Loaders
-from stretto.hooks.data.passes import Pass
-from stretto.hooks.data.random_streams import CommonState
-from stretto.hooks.data.sources import batch_samplers_of, sampler_of
+from ..shared.import_watch import when_imported
+from ..shared.seeds import derive_seed
+from .digests import length_of
+from .loaders import Loaders
+from .passes import Pass
+from .random_streams import CommonState
+from .sources import batch_samplers_of, sampler_of
 
 
 def install(loaders: Loaders) -> None:

@@ -5,16 +5,17 @@ from __future__ import annotations
 import random
 import zlib
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, is_dataclass
 from itertools import islice
 from typing import Any, Final
 
-import numpy as np
 import torch
 from torch.utils.data import ConcatDataset, DataLoader, Subset
 
-from stretto.hooks.data.random_streams import CommonState, RandomStreams
-from stretto.hooks.data_messages import Measure
+from ..data_messages import Measure
+from .optional_numpy import HAS_NUMPY, np
+from .random_streams import CommonState, RandomStreams
 
 _SAMPLES, _FIELDS, _PARTS = 12, 8, 4
 _TOLERANCE: Final = 0.03
@@ -72,7 +73,8 @@ class _Collate:
     def __call__(self, batch: Any) -> dict[str, Measure]:
         seed, self.calls = self.calls % self.period, self.calls + 1
         random.seed(seed)
-        np.random.seed(seed)
+        if HAS_NUMPY:
+            np.random.seed(seed)
         torch.default_generator.manual_seed(seed)
         return _measure_sample(batch[0] if isinstance(batch, list) and len(batch) == 1 else batch)
 
@@ -93,9 +95,12 @@ def _fields(item: Any, name: str) -> Iterator[tuple[str, Any]]:
     if isinstance(item, str):
         yield name, item
     elif isinstance(item, torch.Tensor):
-        if item.layout == torch.strided:
-            yield from _fields((item.float() if item.is_floating_point() else item).numpy(force=True), name)
-    elif hasattr(item, "__array_interface__") or _is_numbers(item):
+        if item.layout == torch.strided and not item.is_complex():
+            yield name, item.detach()
+    elif _is_numbers(item):
+        with suppress(RuntimeError, ValueError):  # (an integer of more than 64 bits)
+            yield name, torch.tensor(item, device="cpu")
+    elif HAS_NUMPY and hasattr(item, "__array_interface__"):
         if (array := np.asarray(item)).dtype.kind in "biuf":
             yield name, array
     elif isinstance(item, Mapping | list | tuple):
@@ -111,9 +116,12 @@ def _is_numbers(item: object) -> bool:
 
 def _measure(array: Any) -> Measure:
     """Labels and tokens must be equal. Floats, pixels and sound may be rounded."""
-    values = np.nan_to_num(array.astype(np.float64).ravel(), posinf=0, neginf=0)
-    parts = [part for part in np.array_split(values, _PARTS) if part.size]
-    means, sizes = [float(part.mean()) for part in parts], [float(np.abs(part).mean()) for part in parts]
-    is_rounded = array.dtype.kind == "f" or (array.itemsize <= 2 and array.size > 1)
+    if isinstance(array, torch.Tensor):
+        values, is_float = array.cpu().double(), array.is_floating_point()
+    else:
+        values, is_float = torch.from_numpy(array.astype(np.float64)), array.dtype.kind == "f"
+    parts = [part for part in values.flatten().nan_to_num(posinf=0, neginf=0).tensor_split(_PARTS) if len(part)]
+    means, sizes = [float(part.mean()) for part in parts], [float(part.abs().mean()) for part in parts]
+    is_rounded = is_float or (array.itemsize <= 2 and values.numel() > 1)
     tolerance = _TOLERANCE * max(sizes, default=0.0) + 1e-6 if is_rounded else 0.0
     return Measure(f"shape {list(array.shape)}", means, sizes, tolerance)

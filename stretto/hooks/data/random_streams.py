@@ -15,12 +15,12 @@ import threading
 from contextlib import ExitStack
 from typing import Any, Final
 
-import numpy as np
 import torch
 
-from stretto.core import derive_seed
-from stretto.core.devices import accelerator_in_use
-from stretto.hooks.data.thread_generator import ThreadGenerator
+from ..shared.devices import accelerator_in_use
+from ..shared.seeds import derive_seed
+from .optional_numpy import HAS_NUMPY, np
+from .thread_generator import ThreadGenerator
 
 _WORD: Final = 1 << 32
 _MARK: Final = 0x5374
@@ -36,7 +36,7 @@ def seed_process(seed: int) -> None:
     random.seed(seed)
     torch.manual_seed(seed)
     if (
-        np.random.mtrand.get_bit_generator().seed_seq is not None
+        HAS_NUMPY and np.random.mtrand.get_bit_generator().seed_seq is not None
     ):  # None if the script seeded NumPy before it imported torch
         np.random.seed(seed)
 
@@ -128,7 +128,7 @@ class RandomStreams:
             state, bits = self._parked if self._borrowers else _get_states()
             python.setstate(state)
             cpu.set_state(torch.get_rng_state())
-        drawn = [python.getrandbits(63), int(copy.deepcopy(bits).random_raw())]
+        drawn = [python.getrandbits(63), int(copy.deepcopy(bits).random_raw()) if HAS_NUMPY else 0]
         drawn.append(int(torch.randint(_WORD, (), generator=cpu, device="cpu")))
         kind = accelerator_in_use()
         return [*drawn, torch.get_device_module(kind).initial_seed()] if kind else drawn
@@ -137,10 +137,11 @@ class RandomStreams:
         python, numpy, cpu, *device = seeds
         with self._lock:
             if self._borrowers:
-                self._parked = random.Random(python).getstate(), np.random.MT19937(numpy)
+                self._parked = _seeded_states(python, numpy)
             else:
                 random.seed(python)
-                np.random.seed(numpy % _WORD)
+                if HAS_NUMPY:
+                    np.random.seed(numpy % _WORD)
             common = torch.initial_seed()
             torch.default_generator.manual_seed(cpu)
             self._write(common)
@@ -205,13 +206,18 @@ class RandomStreams:
             return states
 
 
+def _seeded_states(python: int, numpy: int) -> tuple[Any, Any]:
+    return random.Random(python).getstate(), np.random.MT19937(numpy) if HAS_NUMPY else None
+
+
 def _get_states() -> tuple[Any, Any]:
-    return random.getstate(), np.random.mtrand.get_bit_generator()
+    return random.getstate(), np.random.mtrand.get_bit_generator() if HAS_NUMPY else None
 
 
 def _set_states(python: Any, numpy: Any) -> None:
     random.setstate(python)
-    np.random.mtrand.set_bit_generator(numpy)
+    if HAS_NUMPY:
+        np.random.mtrand.set_bit_generator(numpy)
 
 
 def is_main_thread() -> bool:
@@ -224,7 +230,7 @@ class CommonState:
     def __init__(self, streams: RandomStreams, seed: int) -> None:
         self._streams = streams
         seed = derive_seed(seed)
-        self._states = random.Random(seed).getstate(), np.random.MT19937(seed)
+        self._states = _seeded_states(seed, seed)
         self._generator = torch.Generator().manual_seed(seed)
         self._undo = ExitStack()
 

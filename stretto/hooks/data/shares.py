@@ -10,10 +10,10 @@ from typing import Any, Final
 
 from torch.utils.data import BatchSampler, DistributedSampler, Sampler
 
-from stretto.errors import UsageError
-from stretto.hooks.data.digests import HEAD, digest, length_of, summarize
-from stretto.hooks.data.orders import Order
-from stretto.hooks.data.random_streams import CommonState, RandomStreams, is_main_thread
+from ..shared.errors import UsageError
+from .digests import HEAD, digest, length_of, summarize
+from .orders import Order
+from .random_streams import CommonState, RandomStreams, is_main_thread
 
 _STATE_METHODS: Final = ("state_dict", "load_state_dict", "update_state_dict")
 

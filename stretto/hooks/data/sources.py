@@ -9,13 +9,13 @@ from typing import Any, Final
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Sampler, SequentialSampler, Subset
 
-from stretto.core.torch_internals import own_parameters
-from stretto.hooks.data.choice import named_loaders
-from stretto.hooks.data.digests import length_of
-from stretto.hooks.data.orders import Order, Seeds
-from stretto.hooks.data.random_streams import RandomStreams
-from stretto.hooks.data.shares import is_accelerate_wrapper
-from stretto.hooks.data_messages import Probe
+from ..data_messages import Probe
+from ..shared.torch_internals import own_parameters
+from .choice import named_loaders
+from .digests import length_of
+from .orders import Order, Seeds
+from .random_streams import RandomStreams
+from .shares import is_accelerate_wrapper
 
 PATIENCE: Final = 3
 """After this number of steps it is clear which loaders train."""

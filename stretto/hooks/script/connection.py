@@ -8,14 +8,11 @@ import socket
 from multiprocessing.connection import Connection
 from typing import Final
 
-import msgspec
 import torch
 from torch import Tensor
 
-from stretto.core.linux import end_with_pipe
-from stretto.core.logging import logger
-from stretto.errors import UsageError
-from stretto.hooks.messages import (
+from ..encoding import decode, encode
+from ..messages import (
     HAS_STEPPED,
     HEADER_BYTES,
     STEPS,
@@ -26,9 +23,11 @@ from stretto.hooks.messages import (
     Resume,
     Write,
 )
-from stretto.hooks.script.tensors import TrainedTensors
+from ..shared.errors import UsageError
+from ..shared.logging import logger
+from .lifeline import end_with_pipe
+from .tensors import TrainedTensors
 
-_decode: Final = msgspec.msgpack.Decoder(Order).decode
 _GONE: Final = "stretto: this training ends, because its `stretto join` has ended"
 
 
@@ -71,11 +70,11 @@ class MachineConnection:
             raise
 
     def _follow_orders(self, arrival: Arrival, tensors: TrainedTensors) -> Resume:
-        message = msgspec.msgpack.encode(arrival)
+        message = encode(arrival)
         while True:
             try:
                 self._connection.send_bytes(message)
-                order: Order = _decode(self._connection.recv_bytes())
+                order: Order = decode(self._connection.recv_bytes())
             except (OSError, EOFError):
                 raise SystemExit(_GONE) from None
             match order:

@@ -6,38 +6,23 @@ import gc
 import json
 import math
 from collections.abc import Collection, Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import Final
 from weakref import WeakValueDictionary
 
 import torch
 from torch import Tensor, nn
 
-from stretto.core.logging import logger
-from stretto.core.torch_internals import has_storage, own_children, own_parameters
-from stretto.hooks.script.tensors import local_part
-from stretto.training.checksum import checksum, inner_tensors
+from ..messages import FrozenTensor
+from ..shared.checksum import checksum, inner_tensors
+from ..shared.logging import logger
+from ..shared.torch_internals import has_storage, own_children, own_parameters
+from .tensors import local_part
 
 _HALF_TYPES: Final = (torch.float16, torch.bfloat16)
 _SAMPLES: Final = 8
 _GOLDEN_RATIO: Final = (5**0.5 - 1) / 2
 """Its multiples spread the samples over the rows and the columns of any matrix."""
 _CHUNK: Final = 1 << 20
-
-
-class FrozenTensor(NamedTuple):
-    """What machines compare of a tensor.
-
-    Attributes:
-        rounding: its dtype, and the half types that hold its values exactly. Libraries load a model in a half type and
-            convert parts of it to float32, so the dtype alone does not tell how the values were rounded.
-        values: some elements, and the root mean square of all. Empty if only the checksum can be compared.
-    """
-
-    name: str
-    checksum: int
-    size: int
-    rounding: str = ""
-    values: tuple[float, ...] = ()
 
 
 class FrozenWeights:

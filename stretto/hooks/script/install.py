@@ -8,28 +8,28 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from functools import wraps
 from typing import Any
 
-import msgspec
 import torch
 import torch.distributed as dist
-from msgspec.structs import replace
 from torch import nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from stretto.core.logging import logger
-from stretto.hooks.data import Division
-from stretto.hooks.script.frozen import FrozenWeights
-from stretto.hooks.script.rank import Rank
-from stretto.hooks.script.store_port import replace_store_ports
-from stretto.hooks.settings import VARIABLE, Settings
+from ..data import Division
+from ..encoding import decode, encode
+from ..settings import VARIABLE, Settings
+from ..shared.logging import logger
+from .frozen import FrozenWeights
+from .rank import Rank
+from .store_port import replace_store_ports
 
 
 def install() -> None:
     """Follow the optimizers, the modules and the data loaders of this process."""
-    settings = msgspec.json.decode(os.environ[VARIABLE], type=Settings)
+    settings: Settings = decode(os.environ[VARIABLE])
     options = settings.options
     division = Division(
         settings.machine, settings.machines, options.seed, options.data, _say, is_trusted=options.trusts_data
@@ -47,7 +47,7 @@ def install() -> None:
         rank.add_optimizer(optimizer)
         if not has_hooks:  # (not earlier: torch.compiler takes seconds to import, which an optimizer does anyway)
             has_hooks = True
-            os.environ[VARIABLE] = msgspec.json.encode(replace(settings, parent_has_optimizer=True)).decode()
+            os.environ[VARIABLE] = encode(replace(settings, parent_has_optimizer=True)).decode()
             register_optimizer_step_pre_hook(torch.compiler.disable(rank.before_step))
             register_optimizer_step_post_hook(torch.compiler.disable(rank.after_step))
 

@@ -7,8 +7,8 @@ from typing import Any, Final
 
 from torch.optim import Optimizer
 
-from stretto.core.logging import logger
-from stretto.hooks.messages import Resume
+from ..messages import Resume
+from ..shared.logging import logger
 
 _ADAM: Final = re.compile("adam", re.IGNORECASE)
 

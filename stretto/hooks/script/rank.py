@@ -14,18 +14,18 @@ import torch.distributed as dist
 from torch.optim import Optimizer
 from torch.utils.data import get_worker_info
 
-from stretto.core.devices import check_not_captured
-from stretto.hooks.data import Division
-from stretto.hooks.data_messages import DataState
-from stretto.hooks.messages import Arrival, Resume
-from stretto.hooks.script.connection import MachineConnection
-from stretto.hooks.script.frozen import FrozenWeights
-from stretto.hooks.script.iterations import Iterations, Part
-from stretto.hooks.script.learning_rates import LearningRates
-from stretto.hooks.script.replaced_weights import ReplacedWeights
-from stretto.hooks.script.tensors import TrainedTensors
-from stretto.hooks.settings import Settings
-from stretto.training.local.master_weights import MasterWeights
+from ..data import Division
+from ..data_messages import DataState
+from ..messages import Arrival, Resume
+from ..settings import Settings
+from ..shared.devices import check_not_captured
+from ..shared.master_weights import MasterWeights
+from .connection import MachineConnection
+from .frozen import FrozenWeights
+from .iterations import Iterations, Part
+from .learning_rates import LearningRates
+from .replaced_weights import ReplacedWeights
+from .tensors import TrainedTensors
 
 T = TypeVar("T")
 

@@ -10,10 +10,10 @@ from weakref import ReferenceType, ref
 import torch
 from torch import Tensor
 
-from stretto.core.torch_internals import local_tensor
-from stretto.errors import UsageError
-from stretto.hooks.messages import NewTensor
-from stretto.training.checksum import checksum
+from ..messages import NewTensor
+from ..shared.checksum import checksum
+from ..shared.errors import UsageError
+from ..shared.torch_internals import local_tensor
 
 
 def local_part(p: Tensor) -> Tensor:

@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from stretto.training.checksum import checksum
+from stretto.hooks.shared.checksum import checksum
 
 PIECE_BYTES: Final = 32 << 20
 

@@ -22,10 +22,10 @@ from stretto.checkpoint.state_dict import is_dtensor
 from stretto.core import Strategy
 from stretto.core.logging import logger
 from stretto.errors import UsageError
+from stretto.hooks.shared.dtypes import HALF_PRECISION
 from stretto.integrations.ddp.own_collectives import OwnCollectives
 from stretto.launch.torchrun import NPROC_PER_AGENT, STRATEGY
 from stretto.strategies.server_options import ServerOptions
-from stretto.training.local.half_precision import HALF_PRECISION
 
 WAY_OUT: Final = "Or let each machine run the script by itself, and link them: stretto join -- COMMAND"
 """Under that command the script's process group stays within a machine."""

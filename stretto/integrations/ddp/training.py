@@ -42,6 +42,7 @@ from stretto.core.devices import check_not_captured
 from stretto.core.logging import logger
 from stretto.core.torch_internals import call_after_backward, has_storage, tree_leaves
 from stretto.errors import Disagreement, NetworkError, StrettoError, UsageError
+from stretto.hooks.shared.master_weights import MasterWeights
 from stretto.integrations.ddp import advice, outer_state, refusals, restarts
 from stretto.integrations.ddp.commands import Command, Receiver, Sender
 from stretto.integrations.ddp.leader import Leader
@@ -50,7 +51,6 @@ from stretto.integrations.ddp.own_collectives import OBSERVED_STEPS, OwnCollecti
 from stretto.integrations.ddp.schedulers import RATES_DIFFER, Schedulers
 from stretto.integrations.ddp.stand_ins import StandIns
 from stretto.integrations.ddp.watchdog import Watchdog
-from stretto.training.local.master_weights import MasterWeights
 
 Use: TypeAlias = Literal["eval()", "state_dict()", "torch.save()"]
 _PATIENCE: Final = 300.0

@@ -11,11 +11,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-import msgspec
 import psutil
 
 from stretto.core.linux import ignores_signal
 from stretto.errors import UsageError
+from stretto.hooks.encoding import encode
 from stretto.hooks.settings import VARIABLE, Settings
 from stretto.joined.launch import Launch
 from stretto.joined.machine.escapes import Escape, find_escape
@@ -62,7 +62,7 @@ def find_free_port() -> int:
 def _environment(launch: Launch, settings: Settings) -> dict[str, str]:
     """Return the variables of the command. It is no agent, so it gets none of an agent's, and not the secret."""
     environ = {name: x for name, x in os.environ.items() if not name.startswith("STRETTO_")}
-    environ[VARIABLE] = msgspec.json.encode(settings).decode()
+    environ[VARIABLE] = encode(settings).decode()
     environ["PYTHONPATH"] = _with_hooks(environ.get("PYTHONPATH"))
     environ.setdefault("PYTHONHASHSEED", str(settings.options.seed))  # (scripts build vocabularies from sets)
     environ.pop("OMP_NUM_THREADS", None)  # (launchers set it for their agents)

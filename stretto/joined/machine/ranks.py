@@ -14,9 +14,8 @@ from contextlib import suppress
 from multiprocessing.connection import Connection, wait
 from typing import Final
 
-import msgspec
-
 from stretto.errors import UsageError
+from stretto.hooks.encoding import decode, encode
 from stretto.hooks.messages import Arrival, Order, Refuse, Resume
 
 _PATIENCE: Final = 600.0
@@ -102,7 +101,7 @@ class Ranks:
         if connection.closed:
             return
         try:
-            arrival = msgspec.msgpack.decode(connection.recv_bytes(), type=Arrival)
+            arrival: Arrival = decode(connection.recv_bytes())
         except (OSError, EOFError):
             self._drop(connection)
             return
@@ -168,4 +167,4 @@ class Ranks:
 
 def _send(connection: Connection, order: Order) -> None:
     with suppress(OSError):  # (the rank has ended, which the next read shows)
-        connection.send_bytes(msgspec.msgpack.encode(order))
+        connection.send_bytes(encode(order))

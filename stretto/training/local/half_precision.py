@@ -8,12 +8,11 @@ Pseudo-gradients are measured from the rounded weights, and are sent in the dtyp
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any
 
-import torch
 from torch import Tensor
 
-HALF_PRECISION: Final = (torch.float16, torch.bfloat16)
+from stretto.hooks.shared.dtypes import HALF_PRECISION
 
 
 def widened(x: Any) -> Any:

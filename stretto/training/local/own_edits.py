@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from typing import Final
 
 from stretto.core.logging import logger
+from stretto.hooks.shared.checksum import checksum
 from stretto.training.buckets.edit_history import Habit
 from stretto.training.buckets.manual_edits import ManualEdits
-from stretto.training.checksum import checksum
 from stretto.training.peers import Peers
 
 _NOT_AVERAGED: Final = (

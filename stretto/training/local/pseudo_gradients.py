@@ -40,6 +40,7 @@ from stretto.core.devices import CPU, WorkingCopies, all_finite, copy_each, each
 from stretto.core.round import RoundResult
 from stretto.core.torch_internals import tree_map
 from stretto.errors import Diverged, UsageError
+from stretto.hooks.shared.dtypes import HALF_PRECISION
 from stretto.strategies.outer_optimizers import rates_of
 from stretto.strategies.outer_step import SELF_TUNING, update_for
 from stretto.strategies.weight_updates import Interpolate, KeepLocalProgress, Replace, RestartFromShared
@@ -51,7 +52,7 @@ from stretto.training.buckets.pieces import Piece
 from stretto.training.local import half_precision
 from stretto.training.local.device_arithmetic import DeviceArithmetic
 from stretto.training.local.frozen_layers import FrozenLayers, find_changed
-from stretto.training.local.half_precision import HALF_PRECISION, widened
+from stretto.training.local.half_precision import widened
 from stretto.training.local.transfers import Transfer, Transfers
 
 _REPLACE = Replace()

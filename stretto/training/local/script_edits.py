@@ -7,7 +7,7 @@ saves. :mod:`stretto.training.buckets.edit_history` tells routine edits from one
 * One-time edits wait for a full synchronization: :mod:`stretto.training.local.written_weights`.
 * Before the script evaluates or saves, agents look for edits that differ: :mod:`stretto.training.local.own_edits`.
 * Frozen layers stay where they are: :mod:`stretto.training.local.frozen_layers`.
-* Master weights in an optimizer follow each exchange: :mod:`stretto.training.local.master_weights`.
+* Master weights in an optimizer follow each exchange: :mod:`stretto.hooks.shared.master_weights`.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from torch.optim import Optimizer
 
 from stretto.core import Strategy
 from stretto.core.devices import CPU
+from stretto.hooks.shared.master_weights import MasterWeights
 from stretto.training.buckets.bucket import NO_REQUESTS, Bucket, Requests
 from stretto.training.buckets.residuals import residuals_of
 from stretto.training.local.frozen_layers import keeps_own_weights
-from stretto.training.local.master_weights import MasterWeights
 from stretto.training.local.pseudo_gradients import PseudoGradients
 from stretto.training.local.written_weights import WrittenWeights
 from stretto.training.peers import Peers

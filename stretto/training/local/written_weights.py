@@ -22,7 +22,7 @@ from torch import Tensor
 
 from stretto.core.devices import CPU, on_device_of, to_cpu
 from stretto.core.logging import logger
-from stretto.training.checksum import checksum
+from stretto.hooks.shared.checksum import checksum
 from stretto.training.peers import MAX_BYTES, Peers
 
 _CALL: Final = "the comparison of weights that the script has written"

@@ -8,8 +8,8 @@ from torch import nn
 from torch.testing._internal.two_tensor import TwoTensor
 
 from stretto.hooks.script import frozen as script
+from stretto.hooks.shared.checksum import checksum
 from stretto.joined.protocol import frozen
-from stretto.training.checksum import checksum
 
 TYPES = [torch.float16, torch.bfloat16, torch.float32]
 

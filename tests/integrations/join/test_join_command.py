@@ -81,18 +81,6 @@ def test_an_existing_sitecustomize_still_runs_and_a_python_without_torch_is_left
     assert run_python(tmp_path, code, tmp_path / "own").stdout == "42 False\n"
 
 
-def test_a_python_that_lacks_stretto_says_so_at_the_first_optimizer_step(tmp_path):
-    (tmp_path / "torch" / "optim").mkdir(parents=True)
-    (tmp_path / "torch" / "__init__.py").touch()
-    (tmp_path / "torch" / "optim" / "optimizer.py").write_text("h = []; register_optimizer_step_pre_hook = h.append")
-    code = (
-        "import importlib.util as u; u.find_spec('torch'); import torch; print('set up'); torch.optim.optimizer.h[0]()"
-    )
-    ended = run_python(tmp_path, code)
-    assert (ended.returncode, ended.stdout) == (1, "set up\n")
-    assert "which cannot import Stretto" in ended.stderr
-
-
 @pytest.mark.proof
 @pytest.mark.network
 def test_machines_train_together_by_the_printed_line_and_no_log_has_the_secret(tmp_path):
@@ -120,7 +108,7 @@ def test_machines_train_together_by_the_printed_line_and_no_log_has_the_secret(t
 
 def test_a_rank_is_killed_when_its_machine_process_lets_go_of_their_pipe():
     watched, kept = os.pipe()
-    code = f"from stretto.core.linux import end_with_pipe; end_with_pipe({watched}); print(flush=True); input()"
+    code = f"from stretto.hooks.script.lifeline import *; end_with_pipe({watched}); print(flush=True); input()"
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "pass_fds": [watched]}
     with subprocess.Popen([sys.executable, "-c", code], **pipes) as rank:
         rank.stdout.readline()

@@ -11,20 +11,18 @@ import importlib.util
 import os
 import sys
 
+_PACKAGE = "_stretto_hooks"
+
+
+def _add_package() -> None:
+    """Make the hooks importable, and nothing beside them. The script's Python may have another Stretto, or none."""
+    spec = importlib.machinery.ModuleSpec(_PACKAGE, None, is_package=True)
+    spec.submodule_search_locations = [os.path.abspath(os.path.join(__file__, "..", "..", ".."))]
+    sys.modules[_PACKAGE] = importlib.util.module_from_spec(spec)
+
 
 def _install_hooks() -> None:
-    try:
-        from stretto.hooks.script import install  # noqa: PLC0415
-    except (ImportError, SyntaxError) as e:
-        from torch.optim.optimizer import register_optimizer_step_pre_hook  # noqa: PLC0415
-
-        message = (
-            f"stretto: the training runs in {sys.executable}, which cannot import Stretto ({e}); install the same "
-            "version of Stretto into that Python"
-        )
-        register_optimizer_step_pre_hook(lambda *_: sys.exit(message))
-    else:
-        install.install()
+    importlib.import_module(f"{_PACKAGE}.script.install").install()
 
 
 class _AfterTorch:
@@ -66,6 +64,7 @@ def _run_hidden_module() -> None:
 
 if __name__ == "sitecustomize":
     if "STRETTO_JOIN" in os.environ:
+        _add_package()
         if "torch" in sys.modules:
             _install_hooks()
         else:

@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from stretto.core.torch_internals import tree_leaves
-from stretto.training.local.half_precision import HALF_PRECISION
+from .dtypes import HALF_PRECISION
+from .torch_internals import tree_leaves
 
 _COMPARED_NUMEL: Final = 256
 

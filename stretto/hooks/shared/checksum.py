@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from array import array
 from functools import cache
 from hashlib import shake_128
 from typing import Final
@@ -10,8 +11,7 @@ from zlib import crc32
 import torch
 from torch import Tensor
 
-from stretto.core.devices import CPU, to_cpu
-from stretto.core.storages import byte_view
+from .dtypes import byte_view
 
 _ROW: Final = 4096
 _WORD_DTYPES: Final = {1: torch.int8, 2: torch.int16}
@@ -33,11 +33,11 @@ def checksum(x: Tensor) -> int:
         return 0
     words = byte_view(x).view(_WORD_DTYPES.get(x.itemsize, torch.int32))
     whole = len(words) // _ROW * _ROW
-    at_once = _ROWS_AT_ONCE_ON_CPU if x.device == CPU else _ROWS_AT_ONCE_ON_GPU
+    at_once = _ROWS_AT_ONCE_ON_CPU if x.is_cpu else _ROWS_AT_ONCE_ON_GPU
     blocks = [*words[:whole].view(-1, _ROW).split(at_once), words[None, whole:]]
     factors = _factors(x.device)
     sums = torch.cat([block.long().mul_(factors[: block.shape[1]]).sum(1) for block in blocks])
-    return crc32(to_cpu(sums).numpy().data)
+    return crc32(array("q", sums.tolist()))
 
 
 def inner_tensors(x: Tensor) -> dict[str, Tensor]:

@@ -1,0 +1,47 @@
+"""Writes the messages between the hooks and their machine process as JSON.
+
+Each JSON object names the type that it stands for, so tuples, sets and the keys of dicts arrive as they were sent.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Any, Final
+
+_CONTAINERS: Final[dict[str, Any]] = {kind.__name__: kind for kind in (dict, tuple, set, frozenset)}
+_MESSAGES: Final[dict[str, type]] = {}
+
+
+class Message:
+    """The base of the dataclasses that can be sent. They hold numbers, text, containers and other messages."""
+
+    def __init_subclass__(cls) -> None:
+        _MESSAGES[cls.__name__] = cls
+
+
+def encode(message: Message) -> bytes:
+    return json.dumps(_to_json(message), separators=(",", ":")).encode()
+
+
+def decode(data: bytes | str) -> Any:
+    return json.loads(data, object_hook=_from_json)
+
+
+def _to_json(x: Any) -> Any:
+    if x is None or isinstance(x, (str, int, float)):
+        return x
+    if isinstance(x, list):
+        return [_to_json(item) for item in x]
+    if isinstance(x, Message):
+        return {type(x).__name__: [[name, _to_json(value)] for name, value in vars(x).items()]}
+    if isinstance(x, dict):
+        return {"dict": [[_to_json(key), _to_json(value)] for key, value in x.items()]}
+    for name, kind in _CONTAINERS.items():
+        if isinstance(x, kind):
+            return {name: _to_json(list(x))}
+    raise TypeError(f"a message cannot hold a {type(x).__name__}")
+
+
+def _from_json(tagged: dict[str, Any]) -> Any:
+    [(name, items)] = tagged.items()
+    return _CONTAINERS[name](items) if name in _CONTAINERS else _MESSAGES[name](**dict(items))

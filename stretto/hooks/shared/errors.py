@@ -1,0 +1,17 @@
+"""The exceptions that the hooks raise. Users know them from :mod:`stretto.errors`."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+
+class StrettoError(Exception):
+    """Base class of all exceptions that Stretto raises on purpose."""
+
+    exit_code: ClassVar[int] = 1
+
+
+class UsageError(StrettoError):
+    """An argument is invalid, or a combination is not supported. The message says what to change."""
+
+    exit_code = 2
