@@ -119,7 +119,7 @@ def _compare(checked: _Checked, job: Job, source: str, files: Mapping[str, str])
     host, facts = checked.host, checked.facts
     if facts.stretto != version("stretto"):
         reason = f"it has Stretto {facts.stretto}, and this machine {version('stretto')}"
-        raise HostError(host.name, reason, "install the same version")
+        raise HostError(host.name, reason, "install the same version" + ", or add --install" * bool(job.command))
     _check_is_idle(host, facts, job)
     if not host.agents:
         return
@@ -128,7 +128,7 @@ def _compare(checked: _Checked, job: Job, source: str, files: Mapping[str, str])
     if facts.files is None:
         raise HostError(host.name, f"there is no {job.script} in {host.folder}", "copy the project with --copy")
     if not facts.has_program:
-        remedy = f"install it beside {host.python}, or name another Python with --python {host.name}=PATH"
+        remedy = "ssh activates no environment, so write the full path of the program, or install it there"
         raise HostError(host.name, f"there is no program {job.command[0]}", remedy)
     if different := sorted(name for name in files if facts.files.get(name) != files[name]):
         reason = f"{', '.join(different)} there is not the same as {source}"

@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from stretto.errors import StrettoError, UsageError
 from stretto.launch.environment import parse_ports
 from stretto.launch.hosts import peers, script_files
-from stretto.launch.hosts.host_agents import program_path
+from stretto.launch.hosts.programs import program_path
 from stretto.launch.hosts.requests import (
     Answer,
     Check,
