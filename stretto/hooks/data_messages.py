@@ -44,6 +44,7 @@ class DataState(Message):
         samples: a digest of early batches, which must differ between machines; empty if it is not known.
         probes: of the datasets with which the latest training has begun, by a phrase for an error message.
         batches_per_pass: of one rank, in the present pass; 0 if that is not known.
+        steps_per_pass: the optimizer steps of the present pass; 0 if that is not known.
     """
 
     fingerprints: dict[str, str] = field(default_factory=dict)
@@ -52,3 +53,9 @@ class DataState(Message):
     is_resumed_inside_epoch: bool = False
     is_divided: bool = False
     batches_per_pass: int = 0
+    steps_per_pass: int = 0
+
+
+@dataclass(frozen=True, kw_only=True)
+class DataOrder(Message):
+    """How far the run has trained a machine's share."""

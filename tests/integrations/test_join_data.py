@@ -187,8 +187,9 @@ LOADERS = {
 }
 
 
+@pytest.mark.parametrize("shares", [(), (17, 20, 9)], ids=str)
 @pytest.mark.parametrize("kind", LOADERS)
-def test_machines_train_each_sample_once_per_epoch_in_a_new_order_and_know_the_last_step(kind):
+def test_machines_train_each_sample_once_per_epoch_in_a_new_order_and_know_the_last_step(kind, shares):
     def script(rank):
         loader = LOADERS[kind]()
         length = None if kind == "stream with workers" else len(loader)
@@ -201,7 +202,9 @@ def test_machines_train_each_sample_once_per_epoch_in_a_new_order_and_know_the_l
         assert set(epochs[0]) != set(epochs[1])
         return epochs
 
-    ranks = run_all(script, machines=3)
+    ranks = run_all(script, machines=3, shares=shares)
+    due = [50 * share / sum(shares) for share in shares] or [50 / 3] * 3
+    assert [len(rank.result[0]) for rank in ranks] == pytest.approx(due, abs=4)
     assert_each_sample_once_per_epoch(ranks, DATA)
     assert "the order of epoch 2" in ranks[0].division.fingerprints()
     assert disagreements(ranks[0], ranks[2]) == []
@@ -240,6 +243,25 @@ def test_a_distributed_sampler_is_divided_for_different_numbers_of_ranks():
     ranks = [run(as_rank(0, 1), 0), *(run(as_rank(index, 3), 1) for index in range(3))]
     assert_each_sample_once_per_epoch(ranks, range(48))
     assert disagreements(ranks[0], ranks[1]) == []
+
+
+def distributed(size, ranks, index, **options):
+    data = range(size)
+    return lambda rank: rank.train(DataLoader(data, 4, sampler=DistributedSampler(data, ranks, index, **options)))
+
+
+@pytest.mark.parametrize("drop_last", [False, True])
+def test_equal_shares_of_a_distributed_sampler_are_those_of_more_ranks(drop_last):
+    for size, machine, index in itertools.product((48, 49, 53), range(3), range(2)):
+        wider = DistributedSampler(range(size), 6, 3 * index + machine, drop_last=drop_last)
+        assert run(distributed(size, 2, index, drop_last=drop_last), machine, 3, shares=(2, 2, 2)).result == list(wider)
+
+
+@pytest.mark.parametrize("size", [50, 53])
+def test_four_ranks_beside_one_get_equally_many_samples_and_leave_none_out(size):
+    seats = [(0, 4, index) for index in range(4)] + [(1, 1, 0)]
+    parts = [run(distributed(size, ranks, index), machine, shares=(4, 1)).result for machine, ranks, index in seats]
+    assert set(flat(parts)) == set(range(size)) and set(map(len, parts)) == {-(-size // 5)}
 
 
 def test_a_machine_that_is_an_epoch_ahead_still_agrees_on_the_earlier_order():
@@ -293,6 +315,7 @@ def test_no_share_ends_with_a_batch_of_one():
 def test_drawn_scripts_train_each_sample_once_per_epoch_and_evaluate_everything(seed):
     chance = random.Random(seed)
     machines = chance.randint(2, 4)
+    shares = chance.choice([(), tuple(chance.randint(5, 20) for _ in range(machines))])
     kinds = {
         "shuffle": lambda data, **options: DataLoader(data, shuffle=True, **options),
         "subset": lambda data, **options: DataLoader(data, sampler=SubsetRandomSampler(range(len(data))), **options),
@@ -321,7 +344,7 @@ def test_drawn_scripts_train_each_sample_once_per_epoch_and_evaluate_everything(
                 assert len(list(validation)) == len(validation) == 5
         return trained
 
-    ranks = run_all(script, machines, seed=seed)
+    ranks = run_all(script, machines, seed=seed, shares=shares)
     for epoch in zip(*(rank.result for rank in ranks), strict=True):
         assert sorted(flat(share for _, share in epoch)) == sorted(epoch[0][0])
     assert disagreements(ranks[0], ranks[-1]) == []
@@ -1025,7 +1048,8 @@ def test_the_division_lies_beneath_skip_first_batches(accelerate, kind):
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("workers", [0, pytest.param(1, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("kind", ["shuffle", "distributed", "stateful sampler", "stream"])
-def test_a_stateful_loader_resumes_inside_its_share(kind, workers):
+@pytest.mark.parametrize("shares", [(), (6, 5)], ids=str)
+def test_a_stateful_loader_resumes_inside_its_share(kind, workers, shares):
     stateful = pytest.importorskip("torchdata.stateful_dataloader")
 
     def make():
@@ -1052,9 +1076,9 @@ def test_a_stateful_loader_resumes_inside_its_share(kind, workers):
         loader.load_state_dict(states[2])
         rank.train(loader)
 
-    ranks = run_all(uninterrupted)
+    ranks = run_all(uninterrupted, shares=shares)
     assert_each_sample_once_per_epoch(ranks, DATA)
-    rank = run(resumed)
+    rank = run(resumed, shares=shares)
     assert rank.batches == ranks[0].batches[3:]
     assert (rank.ends, rank.division.place) == ([4], Place(0, 7, 7, 4, True))
 

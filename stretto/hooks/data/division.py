@@ -8,7 +8,8 @@ from typing import Any, Final
 from torch import nn
 from torch.utils.data import DataLoader
 
-from ..data_messages import Probe
+from ..data_messages import DataOrder, DataState, Probe
+from ..settings import Settings
 from ..shared.errors import UsageError
 from ..shared.seeds import derive_seed
 from . import patches
@@ -21,6 +22,7 @@ from .probes import has_position, probe
 from .random_streams import RandomStreams, is_main_thread, is_pool_worker, seed_process
 from .shares import Seat
 from .sources import PATIENCE, Source, Sources, dataset_of
+from .turns import Turns
 
 _KEPT_EPOCHS: Final = 3
 _PROBED_MEETINGS: Final = 4
@@ -37,6 +39,7 @@ class Division:
         choice: the text of ``--data``.
         say: prints a line.
         is_trusted: the option ``--trust-data``.
+        shares: the parts of the data, by machine; empty if they are equal.
     """
 
     def __init__(
@@ -48,6 +51,7 @@ class Division:
         say: Callable[[str], None],
         *,
         is_trusted: bool = False,
+        shares: tuple[int, ...] = (),
     ) -> None:
         self._is_trusted = is_trusted
         self._inputs = ModelInputs(is_enabled=not is_trusted)
@@ -55,13 +59,18 @@ class Division:
         self._probed = self._meetings_since_probe = 0
         self._seed, self._say = seed, say
         self._choice = choice if machines > 1 else "own"
-        self._seat = Seat(machine, machines, RandomStreams(machine))
+        self._seat = Seat(machine, machines, RandomStreams(machine), Turns(machine, shares or [1] * machines))
         self._sources = Sources(self._choice, self._seat.streams)
         self._progress = DataProgress()
         self._said: set[str] = set()
         self._resumed = False
         self._compared: dict[int, list[tuple[str | None, Order]]] = {}
         """The split and the order of each training loader, in the last epochs."""
+
+    @classmethod
+    def from_settings(cls, settings: Settings, say: Callable[[str], None]) -> Division:
+        seat, options = (settings.machine, settings.machines), settings.options
+        return cls(*seat, options.seed, options.data, say, is_trusted=options.trusts_data, shares=settings.shares)
 
     def install(self, *, parent_has_optimizer: bool = False) -> None:
         """Seed this process like its counterparts on the other machines, and patch the loaders.
@@ -104,7 +113,7 @@ class Division:
             self._check_undivided(used)
             self._note_divided([each for each in used if each.divided])
 
-    def on_resume(self) -> None:
+    def on_resume(self, position: int = 0) -> None:
         """Note, after a step, that the training has begun with an optimizer's saved state."""
         current = self._progress.leading
         if current and current.divided and current.unknown_sampler and not (current.skipped or current.restored):
@@ -114,11 +123,23 @@ class Division:
                 "machines. Otherwise this epoch repeats samples."
             )
 
-    def on_meeting(self, steps: int) -> None:
+    def on_meeting(self, steps: int, order: DataOrder | None = None) -> None:
         """Note that the machines have compared their data, and will do so again after this number of steps."""
         self._inputs.end_at(self._progress.steps + steps)
         self._meetings_since_probe += 1
         self._probes = {subject: one for subject, one in self._probes.items() if not one.may_differ}  # (one warning)
+
+    def describe(self) -> DataState:
+        """Return what the machines compare and count."""
+        return DataState(
+            fingerprints=self.fingerprints(),
+            samples=self.samples,
+            is_divided=self.is_divided,
+            batches_per_pass=self.place.batches_per_epoch or 0,
+            steps_per_pass=self._progress.steps_per_pass,
+            probes=self.probes,
+            is_resumed_inside_epoch=self.place.resumed_inside_epoch,
+        )
 
     def _pause_after(self, current: Pass) -> None:
         if self._progress.may_end_training(current):
@@ -292,9 +313,9 @@ class Division:
             self._keep_fingerprints(leading, [each for each in divided if each.source is not leading.source])
 
     def _announce(self, source: Source) -> None:
-        machines = self._seat.machines
+        machines, part = self._seat.machines, self._seat.turns.part
         self._say_once(
-            f"Dividing {source} among {machines} machines: an epoch takes 1/{machines} of the steps, and a fixed "
+            f"Dividing {source} among {machines} machines: an epoch takes {part} of the steps, and a fixed "
             f"number of steps trains {machines} times the data. len(dataset) does not change: where the script "
             f"computes a schedule or an epoch's mean loss from it, use len(loader) or count the samples."
         )

@@ -17,7 +17,7 @@ from .digests import length_of
 from .endless import EndlessBatches, EpochShares, find_wrapped
 from .passes import DataProgress, Pass
 from .random_streams import is_main_thread
-from .shares import Dealer, LateSampler, Seat, divide
+from .shares import Dealer, LateSampler, Seat, divide, restored_batches
 from .sources import Source, Sources, batch_samplers_of, sampler_of
 
 _END: Final[Any] = object()
@@ -74,7 +74,7 @@ class Loaders:
         source = self.sources.of(loader)
         if torch.is_grad_enabled():
             source.told_share = self._divides_now(source)
-        return self.seat.share_of(own_length) if source.is_stream and self._divides_now(source) else own_length
+        return self.seat.turns.count(own_length) if source.is_stream and self._divides_now(source) else own_length
 
     def start(self, loader: DataLoader[Any], make_iterator: Callable[[], Any]) -> tuple[Pass, Any]:
         """Begin a pass. Return it, and an iterator over this machine's batches."""
@@ -83,10 +83,10 @@ class Loaders:
         if current.divided and current.source.is_stream:
             _refuse_unordered(loader, current.source)
             batches = Dealer(make_iterator, self.seat, current.order)
-            current.skipped += _restored_batches(batches.inner) // self.seat.machines
+            current.skipped += self.seat.turns.count(restored_batches(batches.inner))
             return current, batches
         iterator = make_iterator()
-        current.skipped += _restored_batches(iterator)
+        current.skipped += restored_batches(iterator)
         return current, iterator
 
     def _begin(self, current: Pass) -> None:
@@ -228,11 +228,6 @@ class _Batches:
 
     def _own_iterator(self) -> Any:
         return self._batches.inner if isinstance(self._batches, Dealer) else self._batches
-
-
-def _restored_batches(iterator: object) -> int:
-    """Return the number of batches that a new iterator has behind it, because a stateful loader has restored it."""
-    return getattr(iterator, "_num_yielded", 0)
 
 
 def _refuse_unordered(loader: DataLoader[Any], source: Source) -> None:

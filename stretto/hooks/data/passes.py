@@ -77,7 +77,7 @@ class DataProgress:
         self.resumed_inside_epoch = False
         self.samples = ""
         self._used: dict[Pass, None] = {}
-        self._steps_per_batch = 1
+        self._steps_per_batch = self.batches_per_step = 1
         self._has_other_data = False
         """Whether a step was made outside the divided passes. Its data may be drawn between them, as rollouts are."""
 
@@ -135,6 +135,8 @@ class DataProgress:
         leading = max(reversed(training), key=self._priority)
         if leading is self.leading:
             self._steps_per_batch = self.steps - leading.last_step
+            if not leading.drew_last and leading.thread == get_ident():
+                self.batches_per_step = max(1, leading.drawn - leading.drawn_at_last_step)
         else:
             self.resumed_inside_epoch |= self.leading is None and leading.skipped > 0
             self.leading, self.epoch = leading, max(self.epoch + 1, leading.first_epoch)
@@ -156,6 +158,14 @@ class DataProgress:
         """Whether the script has all batches of this pass, and what it draws next belongs to no step."""
         is_over = current is self.leading and current.drew_last and _is_reliable(current)
         return is_over and current.divided and is_main_thread() and not self._has_other_data
+
+    @property
+    def steps_per_pass(self) -> int:
+        if (current := self.leading) is None or not current.length:
+            return 0
+        if current.drew_last and not current.skipped and _is_reliable(current):
+            return current.steps * self._steps_per_batch
+        return -(-current.length // self.batches_per_step) * self._steps_per_batch
 
     @property
     def place(self) -> Place:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import chain, islice
@@ -14,8 +15,10 @@ from ..shared.errors import UsageError
 from .digests import HEAD, digest, length_of, summarize
 from .orders import Order
 from .random_streams import CommonState, RandomStreams, is_main_thread
+from .turns import Turns
 
 _STATE_METHODS: Final = ("state_dict", "load_state_dict", "update_state_dict")
+_POSITION: Final = "stretto_position"
 
 
 @dataclass(frozen=True)
@@ -25,9 +28,7 @@ class Seat:
     machine: int
     machines: int
     streams: RandomStreams
-
-    def share_of(self, length: int) -> int:
-        return len(range(self.machine, length, self.machines))
+    turns: Turns
 
 
 def divide(sampler: Any, seat: Seat, order: Order, *, is_padded: bool = False) -> Any:
@@ -49,7 +50,7 @@ def divide(sampler: Any, seat: Seat, order: Order, *, is_padded: bool = False) -
     if type(sampler) is DistributedSampler:
         if order.digest is None:  # len() also comes here, perhaps after set_epoch() for the next pass
             order.digest = digest(length_of(sampler.dataset), sampler.shuffle and sampler.seed + sampler.epoch)
-        return _with_more_ranks(sampler, seat)
+        return _RankShare(_copy_with(sampler), seat.turns)
     return (_SampleShare if _is_plain_sampler(sampler) else _BatchShare)(sampler, seat, order)
 
 
@@ -81,16 +82,6 @@ def _copy_with(original: Any, **attributes: object) -> Any:
     return changed
 
 
-def _with_more_ranks(sampler: DistributedSampler[Any], seat: Seat) -> DistributedSampler[Any]:
-    """With this numbering a machine gets the same positions of the order, whatever its number of ranks."""
-    ranks, rank = sampler.num_replicas * seat.machines, sampler.rank * seat.machines + seat.machine
-    wider: DistributedSampler[Any] = DistributedSampler(
-        sampler.dataset, ranks, rank, sampler.shuffle, sampler.seed, sampler.drop_last
-    )
-    wider.set_epoch(sampler.epoch)
-    return wider
-
-
 def _pass_on_state(wrapper: object, inner: object) -> None:
     """Let a stateful loader save and restore ``inner``. It looks for the methods without ``__getattr__``."""
     vars(wrapper).update({name: getattr(inner, name) for name in _STATE_METHODS if hasattr(inner, name)})
@@ -111,22 +102,42 @@ class LateSampler:
 
 
 @dataclass
+class _RankShare:
+    """The ranks take turns in their machine's share, so that the share does not depend on their number."""
+
+    sampler: Any
+    turns: Turns
+
+    def __len__(self) -> int:
+        """As with more ranks, the last step is filled or dropped. Equal shares thus have equal lengths."""
+        size = len(self.sampler.dataset)
+        share = self.turns.part * size if self.turns.are_equal else self.turns.count(size)
+        return (math.floor if self.sampler.drop_last else math.ceil)(share / int(self.sampler.num_replicas))
+
+    def __iter__(self) -> Iterator[int]:
+        own, size = self.sampler, len(self.sampler.dataset)
+        order = list(_copy_with(own, num_replicas=1, rank=0, num_samples=size, total_size=size))
+        turns = range(own.rank, len(self) * own.num_replicas, own.num_replicas)
+        return iter([order[self.turns.position(turn) % size] for turn in turns])
+
+
+@dataclass
 class _SampleShare:
-    """Every Nth index of one of PyTorch's samplers. These use the global generator only for their first index."""
+    """A share of one of PyTorch's samplers. These use the global generator only for their first index."""
 
     sampler: Any
     seat: Seat
     order: Order
 
     def __len__(self) -> int:
-        return self.seat.share_of(len(self.sampler))
+        return self.seat.turns.count(len(self.sampler))
 
     def __iter__(self) -> Iterator[Any]:
         with CommonState(self.seat.streams, self.order.take_seed()):
             indices = iter(self.sampler)
             head = list(islice(indices, HEAD))
         self.order.digest = digest(len(self.sampler), summarize(head))
-        yield from islice(chain(head, indices), self.seat.machine, None, self.seat.machines)
+        yield from self.seat.turns.select(chain(head, indices))
 
 
 @dataclass
@@ -147,7 +158,7 @@ class _LastPair:
 
 @dataclass
 class _BatchShare:
-    """Every Nth batch of any batch sampler."""
+    """A share of the batches of any batch sampler."""
 
     sampler: Any
     seat: Seat
@@ -158,28 +169,37 @@ class _BatchShare:
         return self.sampler.batch_size  # for Accelerate's split_batches
 
     def __len__(self) -> int:
-        return self.seat.share_of(len(self.sampler))
+        return self.seat.turns.count(len(self.sampler))
 
     def __iter__(self) -> Iterator[Any]:
         return Dealer(lambda: iter(self.sampler), self.seat, self.order, _RepeatedGroups(self.sampler).check)
 
 
 class Dealer:
-    """Reads one batch for each machine, and returns this machine's.
+    """Reads the batches of all machines, and returns this machine's.
 
-    The inner iterator is thus equally far on all machines, and its saved state needs no addition.
+    With equal shares, the inner iterator is equally far on all machines, and its saved state needs no addition.
     """
 
     def __init__(
         self, start: Callable[[], Iterator[Any]], seat: Seat, order: Order, check: Callable[[Any], None] | None = None
     ) -> None:
-        self._seat, self._order, self._check = seat, order, check
+        self._turns, self._order, self._check = seat.turns, order, check
         self._common = CommonState(seat.streams, order.peek_seed())
         self._head: list[object] = []
-        self._dealt = 0
         with self._common:
-            self.inner = start()
+            self.inner: Any = start()
+        self._position = restored_batches(self.inner)
         _pass_on_state(self, self.inner)
+        if hasattr(self.inner, "load_state_dict") and not self._turns.are_equal:
+            self.state_dict, self.load_state_dict = self._save, self._load
+
+    def _save(self) -> dict[str, Any]:
+        return {**self.inner.state_dict(), _POSITION: self._position}
+
+    def _load(self, state: dict[str, Any]) -> None:
+        self._position = (state := dict(state)).pop(_POSITION, 0)
+        self.inner.load_state_dict(state)
 
     def __iter__(self) -> Dealer:
         return self
@@ -187,26 +207,30 @@ class Dealer:
     def __next__(self) -> Any:
         if not self._head:  # not in __init__, because loaders also make iterators that they never use
             self._order.take_seed()
+        turn, own = self._turns.count(self._position), []
         with self._common:
-            batches = list(islice(self.inner, self._seat.machines))
-        self._note(batches)
-        if len(batches) <= self._seat.machine:
+            for batch in islice(self.inner, self._turns.end(turn) - self._position):
+                own += [batch] if self._position == self._turns.position(turn) else []
+                self._note(batch)
+        if len(self._head) == HEAD or self._position < self._turns.end(turn):
+            self._order.digest = self._order.digest or digest(self._head)
+        if not own:
             raise StopIteration
-        return batches[self._seat.machine]
+        return own[0]
 
-    def _note(self, batches: list[Any]) -> None:
+    def _note(self, batch: Any) -> None:
+        self._position += 1
         if self._check is not None:
-            for batch in batches:
-                self._check(batch)
+            self._check(batch)
         if len(self._head) < HEAD:
-            self._head += map(summarize, batches)
-            if len(self._head) >= HEAD or len(batches) < self._seat.machines:
-                self._order.digest = digest(self._head)
-        self._dealt += 1
-        if (
-            self._dealt.bit_count() == 1 and not is_main_thread()
-        ):  # the training may draw from NumPy or Python meanwhile
-            self._order.later_digests = self._order.later_digests | {self._dealt: digest(summarize(batches))}
+            self._head.append(summarize(batch))
+        if self._position.bit_count() == 1 and not is_main_thread():  # the training may draw from NumPy meanwhile
+            self._order.later_digests = self._order.later_digests | {self._position: digest(summarize(batch))}
+
+
+def restored_batches(iterator: object) -> int:
+    """Return the number of batches that a new iterator has behind it, because a stateful loader has restored it."""
+    return getattr(iterator, "_num_yielded", 0)
 
 
 class _RepeatedGroups:

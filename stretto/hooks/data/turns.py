@@ -1,0 +1,48 @@
+"""Which positions of an order belong to which machine."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Sequence
+from fractions import Fraction
+from itertools import compress, cycle
+from typing import TypeVar
+
+T = TypeVar("T")
+
+
+class Turns:
+    """The machines take turns in a cycle. The turns of each one are spread evenly over it.
+
+    >>> [list(Turns(machine, (3, 1)).select(range(8))) for machine in (0, 1)]
+    [[0, 1, 3, 4, 5, 7], [2, 6]]
+
+    Attributes:
+        part: this machine's part of the data.
+        period: the length of the cycle.
+    """
+
+    def __init__(self, machine: int, shares: Sequence[int]) -> None:
+        counts = [share // math.gcd(*shares) for share in shares]
+        due = sorted(((2 * turn + 1) / count, owner) for owner, count in enumerate(counts) for turn in range(count))
+        self._is_own = [owner == machine for _, owner in due]
+        self._own = list(compress(range(len(due)), self._is_own))
+        self.part, self.period = Fraction(len(self._own), len(due)), len(due)
+        self.are_equal = len(due) == len(shares)
+
+    def select(self, order: Iterable[T]) -> Iterator[T]:
+        return compress(order, cycle(self._is_own))
+
+    def count(self, length: int) -> int:
+        """Return how many of the first ``length`` positions are this machine's."""
+        return length // self.period * len(self._own) + bisect_left(self._own, length % self.period)
+
+    def position(self, turn: int) -> int:
+        """Return the position of this machine's turn with this number."""
+        return turn // len(self._own) * self.period + self._own[turn % len(self._own)]
+
+    def end(self, turn: int) -> int:
+        """Return the position after a turn. A machine's last turn in a cycle extends to the end of that cycle."""
+        cycles, rest = divmod(turn + 1, len(self._own))
+        return self.position(turn) + 1 if rest else cycles * self.period
