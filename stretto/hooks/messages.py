@@ -67,6 +67,7 @@ class Arrival(Message):
         is_last: whether the script may save its model next, so that all machines need the same weights.
         has_replaced_weights: whether it has loaded other weights since the last arrival, and trained on from them.
         trained: the names of the tensors that were not frozen since the last arrival.
+        rates: the script's own, whatever :class:`Resume` has put in their place.
         frozen: in the first arrival, a JSON list with a ``FrozenTensor`` for each tensor that is not trained.
         has_loaded_state: whether the first optimizer had a state before its first step.
         is_elastic_restart: whether torchrun has restarted the ranks.
@@ -90,17 +91,36 @@ class Arrival(Message):
 
 @dataclass(frozen=True)
 class Write(Message):
-    """Write these tensors to these offsets of the shared memory. ``initial``: as they were before their first step."""
+    """Write these tensors to these offsets of the shared memory.
+
+    Attributes:
+        initial: as they were before their first step.
+        rows: of these tensors, write only this range of dimension 0, to its place within the whole tensor.
+    """
 
     offsets: dict[str, int]
     initial: bool = False
+    rows: dict[str, tuple[int, int]] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class Add(Message):
+    """Add the values that begin at these offsets to these tensors, or to their ``rows``."""
+
+    offsets: dict[str, int]
+    rows: dict[str, tuple[int, int]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
 class Read(Message):
-    """Overwrite these tensors with the values at these offsets."""
+    """Overwrite these tensors with the values at these offsets.
+
+    Attributes:
+        repairs: the script has computed NaN or a wild update, so also restart its optimizers and heal its buffers.
+    """
 
     offsets: dict[str, int]
+    repairs: bool = False
 
 
 @dataclass(frozen=True)
@@ -129,4 +149,4 @@ class Refuse(Message):
     reason: str
 
 
-Order: TypeAlias = Write | Read | Resume | Refuse
+Order: TypeAlias = Write | Add | Read | Resume | Refuse

@@ -14,12 +14,12 @@ from typing import Final
 
 import torch
 from torch import Tensor
-from torch.optim import ASGD, Optimizer
 
 from stretto.checkpoint.state_dict import Stateful
 from stretto.core.logging import logger
 from stretto.core.torch_internals import tree_leaves
 from stretto.hooks.shared.checksum import checksum
+from stretto.hooks.shared.master_weights import key_of_weights
 from stretto.training.peers import MAX_NUMBERS, Peers
 from stretto.training.position import Position
 from stretto.training.prepared_models import PreparedModels
@@ -73,7 +73,7 @@ def _of_own_weights(prepared: PreparedModels) -> list[Tensor | None]:
     in_optimizers = [
         optimizer.state.get(p, {}).get(key)
         for optimizer in prepared.optimizers
-        if (key := _key_of_weights(optimizer))
+        if (key := key_of_weights(optimizer))
         for group in optimizer.param_groups
         for p in group["params"]
     ]
@@ -107,12 +107,6 @@ class Schedules:
                 "that follows a loss needs the same one on all agents: scheduler.step(agent.mean(loss)). Give "
                 "schedulers to prepare(), so that an agent that restarts gets their state"
             )
-
-
-def _key_of_weights(optimizer: Optimizer) -> str:
-    """Return the name under which the optimizer keeps weights in its state; "" if it keeps none."""
-    is_schedule_free = "train_mode" in optimizer.param_groups[0]
-    return "z" if is_schedule_free else "ax" if isinstance(optimizer, ASGD) else ""
 
 
 def _average(x: Tensor, peers: Peers, *, contributes: bool) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import mmap
 import os
 import socket
+from collections.abc import Callable
 from multiprocessing.connection import Connection
 from typing import Final
 
@@ -18,15 +19,12 @@ from ..messages import (
     STEPS,
     Arrival,
     Order,
-    Read,
     Refuse,
     Resume,
-    Write,
 )
 from ..shared.errors import UsageError
 from ..shared.logging import logger
 from .lifeline import end_with_pipe
-from .tensors import TrainedTensors
 
 _GONE: Final = "stretto: this training ends, because its `stretto join` has ended"
 
@@ -52,9 +50,10 @@ class MachineConnection:
         """Let the machine process see the steps since the last arrival, also after this process has ended."""
         self._header[STEPS], self._header[HAS_STEPPED] = steps, 1
 
-    def meet(self, arrival: Arrival, tensors: TrainedTensors) -> Resume:
+    def meet(self, arrival: Arrival, obey: Callable[[Order, Tensor], None]) -> Resume:
         """Follow the orders of the machine process. All ranks wait here, so none waits in a collective that times out.
 
+        ``obey`` gets each order about tensors, and the shared memory.
         An exception, such as that of Ctrl-C, leaves orders unanswered. So it ends the connection for good.
 
         Raises:
@@ -64,12 +63,12 @@ class MachineConnection:
             logger.warning("an exception has interrupted an exchange, so this script trains alone from here on")
             return Resume(None)
         try:
-            return self._follow_orders(arrival, tensors)
+            return self._follow_orders(arrival, obey)
         except BaseException:
             self._connection.close()
             raise
 
-    def _follow_orders(self, arrival: Arrival, tensors: TrainedTensors) -> Resume:
+    def _follow_orders(self, arrival: Arrival, obey: Callable[[Order, Tensor], None]) -> Resume:
         message = encode(arrival)
         while True:
             try:
@@ -78,14 +77,11 @@ class MachineConnection:
             except (OSError, EOFError):
                 raise SystemExit(_GONE) from None
             match order:
-                case Write():
-                    tensors.write(self._map(), order.offsets, initial=order.initial)
-                case Read():
-                    tensors.read(self._map(), order.offsets)
                 case Refuse():
                     raise UsageError(order.reason)
                 case Resume():
                     return order
+            obey(order, self._map())
             message = b""
 
     def _map(self) -> Tensor:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import json
 import math
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Sequence
 from typing import Final
 from weakref import WeakValueDictionary
 
@@ -13,10 +13,10 @@ import torch
 from torch import Tensor, nn
 
 from ..messages import FrozenTensor
-from ..shared.checksum import checksum, inner_tensors
+from ..shared.checksum import checksum
 from ..shared.logging import logger
-from ..shared.torch_internals import has_storage, own_children, own_parameters
-from .tensors import local_part
+from ..shared.torch_internals import own_children, own_parameters
+from .parts import local_part, plain_parts
 
 _HALF_TYPES: Final = (torch.float16, torch.bfloat16)
 _SAMPLES: Final = 8
@@ -59,7 +59,7 @@ class FrozenWeights:
             )
 
     def _add(self, name: str, p: Tensor) -> None:
-        parts = _plain_parts(name, local_part(p))
+        parts = plain_parts(name, local_part(p))
         if p.requires_grad:
             self._trainable.update(checksum(x) for _, x in parts)
         else:
@@ -89,14 +89,6 @@ def _name_parameters(modules: Sequence[nn.Module]) -> list[tuple[str, Tensor]]:
             if p is not None:
                 found.setdefault(id(p), (f"{type(top).__name__}{path}.{name}", p))
     return list(found.values())
-
-
-def _plain_parts(name: str, x: Tensor) -> Iterator[tuple[str, Tensor]]:
-    if inner := inner_tensors(x):
-        for key, part in inner.items():
-            yield from _plain_parts(f"{name}.{key}", part.detach())
-    elif x.numel() and has_storage(x) and not x.is_meta and x.untyped_storage().nbytes():
-        yield name, x.int_repr() if x.is_quantized else x
 
 
 def _describe(name: str, x: Tensor) -> FrozenTensor:

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import re
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
+from weakref import WeakKeyDictionary, WeakSet
 
+import torch
+from torch import Tensor
 from torch.optim import Optimizer
 
 from ..messages import Resume
 from ..shared.logging import logger
+from ..shared.torch_internals import count_writes
 
 _ADAM: Final = re.compile("adam", re.IGNORECASE)
 
@@ -22,49 +26,93 @@ def _takes_factor(optimizer: Optimizer, group: dict[str, Any]) -> bool:
     return is_adam and "d" not in group and not group.get("use_muon")
 
 
+class _Change(NamedTuple):
+    """``writes``: how often the rate in use had been changed in place before the step."""
+
+    group: dict[str, Any]
+    former: Any
+    used: Any
+    writes: int
+
+
 class LearningRates:
-    """``factor`` is the value of ``--lr-factor``, which holds for every optimizer from its second step on."""
+    """``factor`` is the value of ``--lr-factor``, which holds for every optimizer from its second step on.
+
+    The first step shows whether an optimizer sets its rate itself, and whether it is a wrapper that calls others. Only
+    those others get the factor, whether the wrapper shares their groups, copies its rates to them, or does neither.
+    """
 
     def __init__(self, factor: float | None) -> None:
         self._factor = factor
-        self._changed: list[tuple[dict[str, Any], Any, Any]] = []
-        """Groups with their former rates, and with the product if a rate was multiplied."""
-        self._probed: set[int] = set()
-        """The ``id`` of each group that has made its first step, which has no factor."""
-        self._self_set: set[int] = set()
-        """The ``id`` of each group whose rate the optimizer sets inside its step. A factor would compound there."""
+        self._changes: dict[Optimizer, list[_Change]] = {}
+        """Of each step in progress, the outermost one first."""
+        self._wrappers = WeakSet[Optimizer]()
+        self._sets_rate = WeakKeyDictionary[Optimizer, dict[int, bool]]()
+        """By the ``id`` of each group that has made a step. A factor would compound in a rate that the step sets."""
+        self._has_warned = False
 
-    def replace(self, optimizer: Optimizer, name: str, resume: Resume) -> None:
-        """Use the rates of the furthest script, if this one lags."""
-        for group, rate in zip(optimizer.param_groups, resume.rates.get(name, ()), strict=False):
-            if rate is not None and group.get("lr") is not None:
-                self._changed.append((group, group["lr"], None))
-                group["lr"] = min(rate, float(group["lr"])) if resume.rates_are_limits else rate
+    def apply(self, optimizer: Optimizer, name: str, resume: Resume) -> list[Any]:
+        """Set the rates of a step that begins, and return the script's own."""
+        if optimizer not in self._changes:  # (else it calls the step of its base class)
+            self._wrappers.update(self._changes)
+            changes = self._changes[optimizer] = []
+            given = dict(enumerate(resume.rates.get(name, ())))
+            for number, group in enumerate(optimizer.param_groups):
+                if (former := group.get("lr")) is not None:
+                    used = self._choose(optimizer, group, given.get(number), resume)
+                    changes.append(_Change(group, former, used, _count_writes(used)))
+                    group["lr"] = used
+        own = self._find_own()
+        return [own.get(id(group)) for group in optimizer.param_groups]
 
-    def multiply(self, optimizer: Optimizer, default: float) -> None:
-        for group in optimizer.param_groups:
-            if (own := group.get("lr")) is not None and id(group) not in self._self_set:
-                factor = self._factor or (default if _takes_factor(optimizer, group) else 1)
-                group["lr"] = own * factor if factor != 1 and id(group) in self._probed else own
-                self._probed.add(id(group))
-                self._changed.append((group, own, group["lr"]))
+    def _choose(self, optimizer: Optimizer, group: dict[str, Any], given: float | None, resume: Resume) -> Any:
+        rate, sets_rate = group["lr"], self._sets_rate.setdefault(optimizer, {}).get(id(group))
+        if given is not None and not sets_rate:
+            rate = _replace(rate, given, is_limit=resume.rates_are_limits)
+        factor = self._factor or (resume.factor if _takes_factor(optimizer, group) else 1)
+        return rate * factor if factor != 1 and sets_rate is False and optimizer not in self._wrappers else rate
+
+    def _find_own(self) -> dict[int, Any]:
+        return {id(one.group): one.former for changes in reversed(self._changes.values()) for one in changes}
 
     def save_own(self, optimizer: Optimizer, state: dict[str, Any]) -> None:
         """Put the script's rates into a ``state_dict()`` that is taken inside a step, or after an interrupted one."""
-        own = {id(group): former for group, former, _ in reversed(self._changed)}
+        own = self._find_own()
         for group, saved in zip(optimizer.param_groups, state["param_groups"], strict=False):
             if id(group) in own:
                 saved["lr"] = own[id(group)]
 
-    def restore(self) -> None:
-        while self._changed:
-            group, former, product = self._changed.pop()
-            if product is None or group["lr"] is product:
-                group["lr"] = former
-            else:
-                if not self._self_set and (self._factor or product is not former):
-                    logger.warning(
-                        f"an optimizer has set its learning rate to {group['lr']} inside its step, and gets no factor "
-                        "from now on. If that rate is not what the script means, pass --lr-factor 1"
-                    )
-                self._self_set.add(id(group))
+    def restore(self, optimizer: Optimizer | None = None) -> None:
+        """The step of this optimizer has ended, or all steps."""
+        for one in reversed([*self._changes] if optimizer is None else [optimizer]):
+            for change in self._changes.pop(one, ()):
+                known, key = self._sets_rate[one], id(change.group)
+                known[key] = self._undo(change) or known.get(key, False)
+
+    def _undo(self, change: _Change) -> bool:
+        """Return whether the step has set the rate. That value stays."""
+        group, former, used, writes = change
+        if group["lr"] is used:
+            group["lr"] = former
+            if _count_writes(used) == writes:
+                return False
+            former.detach().copy_(used)
+        if not self._has_warned and (self._factor not in (None, 1) or used is not former):
+            self._has_warned = True
+            advice = "" if self._factor == 1 else ". If that rate is not what the script means, pass --lr-factor 1"
+            logger.warning(
+                f"an optimizer has set its learning rate to {group['lr']} inside its step, and gets no factor "
+                f"from now on{advice}"
+            )
+        return True
+
+
+def _replace(own: Any, rate: float, *, is_limit: bool) -> Any:
+    """A tensor stays a tensor, which torchao and compiled optimizers need."""
+    if isinstance(own, Tensor):
+        return own.clamp(max=rate) if is_limit else torch.full_like(own, rate)
+    return min(own, rate) if is_limit else rate
+
+
+def _count_writes(rate: Any) -> int:
+    return count_writes(rate) if isinstance(rate, Tensor) else 0

@@ -6,6 +6,7 @@ import os
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -16,7 +17,7 @@ from torch.utils.data import get_worker_info
 
 from ..data import Division
 from ..data_messages import DataState
-from ..messages import Arrival, Resume
+from ..messages import Add, Arrival, Order, Read, Resume, Write
 from ..settings import Settings
 from ..shared.devices import check_not_captured
 from ..shared.master_weights import MasterWeights
@@ -24,6 +25,7 @@ from .connection import MachineConnection
 from .frozen import FrozenWeights
 from .iterations import Iterations, Part
 from .learning_rates import LearningRates
+from .optimizer_states import OptimizerStates
 from .replaced_weights import ReplacedWeights
 from .tensors import TrainedTensors
 
@@ -93,7 +95,7 @@ class Rank:
         self._calls += 1
         self.add_optimizer(optimizer)
         groups, part = optimizer.param_groups, self._find_part(optimizer)
-        if is_outermost := self._outermost is None:
+        if self._outermost is None:
             self._outermost, self._part = optimizer, part
             if self._connection is None:
                 self._before_early_step(optimizer, has_closure=any(map(callable, (*args[1:], *kwargs.values()))))
@@ -104,10 +106,7 @@ class Rank:
         check_not_captured("optimizer.step()")
         name = str(part)
         self._tensors.before_step(name, groups)
-        self._learning_rates.replace(optimizer, name, self._resume)
-        self._rates[name] = [group.get("lr") for group in groups]
-        if is_outermost:  # (a wrapper shares its groups with the optimizers that it calls, or passes its rates on)
-            self._learning_rates.multiply(optimizer, self._resume.factor)
+        self._rates[name] = self._learning_rates.apply(optimizer, name, self._resume)
 
     def _find_part(self, optimizer: Optimizer) -> Part:
         number = self._optimizers[optimizer]
@@ -143,6 +142,7 @@ class Rank:
 
     def after_step(self, optimizer: Optimizer, *_: object) -> None:
         if optimizer is not self._outermost:
+            self._learning_rates.restore(optimizer)
             return
         self._end_step()
         if self._part is None or not self._is_linked:
@@ -182,8 +182,9 @@ class Rank:
         with torch.inference_mode(False), torch.no_grad():
             self._masters = self._masters or MasterWeights(self._tensors.trained_tensors)
             self._masters.find(list(self._optimizers))
-            resume = connection.meet(self._describe(), self._tensors)
-            self._masters.follow()
+            states = OptimizerStates(list(self._optimizers), self._masters)
+            resume = connection.meet(self._describe(), partial(self._obey, states))
+            self._masters.check()
         self._replaced.watch(self._tensors.trained_tensors)
         self._tensors.begin_interval()
         self._has_arrived, self._steps, self._resumed_at = True, 0, time.monotonic()
@@ -192,6 +193,17 @@ class Rank:
         else:
             self._resume, self._position = resume, resume.position
             self._division.on_meeting(resume.steps)
+
+    def _obey(self, states: OptimizerStates, order: Order, memory: torch.Tensor) -> None:
+        match order:
+            case Write():
+                self._tensors.write(memory, order)
+            case Add():
+                self._tensors.add(memory, order, states)
+            case Read():
+                self._tensors.read(memory, order, states)
+                if order.repairs:
+                    states.restart()
 
     def _describe(self) -> Arrival:
         rates = {name: [None if lr is None else float(lr) for lr in found] for name, found in self._rates.items()}

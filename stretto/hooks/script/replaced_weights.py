@@ -8,7 +8,7 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from .tensors import local_part
+from .parts import local_part
 
 _NUMEL: Final = 32
 _SAME_FRACTION: Final = 0.25

@@ -4,22 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from types import EllipsisType
 from typing import Any, NamedTuple
 from weakref import ReferenceType, ref
 
 import torch
 from torch import Tensor
 
-from ..messages import NewTensor
+from ..messages import Add, NewTensor, Read, Write
 from ..shared.checksum import checksum
 from ..shared.errors import UsageError
-from ..shared.torch_internals import local_tensor
-
-
-def local_part(p: Tensor) -> Tensor:
-    """Return the real numbers that this rank holds of a parameter. Autograd does not see writes to the result."""
-    x = local_tensor(p).data
-    return torch.view_as_real(x) if x.is_complex() else x
+from .optimizer_states import OptimizerStates
+from .parts import local_part
 
 
 def _describe_shard(p: Any) -> str | None:
@@ -114,28 +110,28 @@ class TrainedTensors:
         self._last_steps.clear()
         self._trained.clear()
 
-    def write(self, memory: Tensor, offsets: Mapping[str, int], *, initial: bool) -> None:
+    def write(self, memory: Tensor, order: Write) -> None:
         """Write tensors into ``memory`` (uint8), as float32 or float64."""
-        for name, offset in offsets.items():
-            one = self._by_name[name]
-            if initial:
+        for name, offset in order.offsets.items():
+            one, rows = self._by_name[name], _rows(order, name)
+            if order.initial:
                 assert one.initial is not None
-                _view(memory, offset, one.initial).copy_(one.initial)
+                _view(memory, offset, one.initial)[rows].copy_(one.initial[rows])
             elif (p := one.tensor()) is not None:
                 x = self._present(one, p)
-                shared = _view(memory, offset, x)
-                if shared.dtype == x.dtype:
-                    shared.copy_(x)
-                else:  # Add only the change, so that the shared weights keep what bfloat16 has rounded away.
-                    shared.add_(x.to("cpu").float().sub_(shared.to(x.dtype)))
+                _write(x[rows], _view(memory, offset, x)[rows])
 
-    def read(self, memory: Tensor, offsets: Mapping[str, int]) -> None:
-        """Overwrite tensors with their values in ``memory``."""
-        for name, offset in offsets.items():
+    def add(self, memory: Tensor, order: Add, states: OptimizerStates) -> None:
+        for name, offset in order.offsets.items():
+            one, rows = self._by_name[name], _rows(order, name)
+            if (p := one.tensor()) is not None:
+                states.add(p, rows, _view(memory, offset, self._present(one, p)[rows]))
+
+    def read(self, memory: Tensor, order: Read, states: OptimizerStates) -> None:
+        for name, offset in order.offsets.items():
             one = self._by_name[name]
             if (p := one.tensor()) is not None:
-                x = self._present(one, p)
-                x.copy_(_view(memory, offset, x).to(x.dtype))
+                states.overwrite(p, _view(memory, offset, self._present(one, p)))
 
     @staticmethod
     def _present(one: _Trained, p: Tensor) -> Tensor:
@@ -146,6 +142,18 @@ class TrainedTensors:
                 "cannot exchange it; resize parameters before the first step, and do not offload them to disk"
             )
         return x
+
+
+def _rows(order: Write | Add, name: str) -> slice | EllipsisType:
+    return slice(*order.rows[name]) if name in order.rows else ...
+
+
+def _write(x: Tensor, shared: Tensor) -> None:
+    if shared.dtype == x.dtype:
+        shared.copy_(x)
+    else:  # Add only the change, so that the shared weights keep what bfloat16 has rounded away.
+        shared.nan_to_num_(0.0, 0.0, 0.0)
+        shared.add_(x.to("cpu").float().sub_(shared.to(x.dtype)))
 
 
 def _view(memory: Tensor, offset: int, like: Tensor) -> Tensor:

@@ -38,3 +38,8 @@ def has_process_group() -> bool:
 def local_tensor(x: Tensor) -> Tensor:
     """Return this process's part of a ``DTensor``, outside of autograd; any other tensor as it is."""
     return getattr(x, "_local_tensor", x)
+
+
+def count_writes(x: Tensor) -> int:
+    """Return how often ``x`` was changed in place, except through ``.data`` or in inference mode."""
+    return 0 if x.is_inference() else x._version

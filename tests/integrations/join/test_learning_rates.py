@@ -3,6 +3,7 @@
 import pytest
 import torch
 
+from stretto.hooks.messages import Resume
 from stretto.hooks.script.learning_rates import LearningRates
 from stretto.hooks.settings import Options
 from stretto.joined.protocol.rate_factor import RateFactor
@@ -33,17 +34,43 @@ def test_a_rate_is_multiplied_only_inside_the_step_and_keeps_its_type(kind, extr
     optimizer.register_state_dict_post_hook(rates.save_own)
     for _ in range(2):
         rates.restore()
-        rates.multiply(optimizer, 2)
+        rates.apply(optimizer, "0.0", Resume(1, factor=2))
     assert optimizer.state_dict()["param_groups"][0]["lr"] == 1
     assert optimizer.param_groups[0]["lr"].item() == expected
     rates.restore()
     assert optimizer.param_groups[0]["lr"] is own and own == 1
 
 
-def test_the_factor_stays_out_of_a_rate_that_decays_inside_each_step():
-    optimizer, rates = torch.optim.Adam([torch.zeros(1)], 1.0), LearningRates(3)
+@pytest.mark.parametrize("kind", [float, torch.tensor])
+def test_the_factor_stays_out_of_a_rate_that_decays_inside_each_step(kind):
+    optimizer, rates = torch.optim.Adam([torch.zeros(1)], kind(1.0)), LearningRates(3)
     for _ in range(3):
-        rates.multiply(optimizer, 1)
+        rates.apply(optimizer, "0.0", Resume(1))
         optimizer.param_groups[0]["lr"] *= 0.5
         rates.restore()
     assert optimizer.param_groups[0]["lr"] == 0.125
+
+
+@pytest.mark.parametrize(("are_limits", "expected"), [(False, 2), (True, 1)])
+def test_a_replaced_rate_stays_a_tensor_and_the_script_s_own_is_reported(are_limits, expected):
+    optimizer = torch.optim.Adam([torch.zeros(1)], torch.tensor(1.0))
+    resume = Resume(1, rates={"0.0": [2.0]}, rates_are_limits=are_limits)
+    assert LearningRates(None).apply(optimizer, "0.0", resume) == [1]
+    assert optimizer.param_groups[0]["lr"].item() == expected
+
+
+@pytest.mark.parametrize("groups", ["shared", "copied", "separate"])
+def test_an_optimizer_inside_a_wrapper_gets_the_factor_once_and_only_in_its_step(groups):
+    wrapper, inner = (torch.optim.Adam([torch.zeros(1)], 1.0) for _ in range(2))
+    rates, used, (group,) = LearningRates(3), [], inner.param_groups
+    if groups == "shared":
+        wrapper.param_groups = inner.param_groups
+    for _ in range(3):
+        rates.apply(wrapper, "0.0", Resume(1))
+        if groups == "copied":
+            group["lr"] = wrapper.param_groups[0]["lr"]
+        rates.apply(inner, "1.0", Resume(1))
+        used.append(group["lr"])
+        rates.restore(inner)
+        rates.restore()
+    assert used == [1, 3, 3] and group["lr"] == wrapper.param_groups[0]["lr"] == 1

@@ -1,0 +1,46 @@
+"""What the orders of a machine process do to the tensors of a rank."""
+
+import pytest
+import torch
+from torch import nn
+
+from stretto.hooks.messages import Add, Read, Write
+from stretto.hooks.script.optimizer_states import OptimizerStates
+from stretto.hooks.script.tensors import TrainedTensors
+from stretto.hooks.shared.master_weights import MasterWeights
+
+NAME = "0.0.0.0"
+
+
+def follow(optimizer):
+    tensors = TrainedTensors()
+    tensors.before_step("0.0", optimizer.param_groups)
+    masters = MasterWeights(tensors.trained_tensors)
+    masters.find([optimizer])
+    return tensors, OptimizerStates([optimizer], masters)
+
+
+def test_rows_are_written_to_their_place_and_added_from_the_offset_with_the_weights_in_the_state():
+    p, memory = nn.Parameter(torch.ones(3, dtype=torch.bfloat16)), torch.tensor([0.5, 0, 0])
+    optimizer = torch.optim.SGD([{"params": [p], "train_mode": True}])
+    state = optimizer.state[p] = {"exact": torch.full((3,), 1 + 2**-12), "z": torch.full_like(p, 3)}
+    tensors, states = follow(optimizer)
+    tensors.write(memory.view(torch.uint8), Write({NAME: 0}, rows={NAME: (1, 2)}))
+    tensors.add(memory.view(torch.uint8), Add({NAME: 0}, {NAME: (1, 2)}), states)
+    assert memory.tolist() == [0.5, 1, 0]
+    assert p.tolist() == (state["exact"] - 2**-12).tolist() == (state["z"] - 2).tolist() == [1, 1.5, 1]
+
+
+@pytest.mark.parametrize("gradient", [torch.nan, 1e15])
+@pytest.mark.parametrize("kind", [torch.optim.AdamW, torch.optim.Adagrad, torch.optim.RMSprop])
+def test_a_repaired_optimizer_steps_like_a_new_one(kind, gradient):
+    p, fresh = nn.Parameter(torch.ones(3)), nn.Parameter(torch.ones(3))
+    optimizer, p.grad = kind([p]), torch.full((3,), gradient)
+    optimizer.step()
+    tensors, states = follow(optimizer)
+    tensors.read(torch.ones(3).view(torch.uint8), Read({NAME: 0}), states)
+    states.restart()
+    p.grad = fresh.grad = torch.ones(3)
+    optimizer.step()
+    kind([fresh]).step()
+    assert p.equal(fresh)
