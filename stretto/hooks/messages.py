@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeAlias
 
-from .data_messages import DataState
+from .data_messages import DataOrder, DataState
 from .encoding import Message
 
 HEADER_BYTES: Final = 4096
@@ -133,6 +133,7 @@ class Resume(Message):
         rates: use these learning rates instead of the script's.
         rates_are_limits: use them only where the script's own are higher.
         factor: the default factor on the learning rates.
+        data: how far the run has trained this machine's share.
     """
 
     steps: int | None
@@ -140,6 +141,7 @@ class Resume(Message):
     rates: Rates = field(default_factory=dict)
     rates_are_limits: bool = False
     factor: float = 1.0
+    data: DataOrder | None = None
 
 
 @dataclass(frozen=True)

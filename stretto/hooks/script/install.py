@@ -30,10 +30,7 @@ from .store_port import replace_store_ports
 def install() -> None:
     """Follow the optimizers, the modules and the data loaders of this process."""
     settings: Settings = decode(os.environ[VARIABLE])
-    options = settings.options
-    division = Division(
-        settings.machine, settings.machines, options.seed, options.data, _say, is_trusted=options.trusts_data
-    )
+    division = Division.from_settings(settings, _say)
     division.install(parent_has_optimizer=settings.parent_has_optimizer)
     if settings.store_port:
         replace_store_ports(settings.store_port)

@@ -16,7 +16,6 @@ from torch.optim import Optimizer
 from torch.utils.data import get_worker_info
 
 from ..data import Division
-from ..data_messages import DataState
 from ..messages import Add, Arrival, Order, Read, Resume, Write
 from ..settings import Settings
 from ..shared.devices import check_not_captured
@@ -173,7 +172,7 @@ class Rank:
         if self._connection is None:
             return
         if self._has_loaded_state and not self._has_arrived:
-            self._division.on_resume()
+            self._division.on_resume(self._position)
         was_postponed = self._is_last and self._steps > 0
         self._is_last = was_postponed or self._division.ends_pass or self._position == self._settings.options.last_step
         self._steps += 1
@@ -192,7 +191,7 @@ class Rank:
             self._is_linked = False
         else:
             self._resume, self._position = resume, resume.position
-            self._division.on_meeting(resume.steps)
+            self._division.on_meeting(resume.steps, resume.data)
 
     def _obey(self, states: OptimizerStates, order: Order, memory: torch.Tensor) -> None:
         match order:
@@ -207,14 +206,6 @@ class Rank:
 
     def _describe(self) -> Arrival:
         rates = {name: [None if lr is None else float(lr) for lr in found] for name, found in self._rates.items()}
-        data = DataState(
-            fingerprints=self._division.fingerprints(),
-            samples=self._division.samples,
-            is_divided=self._division.is_divided,
-            batches_per_pass=self._division.place.batches_per_epoch or 0,
-            probes=self._division.probes,
-            is_resumed_inside_epoch=self._division.place.resumed_inside_epoch,
-        )
         return Arrival(
             rank=self._world[0],
             ranks=self._world[1],
@@ -226,7 +217,7 @@ class Rank:
             new=self._tensors.describe_new(),
             trained=self._tensors.trained,
             rates=rates,
-            data=data,
+            data=self._division.describe(),
             frozen="" if self._has_arrived else self._frozen.digest(set(self._tensors.ids)),
             has_loaded_state=self._has_loaded_state,
             is_elastic_restart=os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0",
