@@ -90,11 +90,11 @@ def ignores_signal(pid: int, number: int) -> bool:
     return False
 
 
-def has_loaded(pid: int, library: str) -> bool:
-    """Return whether a process has loaded the library with this file name; False if it is gone, or another user's."""
+def mapped_files(pid: int) -> str:
+    """Return a text with the paths of the files in a process's memory; empty if it is gone, or another user's."""
     with suppress(OSError):
-        return f"/{library}".encode() in Path(f"/proc/{pid}/maps").read_bytes()
-    return False
+        return os.fsdecode(Path(f"/proc/{pid}/maps").read_bytes())
+    return ""
 
 
 def wait_for_exit(pid: int, seconds: float) -> bool:

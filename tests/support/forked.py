@@ -22,6 +22,7 @@ from types import SimpleNamespace
 from typing import IO, Any, Final, NoReturn
 
 from stretto.communicator.fork import fork
+from stretto.hooks.script.startup.sitecustomize import _leave_mark
 from stretto.launch import process_groups
 from stretto.parallel.replica import processes as replica_processes
 
@@ -133,6 +134,7 @@ def _run_child(
                 os.dup2(null, fd, inheritable=False)
         os.environ.clear()
         os.environ.update(environ)
+        _mark = "STRETTO_JOIN" in environ and _leave_mark()  # (a fork runs no sitecustomize)
         sys.stdout, sys.stderr = _text_stream(1), _text_stream(2)
         atexit._clear()
         code = _run_script(arguments)

@@ -6,7 +6,7 @@ import os
 import signal
 import socket
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -18,10 +18,11 @@ from stretto.errors import UsageError
 from stretto.hooks.encoding import encode
 from stretto.hooks.settings import VARIABLE, Settings
 from stretto.joined.launch import Launch
-from stretto.joined.machine.escapes import Escape, find_escape
+from stretto.joined.machine.escapes import Escape, EscapeSearch, check_no_container
 
 _STARTUP: Final = Path(__file__).parents[2] / "hooks" / "script" / "startup"
 _KILL_SECONDS: Final = 10.0
+_CLEARING_OPTIONS: Final = ("-", "-i", "--ignore-environment")
 
 
 def fill_in(command: Sequence[str], machine: int, machines: int) -> list[str]:
@@ -53,6 +54,16 @@ def _keep_hooks(command: Sequence[str]) -> list[str]:
     return words
 
 
+def _keep_variables(command: Sequence[str], environ: Mapping[str, str]) -> list[str]:
+    """If the command begins with ``env -i``, let that set the variables which Stretto has chosen."""
+    program, option, following = [*command, "", ""][:3]
+    if os.path.basename(program) != "env" or option not in _CLEARING_OPTIONS or following.startswith("-"):
+        return list(command)
+    names = (VARIABLE, "PYTHONHASHSEED", "OMP_NUM_THREADS", "CUDA_VISIBLE_DEVICES")
+    kept = [f"{name}={environ[name]}" for name in names if name in environ]
+    return [program, option, f"PYTHONPATH={_STARTUP}", *kept, *command[2:]]
+
+
 def find_free_port() -> int:
     with socket.socket() as sock:
         sock.bind(("127.0.0.1", 0))
@@ -78,20 +89,22 @@ class Command:
     """One start of the command.
 
     Raises:
-        UsageError: there is no such program.
+        UsageError: there is no such program, or it would start a container.
     """
 
     def __init__(self, launch: Launch, settings: Settings) -> None:
         words, environ = fill_in(launch.command, settings.machine, settings.machines), _environment(launch, settings)
+        check_no_container(words)
         self._mark = settings.address
         """The part of the settings that is unique to this start. The hooks change another part."""
         self._terminated: set[int] | None = None
         """After :meth:`terminate`: the processes that have been asked to end."""
         self._earlier_children = psutil.Process().children()
         try:
-            self._process = subprocess.Popen(_keep_hooks(words), env=environ)
+            self._process = subprocess.Popen(_keep_variables(_keep_hooks(words), environ), env=environ)
         except OSError as e:
             raise UsageError(f"cannot start {words[0]!r} ({e.strerror}); check the spelling, and PATH") from None
+        self._search = EscapeSearch(self._process.pid, _STARTUP)
 
     @property
     def exit_code(self) -> int | None:
@@ -102,8 +115,8 @@ class Command:
         return code if code is None or code >= 0 else 128 - code
 
     def find_escape(self) -> Escape | None:
-        """Return a process of the running command that has loaded PyTorch without the hooks."""
-        return find_escape(self._process.pid, _STARTUP)
+        """Return a process of the running command that would train without the hooks."""
+        return self._search.find()
 
     def terminate(self, number: int) -> None:
         """Ask the command to end, with SIGTERM or SIGINT. It may save a checkpoint first."""
@@ -143,9 +156,10 @@ class Command:
 
     def kill(self) -> None:
         """Kill all that the command has started. torchrun starts each rank in a session of its own."""
+        found = self._descendants()  # (some may have lost their mark)
         self._process.kill()
         self._process.wait()
-        found = [child for child in psutil.Process().children(recursive=True) if self._has_started(child)]
+        found += [child for child in psutil.Process().children(recursive=True) if self._has_started(child)]
         for process in found:
             with suppress(psutil.Error):
                 process.kill()

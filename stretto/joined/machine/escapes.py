@@ -1,53 +1,103 @@
-"""Finds processes of a command that have loaded PyTorch without the hooks. If they train, they train alone."""
+"""Finds processes of a command that the hooks do not reach. If they train, they train alone."""
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Sequence
+import time
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import psutil
 
-from stretto.core.linux import has_loaded
+from stretto.core.linux import mapped_files
+from stretto.errors import UsageError
 from stretto.hooks.settings import VARIABLE
+
+_GRACE_SECONDS: Final = 10.0
+"""Enough for a process that only counts the GPUs, or that launches ranks which do get the hooks."""
+_EXEMPT: Final = "STRETTO_NO_TRAINING"
+_CONTAINER: Final = re.compile(r"(sudo (-\S+ )*)?(\S*/)?(docker|podman|nerdctl)([ -]compose| container)? (run|exec) ")
+_INSIDE: Final = "run stretto join inside the container"
 
 
 class Escape(NamedTuple):
-    """``is_final``: no later process of the command can get the hooks either. Otherwise it may only prepare data."""
+    """``is_final``: the command is to be stopped now."""
 
     pid: int
     cause: str
     is_final: bool
 
 
-def find_escape(pid: int, startup: Path, *, is_command: bool = True) -> Escape | None:
-    """Search a process and its descendants. Those below one with PyTorch are left out: compilers set their own path.
+def check_no_container(command: Sequence[str]) -> None:
+    """Raise UsageError for a command that starts a container. That would go on after its command is stopped."""
+    if _starts_container(command):
+        raise UsageError(f"the command starts a container, in which it would train alone; {_INSIDE}")
+
+
+def _starts_container(words: Sequence[str]) -> bool:
+    """A container that is given the settings may have been given the hooks, too."""
+    line = " ".join(words)
+    return _CONTAINER.match(line) is not None and VARIABLE not in line
+
+
+class EscapeSearch:
+    """Searches one start of a command, until its ranks have arrived.
 
     Args:
         startup: the folder that must be on ``PYTHONPATH``.
     """
-    with suppress(psutil.Error):
-        process = psutil.Process(pid)
-        if has_loaded(pid, "libtorch_python.so"):
-            return _examine(process, startup, is_command=is_command)
-        found = (find_escape(child.pid, startup, is_command=False) for child in process.children())
-        return next(filter(None, found), None)
-    return None
 
+    def __init__(self, pid: int, startup: Path) -> None:
+        self._pid, self._startup = pid, os.path.realpath(startup)
+        self._found_at: dict[int, float] = {}
 
-def _examine(process: psutil.Process, startup: Path, *, is_command: bool) -> Escape | None:
-    environ = process.environ()
-    if VARIABLE not in environ:  # (a process that sets its title overwrites the variables that others can see)
+    def find(self) -> Escape | None:
+        """Return the process for which the command must be stopped."""
+        now = time.monotonic()
+        for escape in self._escapes():
+            if escape.is_final:
+                return escape
+            if now - self._found_at.setdefault(escape.pid, now) >= _GRACE_SECONDS:
+                advice = f"if process {escape.pid} only prepares the training, start it with {_EXEMPT}=1"
+                return Escape(escape.pid, f"{escape.cause} ({advice})", is_final=True)
         return None
-    if os.path.realpath(startup) not in map(os.path.realpath, environ.get("PYTHONPATH", "").split(os.pathsep)):
-        cause = "its PYTHONPATH was replaced; extend that instead, as in PYTHONPATH=$PYTHONPATH:."
-        return Escape(process.pid, cause, is_final=is_command)
-    if option := _find_isolating_option(process.cmdline()):
-        return Escape(process.pid, f"its Python has the option {option}; leave that out", is_final=False)
-    return None
+
+    def _escapes(self) -> list[Escape]:
+        """There are none while a process has PyTorch with hooks: compilers and servers beside it set their own path."""
+        found = []
+        for process in self._processes():
+            with suppress(psutil.Error):
+                files = mapped_files(process.pid)
+                has_torch = "/libtorch_python.so" in files
+                if has_torch and f"{self._startup}/sitecustomize.py" in files:
+                    return []
+                if (has_torch or _starts_container(process.cmdline())) and not process.environ().get(_EXEMPT):
+                    found.append(self._explain(process))
+        return found
+
+    def _processes(self) -> Iterator[psutil.Process]:
+        with suppress(psutil.Error):
+            yield (command := psutil.Process(self._pid))
+            yield from command.children(recursive=True)
+
+    def _explain(self, process: psutil.Process) -> Escape:
+        pid, words, environ = process.pid, process.cmdline(), process.environ()
+        if _starts_container(words):
+            return Escape(pid, f"it has started a container; stop that, and {_INSIDE}", is_final=False)
+        if VARIABLE not in environ:
+            return Escape(pid, f"its variables were cleared; pass on {VARIABLE} and PYTHONPATH", is_final=False)
+        if self._startup not in map(os.path.realpath, environ.get("PYTHONPATH", "").split(os.pathsep)):
+            cause = "its PYTHONPATH was replaced; extend that instead, as in PYTHONPATH=$PYTHONPATH:."
+            return Escape(pid, cause, is_final=pid == self._pid)
+        if option := _find_isolating_option(words):
+            is_script = next((word for word in words[1:] if not word.startswith("-")), "").endswith(".py")
+            cause = f"its Python has the option {option}; leave that out"
+            return Escape(pid, cause, is_final=pid == self._pid and is_script)
+        cause = f"it has not run the sitecustomize in {self._startup}; that must be readable, and first on PYTHONPATH"
+        return Escape(pid, cause, is_final=False)
 
 
 def _find_isolating_option(words: Sequence[str]) -> str | None:

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from stretto.core.linux import has_exited
+from stretto.errors import UsageError
 from stretto.hooks.settings import VARIABLE, Options
 from stretto.joined.launch import Launch
 from stretto.joined.machine.memory import SharedMemory
@@ -94,10 +95,12 @@ raise SystemExit(1)
 
 
 LOADING = """
-import mmap, time
+import mmap, os, time
 with open("libtorch_python.so", "w+b") as file:
     file.truncate(1)
     library = mmap.mmap(file.fileno(), 1)
+with open("pid", "w") as file:
+    file.write(str(os.getpid()))
 open("ready", "w").close()
 time.sleep(600)
 """
@@ -112,22 +115,46 @@ def said(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("line", "state", "cause"),
+    ("line", "cause", "is_at_once"),
     [
-        ("python train.py -I", "starting", ""),
-        ("nice env -C . A=1 PYTHONPATH=. python train.py", "starting", ""),
-        ("sh -c 'PYTHONPATH=.:$PYTHONPATH exec python train.py'", "starting", ""),
-        ("sh -c 'PYTHONPATH=. exec python train.py'", "failed", "PYTHONPATH was replaced"),
-        ("sh -c 'PYTHONPATH=. python train.py; true'", "starting", "PYTHONPATH was replaced"),
-        ("python -I train.py", "starting", "option -I"),
+        ("python train.py -I", "", False),
+        ("nice env -C . A=1 PYTHONPATH=. python train.py", "", False),
+        ("env -i python train.py", "", False),
+        ("env -i PYTHONPATH=. python train.py", "", False),
+        ("sh -c 'PYTHONPATH=.:$PYTHONPATH exec python train.py'", "", False),
+        ("sh -c 'STRETTO_NO_TRAINING=1 PYTHONPATH=. python train.py; true'", "", False),
+        ("sh -c 'PYTHONPATH=. exec python train.py'", "PYTHONPATH was replaced", True),
+        ("sh -c 'PYTHONPATH=. python train.py; true'", "PYTHONPATH was replaced", False),
+        ("sh -c 'env -i python train.py; true'", "variables were cleared", False),
+        ("sh -c 'touch sitecustomize.py; PYTHONPATH=.:$PYTHONPATH python train.py'", "first on PYTHONPATH", False),
+        ("bash -c 'cp train.py run; ln -s python docker; PYTHONPATH= ./docker run x; true'", "container", False),
+        ("python -I train.py", "option -I", True),
+        ("python -E -m train", "option -E", False),
     ],
 )
-def test_a_process_without_hooks_is_named_and_stopped_if_no_other_can_get_them(start, said, line, state, cause):
+def test_a_process_without_hooks_stops_the_command(start, said, monkeypatch, line, cause, is_at_once):
+    monkeypatch.setattr("stretto.joined.machine.script._SEARCH_SECONDS", 0)
     script = start(line, LOADING)
     wait_until_ready()
     script.wait(0)
-    assert (script.state, script.has_exited) == (state, state == "failed")
+    assert script.has_exited == is_at_once
+    monkeypatch.setattr("stretto.joined.machine.escapes._GRACE_SECONDS", 0)
+    script.wait(0)
+    assert (script.state == "failed") == has_exited(int(Path("pid").read_text())) == bool(cause)
     assert [cause in text for text in said] == [True] * bool(cause)
+
+
+def test_a_command_that_starts_a_container_is_refused_before_it_starts(start):
+    with pytest.raises(UsageError, match="inside the container"):
+        start("./docker run --gpus all image python train.py", "")
+
+
+def test_a_pytorch_that_is_too_old_is_refused_only_for_training(start, capfd):
+    Path("torch.py").write_text("__version__ = '2.3.1+cu121'\nclass optim:\n    class Optimizer: pass")
+    code = "import importlib.util as u; u.find_spec('torch'); import torch; print('set up'); torch.optim.Optimizer([])"
+    assert finish(start("python train.py", code)) == 1
+    out, err = capfd.readouterr()
+    assert out == "set up\n" and "has PyTorch 2.3.1+cu121; run the training with PyTorch 2.4 or newer" in err
 
 
 def test_a_path_that_env_sets_is_kept_and_so_are_the_arguments_of_the_script(start):

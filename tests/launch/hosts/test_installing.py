@@ -1,4 +1,4 @@
-"""``--install`` with a stand-in for uv. ``make versions`` installs with the real one."""
+"""``--install`` with a stand-in for uv."""
 
 import sys
 import zipfile

@@ -8,21 +8,42 @@ from __future__ import annotations
 
 import importlib.machinery
 import importlib.util
+import mmap
 import os
+import re
 import sys
 
 _PACKAGE = "_stretto_hooks"
+_OLDEST = {"Python": (3, 10), "PyTorch": (2, 4), "NumPy": (1, 24)}
+
+
+def _leave_mark() -> mmap.mmap:
+    """Keep this file in memory. There the machine process sees it, and so knows which processes get the hooks."""
+    with open(__file__, "rb") as file:
+        return mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
 
 
 def _add_package() -> None:
     """Make the hooks importable, and nothing beside them. The script's Python may have another Stretto, or none."""
     spec = importlib.machinery.ModuleSpec(_PACKAGE, None, is_package=True)
     spec.submodule_search_locations = [os.path.abspath(os.path.join(__file__, "..", "..", ".."))]
-    sys.modules[_PACKAGE] = importlib.util.module_from_spec(spec)
+    sys.modules[_PACKAGE] = package = importlib.util.module_from_spec(spec)
+    vars(package)["_mark"] = _leave_mark()
 
 
 def _install_hooks() -> None:
+    torch, numpy = (getattr(sys.modules.get(name), "__version__", "") for name in ("torch", "numpy"))
+    for name, version in {"Python": sys.version.split()[0], "PyTorch": torch, "NumPy": numpy}.items():
+        if version and tuple(map(int, re.findall(r"\d+", version)[:2])) < _OLDEST[name]:
+            needed = ".".join(map(str, _OLDEST[name]))
+            _refuse_optimizers(f"{sys.executable} has {name} {version}; run the training with {name} {needed} or newer")
+            return
     importlib.import_module(f"{_PACKAGE}.script.install").install()
+
+
+def _refuse_optimizers(reason: str) -> None:
+    """A process that trains nothing may go on."""
+    sys.modules["torch"].optim.Optimizer.__init__ = lambda *_, **__: sys.exit(f"stretto: {reason}")
 
 
 class _AfterTorch:
