@@ -69,6 +69,8 @@ lint: $(STAMP)
 	@$(BIN)/ruff format --check .
 	$(call say,mypy --strict)
 	@$(BIN)/mypy
+	$(call say,the hooks in Python 3.10)
+	@$(BIN)/mypy --config-file .ci/hooks-mypy.ini
 	$(call say,import-linter)
 	@$(BIN)/lint-imports --no-cache --no-logo
 

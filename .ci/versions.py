@@ -1,6 +1,6 @@
 """Test the wheel with the lowest and the newest supported Python, PyTorch and dependencies: ``make versions``.
 
-Each environment is created anew from conda-forge, whose CPU builds of PyTorch are small, and is deleted if it passes.
+Each trial is created anew from conda-forge, whose CPU builds of PyTorch are small, and is deleted if it passes.
 The lowest versions are the bounds in pyproject.toml. docs/versions.md lists what was tested.
 """
 
@@ -12,6 +12,7 @@ import re
 import shutil
 import subprocess
 import sys
+import tempfile
 import time
 import tomllib
 from collections.abc import Mapping, Sequence
@@ -95,6 +96,9 @@ ENVIRONMENTS = {
     "newest-torch": Environment(("python=3.13", "pytorch=2.14.1=cpu*"), extras=True),
     "newest-python": Environment(("python=3.14", "pytorch=*=cpu*")),
 }
+OLDEST_FOR_SCRIPTS = ("python=3.10", "pytorch=2.4.1=cpu*")
+NAMES = (*ENVIRONMENTS, "mixed")
+CONDA_FORGE = ("--override-channels", "-c", "conda-forge")
 
 
 class Failed(Exception):
@@ -127,7 +131,7 @@ class Trial:
 
     def run(self, conda: str, wheel: Path) -> None:
         self._copy_tests()
-        create = conda, "create", "-y", "-p", self._prefix, "--override-channels", "-c", "conda-forge"
+        create = conda, "create", "-y", "-p", self._prefix, *CONDA_FORGE
         self._step("conda-forge", *create, *self._environment.conda)
         self._install([*DEPENDENCIES, *EXTRAS["grpc"], *EXTRAS["zookeeper"]], wheel, *TEST_TOOLS)
         self._step("demo", "stretto", "demo")
@@ -183,6 +187,40 @@ class Trial:
             raise Failed(f"{title}, since a package cannot be imported")
 
 
+class MixedRun:
+    """Stretto as a tool joins a script in the oldest Python and PyTorch with one in the versions of constraints.txt.
+
+    Neither has Stretto, and the second has no NumPy. Their environments are kept for the next time.
+    """
+
+    def __init__(self, folder: Path, uv: str, environ: Mapping[str, str]) -> None:
+        self._folder, self._uv = folder, uv
+        self._environ = {name: value for name, value in environ.items() if not name.startswith(("PYTHON", "VIRTUAL"))}
+        self._environ |= {"UV_CONSTRAINT": str(ROOT / "constraints.txt"), "XDG_STATE_HOME": str(folder)}
+        self._environ |= {"UV_TOOL_DIR": str(folder / "tools"), "UV_TOOL_BIN_DIR": str(folder / "bin")}
+
+    def run(self, conda: str, wheel: Path) -> None:
+        self._folder.mkdir(parents=True, exist_ok=True)
+        old, new, each = (self._folder / f"script-{machine}" for machine in (0, 1, "{machine}"))
+        if not (old / "bin" / "python").exists():
+            self._step("conda-forge", conda, "create", "-y", "-p", old, *CONDA_FORGE, *OLDEST_FOR_SCRIPTS)
+        self._step("venv", self._uv, "venv", "--allow-existing", "--python", sys.executable, new)
+        self._step("PyTorch", self._uv, "pip", "install", "--python", new, "torch")
+        install = self._uv, "tool", "install", "--python", sys.executable, "--reinstall-package", "stretto"
+        stretto, script = self._folder / "bin" / "stretto", ROOT / ".ci" / "mixed.py"
+        for title, source in {"git": f"git+{ROOT.as_uri()}", "the wheel": str(wheel)}.items():
+            self._step(f"tool from {title}", *install, source)
+            self._step("its help", stretto, "join", "--help")
+        with tempfile.TemporaryDirectory() as results:
+            command = each / "bin" / "python", script, results, "{machine}"
+            self._step("join", stretto, "join", "--local=2", "--restarts=0", "--", *command)
+            print(self._step("one model", sys.executable, script, results), end="")
+
+    def _step(self, title: str, *command: str | Path) -> str:
+        with tempfile.TemporaryDirectory() as outside:
+            return run(title, command, Path(outside), self._environ)
+
+
 def build_wheel(folder: Path, uv: str, environ: Mapping[str, str]) -> Path:
     """Build the wheel with the lowest version of the build backend."""
     shutil.rmtree(folder, ignore_errors=True)
@@ -194,21 +232,22 @@ def build_wheel(folder: Path, uv: str, environ: Mapping[str, str]) -> Path:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("names", nargs="*", metavar="NAME", help=f"{', '.join(ENVIRONMENTS)}; by default all")
+    parser.add_argument("names", nargs="*", metavar="NAME", help=f"{', '.join(NAMES)}; by default all")
     parser.add_argument("--folder", type=Path, default=ROOT / "build" / "versions", help="for the environments")
     options = parser.parse_args()
-    if unknown := set(options.names) - set(ENVIRONMENTS):
-        parser.error(f"there is no environment {min(unknown)}; there are {', '.join(ENVIRONMENTS)}")
+    if unknown := set(options.names) - set(NAMES):
+        parser.error(f"there is no environment {min(unknown)}; there are {', '.join(NAMES)}")
     conda = next(filter(None, map(shutil.which, ("micromamba", "mamba", "conda"))), None)
     uv = shutil.which("uv", path=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
     if conda is None or uv is None:
         parser.error("this needs uv (pip install uv), and micromamba, mamba or conda on the PATH")
     folder, environ = options.folder.resolve(), uv_environ(find_pip(Path(sys.executable)))
     wheel, failed = build_wheel(folder / "wheel", uv, environ), []
-    for name in options.names or ENVIRONMENTS:
-        print(f"== {name}: {', '.join(ENVIRONMENTS[name].conda)}")
+    for name in options.names or NAMES:
+        environment, place = ENVIRONMENTS.get(name), (folder / name, uv, environ)
+        print(f"== {name}: {', '.join(environment.conda if environment else OLDEST_FOR_SCRIPTS)}")
         try:
-            Trial(ENVIRONMENTS[name], folder / name, uv, environ).run(conda, wheel)
+            (Trial(environment, *place) if environment else MixedRun(*place)).run(conda, wheel)
         except Failed as e:
             failed.append(f"{name} has failed at: {e}; the environment stays in {folder / name}")
     print("\n".join(failed) or "all environments have passed")
