@@ -36,12 +36,42 @@ class Probe(Message):
 
 
 @dataclass(frozen=True, kw_only=True)
+class Reading(Message):
+    """How far a script has trained its machine's share, in samples or in batches of all its ranks.
+
+    Attributes:
+        loader, unit: for the last lines of the run.
+        epoch: by the script's own count, which may begin anew on a resume.
+        position, size: in the share of that epoch. The size is 0 if it is not known.
+        trained: in all epochs since the script has started.
+        order, seed: a digest of the beginning of the epoch's order, if that is known, and its seed.
+        resumes_first_epoch: whether all steps of the script's checkpoint lie in this epoch.
+        is_regular: whether the script trains one whole pass after another, and nothing else.
+        is_shortened: whether this pass leaves out what the run had trained.
+    """
+
+    loader: str = ""
+    unit: str = "samples"
+    epoch: int = 0
+    position: int = 0
+    size: int = 0
+    trained: int = 0
+    order: str = ""
+    seed: int | None = None
+    resumes_first_epoch: bool = False
+    is_regular: bool = True
+    is_shortened: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
 class DataState(Message):
-    """Where the script is in its data.
+    """Where the script is in its data. A later state makes all earlier ones needless.
 
     Attributes:
         fingerprints: digests that must be equal on all machines, by what they describe.
         samples: a digest of early batches, which must differ between machines; empty if it is not known.
+        skipping_sampler: the name of a batch sampler that resumes as if it yielded only this machine's batches.
+        reading: None until a divided loader trains.
         probes: of the datasets with which the latest training has begun, by a phrase for an error message.
         batches_per_pass: of one rank, in the present pass; 0 if that is not known.
         steps_per_pass: the optimizer steps of the present pass; 0 if that is not known.
@@ -54,8 +84,19 @@ class DataState(Message):
     is_divided: bool = False
     batches_per_pass: int = 0
     steps_per_pass: int = 0
+    skipping_sampler: str = ""
+    reading: Reading | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
 class DataOrder(Message):
-    """How far the run has trained a machine's share."""
+    """How far the run has trained a machine's share. Epochs have the script's own numbers.
+
+    Attributes:
+        epoch, position: leave out what lies before.
+        seed: that of the run's order in this epoch, from which the later orders follow.
+    """
+
+    epoch: int
+    position: int = 0
+    seed: int | None = None

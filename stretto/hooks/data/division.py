@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -13,6 +14,7 @@ from ..settings import Settings
 from ..shared.errors import UsageError
 from ..shared.seeds import derive_seed
 from . import patches
+from .bookmark import Bookmark
 from .digests import split_digest
 from .inputs import ModelInputs
 from .loaders import Loaders
@@ -24,6 +26,7 @@ from .shares import Seat
 from .sources import PATIENCE, Source, Sources, dataset_of
 from .turns import Turns
 
+_STEPS_FOR_NAMED: Final = 32
 _KEPT_EPOCHS: Final = 3
 _PROBED_MEETINGS: Final = 4
 """A probe is sent this often, since another machine may reach its dataset a little later."""
@@ -62,6 +65,9 @@ class Division:
         self._seat = Seat(machine, machines, RandomStreams(machine), Turns(machine, shares or [1] * machines))
         self._sources = Sources(self._choice, self._seat.streams)
         self._progress = DataProgress()
+        self._bookmark = Bookmark(self._progress)
+        self.on_pass_end: Callable[[], None] = lambda: None
+        """Called on all ranks when the script asks the training pass for a batch after its last one."""
         self._said: set[str] = set()
         self._resumed = False
         self._compared: dict[int, list[tuple[str | None, Order]]] = {}
@@ -111,26 +117,63 @@ class Division:
         if self._choice != "own":
             self._keep_probes([each.source for each in used if each.source.probe])
             self._check_undivided(used)
+            self._check_named()
+            self._bookmark.on_step(used)
             self._note_divided([each for each in used if each.divided])
 
-    def on_resume(self, position: int = 0) -> None:
-        """Note, after a step, that the training has begun with an optimizer's saved state."""
-        current = self._progress.leading
-        if current and current.divided and current.unknown_sampler and not (current.skipped or current.restored):
+    def on_resume(self, position: int) -> None:
+        """Note, after the step with this number, that the training has begun with an optimizer's saved state."""
+        self._bookmark.loaded_steps = position - self._progress.steps
+        if current := self._resumed_by_sampler():
             self._say_once(
                 f"The script resumes with the batch sampler {current.unknown_sampler}. If that skips the batches that "
-                f"were trained, multiply their number by {self._seat.machines}, because it yields the batches of all "
-                "machines. Otherwise this epoch repeats samples."
+                f"were trained, multiply their number by {1 / self._seat.turns.part}, because it yields the batches of "
+                "all machines. Otherwise this epoch repeats samples."
             )
+
+    def _resumed_by_sampler(self) -> Pass | None:
+        current = self._progress.leading
+        if current is None or current.skipped or current.restored or self._bookmark.loaded_steps is None:
+            return None
+        return current if current.divided and current.unknown_sampler else None
+
+    def _batches_before_skipping(self) -> int:
+        """If a resumed batch sampler yields fewer batches than its dataset fills, return the latter number; else 0."""
+        current = self._resumed_by_sampler()
+        if current is None or self._is_trusted or not (current.source.size and current.order.batch_size):
+            return 0
+        whole = -(-current.source.size // (current.order.batch_size * int(os.environ.get("WORLD_SIZE", "1"))))
+        return whole if current.length and current.length < self._seat.turns.count(whole) - 1 else 0
+
+    def _skipping_sampler(self) -> str:
+        """Name a batch sampler that lacks exactly the batches that this machine has trained in the epoch."""
+        current, whole, count = self._progress.leading, self._batches_before_skipping(), self._seat.turns.count
+        if current is None or not whole:
+            return ""
+        trained = (self._bookmark.loaded_steps or 0) * self._progress.batches_per_step % count(whole)
+        return current.unknown_sampler if count(whole - trained) == current.length else ""
 
     def on_meeting(self, steps: int, order: DataOrder | None = None) -> None:
         """Note that the machines have compared their data, and will do so again after this number of steps."""
         self._inputs.end_at(self._progress.steps + steps)
         self._meetings_since_probe += 1
         self._probes = {subject: one for subject, one in self._probes.items() if not one.may_differ}  # (one warning)
+        if order is not None and order.seed is None:
+            self._bookmark.follow(order)
+        elif order is not None and order.epoch == self._progress.epoch:
+            self._adopt_seed(order.seed)
+
+    def _adopt_seed(self, seed: int | None) -> None:
+        """A resumed script that has not restored its generators gets the run's orders from the next epoch on."""
+        current = self._progress.leading
+        if current is not None and current.order.seed not in (None, seed):
+            current.order.seed, current.order.is_epoch, self._resumed = seed, False, True
+            current.order.count_as_epoch(has_ended=current.drew_last)
+            self._seat.streams.on_epoch(seed)
 
     def describe(self) -> DataState:
         """Return what the machines compare and count."""
+        has_skipped = self._bookmark.loaded_steps is not None and self._bookmark.passed_over > 0
         return DataState(
             fingerprints=self.fingerprints(),
             samples=self.samples,
@@ -138,7 +181,11 @@ class Division:
             batches_per_pass=self.place.batches_per_epoch or 0,
             steps_per_pass=self._progress.steps_per_pass,
             probes=self.probes,
-            is_resumed_inside_epoch=self.place.resumed_inside_epoch,
+            is_resumed_inside_epoch=self.place.resumed_inside_epoch
+            or has_skipped
+            or self._batches_before_skipping() > 0,
+            skipping_sampler=self._skipping_sampler(),
+            reading=self._bookmark.reading,
         )
 
     def _pause_after(self, current: Pass) -> None:
@@ -201,7 +248,7 @@ class Division:
         try:
             source.probe = Probe(probe(loader, self._seat.streams), source.may_be_generated)
         except Exception as e:  # the dataset may need other keys than numbers
-            return f"reading them by number raises {type(e).__name__}"
+            return f"reading them by number raises {type(e).__name__}. If a reading uses a sample up, add --trust-data"
         return None if any(source.probe.samples.values()) else "they are random, or of an unknown type"
 
     def _keep_probes(self, sources: list[Source]) -> None:
@@ -265,20 +312,38 @@ class Division:
 
     def _on_finish(self, current: Pass) -> None:
         """Stop a script that has evaluated on a divided loader, unless that loader is known to train."""
+        if self._progress.has_ended(current):
+            self.on_pass_end()
         self._pause_after(current)
+        if current.is_completed:
+            self._warn_of_completion(current.source)
         if not current.divided or current.steps or not current.drawn:
             return
         what = f"The script went through {current.source} without an optimizer step, and saw only this machine's share."
-        if (
-            self._choice == "auto"
-            and (self._progress.steps or current.source.is_in_order)
-            and not current.source.trains
-        ):
+        is_clear = self._progress.steps or (current.source.is_in_order and self._choice == "auto")
+        is_checked = self._choice == "auto" or (self._sources.named and not self._is_trusted)
+        if is_clear and is_checked and not current.source.trains:
             raise UsageError(
                 f"{what} It is unclear which loader trains. If this one evaluates, put its loop inside "
                 f"torch.no_grad(). {self._how_to_choose()}"
             )
         self._say_once(f"{what} To see all the data, put the loop inside torch.no_grad().")
+
+    def _warn_of_completion(self, source: Source) -> None:
+        self._warn_of_length(source)
+        if source.is_in_order:
+            self._say_once(
+                f"The script went through {source} without an optimizer step. It got all samples, but this machine's "
+                "share came first. If their order matters, put the loop inside torch.no_grad()."
+            )
+
+    def _check_named(self) -> None:
+        is_due = self._sources.named and self._progress.steps == _STEPS_FOR_NAMED and not self._is_trusted
+        if is_due and not any(source.divided and source.trains for source in self._sources.all):
+            raise UsageError(
+                f"--data {self._choice} names no loader that has fed one of the first {_STEPS_FOR_NAMED} steps, so "
+                f"nothing is divided. If it trains later, add --trust-data. {self._how_to_choose()}"
+            )
 
     def _check_undivided(self, used: list[Pass]) -> None:
         has_divided = any(each.divided for each in used)
@@ -288,6 +353,11 @@ class Division:
             raise UsageError(
                 f"The script trains on {whole[0].source}, which is not divided{why}, so all machines would train the "
                 f"same samples. {self._how_to_choose()}"
+            )
+        if (last := self._progress.leading) and last.left_out and last.finished and not used:
+            self._say_once(
+                f"The last pass over {last.source} has left out what the run had trained. If the script repeats that "
+                "pass from memory, as itertools.cycle() does, it lacks these samples: loop over the loader instead."
             )
         if self._progress.steps == PATIENCE and self._progress.leading is None:
             self._say_once(
@@ -341,7 +411,7 @@ class Division:
             del self._compared[min(self._compared)]
 
     def _how_to_choose(self) -> str:
-        loaders = "; ".join(map(str, self._sources.all[:8]))
+        loaders = "; ".join(map(str, self._sources.all[:8])) or "no DataLoader"
         return (
             "Name the loaders that train with --data loader=NUMBER, or loader=1,2 for several. If each machine has "
             f"files of its own, add --data own. The script has made: {loaders}."

@@ -20,11 +20,9 @@ from .shares import Seat, divide
 
 
 def find_wrapped(loader: DataLoader[Any], original: object) -> str | None:
-    """Return the attribute in which the loader's batch sampler keeps the original one, if the loader is endless."""
+    """Return the attribute in which a batch sampler without a length keeps the loader's original one."""
     wrapper = loader.batch_sampler
-    if wrapper is original or length_of(wrapper) is not None:
-        return None
-    if not length_of(original) or length_of(loader) != length_of(original):
+    if wrapper is original or length_of(wrapper) is not None or not length_of(original):
         return None
     return next((name for name, value in getattr(wrapper, "__dict__", {}).items() if value is original), None)
 

@@ -37,7 +37,7 @@ class ModelInputs:
         self._hooks: list[RemovableHandle] = []
         self._thread = self._depth = 0
         self._tensors: list[torch.Tensor] = []
-        self._steps: list[str] = []
+        self._steps: list[list[str]] = []
 
     def end_at(self, step: int) -> None:
         """Watch the steps up to this one. Only the first call counts."""
@@ -45,7 +45,7 @@ class ModelInputs:
 
     def on_step(self, step: int, *, has_loader: bool) -> None:
         if self._hooks:
-            self._steps.append(self._pop_digest())
+            self._steps.append(self._pop_sums())
             if len(self._steps) == _STEPS:
                 self._end()
         elif step + _STEPS == self._last_step and self._is_enabled and not has_loader and not _has_compiled():
@@ -59,8 +59,8 @@ class ModelInputs:
         while self._hooks:
             (hook := self._hooks.pop()).remove()
             vars(torch.nn.modules.module)["_global_forward_hooks_with_kwargs"].pop(hook.id, None)  # remove() forgets it
-        if all(self._steps) and len(set(self._steps)) == _STEPS:
-            self.digest = digest(self._steps)
+        changing = [sums for sums in zip(*self._steps, strict=False) if len(set(sums)) == _STEPS]
+        self.digest = digest(changing[0]) if changing else ""  # (a later one may be a hidden state, after dropout)
 
     def _before_call(self, *_: object) -> None:
         self._depth += get_ident() == self._thread
@@ -74,14 +74,13 @@ class ModelInputs:
             found = arrays_in(inputs_and_output[:-1])
             self._tensors += [x for x in found if type(x) is torch.Tensor and x.grad_fn is None and x.numel() > 1]
 
-    def _pop_digest(self) -> str:
+    def _pop_sums(self) -> list[str]:
         tensors, self._tensors = self._tensors, []
         try:
-            sums = [
+            return [
                 f"{x.detach().cpu().abs().sum(dtype=torch.float64).item():.9g}"
                 for x in tensors
                 if x.dtype != torch.bool
             ]
         except RuntimeError:  # a tensor of vmap() has no values outside it
-            return ""
-        return digest(sums) if sums else ""
+            return []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import weakref
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
@@ -17,7 +18,7 @@ from .digests import length_of
 from .endless import EndlessBatches, EpochShares, find_wrapped
 from .passes import DataProgress, Pass
 from .random_streams import is_main_thread
-from .shares import Dealer, LateSampler, Seat, divide, restored_batches
+from .shares import LateSampler, Seat, StreamShare, complete, divide, is_divided_by_samples, restored_batches
 from .sources import Source, Sources, batch_samplers_of, sampler_of
 
 _END: Final[Any] = object()
@@ -64,9 +65,12 @@ class Loaders:
         source = self.sources.of(loader)
         if source.is_stream:
             return whole
-        return LateSampler(whole, lambda: self._sampler_now(source, whole))
+        cursor = None if _is_stateful(loader) else lambda: source.order.cursor
+        return LateSampler(whole, lambda: self._sampler_now(source, whole), cursor)
 
     def _sampler_now(self, source: Source, whole: Any) -> Any:
+        if source.rest is not None:
+            return source.rest
         return divide(whole, self.seat, source.order) if self._divides_now(source) else whole
 
     def length(self, loader: DataLoader[Any], own_length: int) -> int:
@@ -79,23 +83,32 @@ class Loaders:
     def start(self, loader: DataLoader[Any], make_iterator: Callable[[], Any]) -> tuple[Pass, Any]:
         """Begin a pass. Return it, and an iterator over this machine's batches."""
         current = self._describe(loader)
-        self._begin(current)
+        self._begin(current, batch_samplers_of(loader))
         if current.divided and current.source.is_stream:
             _refuse_unordered(loader, current.source)
-            batches = Dealer(make_iterator, self.seat, current.order)
+            batches = StreamShare(make_iterator, self.seat, current.order)
             current.skipped += self.seat.turns.count(restored_batches(batches.inner))
             return current, batches
         iterator = make_iterator()
         current.skipped += restored_batches(iterator)
         return current, iterator
 
-    def _begin(self, current: Pass) -> None:
+    def _begin(self, current: Pass, layers: list[Any]) -> None:
         self.on_start(current)
         if not current.divided:
             return
+        self._measure(current, layers)
         self.seat.streams.note_set_up()
         if current.source.trains and is_main_thread():
             self.seat.streams.end_pause()
+
+    def _measure(self, current: Pass, layers: list[Any]) -> None:
+        """Find out how the batches of a rank cover the share of its machine."""
+        *wrappers, batches = layers
+        current.stride = math.prod(x.num_processes for x in wrappers if not getattr(x, "split_batches", True))
+        if current.source.size and not current.source.is_stream and is_divided_by_samples(batches):
+            current.stride *= batches.batch_size * getattr(batches.sampler, "num_replicas", 1)
+            current.samples = self.seat.turns.count(current.source.size)
 
     def _describe(self, loader: DataLoader[Any]) -> Pass:
         source, layers = self.sources.of(loader), batch_samplers_of(loader)
@@ -122,18 +135,34 @@ class Loaders:
             if type(layers[-1]).__module__.startswith(("torch.", "torchdata."))
             else type(layers[-1]).__name__,
             restored=getattr(loader, "next_iter_state", None) is not None,
+            may_be_shortened=not _is_stateful(loader) and _is_ordered(loader),
         )
 
     def iterate(self, loader: DataLoader[Any], make_iterator: Callable[[], Any]) -> Iterator[Any]:
         """Return the iterator for the script."""
-        if self._find_endless(loader):
+        if self.find_endless(loader):
             return iter(make_iterator())
         current, batches = self.start(loader, make_iterator)
         if current.source.is_stream:  # the ranks' parts of a stream may differ in length
             current.ends_on_all_ranks = current.length is not None or not has_process_group()
         # Only the next batch shows the end of a stream. A stateful loader would save that batch as trained.
-        looks_ahead = current.source.is_stream and current.has_gradients and not hasattr(loader, "state_dict")
-        return _Batches(self, current, batches, looks_ahead and not has_process_group())
+        looks_ahead = current.source.is_stream and current.has_gradients and not _is_stateful(loader)
+        rest = partial(self._complete, current, loader, make_iterator)
+        return _Batches(self, current, batches, looks_ahead and not has_process_group(), rest)
+
+    def _complete(self, current: Pass, loader: DataLoader[Any], make_iterator: Callable[[], Any]) -> Any:
+        """If a guessed loader has fed no step, it evaluates. Return an iterator over the other samples, or None."""
+        source, share = current.source, current.order.cursor.kept
+        is_alone = is_main_thread() and not has_process_group()
+        if not (source.is_guess and current.divided and current.samples and share and is_alone):
+            return None
+        source.divided, source.is_guess, source.evaluates = None, False, True
+        current.divided, current.is_completed = False, True
+        source.rest = complete(loader.batch_sampler, share)
+        try:
+            return make_iterator()
+        finally:
+            source.rest = None
 
     def finish(self, current: Pass) -> None:
         if not current.finished:
@@ -144,7 +173,7 @@ class Loaders:
 
     def iterator(self, loader: DataLoader[Any], make_iterator: Callable[[], Any]) -> Any:
         """Return a new iterator of the loader itself."""
-        if (made := self._find_endless(loader)) is None:
+        if (made := self.find_endless(loader)) is None:
             return make_iterator()
         if made.shares is not None:
             made.shares.rewind()
@@ -154,11 +183,13 @@ class Loaders:
         made = self._made.get(loader)
         return made if made is not None and made.is_endless else None
 
-    def _find_endless(self, loader: DataLoader[Any]) -> _Made | None:
+    def find_endless(self, loader: DataLoader[Any]) -> _Made | None:
+        """Recognize an endless loader, and divide it if it is chosen."""
         made = self._made.get(loader)
         if made is not None and not made.is_endless and (name := find_wrapped(loader, made.batch_sampler)):
-            made.is_endless = True
-            if self._divides_now(made.source):
+            made.is_endless = True  # (first, because the loader's len() comes here too)
+            made.is_endless = length_of(loader) == len(made.batch_sampler)
+            if made.is_endless and self._divides_now(made.source):
                 self._divide_endless(loader, made, name)
         return self._made_endless(loader)
 
@@ -188,14 +219,17 @@ class Loaders:
             batch_size=getattr(whole, "batch_size", None),
             sampler_knows_epoch=False,
         )
-        self._begin(current)
+        self._begin(current, [whole])
         return current
 
 
 class _Batches:
     """Counts the batches of a pass. It has the other attributes of the loader's own iterator."""
 
-    def __init__(self, loaders: Loaders, current: Pass, batches: Any, looks_ahead: bool) -> None:
+    def __init__(
+        self, loaders: Loaders, current: Pass, batches: Any, looks_ahead: bool, rest: Callable[[], Any]
+    ) -> None:
+        self._rest = rest
         self._loaders, self._pass, self._batches, self._looks_ahead = loaders, current, batches, looks_ahead
         self._ahead: list[Any] = []
 
@@ -205,6 +239,8 @@ class _Batches:
     def __next__(self) -> Any:
         current = self._pass
         batch = self._ahead.pop() if self._ahead else next(self._batches, _END)
+        if batch is _END and (rest := self._rest()) is not None:
+            self._batches, batch = rest, next(rest, _END)
         if batch is _END:
             self._loaders.finish(current)
             raise StopIteration
@@ -214,7 +250,7 @@ class _Batches:
             self._ahead.append(next(self._batches, _END))
             is_last = self._ahead[0] is _END
         else:
-            is_last = current.skipped + current.drawn + 1 == current.length
+            is_last = current.remaining == 1
         self._loaders.progress.on_batch(current, batch, is_last=is_last)
         return batch
 
@@ -227,11 +263,19 @@ class _Batches:
         return getattr(self._own_iterator(), name)
 
     def _own_iterator(self) -> Any:
-        return self._batches.inner if isinstance(self._batches, Dealer) else self._batches
+        return self._batches.inner if isinstance(self._batches, StreamShare) else self._batches
+
+
+def _is_stateful(loader: DataLoader[Any]) -> bool:
+    return hasattr(loader, "state_dict")
+
+
+def _is_ordered(loader: DataLoader[Any]) -> bool:
+    return loader.num_workers < 2 or getattr(loader, "in_order", True)
 
 
 def _refuse_unordered(loader: DataLoader[Any], source: Source) -> None:
-    if loader.num_workers > 1 and not loader.in_order:
+    if not _is_ordered(loader):
         raise UsageError(
             f"The machines cannot divide {source}, because in_order=False gives each of them another order. Remove "
             "that argument, or give each machine its own files and add --data own."

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import Any
 
 from .random_streams import RandomStreams, common_seed
 
@@ -40,6 +42,26 @@ class Seeds:
 
 
 @dataclass
+class Cursor:
+    """Hands a loader the batches of one rank. The loader may read ahead of the script."""
+
+    read: int = 0
+    to_skip: int = 0
+    kept: list[Any] | None = None
+    """If it is a list, it gets the batches."""
+
+    def take(self, fetch: Callable[[], Any]) -> Any:
+        while self.to_skip:
+            self.to_skip -= 1
+            fetch()
+        batch = fetch()
+        self.read += 1
+        if self.kept is not None:
+            self.kept.append(batch)
+        return batch
+
+
+@dataclass
 class Order:
     """The order of one pass before it is divided."""
 
@@ -50,7 +72,12 @@ class Order:
     """None until the start of the order has been read."""
     later_digests: dict[int, str] = field(default_factory=dict)
     """By the number of batches, if a thread reads them."""
+    first_batch: str = ""
+    """Its digest, if whole batches are divided."""
+    batch_size: int | None = None
+    """Of that batch."""
     is_epoch: bool = False
+    cursor: Cursor = field(default_factory=Cursor)
 
     def peek_seed(self) -> int:
         return self.seeds.peek() if self.seeds else self.seed or 0

@@ -51,6 +51,17 @@ class Pass:
     """The class of its batch sampler, unless that is PyTorch's."""
     ends_on_all_ranks: bool = True
     """Whether all ranks of the machine are known to reach the end at the same step."""
+    stride: int = 1
+    """The positions in the machine's share that a batch of each rank covers."""
+    samples: int | None = None
+    """In the machine's share. None if positions are batches."""
+    may_be_shortened: bool = False
+    discarded: int = 0
+    """The skipped batches that the loader reads all the same."""
+    left_out: range = range(0)
+    """The batches that the script does not get, because the run has trained them."""
+    is_completed: bool = False
+    """Whether it began divided, and goes on with the other machines' samples."""
     drawn: int = 0
     drew_last: bool = False
     drew_with_gradients: bool = False
@@ -60,9 +71,15 @@ class Pass:
     streak: int = 0
     """The number of consecutive steps that each had a new batch from this pass."""
     last_step: int = 0
+    drawn_at_first_step: int = 0
     drawn_at_last_step: int = 0
     thread: int = 0
     contents: list[str] = field(default_factory=list)
+
+    @property
+    def remaining(self) -> int | None:
+        """The batches that the script has yet to get."""
+        return None if self.length is None else self.length - self.skipped - len(self.left_out) - self.drawn
 
 
 class DataProgress:
@@ -78,7 +95,7 @@ class DataProgress:
         self.samples = ""
         self._used: dict[Pass, None] = {}
         self._steps_per_batch = self.batches_per_step = 1
-        self._has_other_data = False
+        self.has_other_data = False
         """Whether a step was made outside the divided passes. Its data may be drawn between them, as rollouts are."""
 
     def on_batch(self, current: Pass, batch: object, *, is_last: bool) -> None:
@@ -115,12 +132,13 @@ class DataProgress:
         used, self._used = list(self._used), {}
         for each in used:
             each.steps += 1
+            each.drawn_at_first_step = each.drawn_at_first_step or each.drawn
             each.streak = each.streak + 1 if each.last_step == self.steps - 1 else 1
             feeds_each_step = each.streak >= PATIENCE and each.drew_with_gradients
             each.source.trains |= not each.finished and (each.divided or feeds_each_step)
         self._follow([each for each in used if each.has_gradients and (each.divided or each.source.trains)])
         has_batch = any(each.divided and each.drawn > each.drawn_at_last_step for each in used)
-        self._has_other_data |= not has_batch and (self.leading is None or self.leading.finished)
+        self.has_other_data |= not has_batch and (self.leading is None or self.leading.finished)
         for each in used:
             if each is self.leading or each.steps > 1:
                 each.order.count_as_epoch(has_ended=False)
@@ -148,22 +166,26 @@ class DataProgress:
         return not current.finished, current.divided, current.length or 0, current is self.leading
 
     def _ends_after_several_steps(self) -> bool:
-        """A script that makes several steps with each batch does so with the last batch too."""
+        """Steps follow the last batch if the script makes several with each batch, or reads ahead."""
         last = self.leading
         if last is None or not last.drew_last or not _is_reliable(last):
             return False
-        return self.steps - last.last_step == self._steps_per_batch - 1
+        ahead = (last.drawn_at_first_step - 1) // self.batches_per_step
+        return self.steps - last.last_step in (self._steps_per_batch - 1, ahead)
+
+    def has_ended(self, current: Pass) -> bool:
+        """Whether this is the leading pass, and all ranks have just got all its batches."""
+        return current is self.leading and current.drew_last and _is_reliable(current)
 
     def may_end_training(self, current: Pass) -> bool:
         """Whether the script has all batches of this pass, and what it draws next belongs to no step."""
-        is_over = current is self.leading and current.drew_last and _is_reliable(current)
-        return is_over and current.divided and is_main_thread() and not self._has_other_data
+        return self.has_ended(current) and current.divided and is_main_thread() and not self.has_other_data
 
     @property
     def steps_per_pass(self) -> int:
         if (current := self.leading) is None or not current.length:
             return 0
-        if current.drew_last and not current.skipped and _is_reliable(current):
+        if current.drew_last and not (current.skipped or current.left_out) and _is_reliable(current):
             return current.steps * self._steps_per_batch
         return -(-current.length // self.batches_per_step) * self._steps_per_batch
 
@@ -182,7 +204,6 @@ def _is_reliable(current: Pass) -> bool:
 
 def _has_no_further_step(current: Pass) -> bool:
     """With gradient accumulation, a script may leave the last batches without a step."""
-    if current.drew_last or current.length is None:
+    if current.drew_last or (remaining := current.remaining) is None:
         return current.drew_last
-    remaining = current.length - current.skipped - current.drawn
     return 0 <= remaining < current.drawn - current.drawn_at_last_step and (current.steps > 1 or remaining == 0)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from functools import partial, wraps
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 import torch
 from torch.utils.data import DataLoader, RandomSampler
@@ -33,6 +33,7 @@ class _Patches:
         self._loaders = loaders
         self._prepared: WeakKeyDictionary[DataLoader[Any], Pass | None] = WeakKeyDictionary()
         """The loaders inside Accelerate's loaders, and their passes. Accelerate's loaders count the batches."""
+        self._subclasses = WeakSet[type]()
 
     def _wrap(self, original: Callable[..., Any], replacement: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(original)
@@ -66,6 +67,15 @@ class _Patches:
     def _construct(self, original: Callable[..., None], loader: Any, /, *args: Any, **kwargs: Any) -> None:
         original(loader, *args, **kwargs)
         self._loaders.add(loader)
+        if (kind := type(loader)).__len__ is not DataLoader.__len__ and kind not in self._subclasses:
+            self._subclasses.add(kind)
+            self._replace(kind, "__len__", self._own_length)
+
+    def _own_length(self, original: Callable[..., int], loader: DataLoader[Any]) -> int:
+        """An endless loader may be asked for its length before it makes its iterator."""
+        if torch.is_grad_enabled():
+            self._loaders.find_endless(loader)
+        return original(loader)
 
     def _construct_iterator(self, original: Callable[..., None], iterator: Any, loader: DataLoader[Any]) -> None:
         """Give each machine's data workers their own random stream. They start in the set-up, and may persist."""
@@ -121,6 +131,10 @@ def _adopt(current: Pass | None, loader: Any) -> Pass | None:
     if current is not None:
         current.first_epoch = max(current.first_epoch, loader.iteration)
         current.skipped += loader.skip_batches
+        current.discarded = loader.skip_batches
+        if hasattr(loader, "split_batches") and (ranks := loader.state.num_processes) > 1:  # the first rank reads
+            current.stride *= 1 if loader.split_batches else ranks
+            current.may_be_shortened = False
         if (length := length_of(loader)) is not None:
             current.length = length + sum(getattr(each, "skip_batches", 0) for each in batch_samplers_of(loader)[:-1])
     return current

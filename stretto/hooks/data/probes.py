@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import random
 import zlib
+from collections import deque
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, is_dataclass
 from itertools import islice
 from typing import Any, Final
 
 import torch
-from torch.utils.data import ConcatDataset, DataLoader, Subset
+from torch.utils.data import ConcatDataset, DataLoader, Dataset, Subset
 
 from ..data_messages import Measure
 from .optional_numpy import HAS_NUMPY, np
@@ -20,6 +21,7 @@ from .random_streams import CommonState, RandomStreams
 _SAMPLES, _FIELDS, _PARTS = 12, 8, 4
 _TOLERANCE: Final = 0.03
 """Relative to the size of the values. Decoders and processors round differently."""
+_DEPTH: Final = 4
 _TIMEOUT_SECONDS: Final = 120
 
 
@@ -31,7 +33,7 @@ def probe(loader: DataLoader[Any], streams: RandomStreams) -> dict[int, dict[str
     """
     size = len(loader.dataset)  # type: ignore[arg-type]
     indices = sorted({size * (2 * at + 1) // (2 * _SAMPLES) for at in range(_SAMPLES)})
-    with CommonState(streams, 0):
+    with CommonState(streams, 0), _refilling([] if loader.num_workers else list(_containers(loader.dataset))):
         read = list(_reader(loader, indices))
     first, second = read[1 : len(indices) + 1], read[len(indices) + 1 :]
     pairs = zip(first, second, strict=True)
@@ -48,6 +50,30 @@ def has_position(dataset: object) -> bool:
         return any(map(has_position, [dataset.dataset] if isinstance(dataset, Subset) else dataset.datasets))
     attributes = getattr(dataset, "__dict__", {}).values()
     return any(isinstance(x, Iterator) or hasattr(type(x), "get_nowait") for x in attributes)
+
+
+def _containers(dataset: object, depth: int = _DEPTH) -> Iterator[Any]:
+    """Yield the attributes of a dataset, the containers among them, and those of the datasets that it wraps."""
+    attributes = getattr(dataset, "__dict__", {})
+    yield attributes
+    for value in dataset.datasets if isinstance(dataset, ConcatDataset) else attributes.values():
+        if type(value) in (list, deque, dict, set):
+            yield value
+        elif depth and (isinstance(value, Dataset) or isinstance(dataset, Subset | ConcatDataset)):
+            yield from _containers(value, depth - 1)
+
+
+@contextmanager
+def _refilling(containers: list[Any]) -> Iterator[None]:
+    """Restore all these containers if one of them shrinks, as that of a dataset does that pops its samples."""
+    saved = [(container, container.copy()) for container in containers]
+    try:
+        yield
+    finally:
+        if any(len(container) < len(before) for container, before in saved):
+            for container, before in saved:
+                container.clear()
+                (container.extend if isinstance(container, list | deque) else container.update)(before)
 
 
 def _reader(loader: DataLoader[Any], indices: list[int]) -> DataLoader[Any]:

@@ -146,7 +146,7 @@ class RandomStreams:
             torch.default_generator.manual_seed(cpu)
             self._write(common)
         if device and (kind := accelerator_in_use()):
-            torch.get_device_module(kind).manual_seed(device[0])
+            torch.get_device_module(kind).manual_seed_all(device[0])
 
     # The common stream
 

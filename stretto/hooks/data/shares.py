@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import copy
 import math
+from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from itertools import chain, islice
+from functools import partial
+from itertools import chain, islice, repeat
 from typing import Any, Final
 
 from torch.utils.data import BatchSampler, DistributedSampler, Sampler
 
 from ..shared.errors import UsageError
 from .digests import HEAD, digest, length_of, summarize
-from .orders import Order
+from .orders import Cursor, Order
 from .random_streams import CommonState, RandomStreams, is_main_thread
 from .turns import Turns
 
@@ -44,7 +46,7 @@ def divide(sampler: Any, seat: Seat, order: Order, *, is_padded: bool = False) -
     if is_accelerate_wrapper(sampler):
         is_padded |= hasattr(sampler, "num_processes")
         return _copy_with(sampler, batch_sampler=divide(sampler.batch_sampler, seat, order, is_padded=is_padded))
-    if _is_plain_batch_sampler(sampler) and _is_plain_sampler(sampler.sampler):
+    if is_divided_by_samples(sampler):
         share = _copy_with(sampler, sampler=divide(sampler.sampler, seat, order))
         return _LastPair(share) if not is_padded and _ends_with_one(share) else share
     if type(sampler) is DistributedSampler:
@@ -52,6 +54,18 @@ def divide(sampler: Any, seat: Seat, order: Order, *, is_padded: bool = False) -
             order.digest = digest(length_of(sampler.dataset), sampler.shuffle and sampler.seed + sampler.epoch)
         return _RankShare(_copy_with(sampler), seat.turns)
     return (_SampleShare if _is_plain_sampler(sampler) else _BatchShare)(sampler, seat, order)
+
+
+def is_divided_by_samples(batches: Any) -> bool:
+    return _is_plain_batch_sampler(batches) and _is_plain_sampler(batches.sampler)
+
+
+def complete(whole: Any, share: list[list[Any]]) -> list[list[Any]]:
+    """Return the batches that give a share the samples and the length of the whole batch sampler."""
+    taken, count = Counter(chain.from_iterable(share)), max(1, len(whole) - len(share))
+    size = (len(whole) * whole.batch_size if whole.drop_last else len(whole.sampler)) - taken.total()
+    rest = list(islice((Counter(iter(whole.sampler)) - taken).elements(), size))
+    return [batch for at in range(count) if (batch := rest[at * size // count : (at + 1) * size // count])]
 
 
 def is_accelerate_wrapper(sampler: object) -> bool:
@@ -90,15 +104,20 @@ def _pass_on_state(wrapper: object, inner: object) -> None:
 class LateSampler:
     """Asks for the sampler at each use, because a loader with persistent workers keeps the first one that it gets."""
 
-    def __init__(self, whole: object, current: Callable[[], Any]) -> None:
-        self._current = current
+    def __init__(self, whole: object, current: Callable[[], Any], cursor: Callable[[], Cursor] | None) -> None:
+        self._current, self._cursor = current, cursor
         _pass_on_state(self, whole)
 
     def __iter__(self) -> Iterator[Any]:
-        return iter(self._current())
+        batches = iter(self._current())
+        return batches if self._cursor is None else _follow(self._cursor(), batches)
 
     def __len__(self) -> int:
         return len(self._current())
+
+
+def _follow(cursor: Cursor, batches: Iterator[Any]) -> Iterator[Any]:
+    return map(cursor.take, repeat(partial(next, batches)))
 
 
 @dataclass
@@ -222,10 +241,19 @@ class Dealer:
         self._position += 1
         if self._check is not None:
             self._check(batch)
+        if not self._head:
+            self._order.first_batch, self._order.batch_size = digest(summarize(batch)), length_of(batch)
         if len(self._head) < HEAD:
             self._head.append(summarize(batch))
         if self._position.bit_count() == 1 and not is_main_thread():  # the training may draw from NumPy meanwhile
             self._order.later_digests = self._order.later_digests | {self._position: digest(summarize(batch))}
+
+
+class StreamShare(Dealer):
+    """The share of a loader that has no sampler."""
+
+    def __next__(self) -> Any:
+        return self._order.cursor.take(super().__next__)
 
 
 def restored_batches(iterator: object) -> int:

@@ -52,6 +52,8 @@ class Source:
     """From its first pass until its first step."""
     iterator: weakref.ref[Any] | None = None
     """Of the latest pass, once that has yielded a batch."""
+    rest: list[list[Any]] | None = None
+    """The other machines' samples, while an iterator over them is made."""
 
     @property
     def is_in_order(self) -> bool:
@@ -71,6 +73,7 @@ class Source:
         if self.order.seeds and self.is_dropped:
             self.order.seeds.forget_preview()
         self.order, self.iterator = Order(self.order.seeds), None
+        self.order.cursor.kept = [] if self.is_guess else None
         return self.order
 
 
@@ -79,7 +82,7 @@ class Sources:
 
     def __init__(self, choice: str, streams: RandomStreams) -> None:
         self._streams = streams
-        self.choice, self._named = choice, named_loaders(choice)
+        self.choice, self.named = choice, named_loaders(choice)
         self.all: list[Source] = []
         self._by_dataset: dict[int, dict[tuple[int | None, bool], Source]] = {}
         self._kept: list[object] = []
@@ -112,7 +115,7 @@ class Sources:
         guesses = [source for source in self.all if source.is_guess] if self.begins_training else []
         feeding = {source for source in used if source.divided and not source.is_dropped}
         for source in guesses:
-            source.divided, source.is_guess = feeding == {source}, False
+            source.divided, source.is_guess, source.order.cursor.kept = feeding == {source}, False, None
         self.begins_training, self._has_stepped = False, True
         return [source for source in guesses if not source.divided]
 
@@ -143,7 +146,7 @@ class Sources:
 
     def _choose(self, source: Source) -> bool:
         if self.choice != "auto":
-            return self.choice == "all" or source.number in self._named
+            return self.choice == "all" or source.number in self.named
         shuffled = [other.size or 0 for other in self.all if other.shuffles]
         if source.is_stream:
             return not shuffled and not any(other.divided and (other.is_stream or other.trains) for other in self.all)
@@ -160,7 +163,7 @@ class Sources:
             return False
         if source.shuffles:
             rivals = [other for other in rivals if other.shuffles and other.divided is None]
-        elif not all(other.is_in_order for other in self.all) or not _has_test_loader(source, rivals):
+        elif not all(other.is_in_order for other in self.all) or (rivals and not _has_test_loader(source, rivals)):
             return False
         return all((source.size or 0) >= (other.size or 0) for other in rivals)
 

@@ -41,6 +41,14 @@ def check_resume(training: Sequence[Training], machines: int) -> str | None:
     Raises:
         UsageError: they do not.
     """
+    for one in training:
+        if sampler := one.report.data.skipping_sampler:
+            raise UsageError(
+                f"the script of machine {one.machine} resumes with the batch sampler {sampler}, which skips as many "
+                "batches as this machine has trained. It yields the batches of all machines, so it would repeat "
+                f"samples. Let it skip those of all machines, which is {machines} times as many with equal shares, or "
+                "resume from the end of an epoch. To accept the repeats, add --trust-data"
+            )
     resumed = [one.report for one in training if one.report.data.is_resumed_inside_epoch]
     known = {report.former_machines for report in resumed} - {0}
     advice = "the rest of that epoch would repeat some samples and leave out others"
@@ -52,6 +60,13 @@ def check_resume(training: Sequence[Training], machines: int) -> str | None:
     if resumed and not known:
         return (
             f"the scripts resume inside an epoch. If the checkpoint is not of a run with {machines} machines, {advice}"
+        )
+    loaded = [one.report for one in training if one.report.has_loaded_state and one.report.data.is_divided]
+    if former := {report.former_machines for report in loaded} - {0, machines}:
+        return (
+            f"the scripts resume a training of {min(former)} machines with {machines}, so an epoch has another number "
+            "of steps. That is right only if the checkpoint is from the end of an epoch, and if the script counts its "
+            f"schedule and its end in epochs. Otherwise use {min(former)} machines"
         )
     return None
 

@@ -1,0 +1,103 @@
+"""Where a script is in its machine's share, and what it leaves out because the run has trained that already.
+
+A pass is shortened only after it has fed a step. By then the script has skipped what it wants to, in whatever way.
+"""
+
+from __future__ import annotations
+
+from threading import get_ident
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from ..data_messages import DataOrder, Reading
+from .passes import DataProgress, Pass
+
+_READ_AHEAD: Final = 3
+"""A script may draw this many batches before it needs them. If it draws more for its first step, it skips them."""
+
+
+class Bookmark:
+    """Follows the divided passes that count the epochs.
+
+    Attributes:
+        passed_over: the batches that the script has drawn before those of its first step.
+        loaded_steps: those of its checkpoint; None if it has loaded no optimizer.
+    """
+
+    def __init__(self, progress: DataProgress) -> None:
+        self._progress = progress
+        self._pass: Pass | None = None
+        self._counted = WeakKeyDictionary[Pass, int]()
+        self._passes = self._epoch = self._position = self._trained = self.passed_over = 0
+        self._is_regular = True
+        self._order: DataOrder | None = None
+        self.loaded_steps: int | None = None
+
+    def on_step(self, used: list[Pass]) -> None:
+        current = self._progress.leading
+        if current is None or not current.divided or current not in used:
+            return
+        if current is not self._pass:
+            self._begin(current)
+        self._is_regular &= all(each.source is current.source for each in used if each.divided and not each.finished)
+        self._count(current)
+        self._shorten()
+
+    def _begin(self, current: Pass) -> None:
+        if (former := self._pass) is not None and not former.drew_last:
+            self._is_regular &= former.remaining is not None and former.remaining < self._progress.batches_per_step
+        self._pass, self._epoch = current, self._progress.epoch
+        self._passes += 1
+
+    def _count(self, current: Pass) -> None:
+        if self._passes == 1 and current.steps == 2 and not current.drew_last and current.thread == get_ident():
+            extra = current.drawn - 2 * self._progress.batches_per_step
+            self.passed_over = extra if extra > _READ_AHEAD else 0
+            self._trained -= self.passed_over * current.stride
+        unseen = current.skipped
+        if unseen + current.drawn > current.left_out.start:
+            unseen += len(current.left_out)
+        self._position = _position_after(current, unseen + current.drawn)
+        trained = self._position - unseen * current.stride
+        self._trained += trained - self._counted.get(current, 0)
+        self._counted[current] = trained
+
+    def follow(self, order: DataOrder) -> None:
+        self._order = order
+        self._shorten()
+
+    def _shorten(self) -> None:
+        """Leave out whole steps, and never the last one, which exchanges weights. All ranks leave out the same."""
+        current, order, step = self._pass, self._order, self._progress.batches_per_step
+        if current is None or order is None or self._epoch > order.epoch or current.left_out:
+            return
+        ends = [] if current.length is None else [current.length - current.length % step - step]
+        ends += [order.position // current.stride] if self._epoch == order.epoch else []
+        first = current.skipped - current.discarded + current.order.cursor.read
+        count = (min(ends, default=0) - first) // step * step
+        if count > 0 and current.may_be_shortened and current.thread == get_ident():
+            current.left_out, current.order.cursor.to_skip = range(first, first + count), count
+
+    @property
+    def reading(self) -> Reading | None:
+        if (current := self._pass) is None:
+            return None
+        loaded = (self.loaded_steps or 0) * self._progress.batches_per_step
+        return Reading(
+            loader=str(current.source),
+            unit="batches" if current.samples is None else "samples",
+            epoch=self._epoch,
+            position=self._position,
+            size=_position_after(current, current.length) if current.length else self._position * current.drew_last,
+            trained=self._trained,
+            order="" if current.restored else current.order.first_batch or current.order.digest or "",
+            seed=current.order.seed,
+            resumes_first_epoch=self._passes == 1 and 0 < loaded <= current.skipped + self.passed_over,
+            is_regular=self._is_regular and not self._progress.has_other_data,
+            is_shortened=bool(current.left_out),
+        )
+
+
+def _position_after(current: Pass, batches: int) -> int:
+    position = batches * current.stride
+    return position if current.samples is None else min(position, current.samples)

@@ -1,0 +1,200 @@
+"""How far the run has trained each share of the data, whichever scripts have done it.
+
+A script counts its epochs and samples from its own start. When it first reports, it is placed in the epochs of the
+run. It leaves out trained samples only if that place is certain.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import zlib
+from collections.abc import Collection, Mapping
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from stretto.hooks.data_messages import DataOrder, Reading
+
+if TYPE_CHECKING:
+    from stretto.joined.protocol.status import Report
+
+_KEPT_EPOCHS: Final = 16
+
+
+class Mark(NamedTuple):
+    """A place in a share."""
+
+    epoch: int = 0
+    position: int = 0
+
+    def distance_to(self, later: Mark, size: int) -> int:
+        """Return the positions in between, if each epoch has this size. An unknown size is 0."""
+        distance = (later.epoch - self.epoch) * max(size, self.position) + later.position - self.position
+        return distance if later > self else 0
+
+
+class Reader(Struct, frozen=True, kw_only=True, array_like=True):
+    """The script that has a share now.
+
+    Attributes:
+        is_fresh: whether it has begun with the weights that the run began with, and so counts epochs as the run does.
+        offset: the run's epoch minus its own. None until it is placed.
+        is_guessed: whether that offset may be wrong.
+        mark, trained: from its latest reading.
+        ends_early: whether that was at the end of a shortened pass.
+        may_skip: False if the script before it failed there, perhaps because it needs ``len(loader)`` batches.
+    """
+
+    is_fresh: bool = False
+    offset: int | None = None
+    is_guessed: bool = False
+    mark: Mark = Mark()
+    trained: int = 0
+    ends_early: bool = False
+    may_skip: bool = True
+
+
+class Share(Struct, frozen=True, kw_only=True, array_like=True):
+    """One machine's part of the data.
+
+    Attributes:
+        mark: the shared weights have nothing that lies beyond it. None until a script has read the share.
+        size: in the latest epoch; 0 if that is not known.
+        trained, missed: the positions before the mark that the shared weights have, and lack.
+        repeated: how often a position before the mark was trained.
+    """
+
+    mark: Mark | None = None
+    size: int = 0
+    trained: int = 0
+    repeated: int = 0
+    missed: int = 0
+    reader: Reader = Reader()
+
+
+class Ledger(Struct, frozen=True, kw_only=True):
+    """The position of the run in its data.
+
+    Attributes:
+        first: the run's first reading, with the position at which it began. None while no loader is divided.
+        origins: checksums of the weights with which the first scripts began.
+        orders: the digest and the seed of the order, for the last epochs.
+        is_regular: see :class:`Reading`.
+        is_exact: whether all scripts had the run's orders and units, at certain places.
+    """
+
+    shares: dict[int, Share] = {}
+    first: Reading | None = None
+    origins: tuple[int, ...] = ()
+    orders: dict[int, tuple[str, int | None]] = {}
+    is_regular: bool = True
+    is_exact: bool = True
+
+    def beginning(self, size: int) -> Mark:
+        """Return where the run began in a share of this size."""
+        first = self.first or Reading()
+        return Mark(first.epoch, first.position * size // first.size if first.size else first.position)
+
+
+def commit(ledger: Ledger, reports: Mapping[int, Report], counted: Collection[int]) -> Ledger:
+    """Return the ledger after a round.
+
+    Args:
+        reports: by machine.
+        counted: the machines whose steps since their last committed report are in the shared weights.
+    """
+    if not ledger.origins:
+        ledger = replace(ledger, origins=tuple(sorted(set(map(_origin, reports.values())))))
+    is_beginning = ledger.first is None
+    for machine, report in sorted(reports.items()):
+        share = ledger.shares.get(machine, Share())
+        if report.is_first:
+            reader = Reader(is_fresh=_origin(report) in ledger.origins, may_skip=not share.reader.ends_early)
+            share = replace(share, reader=reader)
+        if (reading := report.data.reading) is not None:
+            if share.reader.offset is None:
+                share = _begin(share, reading) if is_beginning else _place(ledger, share, reading)
+            share = _advance(share, reading, is_counted=machine in counted)
+            ledger = _note(ledger, share.reader, reading)
+        ledger = replace(ledger, shares=ledger.shares | {machine: share})
+    return ledger
+
+
+def order_for(ledger: Ledger, machine: int) -> DataOrder | None:
+    """Return what the script of a machine must know, once its first report is committed."""
+    share = ledger.shares.get(machine, Share())
+    reader = share.reader
+    if reader.offset is None or share.mark is None or not ledger.is_regular:
+        return None
+    if reader.is_guessed:
+        _, seed = ledger.orders.get(reader.mark.epoch, ("", None))
+        return None if seed is None else DataOrder(epoch=reader.mark.epoch - reader.offset, seed=seed)
+    if reader.mark >= share.mark or not reader.may_skip:
+        return None
+    return DataOrder(epoch=share.mark.epoch - reader.offset, position=share.mark.position)
+
+
+def _origin(report: Report) -> int:
+    return zlib.crc32(repr(sorted(checksum for _, checksum in report.new)).encode())
+
+
+def _start_of(reading: Reading) -> Mark:
+    return Mark(reading.epoch, reading.position - reading.trained)
+
+
+def _begin(share: Share, reading: Reading) -> Share:
+    return replace(share, mark=_start_of(reading), reader=Reader(offset=0, mark=_start_of(reading)))
+
+
+def _place(ledger: Ledger, share: Share, reading: Reading) -> Share:
+    mark = share.mark or ledger.beginning(reading.size)
+    found = reading.epoch if share.reader.is_fresh else _find_epoch(ledger, reading)
+    is_between = 0 < share.size <= mark.position and _start_of(reading).position <= 0
+    epoch = mark.epoch + is_between if found is None else found
+    start = Mark(epoch, _start_of(reading).position)
+    reader = replace(share.reader, offset=epoch - reading.epoch, is_guessed=found is None, mark=start)
+    return replace(share, mark=mark, reader=reader)
+
+
+def _find_epoch(ledger: Ledger, reading: Reading) -> int | None:
+    """Recognize an epoch by its order. A script that restores no generator resumes any epoch with the first order."""
+    if ledger.first is not None and reading.order == ledger.first.order:
+        return ledger.first.epoch if reading.resumes_first_epoch else None
+    epochs = [epoch for epoch, (order, _) in ledger.orders.items() if order == reading.order]
+    return epochs[0] if len(epochs) == 1 else None
+
+
+def _advance(share: Share, reading: Reading, *, is_counted: bool) -> Share:
+    before, mark = share.reader, share.mark or Mark()
+    now, count = Mark(reading.epoch + (before.offset or 0), reading.position), reading.trained - before.trained
+    ends_early = reading.is_shortened and reading.position == reading.size
+    reader = replace(before, mark=now, trained=reading.trained, ends_early=ends_early)
+    share = replace(share, size=reading.size or share.size, reader=reader)
+    if not is_counted:
+        return share
+    covered = count if before.mark == mark else mark.distance_to(now, share.size)
+    new = count if before.mark >= mark else min(count, covered)
+    return replace(
+        share,
+        mark=max(mark, now),
+        trained=share.trained + new,
+        repeated=share.repeated + count - new,
+        missed=share.missed + max(0, covered - new),
+    )
+
+
+def _note(ledger: Ledger, reader: Reader, reading: Reading) -> Ledger:
+    first = ledger.first or dataclasses.replace(reading, position=_start_of(reading).position)
+    orders, epoch = dict(ledger.orders), reader.mark.epoch
+    is_known = reading.order == first.order or any(reading.order == order for order, _ in orders.values())
+    if reading.order and not (reader.is_guessed and is_known):
+        orders.setdefault(epoch, (reading.order, reading.seed))
+    has_order = not reading.order or epoch not in orders or reading.order == orders[epoch][0]
+    return replace(
+        ledger,
+        first=first,
+        orders=dict(sorted(orders.items())[-_KEPT_EPOCHS:]),
+        is_regular=ledger.is_regular and reading.is_regular,
+        is_exact=ledger.is_exact and has_order and not reader.is_guessed and reading.unit == first.unit,
+    )

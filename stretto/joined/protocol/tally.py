@@ -1,0 +1,54 @@
+"""The last line about the data: how it was divided, and how much of it the shared weights have."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+from stretto.joined.protocol.ledger import Ledger, Mark, Share
+
+
+class Tally(NamedTuple):
+    """A sample counts once in each epoch. It is missed if its share is not trained as far as the furthest one."""
+
+    trained: int
+    repeated: int
+    missed: int
+
+
+def count(ledger: Ledger, parts: Sequence[int], finished: Collection[int]) -> Tally:
+    """Add up the shares.
+
+    Args:
+        parts: of the data, one for each machine.
+        finished: the machines whose scripts have reached their own end. They miss nothing beyond it.
+    """
+    shares = [ledger.shares.get(machine, Share()) for machine in range(len(parts))]
+    ahead = max(range(len(parts)), key=lambda machine: _progress(shares[machine], parts[machine]))
+    furthest, missed = shares[ahead], 0
+    epoch, position = furthest.mark or Mark()
+    for machine, share in enumerate(shares):
+        size = share.size or furthest.size * parts[machine] // parts[ahead]
+        scale = size / furthest.size if furthest.size else parts[machine] / parts[ahead]
+        end = share.reader.mark if machine in finished else Mark(epoch, round(position * scale))
+        missed += share.missed + (share.mark or ledger.beginning(size)).distance_to(end, size)
+    return Tally(sum(share.trained for share in shares), sum(share.repeated for share in shares), missed)
+
+
+def _progress(share: Share, part: int) -> tuple[int, float]:
+    epoch, position = share.mark or Mark()
+    return epoch, position / part
+
+
+def describe(ledger: Ledger, parts: Sequence[int], finished: Collection[int], *, has_own_data: bool) -> str:
+    """Return the line. The arguments are those of :func:`count`."""
+    if ledger.first is None:
+        how = "had its own data" if has_own_data else "drew its own batches"
+        return f"no loader was divided: each machine {how}, and no samples were counted"
+    trained, repeated, missed = count(ledger, parts, finished)
+    how = "equally" if len(set(parts)) == 1 else ":".join(map(str, parts))
+    is_exact = ledger.is_exact and (ledger.is_regular or not (repeated or missed))
+    return (
+        f"{ledger.first.loader} was divided {how}; up to the last exchange, {trained:,} {ledger.first.unit} were "
+        f"trained, {repeated:,} repeated and {missed:,} missed{'' if is_exact else ', by a rough estimate'}"
+    )

@@ -1,0 +1,264 @@
+"""Which loaders are divided."""
+
+import subprocess
+import sys
+
+import pytest
+import torch
+from support.divided_data import DATA, LOADERS, assert_each_sample_once_per_epoch, flat, run, run_all
+from torch.utils.data import (
+    DataLoader,
+    IterableDataset,
+)
+
+from stretto.errors import UsageError
+from stretto.hooks.data import check_choice
+
+
+def test_a_shuffled_loader_that_only_evaluates_has_its_full_length_until_it_trains():
+    def script(rank):
+        first, second = LOADERS["shuffle"](), DataLoader(range(48), 4, shuffle=True)
+        rank.train(first)
+        with torch.no_grad():
+            batches = list(second)
+        assert len(second) == len(batches) == 12
+        assert len(rank.said) == 1
+        assert len(rank.train(second)) == 24
+
+    assert "its len() was that of all the data" in run(script).said[1]
+
+
+def test_a_loader_in_order_stays_whole_if_the_steps_have_other_data():
+    def script(rank):
+        len(validation := guessed_loader(rank, shuffle=False))
+        rank.step()
+        return len(validation), len(list(validation))
+
+    rank = run(script)
+    assert rank.result == (13, 13) and "an earlier len()" in rank.said[0]
+
+
+def test_a_loader_in_order_that_evaluates_before_the_first_step_has_its_full_length():
+    def script(rank):
+        rank.division.on_optimizer()
+        with torch.no_grad():
+            list(validation := DataLoader(DATA, 4))
+        return len(validation)
+
+    assert run(script).result == 13
+
+
+def test_a_lone_loader_in_order_evaluates_everything_before_the_first_step():
+    def script(rank):
+        rank.division.on_optimizer()
+        validation = DataLoader(DATA, 4)
+        assert (sorted(torch.cat(list(validation)).tolist()), len(validation)) == (DATA, 13)
+        return [rank.train(LOADERS["shuffle"]())]
+
+    assert_each_sample_once_per_epoch(run_all(script), DATA)
+
+
+@pytest.mark.parametrize("reads_first", [False, True])
+def test_a_lone_loader_in_order_trains_without_an_option(reads_first):
+    def script(rank):
+        loader = DataLoader(DATA, 4)
+        rank.division.on_optimizer()
+        assert not reads_first or sum(map(len, loader)) == 50
+        return [rank.train(loader) for _ in range(2)]
+
+    assert_each_sample_once_per_epoch(run_all(script), DATA)
+
+
+def test_a_named_loader_that_never_trains_stops_the_run():
+    def evaluates(rank):
+        rank.train(LOADERS["shuffle"]())
+        list(DataLoader(range(20), 4))
+
+    def has_other_data(rank):
+        DataLoader(DATA)
+        for _ in range(32):
+            rank.step()
+
+    for script, error in (evaluates, "loader 2 .* without an optimizer step"), (has_other_data, "names no loader"):
+        with pytest.raises(UsageError, match=error):
+            run(script, choice="loader=1,2")
+        run(script, choice="loader=1,2", is_trusted=True)
+
+
+def guessed_loader(rank, shuffle, **options):
+    """Return a loader that looks like that of a new training."""
+    if shuffle:
+        rank.train(DataLoader(range(120), 20, shuffle=True))
+    rank.division.on_optimizer()
+    DataLoader(range(8), 4)
+    return DataLoader(DATA, 4, shuffle=shuffle, **options)
+
+
+@pytest.mark.parametrize("shuffle", [False, True])
+@pytest.mark.parametrize("options", [{}, {"drop_last": True}, {"num_workers": 1, "persistent_workers": True}], ids=str)
+def test_a_guessed_loader_without_a_step_yields_all_its_samples(shuffle, options):
+    def script(rank):
+        rank.division.on_module(model)
+        loader = guessed_loader(rank, shuffle, **options)
+        batches = [batch.tolist() for batch in loader]
+        assert len(batches) == len(loader) == 13 - loader.drop_last
+        assert len(set(flat(batches))) == len(flat(batches)) == 50 - 2 * loader.drop_last
+        return flat(batches)
+
+    model = torch.nn.Linear(1, 1)
+    assert ("If their order matters" in run(script, 1).said[-1]) != shuffle
+    model.eval()
+    assert (run(script, 1).result[:48] == DATA[:48]) != shuffle
+
+
+@pytest.mark.parametrize("shuffle", [False, True])
+@pytest.mark.parametrize("keeps_iterator", [False, True])
+def test_a_preview_of_validation_data_does_not_make_it_training_data(shuffle, keeps_iterator):
+    def script(rank):
+        validation = guessed_loader(rank, shuffle)
+        next(batches := iter(validation))
+        if keeps_iterator:
+            rank.train(DataLoader(range(120), 20, shuffle=True))
+        del batches
+        rank.step()
+        return len(list(validation))
+
+    assert run(script).result == 13
+
+
+def test_the_division_of_a_loader_in_order_names_hidden_states():
+    ranks = run_all(lambda rank: [rank.train(guessed_loader(rank, shuffle=False))])
+    assert_each_sample_once_per_epoch(ranks, DATA)
+    assert "hidden state" in ranks[0].said[1]
+
+
+@pytest.mark.parametrize("shuffle", [False, True])
+def test_evaluation_sees_all_its_data_with_gradients_enabled(shuffle):
+    def script(rank):
+        validation, training = DataLoader(range(12), 4, shuffle=shuffle), LOADERS["shuffle"]()
+        for _ in range(2):
+            seen = flat(batch.tolist() for batch in validation)
+            assert (sorted(seen) if shuffle else seen) == list(range(12))
+            assert flat(batch.tolist() for batch in DataLoader(DATA, 4)) == DATA
+            assert len(validation) == 3
+            assert len(rank.train(training)) == 25
+
+    assert run(script).said[0].startswith("Dividing loader 2 (list of 50 samples, shuffled) among 2 machines")
+
+
+def test_the_training_loader_is_whole_without_gradients():
+    def script(rank):
+        loader = LOADERS["persistent workers"]()
+        rank.train(loader)
+        with torch.no_grad():
+            assert len(loader) == 13
+            assert sorted(flat(batch.tolist() for batch in loader)) == DATA
+        assert len(rank.train(loader)) == 25
+
+    assert "yields all its data" in run(script).said[1]
+
+
+def test_training_on_a_loader_in_order_stops_and_names_the_option_that_divides_it():
+    def script(rank):
+        DataLoader(range(9))
+        return [rank.train(DataLoader(DATA, 4)) for _ in range(2)]
+
+    with pytest.raises(UsageError, match=r"trains on loader 2 \(list of 50 samples\).*--data loader=NUMBER"):
+        run(script)
+    for choice in ("loader=2", "all"):
+        assert_each_sample_once_per_epoch(run_all(script, choice=choice), DATA)
+
+
+def test_several_steps_with_each_batch_of_a_loader_in_order_stop_too():
+    def script(rank):
+        for batch in DataLoader(DATA, 4):
+            rank.step(batch), rank.step(batch)
+
+    with pytest.raises(UsageError, match="trains on loader 1"):
+        run(script)
+
+
+def test_a_validation_batch_after_each_step_is_no_training():
+    def script(rank):
+        training, validation = LOADERS["shuffle"](), iter(DataLoader(range(20)))
+        for batch in training:
+            rank.step(batch)
+            with torch.no_grad():
+                next(validation)
+
+    assert run(script).ends == [7]
+
+
+def test_a_share_without_a_batch_is_refused():
+    with pytest.raises(UsageError, match="no batch for machine 1"):
+        run(lambda rank: rank.train(DataLoader(DATA, 32, shuffle=True, drop_last=True)), machine=1)
+
+
+def test_evaluating_on_a_divided_loader_stops_and_names_the_option():
+    def script(rank):
+        training, validation = LOADERS["shuffle"](), DataLoader(range(40), 4, shuffle=True)
+        rank.train(training)
+        return len(list(validation))
+
+    with pytest.raises(UsageError, match=r"loader 2 .* without an optimizer step.*--data loader=NUMBER"):
+        run(script)
+    assert run(script, choice="loader=1").result == 10
+
+
+def test_a_pass_over_the_training_loader_without_a_step_is_reported():
+    assert "saw only this machine's share" in run(lambda rank: list(LOADERS["shuffle"]())).said[0]
+
+
+def test_two_loaders_that_train_together_are_both_divided():
+    def script(rank):
+        for a, b in zip(LOADERS["shuffle"](), DataLoader(range(50, 100), 4, shuffle=True), strict=True):
+            rank.step(torch.cat([a, b]))
+        assert any(batch[0] + 50 != batch[len(batch) // 2] for batch in rank.batches)
+        return [flat(rank.batches)]
+
+    ranks = run_all(script)
+    assert_each_sample_once_per_epoch(ranks, range(100))
+    assert "the order of epoch 1 (training loader 2)" in ranks[0].division.fingerprints()
+
+
+def test_own_data_is_not_divided_and_its_passes_end():
+    def script(rank):
+        loader = DataLoader(DATA, 10)
+        assert [rank.train(loader), rank.train(loader)] == [DATA, DATA]
+
+    rank = run(script, choice="own")
+    assert (rank.ends, rank.said, rank.division.fingerprints()) == ([5, 10], [], {})
+
+
+def test_a_sampler_that_repeats_its_batches_is_refused():
+    repeats = [index for chunk in ([3, 1], [0, 2]) for _ in range(2) for index in chunk for _ in range(2)]
+    with pytest.raises(UsageError, match=r"repeats its batches.*--data own"):
+        run(lambda rank: rank.train(DataLoader(DATA, 4, sampler=repeats)))
+
+
+def test_only_a_resume_with_an_unknown_batch_sampler_warns_of_skipping():
+    def last_line(make):
+        return run(lambda rank: (rank.train(make()), rank.division.on_resume(9))).said[-1]
+
+    assert "multiply their number by 2" in last_line(lambda: DataLoader(DATA, batch_sampler=[[0, 1], [2, 3]]))
+    assert "len(dataset) does not change" in last_line(LOADERS["shuffle"])
+
+
+def test_a_loader_inside_a_stream_is_not_divided_again():
+    class Nested(IterableDataset):
+        def __iter__(self):
+            return iter(DataLoader(DATA, None, shuffle=True))
+
+    assert_each_sample_once_per_epoch(run_all(lambda rank: [rank.train(DataLoader(Nested(), 4))]), DATA)
+
+
+@pytest.mark.parametrize("text", ["", "none", "loader=", "loader=0", "loader=1,", "2"])
+def test_an_unknown_choice_is_refused(text):
+    with pytest.raises(UsageError, match="loader=2"):
+        check_choice(text)
+
+
+@pytest.mark.slow
+def test_the_choice_is_checked_without_torch():
+    code = "import sys; from stretto.hooks.data import check_choice; sys.exit('torch' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

@@ -1,0 +1,252 @@
+"""The run owns the position in the data. Real loaders report to the ledger, and the tests count beside it."""
+
+import contextlib
+import itertools
+import random
+from collections import Counter
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+import torch
+from support.divided_data import (
+    SizedStream,
+    run,
+)
+from torch.utils.data import (
+    DataLoader,
+    DistributedSampler,
+)
+
+from stretto.errors import UsageError
+from stretto.joined.protocol import ledger, tally
+from stretto.joined.protocol.data_checks import check_resume
+
+SAMPLES = range(407)
+KINDS = {
+    "shuffle": lambda: DataLoader(SAMPLES, 4, shuffle=True),
+    "generator": lambda: DataLoader(SAMPLES, 4, shuffle=True, generator=torch.Generator().manual_seed(1)),
+    "workers": lambda: DataLoader(SAMPLES, 4, shuffle=True, num_workers=1, persistent_workers=True),
+    "in order": lambda: DataLoader(SAMPLES, 4),
+    "batch sampler": lambda: DataLoader(SAMPLES, batch_sampler=[x.tolist() for x in torch.randperm(407).split(4)]),
+    "stream": lambda: DataLoader(SizedStream(407), 4),
+}
+
+
+class Lost(Exception):
+    pass
+
+
+class Run:
+    """Has a round after every second step. ``seen``: how often each sample of each epoch was in a counted round."""
+
+    def __init__(self, shares=(1, 1)):
+        self.shares, self.ledger, self.seen, self.finished = shares, ledger.Ledger(), Counter(), set()
+
+    def start(self, script, machine, lost_at=None, loaded=0, uncounted=()):
+        """Call ``script(step)``. ``loaded``: the steps of its checkpoint. Return the rank."""
+        unsent = []
+
+        def step(rank, epoch, batch):
+            if len(rank.batches) == lost_at:
+                raise Lost
+            rank.step(batch)
+            unsent.extend((epoch, sample) for sample in batch.tolist())
+            if (steps := len(rank.batches)) <= 2 and loaded:
+                rank.division.on_resume(loaded + steps)
+            if steps % 2 == 0 or rank.division.ends_pass:
+                report = SimpleNamespace(is_first=steps == 2, new=[(None, loaded)], data=rank.division.describe())
+                after = ledger.commit(self.ledger, {machine: report}, [] if steps in uncounted else [machine])
+                self.ledger = msgspec.msgpack.decode(msgspec.msgpack.encode(after), type=ledger.Ledger)
+                self.seen.update([] if steps in uncounted else unsent)
+                unsent.clear()
+                rank.division.on_meeting(2, ledger.order_for(self.ledger, machine))
+
+        def command(rank):
+            rank.division.on_optimizer()
+            with contextlib.suppress(Lost):
+                script(lambda epoch, batch: step(rank, epoch, batch))
+                self.finished.add(machine)
+
+        return run(command, machine, len(self.shares), shares=self.shares)
+
+    @property
+    def tally(self):
+        return tally.count(self.ledger, self.shares, self.finished)
+
+    @property
+    def line(self):
+        return tally.describe(self.ledger, self.shares, self.finished, has_own_data=False)
+
+    def counted(self, due=3 * 407):
+        return len(self.seen), self.seen.total() - len(self.seen), due - len(self.seen)
+
+
+def training(make=KINDS["shuffle"], first=0, done=0):
+    """Three epochs. It resumes by drawing the batches that are done."""
+
+    def script(step):
+        loader = make()
+        for epoch in range(first, 3):
+            getattr(loader.sampler, "set_epoch", int)(epoch)
+            for batch in itertools.islice(loader, done * (epoch == first), None):
+                step(epoch, batch)
+
+    return script
+
+
+def with_epochs(ranks=1, index=0):
+    return DataLoader(range(400), 4, sampler=DistributedSampler(range(400), ranks, index))
+
+
+def test_the_last_line_counts_a_calm_run():
+    calm = Run((3, 1))
+    assert "no loader was divided" in calm.line
+    calm.start(training(), 0)
+    assert calm.tally == pytest.approx(calm.counted(), abs=3)  # the size of the other share is not known yet
+    calm.start(training(), 1)
+    assert "divided 3:1; up to the last exchange, 1,221 samples were trained, 0 repeated and 0 missed" in calm.line
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_empty_replacements_train_the_rest_of_the_share_and_reach_their_end_with_it(kind):
+    spot, script = Run(), training(KINDS[kind])
+    spot.start(script, 0), spot.start(script, 1, lost_at=31), spot.start(script, 1, lost_at=55)
+    last = spot.start(script, 1)
+    _, repeated, missed = spot.counted()
+    assert missed == spot.tally.missed == 0 and repeated <= (48 if kind in ("workers", "stream") else 24)
+    assert len(last.ends) == 3 and last.ends[-1] == len(last.batches) and spot.ledger.is_exact
+    in_batches = kind in ("batch sampler", "stream")
+    assert spot.tally == ((306, -(-repeated // 4), 0) if in_batches else spot.counted())
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_the_tally_of_drawn_failures_agrees_with_an_outside_one(seed):
+    chance = random.Random(seed)
+    spot = Run(tuple(chance.randint(2, 5) for _ in range(3)))
+    spot.start(training(), 0)
+    for machine in 1, 2:
+        for _ in range(chance.randint(1, 3)):
+            size = chance.choice([2, 4, 5])
+            script = training(lambda size=size: DataLoader(SAMPLES, size, shuffle=True))
+            spot.start(script, machine, lost_at=chance.randint(3, 40), uncounted=[chance.choice([0, 8, 10])])
+    assert spot.tally == pytest.approx(spot.counted(), abs=1)  # a last batch of one gets a second sample
+
+
+@pytest.mark.parametrize(("first", "done", "missed"), [(0, 20, 0), (1, 0, 0), (1, 10, 0), (1, 40, 40)])
+def test_a_script_continues_with_untrained_samples_wherever_its_checkpoint_is(first, done, missed):
+    spot = Run()
+    spot.start(training(with_epochs), 0), spot.start(training(with_epochs), 1, lost_at=80)
+    spot.start(training(with_epochs, first, done), 1, loaded=50 * first + done)
+    assert spot.tally == spot.counted(1200) and spot.tally.missed == missed and spot.tally.repeated <= 16
+
+
+def test_the_ranks_of_a_larger_replacement_leave_out_the_same_steps():
+    spot = Run()
+    spot.start(training(with_epochs), 0), spot.start(training(with_epochs), 1, lost_at=80)
+    before, ends = spot.ledger, []
+    for index in 0, 1:
+        spot.ledger = before
+        ends.append(spot.start(training(lambda index=index: with_epochs(2, index)), 1).ends)
+    assert ends == [[3, 14, 39]] * 2 and spot.tally == spot.counted(1200) == (1200, 32, 0)
+
+
+def test_a_resume_that_begins_the_orders_anew_loses_no_epoch_and_gets_the_later_orders_of_the_run():
+    spot = Run()
+    spot.start(training(), 0), spot.start(training(), 1, lost_at=70)
+    assert spot.start(training(first=1), 1, loaded=51).ends == [51, 102]
+    assert all(spot.seen[2, sample] == 1 for sample in SAMPLES) and "estimate" in spot.line
+
+
+def test_a_script_that_fails_at_a_shortened_pass_gets_whole_passes_in_its_next_start():
+    def script(step):
+        batches = iter(loader := KINDS["shuffle"]())
+        for _ in range(len(loader)):
+            step(0, next(batches))
+
+    spot = Run()
+    spot.start(script, 0, lost_at=30)
+    with pytest.raises(StopIteration):
+        spot.start(script, 0)
+    assert len(spot.start(script, 0).batches) == 51
+
+
+@pytest.mark.parametrize(
+    "batches",
+    [
+        lambda: itertools.cycle(KINDS["shuffle"]()),
+        lambda: map(torch.cat, zip(KINDS["shuffle"](), DataLoader(range(402), 4, shuffle=True), strict=True)),
+        lambda: (x for loader in [KINDS["shuffle"]()] * 3 for x in itertools.islice(loader, 20)),
+    ],
+    ids=["cycle", "zip", "left early"],
+)
+def test_other_loops_than_whole_passes_are_not_shortened(batches):
+    def script(step):
+        for batch in batches():
+            step(0, batch)
+
+    spot = Run()
+    assert spot.start(script, 0, lost_at=58).batches == spot.start(script, 0, lost_at=58).batches
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("resumes", [False, True])
+def test_trainer_ends_and_saves_when_its_share_is_trained(accelerate, resumes, tmp_path):
+    transformers = pytest.importorskip("transformers")
+
+    def script(step, folder="first", checkpoint=None):
+        class Model(torch.nn.Linear):
+            def forward(self, labels):
+                drawn.append(labels)
+                return {"loss": self.weight.sum()}
+
+        class Steps(transformers.TrainerCallback):
+            def on_optimizer_step(self, *_, train_dataloader, **__):
+                step(len(epochs), torch.cat(drawn))
+                drawn.clear()
+
+            def on_epoch_end(self, *_, **__):
+                epochs.append(None)
+
+        drawn, epochs, collate = [], [], lambda samples: {"labels": torch.tensor(samples)}
+        arguments = transformers.TrainingArguments(
+            tmp_path / folder, 4, num_train_epochs=2, gradient_accumulation_steps=2, save_steps=10, use_cpu=True,
+            disable_tqdm=True, remove_unused_columns=False,
+        )  # fmt: skip
+        trainer = transformers.Trainer(Model(1, 1), arguments, collate, list(range(400)), callbacks=[Steps()])
+        trainer.train(checkpoint)
+        trainer.save_model()
+
+    spot, checkpoint = Run(), f"{tmp_path}/first/checkpoint-10" if resumes else None
+    spot.start(script, 0), spot.start(script, 1, lost_at=40)
+    last = spot.start(lambda step: script(step, "last", checkpoint), 1, loaded=10 * resumes)
+    assert spot.tally == spot.counted(800) and not spot.tally.missed
+    assert last.ends[-1] == len(last.batches) <= 16 and (tmp_path / "last/model.safetensors").exists()
+
+
+# A resume of the whole run
+
+
+def check(script, loaded, former=2):
+    data = Run().start(script, 0, lost_at=2, loaded=loaded).division.describe()
+    report = SimpleNamespace(data=data, has_loaded_state=True, former_machines=former)
+    return check_resume([SimpleNamespace(machine=0, report=report)], 2)
+
+
+def test_another_number_of_machines_is_refused_inside_an_epoch_and_named_between_epochs():
+    assert check(training(done=20), 20) is None
+    with pytest.raises(UsageError, match="Use 3 machines"):
+        check(training(done=20), 20, former=3)
+    assert "schedule" in check(training(first=1), 34, former=3)
+
+
+def test_a_batch_sampler_that_skips_only_the_batches_of_its_machine_is_refused():
+    def skipping(count):
+        return training(lambda: DataLoader(range(400), batch_sampler=torch.arange(400).view(-1, 4).tolist()[count:]))
+
+    for loaded in 30, 80:
+        with pytest.raises(UsageError, match="2 times as many"):
+            check(skipping(30), loaded)
+    assert check(skipping(60), 30) is check(skipping(0), 50) is None
+    with pytest.raises(UsageError, match="Use 3 machines"):
+        check(skipping(60), 20, former=3)
