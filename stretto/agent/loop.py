@@ -18,7 +18,7 @@ from stretto.agent.components import AgentComponents
 from stretto.agent.logged_values import flatten, is_name, is_number
 from stretto.checkpoint.state_dict import Stateful
 from stretto.core import Strategy
-from stretto.training.buckets.manual_edits import ManualEdits
+from stretto.hooks.shared.manual_edits import ManualEdits
 from stretto.training.local.synchronizer import LocalTrainingSynchronizer
 from stretto.training.peers import Peers
 

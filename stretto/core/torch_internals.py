@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from datetime import timedelta
 from itertools import islice
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor, UntypedStorage, nn
@@ -19,12 +19,15 @@ from torch.optim import Optimizer
 from torch.utils import _pytree
 from torch.utils.data import RandomSampler
 
+from stretto.hooks.shared.torch_internals import NormBase as NormBase
 from stretto.hooks.shared.torch_internals import has_process_group as has_process_group
 from stretto.hooks.shared.torch_internals import has_storage as has_storage
 from stretto.hooks.shared.torch_internals import local_tensor as local_tensor
+from stretto.hooks.shared.torch_internals import own_buffers as own_buffers
 from stretto.hooks.shared.torch_internals import own_children as own_children
 from stretto.hooks.shared.torch_internals import own_parameters as own_parameters
 from stretto.hooks.shared.torch_internals import tree_leaves as tree_leaves
+from stretto.hooks.shared.torch_internals import unsaved_buffer_names
 
 T = TypeVar("T", bound=Tensor)
 
@@ -122,18 +125,10 @@ def last_gradient_hook(parameter: Tensor) -> Callable[[Tensor], None] | None:
 
 # Modules
 
-NormBase: Final = nn.modules.batchnorm._NormBase
-"""The base class of all batch norms and instance norms."""
-
-
-def own_buffers(module: nn.Module) -> Mapping[str, Tensor | None]:
-    """Return the dict in which a module keeps its buffers, without those of its children. It shows later changes."""
-    return module._buffers
-
 
 def is_persistent(module: nn.Module, buffer: str) -> bool:
     """Return whether the buffer of this name is part of the module's ``state_dict()``."""
-    return buffer not in module._non_persistent_buffers_set
+    return buffer not in unsaved_buffer_names(module)
 
 
 def replace_parts(

@@ -13,9 +13,11 @@ from .data_messages import DataOrder, DataState
 from .encoding import Message
 
 HEADER_BYTES: Final = 4096
-"""The shared memory begins with two numbers (int64), and weights follow."""
+"""The shared memory begins with numbers (int64), and weights follow."""
 STEPS, HAS_STEPPED = 0, 1
-"""These numbers: the steps that rank 0 has begun since its last arrival, and whether it has updated any weights."""
+"""Two numbers: the steps that rank 0 has begun since its last arrival, and whether it has updated any weights."""
+CHECKSUMS: Final = range(128, HEADER_BYTES // 8)
+"""A number for each rank: the checksum of the model with which it has ended, or 0."""
 
 Rates: TypeAlias = dict[str, list[float | None]]
 """For each optimizer, the learning rates of its parameter groups."""
@@ -56,6 +58,21 @@ class FrozenTensor(NamedTuple):
     values: tuple[float, ...] = ()
 
 
+@dataclass(frozen=True)
+class Follower(Message):
+    """A tensor that the training has changed, although no optimizer holds it.
+
+    Attributes:
+        is_averaged: whether a mean of several machines makes sense. Otherwise all get the values of one.
+    """
+
+    name: str
+    dtype: str
+    nbytes: int
+    checksum: int
+    is_averaged: bool
+
+
 @dataclass(frozen=True, kw_only=True)
 class Arrival(Message):
     """A rank has made the steps that it was told to make, or has reached the end of a pass over the data.
@@ -66,6 +83,10 @@ class Arrival(Message):
         steps, seconds: since the last arrival.
         is_last: whether the script may save its model next, so that all machines need the same weights.
         has_replaced_weights: whether it has loaded other weights since the last arrival, and trained on from them.
+        written: the tensors that it has written since the last arrival, unless it does so routinely.
+        names: if there are new tensors, the name that each tensor has in its model, if it is in one.
+        followers: if it ``is_last``.
+        loss: the latest value that the script has called ``backward()`` on, without the factor of a ``GradScaler``.
         trained: the names of the tensors that were not frozen since the last arrival.
         rates: the script's own, whatever :class:`Resume` has put in their place.
         frozen: in the first arrival, a JSON list with a ``FrozenTensor`` for each tensor that is not trained.
@@ -81,6 +102,10 @@ class Arrival(Message):
     is_last: bool = False
     has_replaced_weights: bool = False
     new: list[NewTensor] = field(default_factory=list)
+    written: list[str] = field(default_factory=list)
+    names: dict[str, str] = field(default_factory=dict)
+    followers: list[Follower] = field(default_factory=list)
+    loss: float | None = None
     trained: list[str] = field(default_factory=list)
     rates: Rates = field(default_factory=dict)
     data: DataState = field(default_factory=DataState)
@@ -124,6 +149,20 @@ class Read(Message):
 
 
 @dataclass(frozen=True)
+class WriteFollowers(Message):
+    """Write the bytes of these followers to these offsets."""
+
+    offsets: dict[str, int]
+
+
+@dataclass(frozen=True)
+class ReadFollowers(Message):
+    """Overwrite those of these followers that this rank has, also if they have not changed here."""
+
+    offsets: dict[str, int]
+
+
+@dataclass(frozen=True)
 class Resume(Message):
     """Go on training.
 
@@ -151,4 +190,4 @@ class Refuse(Message):
     reason: str
 
 
-Order: TypeAlias = Write | Add | Read | Resume | Refuse
+Order: TypeAlias = Write | Add | Read | WriteFollowers | ReadFollowers | Resume | Refuse

@@ -12,9 +12,9 @@ from torch.optim import Optimizer
 
 from stretto.core import Schedule
 from stretto.core.round import BACKWARD
+from stretto.hooks.shared.manual_edits import ManualEdits
 from stretto.strategies.schedules import Every
 from stretto.training.buckets.bucket import Bucket
-from stretto.training.buckets.manual_edits import ManualEdits
 from stretto.training.buckets.model_buffers import BufferAverage, ModelBuffers
 from stretto.training.interface import NO_ACCUMULATION, Accumulation
 

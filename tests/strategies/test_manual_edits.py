@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch import nn
 
-from stretto.training.buckets.edit_history import Habit
-from stretto.training.buckets.manual_edits import ManualEdits
+from stretto.hooks.shared.edit_history import Habit
+from stretto.hooks.shared.manual_edits import ManualEdits
 
 
 def test_a_change_is_found_beside_a_parameter_without_elements() -> None:

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from ..encoding import decode, encode
 from ..messages import (
+    CHECKSUMS,
     HAS_STEPPED,
     HEADER_BYTES,
     STEPS,
@@ -32,7 +33,7 @@ _GONE: Final = "stretto: this training ends, because its `stretto join` has ende
 class MachineConnection:
     """The rank ends with the machine process. Nothing else would end it: torchrun gives each rank its own session."""
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, address: str, rank: int) -> None:
         try:
             with socket.socket(socket.AF_UNIX) as sock:
                 sock.settimeout(None)
@@ -45,6 +46,12 @@ class MachineConnection:
         end_with_pipe(lifeline)
         self._header = memoryview(mmap.mmap(self._memory_file, HEADER_BYTES)).cast("q")
         self._memory = torch.empty(0, dtype=torch.uint8, device="cpu")
+        self._rank = rank
+        self.publish_checksum(0)
+
+    def publish_checksum(self, checksum: int) -> None:
+        if self._rank < len(CHECKSUMS):
+            self._header[CHECKSUMS[self._rank]] = checksum
 
     def publish_steps(self, steps: int) -> None:
         """Let the machine process see the steps since the last arrival, also after this process has ended."""

@@ -1,21 +1,18 @@
-"""Describes the weights that a script does not train. These weights never travel, so all machines need the same."""
+"""Describes the weights that a training does not change. These weights never travel, so all machines need the same."""
 
 from __future__ import annotations
 
-import gc
 import json
 import math
 from collections.abc import Collection, Sequence
 from typing import Final
-from weakref import WeakValueDictionary
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from ..messages import FrozenTensor
 from ..shared.checksum import checksum
 from ..shared.logging import logger
-from ..shared.torch_internals import own_children, own_parameters
 from .parts import local_part, plain_parts
 
 _HALF_TYPES: Final = (torch.float16, torch.bfloat16)
@@ -26,23 +23,11 @@ _CHUNK: Final = 1 << 20
 
 
 class FrozenWeights:
-    """Knows the modules that were created before the first step."""
+    """Create it before the first step, from all parameters with their names."""
 
-    def __init__(self) -> None:
-        self._modules: WeakValueDictionary[int, nn.Module] | None = WeakValueDictionary()
+    def __init__(self, parameters: Sequence[tuple[str, Tensor]]) -> None:
         self._frozen: dict[int, list[FrozenTensor]] = {}
         self._trainable: set[int] = set()
-
-    def add_module(self, module: nn.Module) -> None:
-        if self._modules is not None:
-            self._modules[id(module)] = module
-
-    def record(self) -> None:
-        """Compute the checksums. Call it before the first step, while moving averages are still equal."""
-        assert self._modules is not None
-        gc.collect()  # (modules that the script has dropped must be gone on all machines)
-        modules, self._modules = list(self._modules.values()), None
-        parameters = _name_parameters(modules)
         if all(p.requires_grad for _, p in parameters):
             return
         unread = []
@@ -65,30 +50,16 @@ class FrozenWeights:
         else:
             self._frozen[id(p)] = [_describe(*part) for part in parts]
 
-    def digest(self, trained: Collection[int]) -> str:
+    def digest(self, trained: Collection[int], changed: Collection[int] = ()) -> str:
         """Return each :class:`FrozenTensor`, as JSON, except copies of trained weights such as a moving average.
 
         Args:
             trained: the ``id`` of each tensor that an optimizer has trained since. A GAN freezes its networks in turn.
+            changed: the same for those that the script has changed, such as a codebook. They are left out too.
         """
         copied = self._trainable | {x.checksum for key in trained for x in self._frozen.get(key, ())}
-        return json.dumps([x for parts in self._frozen.values() for x in parts if x.checksum not in copied])
-
-
-def _name_parameters(modules: Sequence[nn.Module]) -> list[tuple[str, Tensor]]:
-    """Return each parameter once, with its path from the class of its outermost module."""
-    parents = {id(child): (module, name) for module in modules for name, child in own_children(module).items()}
-    found: dict[int, tuple[str, Tensor]] = {}
-    for module in modules:
-        top, path, seen = module, "", set()
-        while id(top) in parents and id(top) not in seen:
-            seen.add(id(top))
-            top, name = parents[id(top)]
-            path = f".{name}{path}"
-        for name, p in own_parameters(module).items():
-            if p is not None:
-                found.setdefault(id(p), (f"{type(top).__name__}{path}.{name}", p))
-    return list(found.values())
+        constant = [x for key, parts in self._frozen.items() if key not in changed for x in parts]
+        return json.dumps([x for x in constant if x.checksum not in copied])
 
 
 def _describe(name: str, x: Tensor) -> FrozenTensor:

@@ -22,7 +22,9 @@ from ..data import Division
 from ..encoding import decode, encode
 from ..settings import VARIABLE, Settings
 from ..shared.logging import logger
-from .frozen import FrozenWeights
+from ..shared.torch_internals import never_compiled
+from .adapters import Adapters
+from .modules import Modules
 from .rank import Rank
 from .store_port import replace_store_ports
 
@@ -34,8 +36,9 @@ def install() -> None:
     division.install(parent_has_optimizer=settings.parent_has_optimizer)
     if settings.store_port:
         replace_store_ports(settings.store_port)
-    frozen = FrozenWeights()
-    rank = Rank(settings, division, frozen)
+    modules = Modules()
+    rank = Rank(settings, division, modules)
+    division.on_pass_end = rank.end_pass
     os.register_at_fork(after_in_child=rank.after_fork)
     has_hooks = False
 
@@ -44,14 +47,49 @@ def install() -> None:
         rank.add_optimizer(optimizer)
         if not has_hooks:  # (not earlier: torch.compiler takes seconds to import, which an optimizer does anyway)
             has_hooks = True
+            modules.survey_buffers()
             os.environ[VARIABLE] = encode(replace(settings, parent_has_optimizer=True)).decode()
             register_optimizer_step_pre_hook(torch.compiler.disable(rank.before_step))
             register_optimizer_step_post_hook(torch.compiler.disable(rank.after_step))
 
-    _call_after_creation(Optimizer, on_optimizer)
-    _call_after_creation(Optimizer, lambda _: division.on_optimizer(), ["__init__"])  # not by load_state_dict()
-    _call_after_creation(nn.Module, frozen.add_module)
-    _call_after_creation(nn.Module, division.on_module)
+    _call_after(Optimizer, on_optimizer)
+    _call_after(Optimizer, lambda _: division.on_optimizer(), ["__init__"])  # not by load_state_dict()
+    _call_after(nn.Module, modules.add)
+    _call_after(nn.Module, division.on_module)
+    _follow_backward(rank)
+    _follow_scalers(rank)
+    Adapters(rank.step_with_scaler).install()
+    if settings.options.last_step is not None:
+        for kind in (Optimizer, nn.Module):
+            _call_after(kind, lambda _: rank.on_zero_grad(), ["zero_grad"])
+
+
+def _follow_backward(rank: Rank) -> None:
+    original = torch.autograd.backward
+    before, after = never_compiled(rank.before_backward), never_compiled(rank.after_backward)
+
+    @wraps(original)
+    def backward(tensors: Any, *args: Any, **kwargs: Any) -> None:
+        before(tensors[0] if isinstance(tensors, (list, tuple)) and tensors else tensors)
+        has_failed = True
+        try:
+            original(tensors, *args, **kwargs)
+            has_failed = False
+        finally:
+            after(has_failed=has_failed)
+
+    torch.autograd.backward = backward
+
+
+def _follow_scalers(rank: Rank) -> None:
+    scaler_scale = torch.amp.GradScaler.scale
+
+    @wraps(scaler_scale)
+    def scale(scaler: Any, outputs: Any) -> Any:
+        rank.backward.on_scale(outputs)
+        return scaler_scale(scaler, outputs)
+
+    torch.amp.GradScaler.scale = scale  # type: ignore[method-assign,assignment]
     scaler_step = torch.amp.GradScaler.step
 
     @wraps(scaler_step)
@@ -61,10 +99,10 @@ def install() -> None:
     torch.amp.GradScaler.step = step  # type: ignore[method-assign,assignment]
 
 
-def _call_after_creation(
+def _call_after(
     kind: type, callback: Callable[[Any], None], methods: Iterable[str] = ("__init__", "__setstate__")
 ) -> None:
-    """Call ``callback`` with each object of this class that is constructed, copied or loaded."""
+    """Call ``callback`` with each object of this class after these methods: by default, when it is created."""
 
     def wrap(method: Callable[..., None]) -> Callable[..., None]:
         @wraps(method)

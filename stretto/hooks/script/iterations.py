@@ -29,14 +29,21 @@ class Iterations:
     def __init__(self) -> None:
         self._previous: set[Part] = set()
         self._present: set[Part] = set()
+        self._seen: set[Part] = set()
+        self._regular: set[Part] = set()
+        """Those that were updated in each step since their first one."""
         self.begins_step = False
 
-    def would_begin_step(self, part: Part) -> bool:
-        return part in self._present or not self._present
+    @property
+    def may_be_complete(self) -> bool:
+        """Whether the latest call may have been the last one of its step."""
+        return self._present >= self._regular
 
     def on_call(self, part: Part) -> None:
-        self.begins_step = self.would_begin_step(part)
+        self.begins_step = part in self._present or not self._present
         if self.begins_step:
+            self._regular = self._present - (self._seen - self._regular)
+            self._seen |= self._present
             self._previous, self._present = self._present, set()
         self._present.add(part)
 
@@ -44,11 +51,11 @@ class Iterations:
         """Return whether weights can be exchanged after the latest call.
 
         That is after the last call of a step, as far as the step before tells. The first step tells which parts there
-        are, so it has no exchange unless it ``is_last``.
+        are, so it has no exchange unless it ``is_last``. The last step waits for no part that has ever paused.
 
         A library that swaps tensors copies each part into the model right after its call. There the exchange follows
         the first call, so that all copies see it. In the last step it follows each call.
         """
         if len({part.optimizer for part in self._previous}) < len(self._previous):
             return self.begins_step or is_last
-        return self._present >= self._previous and (is_last or bool(self._previous))
+        return self.may_be_complete if is_last else bool(self._previous) and self._present >= self._previous

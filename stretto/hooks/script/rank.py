@@ -4,29 +4,26 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
-import torch
 import torch.distributed as dist
 from torch.optim import Optimizer
 from torch.utils.data import get_worker_info
 
 from ..data import Division
-from ..messages import Add, Arrival, Order, Read, Resume, Write
+from ..messages import Arrival, Resume
 from ..settings import Settings
 from ..shared.devices import check_not_captured
-from ..shared.master_weights import MasterWeights
+from .backward import BackwardPasses
 from .connection import MachineConnection
-from .frozen import FrozenWeights
 from .iterations import Iterations, Part
 from .learning_rates import LearningRates
-from .optimizer_states import OptimizerStates
-from .replaced_weights import ReplacedWeights
-from .tensors import TrainedTensors
+from .model import Model
+from .modules import Modules
+from .refusals import InnerOptimizers, UpdatesByHand
 
 T = TypeVar("T")
 
@@ -38,12 +35,17 @@ class Rank:
     ``torch.distributed.checkpoint`` makes such a step before it loads a checkpoint.
     """
 
-    def __init__(self, settings: Settings, division: Division, frozen: FrozenWeights) -> None:
-        self._settings, self._division, self._frozen = settings, division, frozen
-        self._tensors, self._iterations = TrainedTensors(), Iterations()
-        self._replaced = ReplacedWeights()
-        self._masters: MasterWeights | None = None
-        """Those that optimizers keep in their state, and not in their parameter groups."""
+    def __init__(self, settings: Settings, division: Division, modules: Modules) -> None:
+        self._settings, self._division, self._modules = settings, division, modules
+        self._iterations, self.backward = Iterations(), BackwardPasses()
+        self._by_hand, self._inner_optimizers = UpdatesByHand(), InnerOptimizers()
+        self._model: Model | None = None
+        self._in_backward: dict[Part, None] = {}
+        """What the backward pass in progress has updated. Its hooks may call ``step()`` for each parameter."""
+        self._has_ended_pass = False
+        """Whether no optimizer was called since an arrival with ``is_last``."""
+        self._attempts = 0
+        """The position, with the steps that a library has skipped."""
         self._optimizers = WeakKeyDictionary[Optimizer, int]()
         self._created = 0
         self._calls = 0
@@ -98,13 +100,13 @@ class Rank:
             self._outermost, self._part = optimizer, part
             if self._connection is None:
                 self._before_early_step(optimizer, has_closure=any(map(callable, (*args[1:], *kwargs.values()))))
-            elif self._iterations.would_begin_step(part):
-                self._replaced.before_step()
-        if self._connection is None:
+        if self._model is None:
             return
         check_not_captured("optimizer.step()")
-        name = str(part)
-        self._tensors.before_step(name, groups)
+        self._model.edits.compare()
+        name, known = str(part), len(self._model.tensors)
+        self._model.tensors.before_step(name, groups)
+        self._inner_optimizers.check(part, has_new_tensors=len(self._model.tensors) > known)
         self._rates[name] = self._learning_rates.apply(optimizer, name, self._resume)
 
     def _find_part(self, optimizer: Optimizer) -> Part:
@@ -132,11 +134,11 @@ class Rank:
         self._has_loaded_state = counted > own or (own == 0 and any(optimizer.state.values()))
         if counted > own:
             self._position = counted
-        self._frozen.record()
         if dist.is_available() and dist.is_initialized():
             self._world = dist.get_rank(), dist.get_world_size()
         self._iterations = Iterations()
-        self._connection = MachineConnection(self._settings.address)
+        self._connection = MachineConnection(self._settings.address, self._world[0])
+        self._model = Model(self._modules, self._connection)
         self._resumed_at = time.monotonic()
 
     def after_step(self, optimizer: Optimizer, *_: object) -> None:
@@ -146,63 +148,93 @@ class Rank:
         self._end_step()
         if self._part is None or not self._is_linked:
             return
-        self._iterations.on_call(self._part)
-        if self._iterations.begins_step:
-            self._count_step()
-        if self._connection is not None and self._world[0] == 0:
+        if self.backward.depth:
+            self._in_backward[self._part] = None
+        else:
+            self._after_updates([self._part])
+
+    def _after_updates(self, parts: Iterable[Part]) -> None:
+        for part in parts:
+            self._iterations.on_call(part)
+            if self._iterations.begins_step:
+                self._count_step()
+        if self._connection is None or self._model is None:
+            return
+        self._has_ended_pass = False
+        if self._world[0] == 0:
             self._connection.publish_steps(self._steps)
         is_due = self._is_last or self._steps >= (self._resume.steps or 0)
-        if self._connection is not None and is_due and self._iterations.can_exchange(is_last=self._is_last):
-            self._meet(self._connection)
-        else:
-            self._replaced.after_step()
+        if is_due and self._iterations.can_exchange(is_last=self._is_last):
+            self._meet(self._model)
+        if self._iterations.may_be_complete:
+            self._model.edits.record()
+
+    def before_backward(self, output: object) -> None:
+        if self._is_linked and not self.backward.depth and self._outermost is None:
+            self.backward.on_pass(output)
+            if self._model is None and not self._settings.parent_has_optimizer and get_worker_info() is None:
+                self._by_hand.check(output, has_optimizer=self._created > 0)
+        self.backward.depth += 1
+
+    def after_backward(self, *, has_failed: bool) -> None:
+        self.backward.depth -= 1
+        if self._in_backward and not self.backward.depth and not has_failed:
+            parts, self._in_backward = self._in_backward, {}
+            self._after_updates(parts)
+
+    def on_zero_grad(self) -> None:
+        """A library that skips the step that ``--steps`` names only drops the gradients."""
+        if self._outermost is None and not self.backward.depth and self._attempts_last_step():
+            self.end_pass()
+
+    def end_pass(self) -> None:
+        """Exchange between two steps, if the last one was skipped or could not know that it was the last."""
+        if self._model is not None and self._is_linked and not self._has_ended_pass and self._outermost is None:
+            self._model.edits.compare()
+            self._is_last = True
+            self._meet(self._model)
+            self._is_last = False
+            self._model.edits.record()
+
+    def _attempts_last_step(self) -> bool:
+        """Return whether ``--steps`` has just been reached, if skipped steps count."""
+        if (last := self._settings.options.last_step) is None:
+            return False
+        before, self._attempts = self._attempts, self._position + self.backward.skipped_steps
+        return before < last == self._attempts
 
     def step_with_scaler(self, optimizer: Optimizer, step: Callable[[], T]) -> T:
         """Return ``step()``, of a ``GradScaler``. A step that it skips counts too, as it does for the script."""
         calls = self._calls
         result = step()
-        if calls == self._calls and self._outermost is None:
+        if calls == self._calls and self._outermost is None and isinstance(optimizer, Optimizer):
             self.before_step(optimizer, (), {})
             self.after_step(optimizer)
         return result
 
     def _count_step(self) -> None:
         self._position += 1
+        self.backward.count_step()
         self._division.on_step()
-        if self._connection is None:
+        if self._model is None:
             return
+        self._model.edits.count_step()
         if self._has_loaded_state and not self._has_arrived:
             self._division.on_resume(self._position)
         was_postponed = self._is_last and self._steps > 0
-        self._is_last = was_postponed or self._division.ends_pass or self._position == self._settings.options.last_step
+        is_named = self._attempts_last_step() or self._position == self._settings.options.last_step
+        self._is_last = was_postponed or self._division.ends_pass or is_named
         self._steps += 1
 
-    def _meet(self, connection: MachineConnection) -> None:
-        with torch.inference_mode(False), torch.no_grad():
-            self._masters = self._masters or MasterWeights(self._tensors.trained_tensors)
-            self._masters.find(list(self._optimizers))
-            states = OptimizerStates(list(self._optimizers), self._masters)
-            resume = connection.meet(self._describe(), partial(self._obey, states))
-            self._masters.check()
-        self._replaced.watch(self._tensors.trained_tensors)
-        self._tensors.begin_interval()
+    def _meet(self, model: Model) -> None:
+        resume = model.meet(self._describe(), list(self._optimizers))
+        self._has_ended_pass = self._is_last
         self._has_arrived, self._steps, self._resumed_at = True, 0, time.monotonic()
         if resume.steps is None:
             self._is_linked = False
         else:
             self._resume, self._position = resume, resume.position
             self._division.on_meeting(resume.steps, resume.data)
-
-    def _obey(self, states: OptimizerStates, order: Order, memory: torch.Tensor) -> None:
-        match order:
-            case Write():
-                self._tensors.write(memory, order)
-            case Add():
-                self._tensors.add(memory, order, states)
-            case Read():
-                self._tensors.read(memory, order, states)
-                if order.repairs:
-                    states.restart()
 
     def _describe(self) -> Arrival:
         rates = {name: [None if lr is None else float(lr) for lr in found] for name, found in self._rates.items()}
@@ -213,12 +245,9 @@ class Rank:
             steps=self._steps,
             seconds=time.monotonic() - self._resumed_at,
             is_last=self._is_last,
-            has_replaced_weights=self._replaced.pop_replaced(),
-            new=self._tensors.describe_new(),
-            trained=self._tensors.trained,
+            loss=self.backward.loss,
             rates=rates,
             data=self._division.describe(),
-            frozen="" if self._has_arrived else self._frozen.digest(set(self._tensors.ids)),
             has_loaded_state=self._has_loaded_state,
             is_elastic_restart=os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0",
         )

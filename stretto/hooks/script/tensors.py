@@ -68,8 +68,12 @@ class TrainedTensors:
         return list(self._trained)
 
     @property
-    def trained_tensors(self) -> list[Tensor]:
-        return [p for name in self._trained if (p := self._by_name[name].tensor()) is not None]
+    def living(self) -> dict[str, Tensor]:
+        """The tensors that the script still has, by name."""
+        return {name: p for name, one in self._by_name.items() if (p := one.tensor()) is not None}
+
+    def __len__(self) -> int:
+        return len(self._by_name)
 
     def before_step(self, optimizer: str, groups: Sequence[Mapping[str, Any]]) -> None:
         """The optimizer with this name is about to update these parameter groups. This runs in each step."""

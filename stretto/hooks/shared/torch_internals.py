@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 from torch.utils import _pytree
+
+NormBase: Final = nn.modules.batchnorm._NormBase
+"""The base class of all batch norms and instance norms."""
 
 
 def tree_leaves(tree: Any, is_leaf: Callable[[Any], bool] | None = None) -> list[Any]:
@@ -23,6 +26,16 @@ def has_storage(x: Tensor) -> bool:
 def own_parameters(module: nn.Module) -> Mapping[str, nn.Parameter | None]:
     """Return the dict in which a module keeps its parameters, without those of its children. It shows later changes."""
     return module._parameters
+
+
+def own_buffers(module: nn.Module) -> Mapping[str, Tensor | None]:
+    """Return the dict in which a module keeps its buffers, without those of its children. It shows later changes."""
+    return module._buffers
+
+
+def unsaved_buffer_names(module: nn.Module) -> set[str]:
+    """Return the set with a module's buffers that are no part of its ``state_dict()``. It shows later changes."""
+    return module._non_persistent_buffers_set
 
 
 def own_children(module: nn.Module) -> Mapping[str, nn.Module | None]:
@@ -43,3 +56,8 @@ def local_tensor(x: Tensor) -> Tensor:
 def count_writes(x: Tensor) -> int:
     """Return how often ``x`` was changed in place, except through ``.data`` or in inference mode."""
     return 0 if x.is_inference() else x._version
+
+
+def never_compiled(function: Callable[..., None]) -> Callable[..., None]:
+    """Return ``torch.compiler.disable(function)``, but import the compiler only at the first call."""
+    return torch._disable_dynamo(lambda *args, **kwargs: function(*args, **kwargs))  # noqa: PLW0108  (no method)

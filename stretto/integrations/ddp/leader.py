@@ -16,13 +16,13 @@ from stretto.autotune import Auto
 from stretto.core import Strategy
 from stretto.errors import Disagreement, UsageError
 from stretto.hooks.shared.checksum import checksum
+from stretto.hooks.shared.manual_edits import ManualEdits
 from stretto.integrations.ddp import outer_state
 from stretto.integrations.ddp.commands import lost_error
 from stretto.integrations.ddp.machines import Machine
 from stretto.integrations.ddp.stand_ins import StandIns
 from stretto.membership.standing import Standing, save_standing
 from stretto.strategies.traits import averages_in_backward
-from stretto.training.buckets.manual_edits import ManualEdits
 from stretto.training.clock import Clock
 from stretto.training.local.frozen_layers import FrozenLayers, keeps_own_weights
 from stretto.training.local.own_edits import any_agent_has_own_edits

@@ -30,12 +30,12 @@ from stretto.core.devices import copy_each, each_to_cpu
 from stretto.core.round import BucketLayout
 from stretto.core.storages import own_storage
 from stretto.errors import UsageError
+from stretto.hooks.shared.manual_edits import ManualEdits
 from stretto.parameter_server.optimizers import OptimizerSpec
 from stretto.parameter_server.partitioning import BUCKET_BYTES, ServedBucket
 from stretto.parameter_server.sparse_embeddings import RowBuffer, RowCache, rows_of, sparse_parameters
 from stretto.parameter_server.training.batch_weights import BatchWeights
 from stretto.training.buckets.bucket import BucketOptions, exchanged_parameters, plan_buckets
-from stretto.training.buckets.manual_edits import ManualEdits
 
 
 class GradientAccumulator(ABC):

@@ -17,13 +17,13 @@ from torch import Tensor, nn
 from stretto.core import ParameterInfo, Strategy
 from stretto.core.devices import all_finite, copy_each, each_to_cpu
 from stretto.core.round import BucketLayout
+from stretto.hooks.shared.manual_edits import ManualEdits
 from stretto.parameter_server.optimizers import OptimizerSpec
 from stretto.parameter_server.partitioning import BUCKET_BYTES, ServedBucket
 from stretto.parameter_server.training.gradients import make_server_bucket
 from stretto.strategies.schedules import steps_until_first_exchange
 from stretto.training.buckets.bucket import BucketOptions, exchanged_parameters, plan_buckets
 from stretto.training.buckets.exchanged_models import unfrozen
-from stretto.training.buckets.manual_edits import ManualEdits
 
 
 class ServerPseudoGradients:

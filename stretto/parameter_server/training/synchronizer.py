@@ -36,6 +36,7 @@ from torch.optim import Optimizer
 from stretto.core.logging import logger
 from stretto.core.round import RoundResult
 from stretto.errors import UsageError
+from stretto.hooks.shared.manual_edits import ManualEdits
 from stretto.parameter_server.leases import Lease
 from stretto.parameter_server.messages import BARRIER, END, GRANTED, SKIP_STEP, WAIT
 from stretto.parameter_server.samples import ENDS_WITHIN_STEP, WITHIN_STEP, DataOptions, decode_lease, encode_lease
@@ -44,7 +45,6 @@ from stretto.parameter_server.training.gradients import ServerGradients
 from stretto.parameter_server.training.pseudo_gradients import ServerPseudoGradients
 from stretto.parameter_server.training.requests import ServerRequests
 from stretto.training.buckets.bucket import NO_REQUESTS, Requests
-from stretto.training.buckets.manual_edits import ManualEdits
 from stretto.training.buckets.model_buffers import BufferAverage
 from stretto.training.interface import (
     BucketExchange,

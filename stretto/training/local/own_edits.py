@@ -7,8 +7,8 @@ from typing import Final
 
 from stretto.core.logging import logger
 from stretto.hooks.shared.checksum import checksum
-from stretto.training.buckets.edit_history import Habit
-from stretto.training.buckets.manual_edits import ManualEdits
+from stretto.hooks.shared.edit_history import Habit
+from stretto.hooks.shared.manual_edits import ManualEdits
 from stretto.training.peers import Peers
 
 _NOT_AVERAGED: Final = (

@@ -41,12 +41,12 @@ from stretto.core.round import RoundResult
 from stretto.core.torch_internals import tree_map
 from stretto.errors import Diverged, UsageError
 from stretto.hooks.shared.dtypes import HALF_PRECISION
+from stretto.hooks.shared.manual_edits import ManualEdits
 from stretto.strategies.outer_optimizers import rates_of
 from stretto.strategies.outer_step import SELF_TUNING, update_for
 from stretto.strategies.weight_updates import Interpolate, KeepLocalProgress, Replace, RestartFromShared
 from stretto.training.buckets.bucket import BUCKET_BYTES, Bucket, BucketOptions, exchanged_parameters
 from stretto.training.buckets.exchanged_models import ExchangedModels
-from stretto.training.buckets.manual_edits import ManualEdits
 from stretto.training.buckets.model_buffers import ModelBuffers
 from stretto.training.buckets.pieces import Piece
 from stretto.training.local import half_precision

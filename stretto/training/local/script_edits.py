@@ -1,7 +1,7 @@
 """Keeps what a script does to its weights apart from what agents exchange with local steps.
 
 What the script writes into its weights is never compressed, accelerated, or mixed into a model that it evaluates or
-saves. :mod:`stretto.training.buckets.edit_history` tells routine edits from one-time ones.
+saves. :mod:`stretto.hooks.shared.edit_history` tells routine edits from one-time ones.
 
 * An exchange that follows any edit makes no outer step. Routine edits need nothing else.
 * One-time edits wait for a full synchronization: :mod:`stretto.training.local.written_weights`.

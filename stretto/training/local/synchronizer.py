@@ -52,9 +52,9 @@ from torch.optim import Optimizer
 from stretto.core import Strategy, steps_between
 from stretto.core.round import RoundResult
 from stretto.errors import Diverged
+from stretto.hooks.shared.manual_edits import ManualEdits
 from stretto.strategies.weight_updates import Replace, RestartFromShared
 from stretto.training.buckets.bucket import NO_REQUESTS, Requests
-from stretto.training.buckets.manual_edits import ManualEdits
 from stretto.training.interface import (
     Accumulation,
     BucketExchange,

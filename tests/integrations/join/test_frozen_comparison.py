@@ -8,15 +8,11 @@ from torch import nn
 from torch.testing._internal.two_tensor import TwoTensor
 
 from stretto.hooks.script import frozen as script
+from stretto.hooks.script.modules import name_parameters
 from stretto.hooks.shared.checksum import checksum
 from stretto.joined.protocol import frozen
 
 TYPES = [torch.float16, torch.bfloat16, torch.float32]
-
-
-@pytest.fixture(autouse=True)
-def without_collections(monkeypatch):
-    monkeypatch.setattr(script.gc, "collect", lambda: 0)
 
 
 def weights(size=5000, seed=0):
@@ -25,10 +21,7 @@ def weights(size=5000, seed=0):
 
 def describe(*tensors):
     model = nn.ModuleDict({"base": nn.ParameterList(nn.Parameter(x, requires_grad=False) for x in tensors)})
-    found = script.FrozenWeights()
-    for module in model.modules():
-        found.add_module(module)
-    found.record()
+    found = script.FrozenWeights(name_parameters(list(model.modules())))
     return frozen.pack([found.digest(())])
 
 

@@ -15,7 +15,7 @@ NAME = "0.0.0.0"
 def follow(optimizer):
     tensors = TrainedTensors()
     tensors.before_step("0.0", optimizer.param_groups)
-    masters = MasterWeights(tensors.trained_tensors)
+    masters = MasterWeights(list(tensors.living.values()))
     masters.find([optimizer])
     return tensors, OptimizerStates([optimizer], masters)
 

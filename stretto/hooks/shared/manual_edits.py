@@ -1,8 +1,8 @@
 """Finds out whether a script has changed parameters between two optimizer steps: loaded, clamped or restored weights.
 
 A write through ``.data`` leaves no trace but the values. So a sample of the weights is copied after each step, and
-compared before the next one (:mod:`stretto.training.buckets.weight_samples`). The results are only read at exchanges
-and saves, and :mod:`stretto.training.buckets.edit_history` then says which edits are a part of the training.
+compared before the next one (:mod:`stretto.hooks.shared.weight_samples`). The results are only read at exchanges
+and saves, and :mod:`stretto.hooks.shared.edit_history` then says which edits are a part of the training.
 """
 
 from __future__ import annotations
@@ -14,9 +14,8 @@ from typing import Any, Final, TypeAlias
 import torch
 from torch import Tensor
 
-from stretto.core.devices import each_to_cpu
-from stretto.training.buckets.edit_history import EditHistory, Habit
-from stretto.training.buckets.weight_samples import Edit, WeightSample
+from .edit_history import EditHistory, Habit
+from .weight_samples import Edit, WeightSample
 
 _MAX_UNREAD: Final = 1 << 10
 _MARKED: Final = Edit(1.0, math.inf, None)
@@ -31,14 +30,23 @@ class ManualEdits:
         frozen: other parameters. Their edits only show in :meth:`find_untrained`.
         rotates: whether other elements of large parameters are compared after each step. That shows after some steps
             that a few elements are clamped. Without it, all agents compare the same elements, also after a resume.
+        ignores_rounding: whether weights that the script computes back after an evaluation count as unchanged.
 
     Attributes:
         parameters: ``trained``, then ``frozen``. Other methods name parameters by their index in this list.
         has_told: whether the user was told that edits have prevented an average.
     """
 
-    def __init__(self, trained: Sequence[Tensor], frozen: Sequence[Tensor] = (), *, rotates: bool = True) -> None:
+    def __init__(
+        self,
+        trained: Sequence[Tensor],
+        frozen: Sequence[Tensor] = (),
+        *,
+        rotates: bool = True,
+        ignores_rounding: bool = False,
+    ) -> None:
         self.parameters, self._num_trained, self._rotates = [*trained, *frozen], len(trained), rotates
+        self._ignores_rounding = ignores_rounding
         self._samples: list[WeightSample] = []
         self._history = EditHistory([p.numel() for p in self.parameters])
         self._steps = 0
@@ -125,7 +133,7 @@ class ManualEdits:
         for index, p in enumerate(self.parameters):
             if p.numel() and not p.is_meta:
                 groups.setdefault((p.device, p.dtype, index < self._num_trained), {})[index] = p
-        return [WeightSample(group) for group in groups.values()]
+        return [WeightSample(group, ignores_rounding=self._ignores_rounding) for group in groups.values()]
 
     @torch.no_grad()
     def _measure(self) -> _Measured:
@@ -148,8 +156,18 @@ class ManualEdits:
 
 def _to_edits(comparisons: Sequence[_Measured]) -> list[dict[int, Edit]]:
     """Return the edits that each comparison has found. It waits once for the GPU."""
-    on_cpu = iter(each_to_cpu([x for measured in comparisons for _, totals in measured for x in totals]))
+    on_cpu = iter(_to_cpu([x for measured in comparisons for _, totals in measured for x in totals]))
     return [
         {i: edit for one, totals in measured for i, edit in one.to_edits([next(on_cpu) for _ in totals]).items()}
         for measured in comparisons
     ]
+
+
+def _to_cpu(vectors: Sequence[Tensor]) -> list[Tensor]:
+    found = list(vectors)
+    for device in {x.device for x in vectors if not x.is_cpu}:
+        own = {index: x for index, x in enumerate(vectors) if x.device == device}
+        joined = torch.cat([x.view(torch.uint8) for x in own.values()]).cpu()
+        for (index, x), piece in zip(own.items(), joined.split([x.nbytes for x in own.values()]), strict=True):
+            found[index] = piece.clone().view(x.dtype)
+    return found

@@ -11,7 +11,7 @@ from enum import IntEnum
 from itertools import pairwise
 from typing import Any, Final
 
-from stretto.training.buckets.weight_samples import Edit
+from .weight_samples import Edit
 
 _KEPT_EDITS: Final = 3
 _KEPT_STEPS: Final = 2000

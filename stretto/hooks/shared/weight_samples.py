@@ -33,7 +33,8 @@ class WeightSample:
         parameters: by their index.
     """
 
-    def __init__(self, parameters: Mapping[int, Tensor]) -> None:
+    def __init__(self, parameters: Mapping[int, Tensor], *, ignores_rounding: bool = False) -> None:
+        self._ignores_rounding = ignores_rounding
         self._parameters = list(parameters.values())
         self._sizes = {index: p.numel() // _stride(p) for index, p in parameters.items()}
         self._layout = self._find_layout()
@@ -60,7 +61,11 @@ class WeightSample:
         if present.is_cpu and torch.equal(bits, recorded_bits):
             return []
         distances = (present - self._recorded).abs()
-        return [(bits != recorded_bits).sum(1), distances.nansum(1, dtype=torch.float32), bits.sum(1)]
+        counts = (bits != recorded_bits).sum(1)
+        if self._ignores_rounding:
+            rounding = present.abs().sum(1, dtype=torch.float32) * torch.finfo(present.dtype).eps / 2
+            counts.masked_fill_(distances.sum(1, dtype=torch.float32) <= rounding, 0)
+        return [counts, distances.nansum(1, dtype=torch.float32), bits.sum(1)]
 
     def to_edits(self, totals: list[Tensor]) -> dict[int, Edit]:
         """Return the edit of each changed parameter, from the results of :meth:`measure_changes` in CPU memory."""

@@ -1,0 +1,137 @@
+"""Links the optimizers of Keras 3 and fastai, which are not PyTorch's. Each makes its steps inside a stand-in."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial, wraps
+from typing import Any, Final
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from ..shared.import_watch import when_imported
+
+_FASTAI_FLAGS: Final = {"force_train", "do_wd"}
+"""fastai has these in its state before any step."""
+
+
+class _StandIn(Optimizer):
+    """Shows the hooks the groups and the state of another optimizer. Its step is the closure."""
+
+    def __init__(self) -> None:
+        super().__init__([{"params": []}], {})
+
+    def show(self, groups: Sequence[dict[str, Any]], *, is_adam: bool) -> None:
+        self.param_groups += [{} for _ in groups[len(self.param_groups) :]]
+        for own, group in zip(self.param_groups, groups, strict=False):
+            own.update(group, **({"betas": None} if is_adam else {}))
+
+    def step(self, closure: Any = None) -> Any:
+        return closure()
+
+
+class Adapters:
+    """``step_with_scaler`` runs a function that may skip the step of an optimizer."""
+
+    def __init__(self, step_with_scaler: Callable[[Optimizer, Callable[[], Any]], Any]) -> None:
+        self._step_with_scaler = step_with_scaler
+        self._stand_ins = WeakKeyDictionary[Any, _StandIn]()
+
+    def install(self) -> None:
+        when_imported("fastai.optimizer", self._patch_fastai)
+        when_imported("keras.optimizers", self._patch_keras)
+
+    def _stand_in(self, optimizer: Any) -> _StandIn:
+        if optimizer not in self._stand_ins:
+            self._stand_ins[optimizer] = _StandIn()
+        return self._stand_ins[optimizer]
+
+    def _construct(self, original: Callable[..., None], optimizer: Any, /, *args: Any, **kwargs: Any) -> None:
+        original(*args, **kwargs)
+        self._stand_in(optimizer)
+
+    def _patch_fastai(self, module: Any) -> None:
+        _replace(module.Optimizer, "__init__", self._construct)
+        _replace(module.Optimizer, "step", self._step_fastai)
+        scaler_step = torch.amp.GradScaler.step
+
+        @wraps(scaler_step)
+        def step(scaler: Any, callback: Any, *args: Any, **kwargs: Any) -> Any:
+            """fastai's scaler gets a callback, which only notes whether the step is to be skipped."""
+            result = scaler_step(scaler, callback, *args, **kwargs)
+            if getattr(callback, "skipped", False) and isinstance(getattr(callback, "opt", None), module.Optimizer):
+                self._step_fastai(lambda: None, callback.opt)
+            return result
+
+        torch.amp.GradScaler.step = step  # type: ignore[method-assign,assignment]
+
+    def _step_fastai(self, original: Callable[..., Any], optimizer: Any, /, *args: Any, **kwargs: Any) -> Any:
+        stand_in, hypers = self._stand_in(optimizer), optimizer.hypers
+        groups = [{"params": list(group["params"]), "lr": group.get("lr")} for group in optimizer.param_groups]
+        stand_in.show(groups, is_adam=any("adam" in getattr(one, "__name__", "") for one in optimizer.cbs))
+        stand_in.state.update({p: state for p, state in optimizer.state.items() if state.keys() - _FASTAI_FLAGS})
+
+        def step() -> Any:
+            optimizer.hypers = [own | {"lr": x["lr"]} for own, x in zip(hypers, stand_in.param_groups, strict=False)]
+            try:
+                return original(*args, **kwargs)
+            finally:
+                optimizer.hypers = hypers
+
+        return stand_in.step(step)
+
+    def _patch_keras(self, module: Any) -> None:
+        if any(base.__name__ == "TorchOptimizer" for base in module.Optimizer.__mro__):
+            _replace(module.Optimizer, "__init__", self._construct)
+            _replace(module.Optimizer, "apply", self._apply_keras)
+            _replace(module.LossScaleOptimizer, "apply", self._apply_scaled)
+
+    def _show_keras(self, optimizer: Any, variables: Any) -> _StandIn:
+        stand_in, own = self._stand_in(optimizer), vars(optimizer)
+        weights = [x.value for x in own.get("_trainable_variables") or variables or ()]
+        rate, step = (getattr(x, "value", x) for x in (optimizer.learning_rate, own["_iterations"]))
+        group = {"params": weights, "lr": rate, "step": step.clone()}
+        stand_in.show([group], is_adam="adam" in type(optimizer).__name__.lower())
+        if optimizer.built and not stand_in.state and step:
+            stand_in.state.update({p: _keras_state(own, index, weights) for index, p in enumerate(weights)})
+        return stand_in
+
+    def _apply_keras(
+        self, original: Callable[..., Any], optimizer: Any, grads: Any, trainable_variables: Any = None
+    ) -> Any:
+        variables = None if trainable_variables is None else list(trainable_variables)
+        stand_in, own = self._show_keras(optimizer, variables), vars(optimizer)
+
+        def step() -> Any:
+            rate, own["_learning_rate"] = own["_learning_rate"], stand_in.param_groups[0]["lr"]
+            try:
+                return original(grads, variables)
+            finally:
+                own["_learning_rate"] = rate
+
+        return stand_in.step(step)
+
+    def _apply_scaled(
+        self, original: Callable[..., Any], scaler: Any, grads: Any, trainable_variables: Any = None
+    ) -> Any:
+        stand_in = self._show_keras(scaler.inner_optimizer, trainable_variables)
+        return self._step_with_scaler(stand_in, partial(original, grads, trainable_variables))
+
+
+def _keras_state(attributes: dict[str, Any], index: int, weights: Sequence[Tensor]) -> dict[str, Tensor]:
+    """Keras keeps each moment in a list, with a variable for each weight."""
+    lists = {key: x for key, x in attributes.items() if isinstance(x, list) and len(x) == len(weights)}
+    return {key: x[index].value for key, x in lists.items() if "variables" not in key and hasattr(x[index], "value")}
+
+
+def _replace(kind: type, name: str, replacement: Callable[..., Any]) -> None:
+    """The replacement gets the bound original, the object, and the arguments."""
+    original = getattr(kind, name)
+
+    @wraps(original)
+    def method(self: Any, *args: Any, **kwargs: Any) -> Any:
+        return replacement(partial(original, self), self, *args, **kwargs)
+
+    setattr(kind, name, torch.compiler.disable(method))

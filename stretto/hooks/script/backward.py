@@ -1,0 +1,49 @@
+"""What the backward passes of a script tell: its loss, and the steps that a library has skipped."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from torch import Tensor
+
+from .parts import local_part
+
+
+class BackwardPasses:
+    """``depth``: the calls of ``backward()`` in progress. Checkpointing of activations nests them."""
+
+    def __init__(self) -> None:
+        self.depth = 0
+        self._loss: Tensor | None = None
+        self._unscaled: object = None
+        self._since_step = 0
+        self._steps = Counter[int]()
+        """How many steps have followed each number of passes."""
+
+    def on_scale(self, loss: object) -> None:
+        """A ``GradScaler`` multiplies this loss."""
+        self._unscaled = loss
+
+    def on_pass(self, output: object) -> None:
+        self._since_step += 1
+        loss, self._unscaled = output if self._unscaled is None else self._unscaled, None
+        if isinstance(loss, Tensor) and loss.numel() == 1 and loss.is_floating_point():
+            self._loss = loss.detach()
+
+    @property
+    def loss(self) -> float | None:
+        """That of the latest pass. Reading it waits for the device, as each meeting does anyway."""
+        return None if self._loss is None or self._loss.is_meta else float(local_part(self._loss))
+
+    def count_step(self) -> None:
+        self._steps[self._since_step] += 1
+        self._since_step = 0
+
+    @property
+    def skipped_steps(self) -> int:
+        """How often the usual number of passes went by without a step, as after an overflow of float16."""
+        usual = self._steps.most_common(1)[0][0] if self._steps else 0
+        if not usual:
+            return 0
+        earlier = sum((passes // usual - 1) * count for passes, count in self._steps.items() if passes > usual)
+        return earlier + self._since_step // usual

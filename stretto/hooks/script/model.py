@@ -1,0 +1,102 @@
+"""All that one rank holds of the model, and what a meeting with the machine process does to it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from ..messages import Add, Arrival, Order, Read, ReadFollowers, Resume, Write, WriteFollowers
+from ..shared.master_weights import MasterWeights
+from .connection import MachineConnection
+from .edits import Edits
+from .final_model import FinalModel
+from .followers import Followers
+from .frozen import FrozenWeights
+from .modules import Modules
+from .optimizer_states import OptimizerStates
+from .tensors import TrainedTensors
+
+_WRAPPERS: Final = ("_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module")
+
+
+class Model:
+    """Create it before the first step, while moving averages are still equal on all machines."""
+
+    def __init__(self, modules: Modules, connection: MachineConnection) -> None:
+        self._modules, self._connection = modules, connection
+        modules.survey(begins_training=True)
+        self._frozen: FrozenWeights | None = FrozenWeights(modules.name_parameters())
+        self.tensors = TrainedTensors()
+        self.edits = Edits(self.tensors)
+        self._followers = Followers(modules, self.tensors)
+        self._final = FinalModel(modules, self.tensors, connection.publish_checksum)
+        self._masters = MasterWeights([])
+
+    def meet(self, arrival: Arrival, optimizers: Sequence[Optimizer]) -> Resume:
+        """Complete the arrival, and follow the orders of the machine process."""
+        with torch.inference_mode(False), torch.no_grad():
+            arrival = self._describe(arrival, optimizers)
+            if arrival.new:
+                self._masters = MasterWeights(list(self.tensors.living.values()))
+            self._masters.find(optimizers)
+            resume = self._connection.meet(arrival, partial(self._obey, optimizers, set(arrival.written)))
+            self._masters.check()
+        self._followers.release()
+        self._final.on_meeting(x.name for x in arrival.new)
+        self.tensors.begin_interval()
+        return resume
+
+    def _describe(self, arrival: Arrival, optimizers: Sequence[Optimizer]) -> Arrival:
+        new, written = self.tensors.describe_new(), self.edits.pop_written()
+        if new and self._frozen is None:
+            self._modules.survey(begins_training=True)
+        return replace(
+            arrival,
+            new=new,
+            names=self._find_names() if new else {},
+            trained=self.tensors.trained,
+            written=written,
+            has_replaced_weights=bool(written),
+            followers=self._followers.describe(optimizers) if arrival.is_last else [],
+            frozen=self._pop_frozen(),
+        )
+
+    def _pop_frozen(self) -> str:
+        frozen, self._frozen = self._frozen, None
+        if frozen is None:
+            return ""
+        untrained = [(one, key, p) for one in self._modules for key, p in one.parameters.items() if not p.requires_grad]
+        return frozen.digest(set(self.tensors.ids), {id(p) for one, key, p in untrained if one.has_changed(key, p)})
+
+    def _find_names(self) -> dict[str, str]:
+        paths = {id(p): path for path, p in self._modules.name_parameters()}
+        return {name: _unwrapped(paths[id(p)]) for name, p in self.tensors.living.items() if id(p) in paths}
+
+    def _obey(self, optimizers: Sequence[Optimizer], written: set[str], order: Order, memory: Tensor) -> None:
+        match order:
+            case Write():
+                self.tensors.write(memory, order)
+            case Add():  # (a result that was under way belongs to the weights before the edit)
+                offsets = {name: offset for name, offset in order.offsets.items() if name not in written}
+                self.tensors.add(memory, Add(offsets, order.rows), OptimizerStates(optimizers, self._masters))
+            case Read():
+                states = OptimizerStates(optimizers, self._masters)
+                self.tensors.read(memory, order, states)
+                if order.repairs:
+                    states.restart()
+                    self._followers.heal(optimizers)
+            case WriteFollowers():
+                self._followers.write(memory, order.offsets)
+            case ReadFollowers():
+                self._followers.read(memory, order.offsets)
+
+
+def _unwrapped(path: str) -> str:
+    """Return a parameter's name without the class of its outermost module, and without DDP and other wrappers."""
+    return ".".join(word for word in path.split(".")[1:] if word not in _WRAPPERS).removeprefix("module.")

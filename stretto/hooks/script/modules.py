@@ -1,0 +1,117 @@
+"""The modules of a script, and what has changed in their own tensors."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
+from weakref import WeakValueDictionary, finalize
+
+from torch import Tensor, nn
+
+from ..shared.checksum import checksum
+from ..shared.torch_internals import NormBase, own_buffers, own_children, own_parameters, unsaved_buffer_names
+from .parts import local_part, plain_parts
+
+_SAMPLE_NUMEL: Final = 1 << 16
+
+
+class Contents:
+    """The parameters and saved buffers of one module, without its children. They can still be read when it dies.
+
+    Attributes:
+        is_of_set_up: whether the module existed when a training began. Later ones are mostly snapshots.
+    """
+
+    def __init__(self, module: nn.Module) -> None:
+        self.kind, self.is_norm = type(module).__name__, isinstance(module, NormBase)
+        self._parameters, self._buffers = own_parameters(module), own_buffers(module)
+        self._unsaved = unsaved_buffer_names(module)
+        self._at_start = {key: _fingerprint(x) for key, x in self.buffers.items()}
+        self._has_parameters = self.is_of_set_up = False
+
+    @property
+    def parameters(self) -> dict[str, Tensor]:
+        return {key: p for key, p in self._parameters.items() if p is not None}
+
+    @property
+    def buffers(self) -> dict[str, Tensor]:
+        return {key: x for key, x in self._buffers.items() if x is not None and key not in self._unsaved}
+
+    def note_parameters(self) -> None:
+        if not self._has_parameters:
+            self._has_parameters = True
+            self._at_start |= {key: _fingerprint(p) for key, p in self.parameters.items()}
+
+    def has_changed(self, key: str, x: Tensor) -> bool:
+        return _fingerprint(x) not in ([], self._at_start.get(key))
+
+
+class Modules:
+    """Iterates over the contents of the living modules that it has surveyed, in the order of their creation.
+
+    Attributes:
+        on_death: gets the contents of a module that the script has dropped.
+    """
+
+    def __init__(self) -> None:
+        self._modules = WeakValueDictionary[int, nn.Module]()
+        self._contents: dict[int, Contents] = {}
+        self.on_death: Callable[[Contents], None] = lambda _: None
+
+    def add(self, module: nn.Module) -> None:
+        self._modules[id(module)] = module
+
+    def __iter__(self) -> Iterator[Contents]:
+        return iter(self._contents.copy().values())
+
+    def survey_buffers(self) -> None:
+        """Note the buffers of new modules. The first forward pass may fill them from this machine's data."""
+        for module in self._list():
+            if id(module) not in self._contents:
+                self._contents[id(module)] = Contents(module)
+                finalize(module, self._forget, id(module)).atexit = False
+
+    def survey(self, *, begins_training: bool) -> None:
+        """Note all tensors of new modules."""
+        if begins_training and self._modules:
+            gc.collect()  # (modules that the script has dropped must be gone on all machines)
+        self.survey_buffers()
+        for contents in self:
+            contents.note_parameters()
+            contents.is_of_set_up |= begins_training
+
+    def name_parameters(self) -> list[tuple[str, Tensor]]:
+        return name_parameters(self._list())
+
+    def _list(self) -> list[nn.Module]:
+        """Other threads may create modules meanwhile."""
+        return [module for one in self._modules.valuerefs() if (module := one()) is not None]
+
+    def _forget(self, key: int) -> None:
+        self.on_death(self._contents.pop(key))
+
+
+def _fingerprint(x: Tensor) -> list[int]:
+    """Return checksums of evenly spaced elements, so that a large frozen model costs little; none if unreadable."""
+    try:
+        parts = [part.reshape(-1) for _, part in plain_parts("", local_part(x))]
+        return [checksum(part[:: len(part) // _SAMPLE_NUMEL | 1]) for part in parts]
+    except Exception:  # (a lazy parameter or a subclass of Tensor may raise anything)
+        return []
+
+
+def name_parameters(modules: Sequence[nn.Module]) -> list[tuple[str, Tensor]]:
+    """Return each parameter once, with its path from the class of its outermost module."""
+    parents = {id(child): (module, name) for module in modules for name, child in own_children(module).items()}
+    found: dict[int, tuple[str, Tensor]] = {}
+    for module in modules:
+        top, path, seen = module, "", set()
+        while id(top) in parents and id(top) not in seen:
+            seen.add(id(top))
+            top, name = parents[id(top)]
+            path = f".{name}{path}"
+        for name, p in own_parameters(module).items():
+            if p is not None:
+                found.setdefault(id(p), (f"{type(top).__name__}{path}.{name}", p))
+    return list(found.values())
