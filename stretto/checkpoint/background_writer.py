@@ -11,7 +11,7 @@ from typing import Final
 from stretto.checkpoint.manifest import OwnStates, Part
 from stretto.checkpoint.naming import CheckpointName
 from stretto.checkpoint.run_records import Lineage
-from stretto.checkpoint.storage import CheckpointStorage, write_arriving
+from stretto.checkpoint.storage import CheckpointStorage, check_agreement, write_arriving
 from stretto.errors import DataError
 
 _MISSED_INTERVALS: Final = 3
@@ -132,10 +132,20 @@ class BackgroundWriter:
                 self._storage.write(part)
             else:
                 write_arriving(self._storage, part, own_states)
-        self._unwritten, self._unconfirmed = (), CheckpointName(self._storage.run, first.step, first.parts)
+        parts, self._unwritten = len(self._unwritten), ()
+        self._unconfirmed = name = CheckpointName(self._storage.run, first.step, first.parts)
         self._confirm()
+        if self._unconfirmed is None and parts < name.parts:  # (at least the last agent to write sees all parts)
+            self._check_agreement(name)
         if first.part == 0:
             self._prune()
+
+    def _check_agreement(self, name: CheckpointName) -> None:
+        try:
+            check_agreement(self._storage, name)
+        except DataError as e:
+            self._lasting_failure = str(e)
+            raise
 
     def _confirm(self) -> None:
         with suppress(DataError):  # (then it counts as incomplete)

@@ -151,6 +151,15 @@ def belong_together(first: Manifest, other: Manifest) -> bool:
     return other.is_asynchronous or (_LOCAL_STEPS in items and items == _common_items(two))
 
 
+def scripts_disagree(first: Manifest, other: Manifest) -> bool:
+    """Return whether two parts of the same training do not belong together only because of the scripts' objects."""
+    if belong_together(first, other):
+        return False
+    one, two = (encoded_items(bytes(part.shared)) for part in (first, other))
+    different = {key for key, x in one if [key, x] not in two}
+    return "stateful" in different and different <= set(_ADVANCED_BY_SCRIPT)
+
+
 def _common_items(metadata: bytes) -> list[Any]:
     """Return the items that must be equal. Those include each object with tensors, since any agent may write these."""
     return [

@@ -38,6 +38,7 @@ from stretto.checkpoint.manifest import (
     belong_together,
     encode_manifest,
     read_manifest,
+    scripts_disagree,
 )
 from stretto.checkpoint.naming import DEFAULT_KEEP, CheckpointName, Keep, is_run_name, training_of
 from stretto.checkpoint.retries import StoreFailure, retried
@@ -455,6 +456,21 @@ class CheckpointStorage:
 def write_arriving(storage: CheckpointStorage, part: Part, own_states: OwnStates) -> None:
     """Write a part with the next of these states as its own. They arrive only once, so no request is repeated."""
     storage._write(part.with_own_state(own_states), own_states)  # noqa: SLF001  (it is not for users)
+
+
+def check_agreement(storage: CheckpointStorage, name: CheckpointName) -> None:
+    """Raise DataError if the agents have saved different objects in this complete checkpoint, so it cannot be read."""
+    try:
+        sizes = storage.file_system.list_folder(str(name))
+        first, *others = (storage._read_manifest(name, part, sizes) for part in range(name.parts))  # noqa: SLF001
+    except (DataError, KeyError):  # (another agent may have removed it)
+        return
+    for other in others:
+        if scripts_disagree(first, other):
+            raise DataError(
+                f"it could not be read again, because an object that was given to prepare() has different states on "
+                f"ranks 0 and {other.part}. Keep values that differ by agent out of its state_dict()"
+            )
 
 
 def _tensor_files(

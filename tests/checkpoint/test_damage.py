@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from places import LATER, RUN, Messages, content_of, counter, damage, opened, own, part_of, shared, write_all
 
 from stretto.checkpoint import CheckpointName, Part, checksum, create_part, flatten, unflatten
+from stretto.checkpoint.background_writer import BackgroundWriter
 from stretto.checkpoint.manifest import encode_manifest
 from stretto.checkpoint.safetensors_file import StoredTensor
 from stretto.errors import DataError
@@ -172,3 +173,14 @@ def test_too_much_metadata_is_rejected_before_writing(
         storage.write(part_of(2, 0, 1))
     assert [name.step for name in storage.names()] == [1]
     assert storage.latest() is None and "has more than 0 MB" in messages[0]
+
+
+def test_a_checkpoint_whose_objects_differ_by_agent_fails_when_it_is_saved(where: str) -> None:
+    messages = Messages()
+    writer = BackgroundWriter(opened(where, warn=messages))
+    for part in range(2):
+        state = flatten({"stateful": [{"mean": torch.ones(1), "best": part}]})
+        writer.submit(create_part(1, part, 2, shared=state, own=own(1, part)))
+    with pytest.raises(DataError, match="different states on ranks 0 and 1"):
+        writer.finish()
+    assert "could not be read again" in messages[0]
