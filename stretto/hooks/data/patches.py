@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader, RandomSampler
 from ..shared.import_watch import when_imported
 from ..shared.seeds import derive_seed
 from .digests import length_of
+from .fastai import patch_fastai
 from .loaders import Loaders
 from .passes import Pass
 from .random_streams import CommonState
@@ -23,6 +24,7 @@ def install(loaders: Loaders) -> None:
     patches = _Patches(loaders)
     patches.patch_pytorch()
     when_imported("accelerate.data_loader", patches.patch_accelerate)
+    when_imported("fastai.data.load", partial(patch_fastai, loaders))
     when_imported("torchdata.stateful_dataloader", lambda module: patches.patch_loader(module.StatefulDataLoader))
 
 

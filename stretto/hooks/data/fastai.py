@@ -1,0 +1,66 @@
+"""Divides fastai's shuffled loaders, which are not PyTorch's. A ``DataLoader`` of the same batches stands in for each."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterator
+from functools import wraps
+from itertools import chain
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+from .loaders import Loaders
+
+
+class _FastaiBatches:
+    """The batch sampler of a fastai loader."""
+
+    def __init__(self, loader: Any, length: int) -> None:
+        self._loader, self._length, self.batch_size = loader, length, loader.bs
+
+    def __len__(self) -> int:
+        return self._length
+
+    def __iter__(self) -> Iterator[list[int]]:
+        self._loader.rng = random.Random(random.getrandbits(32))  # (here the global generator is that of all machines)
+        indices, size = list(self._loader.get_idxs()), self.batch_size
+        return (indices[number * size : (number + 1) * size] for number in range(self._length))
+
+
+def patch_fastai(loaders: Loaders, module: Any) -> None:
+    own_length, own_iterator = module.DataLoader.__len__, module.DataLoader.__iter__
+
+    def find_stand_in(loader: Any) -> Any:
+        """Each batch of a language model continues the one before it, so machines cannot take turns in those."""
+        is_plain = type(loader).__len__ is length and "seq_len" not in vars(loader)
+        if loaders.are_followed() and is_plain and loader.shuffle and loader.bs and loader.n:
+            return DataLoader(loader.dataset, batch_sampler=_FastaiBatches(loader, own_length(loader)))
+        return None
+
+    @wraps(own_length)
+    def length(loader: Any) -> Any:
+        return own_length(loader) if (stand_in := find_stand_in(loader)) is None else len(stand_in)
+
+    @wraps(own_iterator)
+    def iterate(loader: Any) -> Any:
+        if (stand_in := find_stand_in(loader)) is None:
+            return own_iterator(loader)
+        batches = loaders.index_sampler(stand_in, stand_in.batch_sampler)
+        return loaders.iterate(stand_in, lambda: _load(loader, own_iterator, iter(batches)))
+
+    module.DataLoader.__len__, module.DataLoader.__iter__ = length, iterate
+
+
+def _load(loader: Any, iterate: Callable[[Any], Iterator[Any]], batches: Iterator[list[int]]) -> Iterator[Any]:
+    """Let the loader's next call of ``get_idxs()`` return these batches."""
+    given = vars(loader).get("get_idxs")
+
+    def get_indices() -> list[int]:
+        del loader.get_idxs
+        if given is not None:
+            loader.get_idxs = given
+        return list(chain.from_iterable(batches))
+
+    loader.get_idxs = get_indices
+    yield from iterate(loader)
