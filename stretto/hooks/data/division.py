@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -418,6 +419,7 @@ class Division:
         )
 
     def _say_once(self, line: str) -> None:
-        if line not in self._said and len(self._said) < 8:  # some scripts make a new dataset for each epoch
-            self._said.add(line)
+        gist = re.sub(r"loader \d+", "", line)  # some scripts make a new dataset for each epoch
+        if gist not in self._said and len(self._said) < 8:
+            self._said.add(gist)
             self._say(line)

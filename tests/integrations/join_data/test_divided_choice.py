@@ -221,6 +221,11 @@ def test_two_loaders_that_train_together_are_both_divided():
     assert "the order of epoch 1 (training loader 2)" in ranks[0].division.fingerprints()
 
 
+def test_a_new_dataset_of_the_same_kind_and_size_in_each_epoch_is_announced_once():
+    said = run(lambda rank: [rank.train(DataLoader(list(DATA), 4, shuffle=True)) for _ in range(3)]).said
+    assert sum(line.startswith("Dividing") for line in said) == 1
+
+
 def test_own_data_is_not_divided_and_its_passes_end():
     def script(rank):
         loader = DataLoader(DATA, 10)
