@@ -19,7 +19,8 @@ from stretto.agent.logged_values import flatten, is_name, is_number
 from stretto.checkpoint.state_dict import Stateful
 from stretto.core import Strategy
 from stretto.hooks.shared.manual_edits import ManualEdits
-from stretto.training.local.synchronizer import LocalTrainingSynchronizer
+from stretto.training.clock import Clock
+from stretto.training.local.synchronizer import ExchangeOrder, LocalTrainingSynchronizer
 from stretto.training.peers import Peers
 
 T = TypeVar("T")
@@ -125,18 +126,38 @@ class Loop:
         """The script has reached the place where the run is."""
         self._position.on_caught_up()
 
-    @property
-    def last_join_step(self) -> int:
-        """Changes when an agent joins or returns. All agents see that in the same exchange."""
-        return self._position.last_join_step
-
     # Exchanges
 
-    def set_share(self, share: float) -> None:
-        """Set the weight of this agent in the means of pseudo-gradients. The shares of all agents have the mean 1."""
+    @property
+    def local_steps(self) -> LocalTrainingSynchronizer:
+        """The synchronizer of a strategy with local steps."""
         synchronizer = self._state.synchronizer
         assert isinstance(synchronizer, LocalTrainingSynchronizer)
-        synchronizer.pseudo_gradients.share = share
+        return synchronizer
+
+    def exchange(
+        self, clock: Clock, steps: int, share: float, order: ExchangeOrder | None = None, *, is_load: bool = False
+    ) -> bool:
+        """Exchange what other processes have trained in this number of steps. Return False if an agent has joined.
+
+        Args:
+            clock: the prepared optimizer.
+            share: the weight of this agent in the mean. The shares of all agents have the mean 1.
+            order: what to exchange, in place of what the strategy's schedule says.
+            is_load: all agents have written the same weights, which become the shared ones exactly.
+        """
+        synchronizer, last_join = self.local_steps, self._position.last_join_step
+        if is_load:
+            synchronizer.edits.load(None)  # (else several loads would look like a routine edit)
+            synchronizer.edits.mark(range(len(synchronizer.edits.parameters)))
+        synchronizer.edits.clear()
+        for left in reversed(range(steps)):
+            self.local_steps.pseudo_gradients.share = share
+            self.local_steps.order = ExchangeOrder(range(0)) if order is not None and left else order
+            clock.step()
+            if self._position.last_join_step != last_join:
+                return False
+        return True
 
     def allow_idle_agents(self) -> None:
         """Let the outer step count only agents with an update. All agents call it before ``prepare()``."""

@@ -22,7 +22,7 @@ from stretto.core.storages import byte_view
 from stretto.errors import NonFinite, UsageError
 from stretto.training.buckets.bucket import Bucket
 from stretto.training.interface import BucketExchange
-from stretto.training.peers import MAX_BYTES, Peers
+from stretto.training.peers import FIRST_BYTES, MAX_BYTES, Peers
 from stretto.training.position import Position
 from stretto.transport.report import Report
 
@@ -32,8 +32,6 @@ _MAX_TEXT: Final = 4096
 _CACHE_LINE: Final = 64
 _HEADER: Final = 8
 """Bytes for the length of what an agent contributes to a gather."""
-_FIRST: Final = 1 << 12
-"""Bytes that each agent sends at once in a gather. Only longer values take a second round."""
 
 
 class Connected(Peers):
@@ -161,11 +159,11 @@ class Connected(Peers):
         result = self._communicator.run_round("gather", rows, call, part=len(x))
         return None if result is not None and result.not_in_world else rows.view(-1, len(x))
 
-    def gather_bytes(self, x: Tensor, call: str) -> list[Tensor] | None:
+    def gather_bytes(self, x: Tensor, call: str, first: int = FIRST_BYTES) -> list[Tensor] | None:
         own = torch.cat([torch.tensor([len(x)], device="cpu").view(torch.uint8), x])
         own[_HEADER - 1] = 1  # (so that an agent without bytes differs from one that was lost)
         world, most = self._position.world, MAX_BYTES // self._position.size
-        start = min(_FIRST, most)
+        start = min(first, most)
         rows = self.gather_rows(_cut(own, 0, start), call)
         if rows is None:
             return [x]

@@ -16,6 +16,7 @@ from stretto.training.position import Position
 
 MAX_BYTES: Final = 4 << 20
 """The most that one call of :meth:`Peers.choose_first` or :meth:`Peers.gather_rows` returns."""
+FIRST_BYTES: Final = 1 << 12
 MAX_NUMBERS: Final = MAX_BYTES // 16 - 16
 """The most that one call of :meth:`Peers.mean` or :meth:`Peers.sum` takes."""
 
@@ -119,8 +120,11 @@ class Peers:
         """
         return x.unsqueeze(0)
 
-    def gather_bytes(self, x: Tensor, call: str) -> list[Tensor] | None:
-        """Return each agent's ``x`` (uint8) of any length, by rank; None if agents were lost between two pieces."""
+    def gather_bytes(self, x: Tensor, call: str, first: int = FIRST_BYTES) -> list[Tensor] | None:
+        """Return each agent's ``x`` (uint8) of any length, by rank; None if agents were lost between two pieces.
+
+        All agents send ``first`` bytes at once. Only longer values take a second round.
+        """
         return [x]
 
     def gather(self, value: Any, call: str) -> list[Any]:

@@ -9,7 +9,6 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from .choice import DIFFERENT_DATA_ADVICE as DIFFERENT_DATA_ADVICE
 from .choice import check_choice as check_choice
 
 if TYPE_CHECKING:

@@ -19,7 +19,9 @@ from stretto.core.linux import usable_cores
 from stretto.core.logging import logger
 from stretto.errors import StrettoError, UsageError
 from stretto.joined.launch import LABEL_FILE, Launch
-from stretto.joined.machine.rounds import CommandFailed, Rounds
+from stretto.joined.machine.driver import make_machine
+from stretto.joined.protocol.machine import Machine
+from stretto.joined.protocol.start import CommandFailed
 from stretto.launch.process_groups import adopt_orphans
 
 _NO_LIMIT: Final = "1e9"
@@ -31,7 +33,7 @@ class _Stop:
     """Passes SIGTERM and SIGINT on to the command. Rounds go on while it runs, since it may save after a step."""
 
     def __init__(self) -> None:
-        self.rounds: Rounds | None = None
+        self.rounds: Machine | None = None
         self.exit_code = 0
         self._is_requested = threading.Event()
         threading.Thread(target=self._watch, name="stretto stop", daemon=True).start()
@@ -89,11 +91,11 @@ def main(launch: Launch) -> int:
     agent.loop.allow_other_builds()
     agent.prints_summary = False
     if launch.threads is None:
-        torch.set_num_threads(usable_cores())  # (the ranks are idle during an exchange)
+        torch.set_num_threads(max(1, usable_cores() // 2))  # (the script trains during an exchange)
     try:
         if launch.exchange_gpu is not None:
             agent.loop.compute_exchanges_on(_open_gpu(launch.exchange_gpu))
-        stop.rounds = Rounds(agent, launch, speaks_for_all=launch.is_invited)
+        stop.rounds = make_machine(agent, launch)
         code = stop.rounds.run()
     except StrettoError as e:
         logger.error(str(e))

@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 import mmap
 import os
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from itertools import accumulate
 from typing import Final
 
 import torch
@@ -30,8 +31,9 @@ class SharedMemory:
     def __init__(self) -> None:
         self.file = memory_file("stretto join")
         self.offsets: dict[Slot, int] = {}
-        self._size = HEADER_BYTES
-        os.ftruncate(self.file, self._size)
+        self.size = HEADER_BYTES
+        self._scratch = 0, torch.empty(0, dtype=torch.uint8)
+        os.ftruncate(self.file, self.size)
         self._header = memoryview(mmap.mmap(self.file, HEADER_BYTES)).cast("q")
 
     @property
@@ -49,15 +51,31 @@ class SharedMemory:
 
     def add(self, slots: Sequence[Slot]) -> list[Tensor]:
         """Make room for these slots, and return their tensors, which are zeros."""
-        start = end = _round_up(self._size, mmap.ALLOCATIONGRANULARITY)
-        for slot in slots:
-            self.offsets[slot] = end
-            end += _round_up(_count_bytes(slot), _ALIGNMENT)
-        os.ftruncate(self.file, end)
-        self._size = end
-        memory = torch.frombuffer(mmap.mmap(self.file, end - start, offset=start), dtype=torch.uint8)
-        pieces = [memory[self.offsets[slot] - start :][: _count_bytes(slot)] for slot in slots]
+        starts = _lay_out(map(_count_bytes, slots))
+        offset, memory = self._grow(starts[-1])
+        self.offsets |= {slot: offset + start for slot, start in zip(slots, starts, strict=False)}
+        pieces = [memory[start:][: _count_bytes(slot)] for slot, start in zip(slots, starts, strict=False)]
         return [own_storage(x).view(_dtype(slot)).view(slot.shape) for slot, x in zip(slots, pieces, strict=True)]
+
+    def scratch(self, likes: Sequence[Tensor]) -> list[tuple[int, Tensor]]:
+        """Return tensors like these, each with its offset. They are valid until the next call."""
+        starts = _lay_out(x.nbytes for x in likes)
+        if starts[-1] > len(self._scratch[1]):
+            self._scratch = self._grow(4 * starts[-1])  # (only the pages that are written take memory)
+        offset, memory = self._scratch
+        pairs = zip(likes, starts, strict=False)
+        return [(offset + start, memory[start:][: x.nbytes].view(x.dtype).view(x.shape)) for x, start in pairs]
+
+    def _grow(self, nbytes: int) -> tuple[int, Tensor]:
+        offset = _round_up(self.size, mmap.ALLOCATIONGRANULARITY)
+        self.size = offset + nbytes
+        os.ftruncate(self.file, self.size)
+        return offset, torch.frombuffer(mmap.mmap(self.file, nbytes, offset=offset), dtype=torch.uint8)
+
+
+def _lay_out(sizes: Iterable[int]) -> list[int]:
+    """Return where each size begins, and where the last one ends."""
+    return [0, *accumulate(_round_up(size, _ALIGNMENT) for size in sizes)]
 
 
 def _dtype(slot: Slot) -> torch.dtype:

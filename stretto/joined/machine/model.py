@@ -2,87 +2,102 @@
 
 from __future__ import annotations
 
-import time
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 import msgspec
 import torch
-from msgspec import Struct
+from msgspec.structs import replace
 from torch import Tensor, nn
 
 from stretto.agent.agent import Agent
 from stretto.core.devices import accelerator_in_use
-from stretto.core.storages import byte_view
+from stretto.core.storages import byte_view, own_storage
 from stretto.errors import NetworkError, TurnedAway
-from stretto.hooks.settings import Options
 from stretto.joined.machine.memory import SharedMemory
+from stretto.joined.machine.updates import Updates, divide
 from stretto.joined.protocol.layout import Slot
+from stretto.joined.protocol.ports import Block, Exchange, Host
+from stretto.joined.protocol.run_state import Record
+from stretto.joined.strategy import default_strategy, steps_to_next_exchange
+from stretto.strategies.steady_outer import Steady
 from stretto.training.clock import Clock
+from stretto.training.local.synchronizer import ExchangeOrder
 from stretto.training.peers import MAX_BYTES
 
 _CALL: Final = "the first weights of stretto join"
-_SKETCH: Final = 251
-"""A prime, so that a sketch sums neither the rows nor the columns of a matrix."""
 _RECORD_SECONDS: Final = 30.0
 
 
-class Record(Struct, kw_only=True):
-    """What a machine needs to know before it can join a run that has begun.
-
-    Attributes:
-        strategy: the first one.
-        frozen: the packed description of the frozen weights; empty if it cannot be compared.
-        stages: the first slots, and those that were added each time.
-    """
-
-    options: Options
-    machines: int
-    strategy: str = ""
-    frozen: bytes = b""
-    stages: list[list[Slot]] = []
-
-
-def fetch_record(agent: Agent) -> Record:
-    """Ask the other machines for their record, and wait until they train.
-
-    Raises:
-        TurnedAway: they do not answer.
-    """
-    deadline = time.monotonic() + _RECORD_SECONDS
-    while time.monotonic() < deadline:
-        if data := agent.loop.fetch_record():
-            deadline = time.monotonic() + _RECORD_SECONDS
-            if (record := msgspec.msgpack.decode(zlib.decompress(data), type=Record)).stages:
-                return record
-        time.sleep(0.5)
-    raise TurnedAway("this machine cannot join, because the other machines do not answer; they may have finished")
-
-
 class Model:
-    """Exchanges the slots with the other machines.
+    """Exchanges the slots with the other machines. Implements :class:`stretto.joined.protocol.ports.Weights`.
+
+    With the default strategy, the memory has the shared weights after each round.
+
+    Args:
+        record: holds until the machines have agreed on one.
+        has_gpu: whether the agent computes its exchanges on a GPU.
 
     Attributes:
-        parameters: by slot.
+        slots: their tensors.
     """
 
-    def __init__(self, agent: Agent, memory: SharedMemory, record: Record) -> None:
-        self._agent, self._memory, self.record = agent, memory, record
+    def __init__(self, agent: Agent, memory: SharedMemory, host: Host, record: Record, *, has_gpu: bool) -> None:
+        self._agent, self._memory, self._host, self.record, self._has_gpu = agent, memory, host, record, has_gpu
         self._module, self._clock = nn.ParameterList(), Clock()
-        self.parameters: dict[Slot, nn.Parameter] = {}
+        self.slots: dict[Slot, Tensor] = {}
+        self._parameters: dict[Block, nn.Parameter] = {}
+        self._blocks: dict[int, Block] = {}
+        """By the ``id`` of their parameters."""
         self._stages = 0
-        self._publish()
+        self.updates = Updates(memory, self._parameters, self.shared_tensors)
 
-    def _publish(self) -> None:
-        self._agent.loop.keep_record(zlib.compress(msgspec.msgpack.encode(self.record)))
+    def shared_tensors(self) -> dict[int, Tensor]:
+        return self._agent.loop.local_steps.shared_tensors()
+
+    @property
+    def fragments(self) -> int:
+        """Their number. A named strategy decides itself what it exchanges, so the protocol sees one fragment."""
+        return self._agent.strategy.schedule.fragments if self.record.is_default else 1
+
+    @property
+    def steps_to_exchange(self) -> int:
+        """With a named strategy."""
+        return steps_to_next_exchange(self._agent.strategy, self._agent.steps)
+
+    @property
+    def differ(self) -> bool:
+        """Whether the memory may have other weights than that of another machine."""
+        return self._agent.loop.weights_differ
+
+    @property
+    def equalizes(self) -> bool:
+        return self._agent.strategy.outer == Steady()
+
+    @property
+    def cores(self) -> int:
+        return 0 if self._has_gpu and not self._agent.loop.device_lacks_room else torch.get_num_threads()
+
+    def publish(self, record: Record) -> None:
+        """Adopt this record, and keep it for machines that join."""
+        self.record = record
+        self._agent.loop.keep_record(zlib.compress(msgspec.msgpack.encode(record)))
 
     def _allocate(self, slots: Sequence[Slot]) -> None:
-        self.parameters |= zip(slots, map(nn.Parameter, self._memory.add(slots)), strict=True)
+        self._host.check_memory(slots)
+        self.slots |= zip(slots, self._memory.add(slots), strict=True)
+        for block in divide(slots) if self.record.is_default else map(Block, slots):
+            x = self.slots[block.slot]
+            if block.rows is not None:
+                rows = x[slice(*block.rows)]
+                x = own_storage(byte_view(rows)).view(rows.dtype).view(rows.shape)
+            self._parameters[block] = nn.Parameter(x)
+            self._blocks[id(self._parameters[block])] = block
         self._stages += 1
 
     def _add_to_module(self) -> None:
-        self._module.extend(list(self.parameters.values())[len(self._module) :])
+        self._module.extend(list(self._parameters.values())[len(self._module) :])
 
     def _prepare(self) -> None:
         self._add_to_module()
@@ -91,31 +106,46 @@ class Model:
 
     # A machine that joins a run in progress
 
-    def prepare_to_join(self) -> None:
-        """Prepare the run's first slots. Their values come with :meth:`wait_for_admission`."""
-        self._allocate(self.record.stages[0])
-        self._prepare()
+    def join(self) -> None:
+        """Wait for a round of the other machines, which gives this machine their weights."""
+        if not self.slots:
+            self._fetch_record()
+            self._allocate(self.record.stages[0])
+            self._prepare()
+        members = self._agent.members
+        while self._agent.members is members:
+            order = ExchangeOrder(range(self.fragments), admits=True) if self.record.is_default else None
+            self._agent.loop.exchange(self._clock, 1, 0.0, order)
+        self._agent.loop.catch_up()
+
+    def _fetch_record(self) -> None:
+        """Ask the other machines for their record, and wait until they train.
+
+        Raises:
+            TurnedAway: they do not answer.
+        """
+        deadline = self._host.now() + _RECORD_SECONDS
+        while self._host.now() < deadline:
+            if data := self._agent.loop.fetch_record():
+                deadline = self._host.now() + _RECORD_SECONDS
+                if (record := msgspec.msgpack.decode(zlib.decompress(data), type=Record)).stages:
+                    self.publish(record)
+                    return
+            self._host.sleep(0.5)
+        raise TurnedAway("this machine cannot join, because the other machines do not answer; they may have finished")
 
     def _add_next_stage(self) -> None:
         if self._stages == len(self.record.stages):
-            self.record = fetch_record(self._agent)
+            self._fetch_record()
         if self._stages < len(self.record.stages):
             self._allocate(self.record.stages[self._stages])
             self._add_to_module()
-
-    def wait_for_admission(self) -> None:
-        """Wait for the next exchange of the other machines, which gives this machine their weights."""
-        members = self._agent.members
-        self._agent.loop.set_share(0.0)
-        while self._agent.members is members:
-            self._clock.step()
-        self._agent.loop.catch_up()
 
     # New slots. All machines make these calls together.
 
     def add(self, slots: Sequence[Slot]) -> None:
         """Make room for new slots. :meth:`begin_exchanging` follows when all machines have their initial values."""
-        if self.parameters:
+        if self.slots:
             self._agent.loop.synchronize_weights()
         self._allocate(slots)
 
@@ -127,7 +157,7 @@ class Model:
             NetworkError: a machine was lost meanwhile.
         """
         peers, members = self._agent.loop.peers_for(_CALL), self._agent.members
-        tensors = [self.parameters[slot].data for slot in slots]
+        tensors = [self.slots[slot] for slot in slots]
         if members.labels[0] == source:
             peers.broadcast_tensors(tensors, _CALL)
         else:
@@ -137,59 +167,54 @@ class Model:
         if source not in self._agent.members.labels:
             raise NetworkError("a machine was lost while it sent its weights; start the run again")
 
-    def begin_exchanging(self, slots: Sequence[Slot]) -> None:
-        self.record.stages.append(list(slots))
-        self._publish()
-        if len(self.record.stages) == 1:
-            self._prepare()
-        else:
+    def begin_exchanging(self, slots: Sequence[Slot], *, equalizes: bool) -> None:
+        record = self.record
+        strategy = record.options.strategy or default_strategy(len(self._parameters), equalizes=equalizes)
+        self.publish(replace(record, strategy=record.strategy or strategy, stages=[*record.stages, list(slots)]))
+        if record.stages:
             self._add_to_module()
-            self.change_strategy(str(self._agent.strategy))
+            self._agent.loop.switch_now(strategy)
+        else:
+            self._prepare()
 
-    def change_strategy(self, strategy: str) -> None:
-        """Exchange all slots with this strategy from now on. All machines have equal weights."""
-        self._agent.loop.switch_now(strategy)
+    def stop_equalizing(self) -> None:
+        self._agent.loop.switch_now(default_strategy(len(self._parameters), equalizes=False))
 
     # Each round
 
-    def exchange(self, steps: int, share: float, *, is_last: bool, source: int | None = None) -> bool:
-        """Do what the strategy does in this number of steps. The ranks have written their weights.
+    def blocks_of(self, fragments: range) -> list[Block]:
+        if len(fragments) == self.fragments:
+            return list(self._parameters)
+        return self._find_blocks(self._agent.loop.local_steps.parameters_of(fragments))
 
-        Args:
-            share: the weight of this machine in the mean.
-            is_last: all machines need the same weights afterward.
-            source: the label of an agent whose weights become the shared ones exactly, without codec and momentum.
+    def blocks_of_schedule(self) -> tuple[list[Block], list[Block]]:
+        """Return what a named strategy reads in its next exchange, and what it changes."""
+        read, changed = self._agent.loop.local_steps.parameters_in(self.steps_to_exchange)
+        return self._find_blocks(read), self._find_blocks(changed)
+
+    def _find_blocks(self, parameters: Iterable[Tensor]) -> list[Block]:
+        ids = set(map(id, parameters))
+        return [block for key, block in self._blocks.items() if key in ids]
+
+    def exchange(self, exchange: Exchange) -> bool:
+        """Exchange what the ranks have written.
 
         Returns:
             Whether all machines go on together. A machine that has just joined knows nothing of the present round, so
             the round ends at once for all.
         """
-        agent, last_join = self._agent, self._agent.loop.last_join_step
-        edits = agent.loop.edits
-        assert edits is not None
-        if source is not None:
-            self.spread(list(self.parameters), source)
-            edits.load(None)  # (else several loads would look like a routine edit)
-            edits.mark(range(len(self.parameters)))
-        edits.record()
-        agent.loop.set_share(share)
+        loop, steps, order = self._agent.loop, exchange.steps, None
+        if self.record.is_default:
+            order = ExchangeOrder(exchange.fragments, exchange.outer, exchange.admits)
+        else:
+            steps = min(steps, self.steps_to_exchange)
+        if exchange.source is not None:
+            self.spread(list(self.slots), exchange.source)
         try:
-            for _ in range(steps):
-                self._clock.step()
-                if agent.loop.last_join_step != last_join:
-                    return False
-            if is_last:
-                agent.loop.synchronize_weights()
-            return True
+            is_together = loop.exchange(self._clock, steps, exchange.share, order, is_load=exchange.source is not None)
+            if is_together and exchange.is_last and order is None:
+                loop.synchronize_weights()
+            return is_together
         finally:
             if (kind := accelerator_in_use()) is not None:
                 torch.get_device_module(kind).empty_cache()  # (the script cannot use what this process keeps)
-
-    @torch.no_grad()
-    def sketch(self) -> Tensor:
-        """Return a few sums that are linear in the weights."""
-        total = torch.zeros(_SKETCH, dtype=torch.float64)
-        for p in self.parameters.values():
-            for chunk in p.view(-1).split(_SKETCH << 12):
-                total += nn.functional.pad(chunk, (0, -len(chunk) % _SKETCH)).view(-1, _SKETCH).double().sum(0)
-        return total

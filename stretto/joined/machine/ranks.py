@@ -132,8 +132,8 @@ class Ranks:
                 _send(other, Resume(None))
         self._arrivals.clear()
 
-    def order(self, orders: Mapping[int, Order]) -> None:
-        """Let the waiting ranks carry out these orders side by side, and wait until they have, or have ended."""
+    def order(self, orders: Mapping[int, Order], seconds: float) -> bool:
+        """Let the waiting ranks carry out these orders side by side. Return False if one has not answered in time."""
         by_rank = {rank: connection for connection, rank in self._connections.items()}
         asked = [(by_rank[rank], order) for rank, order in orders.items() if rank in by_rank]
         for connection, order in asked:
@@ -141,11 +141,14 @@ class Ranks:
         ended = []
         for connection, _ in asked:
             try:
+                if not connection.poll(seconds):
+                    return False
                 connection.recv_bytes()
             except (OSError, EOFError):
                 ended.append(connection)
         for connection in ended:
             self._drop(connection)
+        return True
 
     def release(self, order: Resume | Refuse) -> None:
         """End the meeting."""
@@ -161,6 +164,8 @@ class Ranks:
         for connection in (*self._accepted, *self._connections, *self._former):
             connection.close()
         self._listener.close()
+        self._connections.clear()
+        self._arrivals.clear()
         while self._lifelines:
             os.close(self._lifelines.pop())
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import math
+import signal
 import statistics
 import time
 from collections import deque
@@ -11,8 +11,8 @@ from typing import Final
 
 from stretto.core.logging import logger
 from stretto.errors import UsageError
-from stretto.hooks.messages import Arrival, Rates, Read, Resume, Write
-from stretto.hooks.settings import Options, Settings
+from stretto.hooks.messages import Add, Arrival, Order, Read, Resume, Write
+from stretto.hooks.settings import Settings
 from stretto.joined.launch import Launch
 from stretto.joined.machine import working_folder
 from stretto.joined.machine.command import Command, find_free_port, names_machine
@@ -20,17 +20,21 @@ from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.ranks import Ranks
 from stretto.joined.protocol import frozen
 from stretto.joined.protocol.layout import Slot, find_slots, optimizer_of
+from stretto.joined.protocol.ports import Block
+from stretto.joined.protocol.run_state import Record
 from stretto.joined.protocol.status import Report, State
 from stretto.launch.agent_process import RestartPolicy
 
 _POLL_SECONDS: Final = 0.1
 _SEARCH_SECONDS: Final = 1.0
 """The pause between two searches for a process without hooks, until the ranks have arrived."""
-_MEASURED_ROUNDS: Final = 5
+_COPY_SECONDS, _COPY_RATE = 60.0, 1e8
+"""The time that ranks get for an order, and the bytes for which they get one more second."""
+_MEASURED_ROUNDS: Final = 9
 """A step takes the median of this number of intervals, since some of them include an evaluation."""
 
 
-class Script:
+class RunningScript:
     """Trains one share of the data.
 
     Attributes:
@@ -38,9 +42,8 @@ class Script:
         exit_code: of the command, if it has ended.
     """
 
-    def __init__(self, launch: Launch, options: Options, machine: int, machines: int, memory: SharedMemory) -> None:
-        self.machine, self._machines = machine, machines
-        self._launch, self._options, self._memory = launch, options, memory
+    def __init__(self, launch: Launch, record: Record, machine: int, memory: SharedMemory) -> None:
+        self.machine, self._launch, self._record, self._memory = machine, launch, record, memory
         self._restarts = RestartPolicy(launch.restarts)
         self._restart_at: float | None = None
         self._is_given_up = False
@@ -53,8 +56,9 @@ class Script:
         port = 0 if self._launch.gpus is None else find_free_port()
         settings = Settings(
             machine=self.machine,
-            machines=self._machines,
-            options=self._options,
+            machines=self._record.machines,
+            shares=self._record.shares,
+            options=self._record.options,
             address=self._ranks.address,
             store_port=port,
         )
@@ -84,6 +88,11 @@ class Script:
         return self._position + (0 if self.report else self._memory.steps)
 
     @property
+    def has_stepped(self) -> bool:
+        """Whether an optimizer has changed weights since the last meeting."""
+        return self._memory.has_stepped
+
+    @property
     def slots(self) -> Collection[Slot]:
         return self._holders.keys()
 
@@ -104,7 +113,7 @@ class Script:
 
     @property
     def quiet_seconds(self) -> float:
-        """For how long the script has made no step."""
+        """For how long the script has made no step, or has been ended."""
         return time.monotonic() - self._stepped_at
 
     def _poll(self, seconds: float) -> None:
@@ -116,7 +125,7 @@ class Script:
             self.report = None
             self._memory.reset_steps(has_stepped=True)
         if (code := self._command.exit_code) is not None:
-            self.exit_code = code
+            self.exit_code, self._stepped_at = code, time.monotonic()
             self._ranks.close()
             if code:
                 self._command.kill()
@@ -125,18 +134,11 @@ class Script:
             self._search_for_escape()
 
     def _search_for_escape(self) -> None:
-        escape = self._command.find_escape()
-        self._search_at = time.monotonic() + _SEARCH_SECONDS if escape is None else math.inf
-        if escape is None:
-            return
-        command, event = f"the command of machine {self.machine}", "has loaded PyTorch without Stretto's hooks"
-        if escape.is_final:
-            logger.error(f"{command} is stopped, because it would train alone. It {event}, since {escape.cause}")
+        self._search_at = time.monotonic() + _SEARCH_SECONDS
+        if (escape := self._command.find_escape()) is not None:
+            event = "is stopped, because it would train alone. Stretto's hooks do not reach it"
+            logger.error(f"the command of machine {self.machine} {event}, since {escape.cause}")
             self.give_up(UsageError.exit_code)
-        else:
-            logger.warning(
-                f"if process {escape.pid} of {command} trains, it trains alone. It {event}, since {escape.cause}"
-            )
 
     def _combine(self, arrivals: list[Arrival]) -> Report:
         first, found = arrivals[0], find_slots(arrivals)
@@ -166,32 +168,53 @@ class Script:
 
     # In a round
 
-    def write(self, slots: Iterable[Slot], offsets: Mapping[Slot, int], *, initial: bool = False) -> None:
-        """Let the ranks write these slots into the shared memory. Ranks that hold the same slots take turns."""
-        by_rank: dict[int, dict[str, int]] = {}
-        for turn, slot in enumerate(slots):
+    def write(self, blocks: Iterable[Block], *, initial: bool = False) -> None:
+        """Let the ranks write these blocks into the shared memory. Ranks that hold the same slots take turns."""
+        orders: dict[int, Write] = {}
+        for turn, (slot, rows) in enumerate(_merge(blocks).items()):
             ranks = self._holders[slot]
-            by_rank.setdefault(ranks[turn % len(ranks)], {})[slot.tensor] = offsets[slot]
-        self._ranks.order({rank: Write(own, initial) for rank, own in by_rank.items()})
+            order = orders.setdefault(ranks[turn % len(ranks)], Write({}, initial=initial, rows={}))
+            order.offsets[slot.tensor] = self._memory.offsets[slot]
+            order.rows.update({slot.tensor: rows} if rows else {})
+        self._order(orders)
 
-    def read(self, slots: Iterable[Slot], offsets: Mapping[Slot, int]) -> None:
+    def read(self, slots: Iterable[Slot], *, repairs: bool = False) -> None:
         """Let the ranks overwrite these slots with the values in the shared memory."""
-        by_rank: dict[int, dict[str, int]] = {}
+        orders: dict[int, Read] = {}
         for slot in slots:
             for rank in self._holders[slot]:
-                by_rank.setdefault(rank, {})[slot.tensor] = offsets[slot]
-        self._ranks.order({rank: Read(own) for rank, own in by_rank.items()})
+                orders.setdefault(rank, Read({}, repairs=repairs)).offsets[slot.tensor] = self._memory.offsets[slot]
+        self._order(orders)
+
+    def add(self, offsets: Mapping[Block, int]) -> None:
+        """Let the ranks add the values at these offsets. The blocks of a slot lie side by side."""
+        orders: dict[int, Add] = {}
+        starts = {block.slot: offset for block, offset in reversed(list(offsets.items()))}
+        for slot, rows in _merge(offsets).items():
+            for rank in self._holders[slot]:
+                order = orders.setdefault(rank, Add({}, rows={}))
+                order.offsets[slot.tensor] = starts[slot]
+                order.rows.update({slot.tensor: rows} if rows else {})
+        self._order(orders)
+
+    def _order(self, orders: Mapping[int, Order]) -> None:
+        """A rank that hangs while it copies could write into the shared memory at any time, so it is killed."""
+        seconds = _COPY_SECONDS + self._memory.size / _COPY_RATE
+        if not self._ranks.order(orders, seconds):
+            logger.warning(f"the script of machine {self.machine} has not copied its weights in {seconds:.0f} s")
+            self.close()
+            self.report, self.exit_code = None, 128 + signal.SIGKILL
 
     @property
     def is_waiting(self) -> bool:
         """Whether all ranks are still in their optimizer step."""
         return self._ranks.arrivals is not None
 
-    def resume(self, steps: int, rates: Rates, factor: float, *, are_limits: bool) -> None:
-        """Let the script make this number of steps, with these learning rates instead of its own, or as its limits."""
+    def resume(self, order: Resume) -> None:
+        """Let the script train on."""
         self.report, self._seen_steps, self._stepped_at = None, 0, time.monotonic()
         self._memory.reset_steps()
-        self._ranks.release(Resume(steps, self._position, rates, are_limits, factor))
+        self._ranks.release(order)
 
     # Failures
 
@@ -241,3 +264,13 @@ class Script:
         """Leave nothing running."""
         self._command.kill()
         self._ranks.close()
+
+
+def _merge(blocks: Iterable[Block]) -> dict[Slot, tuple[int, int] | None]:
+    """Return the rows of each slot. Its blocks follow each other."""
+    merged: dict[Slot, tuple[int, int] | None] = {}
+    for slot, rows in blocks:
+        before = merged.get(slot)
+        assert before is None or (rows is not None and before[1] == rows[0])
+        merged[slot] = (before[0], rows[1]) if before and rows else rows
+    return merged

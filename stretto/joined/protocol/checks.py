@@ -9,8 +9,7 @@ from typing import Final
 from stretto.errors import Disagreement
 from stretto.joined.protocol import frozen
 from stretto.joined.protocol.layout import Slot, find_difference
-from stretto.joined.protocol.plan import Training
-from stretto.joined.protocol.status import Report
+from stretto.joined.protocol.status import Report, Training
 
 _SAME_LAYOUT: Final = "Give all machines the same model and options, and with a sharded model the same number of ranks"
 _SAME_FROZEN: Final = (

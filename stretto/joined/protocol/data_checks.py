@@ -9,10 +9,10 @@ from typing import Final
 
 from stretto.core.logging import logger
 from stretto.errors import Disagreement, UsageError
-from stretto.hooks.data import DIFFERENT_DATA_ADVICE
+from stretto.hooks.data.choice import DIFFERENT_DATA_ADVICE
 from stretto.hooks.data_messages import Measure, Probe
-from stretto.joined.protocol.plan import Training
-from stretto.joined.protocol.status import RoundProgress, Status
+from stretto.joined.protocol.run_state import RunState
+from stretto.joined.protocol.status import Status, Training
 
 _SAME_UPDATE: Final = 1e-3
 """Updates count as the same if they differ by less than this part of their norm. GPUs do not round reproducibly."""
@@ -71,7 +71,7 @@ def check_resume(training: Sequence[Training], machines: int) -> str | None:
     return None
 
 
-def check_data(training: Sequence[Training], progress: RoundProgress) -> None:
+def check_data(training: Sequence[Training], progress: RunState) -> None:
     """Raise Disagreement if the machines divide different data. A restarted script may draw other random numbers."""
     lagging = {machine for machine, own in progress.machines.items() if own.missed}
     compared = [one for one in training if one.machine not in lagging and not (progress.round and one.report.is_first)]

@@ -1,16 +1,19 @@
-"""Tells the user for whom the machines wait, and what else deserves a look. Nothing here ends a run."""
+"""Tells the user what the machines do, and what deserves a look. Nothing here changes a run."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
-from stretto.joined.protocol.plan import Training
-from stretto.joined.protocol.status import Status
+from stretto.joined.protocol import attendance, rates, shares
+from stretto.joined.protocol.cadence import Costs
+from stretto.joined.protocol.plan import Plan
+from stretto.joined.protocol.run_state import MIN_INTERVAL, Cadence, Record, RunState
+from stretto.joined.protocol.status import Status, Training
 
 _FIRST_NOTICE_SECONDS: Final = 120.0
-_SLOW_FACTOR, _SLOW_ROUNDS = 1.5, 5
-"""A machine is slow if its steps take this many times as long as another's, in this number of rounds in a row."""
+_SLOW_FACTOR, _SLOW_STEPS = 1.5, 3 * MIN_INTERVAL
+"""A machine is slow if it takes this many times as long as another one, for this number of steps in a row."""
 
 
 class Notices:
@@ -19,12 +22,12 @@ class Notices:
     def __init__(self, say: Callable[[str], None]) -> None:
         self._say = say
         self._next_notice = _FIRST_NOTICE_SECONDS
-        self._slow_rounds: dict[int, int] = {}
+        self._slow_steps: dict[int, int] = {}
         self._said: set[object] = set()
         self._present: dict[int, Status] | None = None
 
-    def on_statuses(self, statuses: Sequence[Status]) -> None:
-        """Say which shares of the data have lost their machine, and which have got one."""
+    def on_statuses(self, statuses: Sequence[Status], late: Sequence[Status], state: RunState) -> None:
+        """Say which shares of the data have lost their machine or their script, and which have got a machine."""
         before, self._present = self._present, {s.machine: s for s in statuses if s.machine is not None}
         if before is None:
             return
@@ -35,6 +38,17 @@ class Notices:
             )
         for machine in self._present.keys() - before.keys():
             self._say(f"machine {self._present[machine].name} has joined the run")
+        for status in late:
+            self._say(
+                f"the script of machine {status.name} has made no step for {status.quiet_seconds:.0f} s, so the others "
+                f"go on without it. It may return until {attendance.LAST_PATIENCE_SECONDS:g} s after their end"
+            )
+        for status in (s for s in statuses if s.state == "finished" and s.machine != state.leader):
+            if 0 < state.of(status.machine).round < state.of(state.leader).round:
+                self._say_once(
+                    f"the script of machine {status.name} has ended early, after step {status.position:,}. The others "
+                    "go on without its share of the data"
+                )
 
     def on_waiting(self, awaited: Sequence[Status]) -> None:
         """Some scripts wait in an optimizer step for those of these machines."""
@@ -45,36 +59,95 @@ class Notices:
                 f"the others wait for machine {last.machine}, which has made no step for {last.quiet_seconds:.0f} s"
             )
 
-    def on_round(self, training: Sequence[Training]) -> None:
-        self._next_notice = _FIRST_NOTICE_SECONDS
-        self._find_slow_machines(training)
-        self._find_separate_models([one for one in training if one.report.steps > 1])
+    def on_different_weights(self, source: Status) -> None:
+        self._say(f"the scripts begin with different weights; all get those of machine {source.machine}")
 
-    def _find_slow_machines(self, training: Sequence[Training]) -> None:
-        fastest = min(training, key=lambda one: one.report.step_seconds)
-        for one in training:
-            factor = one.report.step_seconds / max(fastest.report.step_seconds, 1e-3)
-            rounds = self._slow_rounds[one.machine] = self._slow_rounds.get(one.machine, 0) + 1
-            if factor < _SLOW_FACTOR:
-                del self._slow_rounds[one.machine]
-            elif rounds >= _SLOW_ROUNDS:
-                self._say_once(
-                    one.machine,
-                    f"a step takes {factor:.1f} times as long on machine {one.machine} as on machine "
-                    f"{fastest.machine}, which waits for it. Train without that machine, or give it smaller batches "
-                    "and fewer files with --data own",
+    def on_start(self, present: int, record: Record, weights: int) -> None:
+        count = f"{present} of {record.machines}" if present < record.machines else present
+        strategy = "" if record.is_default else f", with {record.strategy}"
+        self._say(f"{count} machines train {weights:,} weights together{strategy}")
+
+    def on_cheap_outer_step(self) -> None:
+        self._say_once(
+            "the CPU is too slow for the best outer step, so a cheaper one is used; --exchange-gpu avoids that"
+        )
+
+    def on_cadence(self, cadence: Cadence, costs: Costs) -> None:
+        """Say it for the first cadence, and whenever the interval has doubled."""
+        how = "while the scripts train on" if cadence.parts > 1 else "while the scripts wait"
+        self._say_once(
+            f"a step takes {costs.step:.2g} s and an exchange {costs.of_round(1):.2g} s, so the weights are exchanged "
+            f"every {cadence.interval} steps, {how}",
+            key=("cadence", cadence.interval.bit_length()),
+        )
+
+    def on_round(self, before: RunState, plan: Plan, record: Record, speeds: Mapping[int, float]) -> None:
+        self._next_notice, state = _FIRST_NOTICE_SECONDS, plan.state
+        if text := rates.describe_factor(record.options, is_divided=plan.training[0].report.data.is_divided):
+            self._say_once(text)
+        if before.round and before.leader != state.leader:
+            self._say(f"machine {state.leader} leads from now on, so its files are the result")
+        if plan.replaced_by is not None:
+            self._say(f"the script of machine {plan.replaced_by} has loaded other weights; all machines get them")
+        for one in plan.training:
+            own = state.of(one.machine)
+            if own.warm_up > before.of(one.machine).warm_up:
+                self._say(
+                    f"machine {one.machine} has the current weights. Its script is {own.missed:,} steps behind, so it "
+                    "trains with the learning rates of the furthest machine"
                 )
+            elif not before.round and own.pace == 1 and (pair := rates.differ(one.report.rates, state.rates)):
+                self._say(
+                    f"machine {one.machine} begins with the learning rate {pair[0]:g}, and machine {state.leader} with "
+                    f"{pair[1]:g}; " + ("all use the latter" if own.follows_rates else "check their scripts")
+                )
+        self._name_rejected(plan)
+        self._find_slow_machines(plan, speeds)
+        self._find_separate_models([one for one in plan.training if one.report.steps > 1])
+
+    def _name_rejected(self, plan: Plan) -> None:
+        if plan.has_diverged:
+            self._say_once(
+                "no script has finite weights any more. The run keeps its last good weights, and the scripts go on as "
+                "they would alone"
+                + (". If the script trains alone, try --lr-factor 1" if plan.state.factor > 1 else ""),
+                key="diverged",
+            )
+        for machine in () if plan.has_diverged else sorted(plan.rejected):
+            self._say_once(
+                f"an update of machine {machine} is not finite, or far larger than the others. It is left out, and "
+                "that machine continues from the shared weights; check its data and its hardware"
+            )
+
+    def _find_slow_machines(self, plan: Plan, speeds: Mapping[int, float]) -> None:
+        seconds = {one.machine: one.report.step_seconds * plan.state.of(one.machine).pace for one in plan.training}
+        fastest = min(seconds, key=seconds.__getitem__)
+        for machine, own in seconds.items():
+            factor = own / max(seconds[fastest], 1e-3)
+            steps = self._slow_steps.get(machine, 0) + plan.steps if factor >= _SLOW_FACTOR else 0
+            self._slow_steps[machine] = steps
+            if steps < _SLOW_STEPS:
+                continue
+            fact = f"machine {machine} takes {factor:.1f} times as long for its steps as machine {fastest}"
+            if plan.state.of(machine).speed < 1:
+                self._say_once(f"{fact}, so it makes fewer", key=("slow", machine))
+            elif speeds:
+                sizes = ",".join(map(str, shares.from_speeds([*speeds.values()]) or [1] * len(speeds)))
+                advice = f"Next time use --share {sizes}, or with an invitation each machine's own number"
+                self._say_once(f"{fact}, which waits for it. {advice}", key="shares")
+            elif not plan.training[0].report.data.is_divided:
+                self._say_once(f"{fact}, which waits for it. Give it smaller batches", key=("slow", machine))
 
     def _find_separate_models(self, training: Sequence[Training]) -> None:
         for other in training[1:]:
             if training[0].report.optimizers.isdisjoint(other.report.optimizers):
                 self._say_once(
-                    "separate",
                     f"machines {training[0].machine} and {other.machine} train the parameters of different optimizers, "
                     "so they do not learn from each other now. That happens if only one script creates its model anew",
+                    key="separate",
                 )
 
-    def _say_once(self, key: object, text: str) -> None:
-        if key not in self._said:
-            self._said.add(key)
+    def _say_once(self, text: str, key: object = None) -> None:
+        if (key or text) not in self._said:
+            self._said.add(key or text)
             self._say(text)

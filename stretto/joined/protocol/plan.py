@@ -1,27 +1,31 @@
-"""What a round does, computed from the statuses of all machines. All machines compute the same."""
+"""Whose update counts in a round, and the state of the run after it. All machines compute the same."""
 
 from __future__ import annotations
 
+import math
+import statistics
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from typing import Final, TypeAlias
 
-from msgspec.structs import replace
+from msgspec import structs
 
-from stretto.hooks.messages import Rates
+from stretto.joined.protocol import rates
 from stretto.joined.protocol.layout import Slot
-from stretto.joined.protocol.status import RUNNING, Contribution, Report, RoundProgress, Status
+from stretto.joined.protocol.run_state import Contribution, Record, RunState
+from stretto.joined.protocol.status import Report, Training
 
 _SKIPPED_STEPS, _STEPS_PER_SKIPPED = 16, 1000
 """Checkpoints of the same step may differ by this many steps: optimizers do not count what a ``GradScaler`` skips."""
+_WRONG_RATE: Final = 0.1
+"""A script's first steps are dropped if the leader's learning rate is less than this part of its own."""
+_OUT_OF_LINE: Final = 20.0
+"""An update is rejected if its norm is this many times that of the others, and that of all recent ones."""
+_NORM_DECAY: Final = 0.99
+"""For each step."""
 
-
-@dataclass(frozen=True, slots=True)
-class Training:
-    """A machine whose script waits in this round."""
-
-    machine: int
-    position: int
-    report: Report
+NewSlots: TypeAlias = Mapping[Slot, tuple[int, int]]
+"""Slots that the run does not have yet, each with the machine whose values win, and their checksum."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,52 +34,25 @@ class Plan:
 
     Attributes:
         weights: by machine, the weight of its update in the mean. Other machines have 0.
-        steps: the steps that the round covers; 0 if no machine has an update.
+        steps: the steps of the run that the round covers.
         is_last: whether a script may save its model next.
-        idle: the tensors that the furthest scripts keep frozen.
-        has_leader: whether the furthest script takes part. Otherwise its learning rates may be old.
         replaced_by: the machine whose weights all machines get, because its script has loaded other ones.
-        progress: after the round.
+        state: after the round, apart from what depends on the exchange.
+        rejected: the machines whose updates are not finite, or far out of line.
+        has_diverged: whether that is all of them. They then keep their weights, as they would alone.
     """
 
+    training: Sequence[Training]
     weights: dict[int, float]
     steps: int
     is_last: bool
-    idle: frozenset[str]
-    has_leader: bool
     replaced_by: int | None
-    progress: RoundProgress
+    state: RunState
+    rejected: frozenset[int] = frozenset()
+    has_diverged: bool = False
 
 
-def newest_progress(statuses: Sequence[Status]) -> RoundProgress:
-    return max((status.progress for status in statuses), key=lambda progress: progress.round)
-
-
-def assign_machines(statuses: Sequence[Status], machines: int) -> dict[int, int]:
-    """Return the share of the data of each agent that gets one, by label. The oldest agent comes first in ``statuses``.
-
-    An agent keeps its share. A new one gets the share with its own number if that is free, and else any free one.
-    """
-    holders: dict[int, int] = {}
-    for status in statuses:
-        if status.machine is not None:
-            holders.setdefault(status.machine, status.label)
-    for status in statuses:
-        if status.label < machines and status.label not in holders.values():
-            holders.setdefault(status.label, status.label)
-    spares = [status.label for status in statuses if status.label not in holders.values()]
-    holders |= dict(zip((m for m in range(machines) if m not in holders), spares, strict=False))
-    return {label: machine for machine, label in holders.items()}
-
-
-def find_training(statuses: Sequence[Status]) -> list[Training]:
-    """Return the machines whose scripts wait, the furthest one first."""
-    found = [Training(s.machine, s.position, s.report) for s in statuses if s.machine is not None and s.report]
-    return sorted(found, key=lambda one: (-one.position, one.machine))
-
-
-def find_new_slots(training: Sequence[Training], known: Collection[Slot]) -> dict[Slot, tuple[int, int]]:
-    """Return the slots that the run does not have yet, each with the machine whose values win, and their checksum."""
+def find_new_slots(training: Sequence[Training], known: Collection[Slot]) -> NewSlots:
     found: dict[Slot, tuple[int, int]] = {}
     for one in training:
         for slot, checksum in one.report.new:
@@ -84,108 +61,151 @@ def find_new_slots(training: Sequence[Training], known: Collection[Slot]) -> dic
     return found
 
 
-def matching_slots(report: Report, new: Mapping[Slot, tuple[int, int]]) -> set[Slot]:
+def matching_slots(report: Report, new: NewSlots) -> set[Slot]:
     """Return the new slots that a script has begun to train from the values that win."""
     return {slot for slot, checksum in report.new if slot in new and new[slot][1] == checksum}
 
 
-def plan_round(
-    progress: RoundProgress, training: Sequence[Training], new: Mapping[Slot, tuple[int, int]], interval: int
-) -> Plan:
-    """Return the plan of a round. ``interval``: the steps after which the strategy exchanges."""
-    position, rates = progress.position, progress.rates
-    if training[0].position >= position:
-        position, rates = training[0].position, rates | training[0].report.rates
-    machines, weights, leading = _after_jump(progress, training), {}, []
-    replaced_by = _find_replacement(progress, training)
+def is_current(state: RunState, machine: int, report: Report) -> bool:
+    """Return whether a script has trained on from the weights of the last round."""
+    own = state.of(machine)
+    return own.round == state.round and not (report.is_first or own.is_spoiled)
+
+
+def plan_round(state: RunState, record: Record, training: Sequence[Training], new: NewSlots) -> Plan:
+    """Return the plan of a round, before the updates are known."""
+    reach = {one.machine: state.of(one.machine).in_run(one.position) for one in training}
+    position = max(state.position, *reach.values())
+    machines = _after_jump(state, training, reach)
+    current = {one.machine for one in training if _has_common_start(state, one, new)}
     for one in training:
-        report = one.report
-        before = machines.get(one.machine, Contribution(reached=0 if progress.round else one.position - report.steps))
-        if progress.round:
-            is_current = not report.is_first and before.round == progress.round
-        else:
-            is_current = len(matching_slots(report, new)) == len(report.new)
-        missed = before.missed if is_current and progress.round else position - one.position
-        if not progress.round and missed <= max(_SKIPPED_STEPS, position // _STEPS_PER_SKIPPED):
-            missed = 0
-        weight = float(is_current and not before.is_warming_up)
+        machines[one.machine] = _find_lag(
+            state, machines.get(one.machine, Contribution()), one, position - reach[one.machine], one.machine in current
+        )
+    ahead = [one for one in training if not machines[one.machine].missed or reach[one.machine] >= position]
+    leader = _choose_leader(state, machines, training)
+    ahead.sort(key=lambda one: one.machine != leader)
+    present = state.rates | ahead[0].report.rates if ahead else state.rates
+    replaced_by = _find_replacement(state, ahead or training[:1])
+    weights = {}
+    for one in training:
+        own, report = machines[one.machine], one.report
+        differs = record.is_default and rates.differ(report.rates, present) is not None
+        follows = all(one is not other for other in ahead) or differs
+        machines[one.machine] = structs.replace(own, follows_rates=follows)
+        weight = rates.discount(rates.used_by(state, one), present) if follows else 1.0
         if replaced_by is not None or report.has_replaced_weights:
             weight = float(one.machine == replaced_by)
-        elif missed:
-            weight *= _discount(report.rates, rates)
+        elif one.machine not in current or state.of(one.machine).warm_up or (not state.round and weight < _WRONG_RATE):
+            weight = 0.0
         if weight:
-            weights[one.machine] = weight
-            leading += [] if missed and one.position < position else [one]
-        machines[one.machine] = replace(
-            before,
-            round=progress.round + 1,
-            missed=missed,
-            reached=before.reached if weight else max(before.reached, one.position),
-            dropped=before.dropped + (0 if weight else max(0, one.position - before.reached)),
-            is_warming_up=not is_current and missed > 0,
-        )
+            weights[one.machine] = weight * record.share_of(one.machine) * state.of(one.machine).speed
     contributing = [one for one in training if one.machine in weights]
-    leading = leading or contributing
-    steps = min(interval, max((max(1, one.report.steps) for one in contributing), default=0))
-    is_last = replaced_by is not None or any(one.report.is_last for one in leading)
-    for one in contributing if is_last or steps == interval else ():
-        machines[one.machine] = replace(machines[one.machine], reached=max(machines[one.machine].reached, one.position))
-    idle = frozenset.intersection(*(frozenset(one.report.idle) for one in leading)) if leading else frozenset()
-    after = RoundProgress(round=progress.round + 1, position=position, rates=rates, machines=machines)
-    return Plan(weights, steps, is_last, idle, training[0].position >= position, replaced_by, after)
+    leading = [one for one in ahead if one.machine in weights] or contributing
+    steps = max((max(1, one.report.steps) for one in contributing), default=0)
+    is_last = replaced_by is not None or any(one.report.is_last for one in leading or ahead)
+    after = structs.replace(
+        state,
+        round=state.round + 1,
+        position=position,
+        leader=leader,
+        rates=present,
+        has_old_rates=not ahead,
+        idle=frozenset.intersection(*(frozenset(one.report.idle) for one in leading)) if leading else frozenset(),
+        steps=state.steps + steps,
+        calls=0,
+        machines=machines,
+    )
+    return Plan(training, weights, steps, is_last, replaced_by, after)
 
 
-def _after_jump(progress: RoundProgress, training: Sequence[Training]) -> dict[int, Contribution]:
+def _has_common_start(state: RunState, one: Training, new: NewSlots) -> bool:
+    if state.round:
+        return is_current(state, one.machine, one.report)
+    return len(matching_slots(one.report, new)) == len(one.report.new)
+
+
+def _find_lag(state: RunState, before: Contribution, one: Training, behind: int, has_update: bool) -> Contribution:
+    """Return the contribution of a script that is this number of steps ``behind`` the furthest one."""
+    was_present = before.round == state.round and not one.report.is_first
+    missed = before.missed if was_present and before.speed == 1 else behind
+    if not state.round and missed <= max(_SKIPPED_STEPS, (one.position + behind) // _STEPS_PER_SKIPPED):
+        missed = 0
+    is_cold = not has_update and missed > 0
+    return structs.replace(
+        before,
+        round=state.round + 1,
+        missed=missed,
+        reached=before.reached if state.round else one.position - one.report.steps,
+        warm_up=state.cadence.parts if is_cold else max(0, before.warm_up - 1),
+        is_spoiled=False,
+        is_late=False,
+        was_late=before.was_late and not one.report.is_first,
+    )
+
+
+def _after_jump(state: RunState, training: Sequence[Training], reach: Mapping[int, int]) -> dict[int, Contribution]:
     """Return the contributions. If a script has resumed from a checkpoint ahead of the run, all others lag."""
-    known = max([progress.position, *(one.position for one in training if not one.report.is_first)])
-    gap = max(0, training[0].position - known)
-    return {machine: replace(own, missed=own.missed + gap) for machine, own in progress.machines.items()}
+    known = max([state.position, *(reach[one.machine] for one in training if not one.report.is_first)])
+    gap = max(0, max(reach.values()) - known)
+    return {machine: structs.replace(own, missed=own.missed + gap) for machine, own in state.machines.items()}
 
 
-def _find_replacement(progress: RoundProgress, training: Sequence[Training]) -> int | None:
-    """Return the first machine whose script has loaded other weights, unless that script lags."""
-    for one in training:
-        own = progress.machines.get(one.machine, Contribution())
-        lags = own.round != progress.round or (own.missed > 0 and one.position < training[0].position)
-        if one.report.has_replaced_weights and not lags:
-            return one.machine
-    return None
+def _choose_leader(state: RunState, machines: Mapping[int, Contribution], training: Sequence[Training]) -> int:
+    """The leader stays while its script evaluates, saves or ends. A leader that is lost has been removed already."""
+    best = min(training, key=lambda one: (machines[one.machine].missed, -machines[one.machine].pace, one.machine))
+    if state.leader is None:
+        return best.machine
+    own = machines[state.leader]
+    return best.machine if own.missed > machines[best.machine].missed and not own.was_late else state.leader
 
 
-def _discount(used: Rates, present: Rates) -> float:
-    """Return the weight of a machine that lags.
+def _find_replacement(state: RunState, ahead: Sequence[Training]) -> int | None:
+    """Return the first machine whose script has loaded other weights."""
+    loading = (one.machine for one in ahead if one.report.has_replaced_weights)
+    return next((machine for machine in loading if state.of(machine).round == state.round), None)
 
-    It has trained with the learning rates that the furthest machine had in the last round. If these have decayed since,
-    its update counts less.
+
+def judge_updates(plan: Plan, norms: Mapping[int, float]) -> Plan:
+    """Return the plan without the updates that are missing, not finite, or far out of line."""
+    finite, usual = {m: norm for m, norm in norms.items() if math.isfinite(norm)}, plan.state.usual_norm
+
+    def is_in_line(machine: int) -> bool:
+        others = [norm for other, norm in finite.items() if other != machine and norm]
+        return not (usual and others) or finite[machine] <= _OUT_OF_LINE * max(usual, statistics.median(others))
+
+    good = {machine: norm for machine, norm in finite.items() if is_in_line(machine)}
+    if plan.replaced_by is None:
+        usual = max([usual * _NORM_DECAY**plan.steps, *good.values()])
+    return replace(
+        plan,
+        weights={machine: weight for machine, weight in plan.weights.items() if machine in good},
+        replaced_by=plan.replaced_by if plan.replaced_by in good else None,
+        state=structs.replace(plan.state, usual_norm=usual),
+        rejected=frozenset(norms.keys() - good.keys()),
+        has_diverged=bool(norms) and not good,
+    )
+
+
+def commit(plan: Plan, fragments: range, count: int, survivors: Collection[int | None]) -> RunState:
+    """Return the state after the round.
+
+    Args:
+        fragments: those that were exchanged, of ``count``.
+        survivors: the machines that were still there at the end of the exchange.
     """
-    pairs = [pair for name in used.keys() & present.keys() for pair in zip(used[name], present[name], strict=False)]
-    return min([1.0, *(now / before for before, now in pairs if before and now is not None)])
-
-
-def find_final(statuses: Sequence[Status], progress: RoundProgress) -> Status | None:
-    """Return the machine whose finished script has the final model: the furthest one."""
-
-    def precedence(status: Status) -> tuple[int, ...]:
-        own = progress.machines[status.machine or 0]
-        return status.position, -own.missed, own.round, -(status.machine or 0)
-
-    finished = [status for status in statuses if status.state == "finished" and status.machine in progress.machines]
-    return max(finished, key=precedence, default=None)
-
-
-def is_over(statuses: Sequence[Status], progress: RoundProgress) -> bool:
-    """Return whether no script runs, or only scripts that lag behind one that has finished."""
-    running = [status for status in statuses if status.state in RUNNING]
-    final = find_final(statuses, progress)
-    if final is None or any(status.position > final.position for status in running):
-        return not running
-    own = progress.machines[final.machine or 0]
-
-    def lags(status: Status) -> bool:
-        other = progress.machines.get(status.machine or 0)
-        is_new = status.state == "starting" or (status.report is not None and status.report.is_first)
-        if other is None or is_new:
-            return final.position >= progress.position
-        return other.missed > own.missed or (other.round < own.round and status.state != "ending")
-
-    return all(map(lags, running))
+    machines = dict(plan.state.machines)
+    for one in (one for one in plan.training if one.machine in survivors):
+        own = machines[one.machine]
+        if one.machine in plan.weights:
+            sent = own.sent | dict.fromkeys(fragments, one.position)
+            reached = max(own.reached, min(sent.get(fragment, 0) for fragment in range(count)))
+            own = structs.replace(own, reached=reached, sent={f: at for f, at in sent.items() if at > reached})
+        else:
+            lost = max(0, one.position - own.reached)
+            own = structs.replace(own, reached=own.reached + lost, dropped=own.dropped + lost, sent={})
+        is_spoiled = one.machine in plan.rejected and 0 < len(fragments) < count and not plan.has_diverged
+        machines[one.machine] = structs.replace(own, is_spoiled=is_spoiled)
+    before = plan.state.ages if len(plan.state.ages) == count else (0,) * count
+    ages = tuple(0 if fragment in fragments else age + plan.steps for fragment, age in enumerate(before))
+    return structs.replace(plan.state, machines=machines, ages=ages, next_fragment=fragments.stop % count)

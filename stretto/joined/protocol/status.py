@@ -1,7 +1,9 @@
-"""What machines tell each other before each round."""
+"""What machines tell each other before each round. Fields with their default value do not travel."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
 from msgspec import Struct
@@ -9,18 +11,20 @@ from msgspec import Struct
 from stretto.hooks.data_messages import DataState
 from stretto.hooks.messages import Rates
 from stretto.joined.protocol.layout import Slot
+from stretto.joined.protocol.run_state import RunState
 
 State: TypeAlias = Literal["spare", "starting", "stepping", "waiting", "ending", "finished", "failed"]
 """``spare``: no share of the data is free; ``starting``: the script has yet to make its first steps; ``waiting``: it
-waits in an optimizer step for the next round; ``ending``: its ranks have ended, but not its command.
+has made its steps for the next round; ``ending``: its ranks have ended, but not its command.
 """
 RUNNING: tuple[State, ...] = ("starting", "stepping", "waiting", "ending")
 
 
-class Report(Struct, frozen=True, kw_only=True):
+class Report(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The arrivals of a machine's ranks, in one. See :class:`~stretto.hooks.messages.Arrival`.
 
     Attributes:
+        steps: since the last round.
         is_first: whether this start of the script has not arrived before.
         new: the slots that it has begun to train, each with the checksum of its initial values.
         idle: the tensors that it has trained before, and has kept frozen since the last round.
@@ -44,39 +48,7 @@ class Report(Struct, frozen=True, kw_only=True):
     former_machines: int = 0
 
 
-class Contribution(Struct, frozen=True, kw_only=True):
-    """What one share of the data has contributed to the model.
-
-    Attributes:
-        round: the last round in which its script got the weights.
-        missed: the steps by which its script lags, because the others trained while it was away.
-        reached: the last step of its script that an exchange has covered.
-        dropped: the steps before that one that did not get into the model.
-        is_warming_up: whether its optimizer has yet to get used to the weights that the script was given.
-    """
-
-    round: int = -1
-    missed: int = 0
-    reached: int = 0
-    dropped: int = 0
-    is_warming_up: bool = False
-
-
-class RoundProgress(Struct, frozen=True, kw_only=True):
-    """How far the run is. All machines compute the same one, and a machine that joins adopts the newest.
-
-    Attributes:
-        round: the number of rounds in which a script took part.
-        position, rates: the step of the furthest script, and its learning rates there.
-    """
-
-    round: int = 0
-    position: int = 0
-    rates: Rates = {}
-    machines: dict[int, Contribution] = {}
-
-
-class Status(Struct, frozen=True, kw_only=True):
+class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One machine.
 
     Attributes:
@@ -84,15 +56,18 @@ class Status(Struct, frozen=True, kw_only=True):
         host: its host name; empty if it is imitated.
         machine: its share of the data; None for a spare.
         position: the steps of its script.
-        quiet_seconds: for how long its script has made no step.
+        quiet_seconds: for how long its script has made no step, or has been ended.
         report: if it is waiting.
-        progress_of_script: if the script has finished, the progress when it last got the weights.
+        norm: of its update, if it has taken the fragments that are due from its script.
+        is_released: whether its script has gone on since the report.
+        lacks_state: whether it has just joined or returned.
+        sees_newcomer: whether a machine waits to join.
+        state_of_script: if the script has finished, the state of the run when it last got weights.
         has_shared_weights: whether its script has ended with weights that all machines had.
         error: why the run cannot go on.
-        sketch: a random projection of its last update, in the first rounds.
-        exchange_seconds: how long its last exchange took.
-        cores: the threads with which it computes an exchange.
-        has_gpu: whether it computes on a GPU instead.
+        sketch: a random projection of its update, in the first intervals.
+        exchange_seconds: how long it takes to exchange all weights, apart from delays; 0 until that is measured.
+        cores: the threads with which it computes an exchange; 0 if a GPU does that.
         mark: before the training, the name of a file that it has put into its working folder.
     """
 
@@ -104,17 +79,34 @@ class Status(Struct, frozen=True, kw_only=True):
     exit_code: int = 0
     quiet_seconds: float = 0.0
     report: Report | None = None
-    progress: RoundProgress = RoundProgress()
-    progress_of_script: RoundProgress | None = None
+    norm: float | None = None
+    is_released: bool = False
+    lacks_state: bool = False
+    sees_newcomer: bool = False
+    state_of_script: RunState | None = None
     has_shared_weights: bool = False
     error: str = ""
     sketch: list[float] = []
     exchange_seconds: float = 0.0
     cores: int = 1
-    has_gpu: bool = False
     mark: str = ""
 
     @property
     def name(self) -> str:
         """Its share of the data, with its host."""
         return f"{self.machine} ({self.host})" if self.host else str(self.machine)
+
+
+@dataclass(frozen=True, slots=True)
+class Training:
+    """A machine whose script takes part in this round. ``position`` counts the steps of that script."""
+
+    machine: int
+    position: int
+    report: Report
+
+
+def find_training(statuses: Sequence[Status], state: RunState) -> list[Training]:
+    """Return the machines whose scripts have made their steps, the furthest one first."""
+    found = [Training(s.machine, s.position, s.report) for s in statuses if s.machine is not None and s.report]
+    return sorted(found, key=lambda one: (-state.of(one.machine).in_run(one.position), one.machine))

@@ -4,27 +4,26 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from stretto.joined.protocol.plan import find_final
-from stretto.joined.protocol.status import Contribution, RoundProgress, Status
+from stretto.joined.protocol.attendance import find_final, reach
+from stretto.joined.protocol.run_state import Contribution, RunState
+from stretto.joined.protocol.status import Status
 
 
-def describe_end(
-    statuses: Sequence[Status], progress: RoundProgress, machines: int, *, has_own_data: bool
-) -> list[str]:
-    final = find_final(statuses, progress)
+def describe_end(statuses: Sequence[Status], state: RunState, machines: int, *, has_own_data: bool) -> list[str]:
+    final = find_final(statuses, state)
     if final is None or final.machine is None:
-        return [f"no script has finished; the furthest one made {_steps(progress.position)}"]
+        return [f"no script has finished; the furthest one made {_steps(state.position)}"]
     by_machine = {status.machine: status for status in statuses}
-    last_round = progress.machines[final.machine].round
-    included = (final.progress_of_script or progress).machines
+    last_round = state.machines[final.machine].round
+    included = (final.state_of_script or state).machines
     lines, equal, is_unexchanged = [], [], False
     for machine in range(machines):
         status, own = by_machine.get(machine), included.get(machine, Contribution())
         finished = status if status is not None and status.state == "finished" else None
-        if finished is not None and finished.has_shared_weights and progress.machines[machine].round == last_round:
+        if finished is not None and finished.has_shared_weights and state.of(machine).round == last_round:
             equal.append(machine)
         is_unexchanged |= finished is not None and not finished.has_shared_weights
-        end = progress.position if finished is None else finished.position
+        end = round(reach(final, state) * own.pace) if finished is None else finished.position
         if missing := own.dropped + (0 if machine == final.machine else max(0, end - own.reached)):
             lines.append(
                 f"the final model lacks {_steps(missing)} on the data of machine {machine}"
@@ -34,8 +33,8 @@ def describe_end(
             )
     if is_unexchanged:
         lines.append(f"to exchange weights in the last step, name it: --steps {final.position}")
-    if final.position < progress.position:
-        lines.append(f"a script that failed had come further, to step {progress.position:,}")
+    if reach(final, state) < state.position and final.machine != state.leader:
+        lines.append(f"a script that failed had come further, to step {state.position:,}")
     holders = equal if final.machine in equal else [final.machine]
     if len(holders) == machines:
         return [f"all machines have the final model, after {_steps(final.position)} on each", *lines]

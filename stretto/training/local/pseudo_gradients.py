@@ -127,7 +127,7 @@ class PseudoGradients:
             if bucket.plan.dtype in HALF_PRECISION
         }
         """By bucket of half precision, what rounding has taken from its shared weights."""
-        self._changed_in_rounds: list[list[bool]] = []
+        self._changed_in_rounds: dict[int, list[bool]] = {}
         """By bucket, which parameters this agent had changed when the first round of a synchronization began."""
         self._start_weights: dict[int, list[Tensor]] = {}
         """By bucket, the weights from which its pseudo-gradient is measured, if these are not the shared weights."""
@@ -194,9 +194,9 @@ class PseudoGradients:
 
     # The rounds of a model that is streamed
 
-    def begin_rounds(self) -> None:
+    def begin_rounds(self, buckets: Sequence[int]) -> None:
         """Note which parameters this agent has changed. A round has only some rows of them."""
-        self._changed_in_rounds = [self._find_changed(i, bucket.parameters) for i, bucket in enumerate(self.buckets)]
+        self._changed_in_rounds = {i: self._find_changed(i, self.buckets[i].parameters) for i in buckets}
 
     def write_round(self, transfers: Sequence[Transfer]) -> bool:
         """Do what :meth:`write_bucket` and :meth:`check_finite` do. The agent must not train until it is applied."""

@@ -40,10 +40,10 @@ Everything that waits is a coroutine. A training process runs it to its end at o
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import nullcontext
 from itertools import pairwise
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -75,6 +75,19 @@ from stretto.training.peers import Peers
 from stretto.training.synchronizer import Handover, Synchronizer
 
 
+class ExchangeOrder(NamedTuple):
+    """An exchange that all agents have agreed on. Their updates are finite, and touch no other fragment.
+
+    Attributes:
+        outer: the fragments that take an outer step. The others take the plain mean.
+        admits: waiting agents join, which needs all fragments and no outer step.
+    """
+
+    fragments: range
+    outer: Collection[int] = ()
+    admits: bool = False
+
+
 class LocalTrainingSynchronizer(Synchronizer):
     """Synchronizes agents that train locally, as ``strategy`` says. Its coroutines run without autograd.
 
@@ -90,6 +103,7 @@ class LocalTrainingSynchronizer(Synchronizer):
         pseudo_gradients: how far each bucket has moved from the weights that all agents share.
         peers: averages with some peers, if the strategy does that.
         script: what the script has written into the weights.
+        order: if set, it replaces the schedule in the next step.
     """
 
     stored_as = "Loose"
@@ -130,6 +144,7 @@ class LocalTrainingSynchronizer(Synchronizer):
         self._exchanged_at = [0] * len(pseudo_gradients.fragments)
         """For each fragment, the last batch that was in its weights when it was sent."""
         self._pending: PendingExchange | None = None
+        self.order: ExchangeOrder | None = None
         self.peers = PeerAverages(strategy.beside, pseudo_gradients, communication)
         self.script = ScriptEdits(strategy, pseudo_gradients, agents, optimizers)
 
@@ -227,12 +242,51 @@ class LocalTrainingSynchronizer(Synchronizer):
         step, strategy = self.count_steps(), self._strategy
         if step <= self._last_step:
             return
-        self._last_step, self._equal_weights = step, False
+        self._last_step = step
+        if self.order is not None:
+            await self._follow(self.order)
+            return
+        self._equal_weights = False
         is_scheduled = any(plan is not None and plan.schedule.due(step - 1) for plan in (strategy, strategy.beside))
         is_requested = self._full_next or self._progress.switch_pending or self._progress.last_batch_drawn
         if is_scheduled or is_requested or self._result_is_due(step):
             with self.script.hiding_untrained() if is_late else nullcontext(), self.script.exchanging():
                 await self._exchange(step)
+
+    async def _follow(self, order: ExchangeOrder) -> None:
+        if not order.fragments:
+            return
+        pseudo_gradients, self._equal_weights = self.pseudo_gradients, False
+        if len(order.fragments) == len(pseudo_gradients.fragments):
+            with self.script.exchanging():
+                await self._synchronize_fully(barrier=False, admits=order.admits)
+            return
+        buckets = [index for fragment in order.fragments for index in pseudo_gradients.fragments[fragment]]
+        if rounds := pseudo_gradients.transfers.rounds_of(buckets):
+            result = await self._stream(rounds, buckets, admits=False)
+        else:
+            for index in buckets:
+                pseudo_gradients.write_bucket(index)
+            result = await self._send(buckets, barrier=False)
+        await self._handle_result(result, 0)
+        if not result.not_in_world:
+            self._apply_last(rounds, buckets, result, edited=False)
+            self._equal_weights = True
+
+    def parameters_of(self, fragments: Iterable[int]) -> list[Tensor]:
+        buckets = (index for fragment in fragments for index in self.pseudo_gradients.fragments[fragment])
+        return [p for index in buckets for p in self.buckets[index].parameters]
+
+    def parameters_in(self, steps: int) -> tuple[Sequence[Tensor], Sequence[Tensor]]:
+        """Return the parameters that are read after this number of steps, and those that are changed then."""
+        schedule, step = self._strategy.schedule, self.count_steps() + steps
+        if schedule.fragments < 2 or self._full_next or self._progress.switch_pending:
+            return self.pseudo_gradients.parameters, self.pseudo_gradients.parameters
+        sent = self.parameters_of([schedule.fragment_at(step - 1)] if schedule.due(step - 1) else [])
+        landing = [
+            p for index in (self._pending.buckets if self._pending else ()) for p in self.buckets[index].parameters
+        ]
+        return [*sent, *landing], landing if self._strategy.landing.behind else sent
 
     async def _exchange(self, step: int) -> None:
         strategy = self._strategy
@@ -338,16 +392,13 @@ class LocalTrainingSynchronizer(Synchronizer):
         last, switch = self._progress.last_batch_drawn, self._progress.switch_pending
         self._replaces_weights = not barrier or self._full_next or last or switch
         # (While it waits, it may send its state to a joining agent.)
-        result = await (self._stream(rounds, admits=admits) if rounds else self._send(every, barrier=admits))
+        result = await (self._stream(rounds, every, admits=admits) if rounds else self._send(every, barrier=admits))
         requests = await self._handle_result(result, 0)
         if result.not_in_world:
             return
         edited, is_newcomer = requests.weights_edited, self._equal_weights  # (load_shared_state() has set it)
         self._full_next = False
-        if rounds:
-            self._apply_round((rounds[-1], result), edited)
-        for index in () if rounds else every:
-            self.pseudo_gradients.apply_mean(index, result, self.count_steps(), **self._how_to_apply(edited))
+        self._apply_last(rounds, every, result, edited=edited)
         if requests.weights_written:
             self.script.agree(is_newcomer=is_newcomer)
         await self.peers.restart()
@@ -357,20 +408,36 @@ class LocalTrainingSynchronizer(Synchronizer):
             self.script.on_weights_replaced()
         self._exchanged_at = [self._last_step - self._progress.open_batches] * len(self._exchanged_at)
 
-    def _how_to_apply(self, edited: bool) -> dict[str, bool]:
-        """Return how the mean of a full synchronization is applied. ``edited``: see :meth:`_handle_result`."""
+    def _apply_last(
+        self, rounds: Sequence[Sequence[Transfer]], buckets: Sequence[int], result: RoundResult, *, edited: bool
+    ) -> None:
+        """Apply the last of these rounds, or the buckets if the model is not streamed."""
+        if rounds:
+            self._apply_round((rounds[-1], result), edited)
+        for index in () if rounds else buckets:
+            self.pseudo_gradients.apply_mean(index, result, self.count_steps(), **self._how_to_apply(index, edited))
+
+    def _how_to_apply(self, bucket: int, edited: bool) -> dict[str, bool]:
+        """Return how a mean is applied that the agents have waited for. ``edited``: see :meth:`_handle_result`."""
+        if self.order is not None:
+            is_ordered = any(bucket in self.pseudo_gradients.fragments[fragment] for fragment in self.order.outer)
+            return {"replace": True, "outer_step": is_ordered and not edited}
         scheduled = self._always_full and self._strategy.schedule.due(self.count_steps() - 1)
         return {"replace": self._replaces_weights or edited, "outer_step": scheduled and not edited}
 
-    async def _stream(self, rounds: Sequence[Sequence[Transfer]], *, admits: bool) -> RoundResult:
-        """Exchange these rounds, apply all but the last one, and return the result of that.
+    async def _stream(
+        self, rounds: Sequence[Sequence[Transfer]], buckets: Sequence[int], *, admits: bool
+    ) -> RoundResult:
+        """Exchange the rounds of these buckets, apply all but the last one, and return the result of that.
 
         An agent that joins takes part in the last round only. The state that it gets includes all the others.
         """
-        pseudo_gradients, edits = self.pseudo_gradients, self._pop_edits(range(len(self.buckets)))
-        pseudo_gradients.begin_rounds()
+        pseudo_gradients, edits = self.pseudo_gradients, self._pop_edits(buckets)
+        pseudo_gradients.begin_rounds(buckets)
         # All weights are checked first: those of an agent that has diverged may be finite and huge in early rounds.
-        finite = pseudo_gradients.write_round(rounds[0]) and pseudo_gradients.check_finite(())
+        finite = pseudo_gradients.write_round(rounds[0]) and (
+            self.order is not None or pseudo_gradients.check_finite(())
+        )
         arrived: tuple[Sequence[Transfer], RoundResult] | None = None
         for transfers, following in pairwise(rounds):
             exchanges = [transfer.exchange for transfer in transfers]
@@ -394,7 +461,9 @@ class LocalTrainingSynchronizer(Synchronizer):
     def _apply_round(self, arrived: tuple[Sequence[Transfer], RoundResult] | None, edited: bool) -> None:
         if arrived is not None:
             transfers, result = arrived
-            self.pseudo_gradients.apply_round(transfers, result, self.count_steps(), **self._how_to_apply(edited))
+            for transfer in transfers:
+                how = self._how_to_apply(transfer.piece.bucket, edited)
+                self.pseudo_gradients.apply_round([transfer], result, self.count_steps(), **how)
 
     async def _start_exchange(self, step: int) -> None:
         """Start an exchange that is no full synchronization."""

@@ -129,6 +129,11 @@ class Transfers:
             self._laid_out = lengths, self._lay_out(rounds)
         return self._laid_out[1]
 
+    def rounds_of(self, buckets: Sequence[int]) -> list[list[Transfer]]:
+        """Return the rounds in which a streamed model exchanges only these buckets."""
+        rounds = ([(piece, plan) for piece, plan in round if piece.bucket in buckets] for round in self._planned)
+        return self._lay_out([round for round in rounds if round]) if self.is_streamed else []
+
     @property
     def used_bytes(self) -> int:
         """How much of the memory of a streamed model its full synchronizations, or else its fragments, use."""

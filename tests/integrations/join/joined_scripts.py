@@ -270,10 +270,10 @@ def frozen_under_fsdp(biases):
     join_ranks()
 
 
-def failing(victim=1, at=10, steps=400, kills="script", add_at=None):
+def failing(victim=1, at=10, steps=400, kills="script", add_at=None, spares=0):
     """Each step adds 1 to one weight for each machine, times a learning rate that decays. One machine fails once."""
     weights, late = nn.Parameter(torch.zeros(3)), nn.Parameter(torch.zeros(3))
-    optimizer = torch.optim.SGD([weights], lr=1.0)
+    optimizer = torch.optim.SGD([weights, *(nn.Parameter(torch.zeros(3)) for _ in range(spares))], lr=1.0)
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1.0 if step < at + 4 else 0.25)
     is_restarted, moves = not once("started"), []
     for step in range(steps):
@@ -413,6 +413,34 @@ def interrupted_in_a_round():
         except KeyboardInterrupt:
             Path("caught").touch()
     save(weights=weights.detach())
+
+
+def counting(
+    samples=240, epochs=2, dtype="float32", ranks=1, spoil=None, stop=None, rates=(1, 1, 1), hangs=None, seeds=(0, 0, 0)
+):
+    """Each tensor counts how often each sample was trained. The last one is large enough to be divided."""
+    if ranks > 1:
+        fork_ranks(ranks)
+    weights = [nn.Parameter(torch.zeros(rows, samples, dtype=getattr(torch, dtype))) for rows in [1] * 7 + [2000]]
+    optimizer, loader = torch.optim.SGD(weights, rates[MACHINE]), DataLoader(range(samples), 2, shuffle=True)
+    torch.manual_seed(seeds[MACHINE])
+    steps, after_epochs, foreign = 0, [], []
+    for _ in range(epochs):
+        for indices in loader:
+            steps += 1
+            scale = float((spoil or {}).get((MACHINE, steps), 1))
+            while (MACHINE, steps) == hangs and not Path(f"{1 - MACHINE}.pt").exists():
+                time.sleep(0.05)
+            for p in weights:
+                p.grad = torch.zeros_like(p).index_fill_(1, indices, -scale)
+            expected = [p.detach() - p.grad for p in weights]
+            optimizer.step()
+            foreign.append(sum(not torch.equal(p, x) for p, x in zip(weights, expected, strict=True)))
+            if (MACHINE, steps) == stop:
+                return save(steps=steps)
+        after_epochs.append(torch.cat(weights).detach().float())
+    save(counts=torch.stack(after_epochs), steps=steps, changed_tensors=foreign)
+    return join_ranks() if ranks > 1 else None
 
 
 def no_training(exit_code=0):

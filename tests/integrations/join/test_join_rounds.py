@@ -1,23 +1,37 @@
 """The rules by which the machines of ``stretto join`` plan a round."""
 
+from dataclasses import replace
+
 import pytest
+from msgspec.structs import replace as replace_fields
 
 from stretto.errors import Disagreement, UsageError
 from stretto.hooks.data_messages import DataState
 from stretto.hooks.messages import Arrival, NewTensor
 from stretto.hooks.script.iterations import Iterations, Part
+from stretto.hooks.settings import Options
 from stretto.joined.protocol import checks, data_checks
+from stretto.joined.protocol.attendance import is_over
 from stretto.joined.protocol.layout import Slot, find_slots
 from stretto.joined.protocol.notices import Notices
-from stretto.joined.protocol.plan import Training, assign_machines, is_over, plan_round
-from stretto.joined.protocol.status import Contribution, Report, RoundProgress, Status
+from stretto.joined.protocol.plan import commit, plan_round
+from stretto.joined.protocol.run_state import Contribution, Record, RunState
+from stretto.joined.protocol.shares import assign_machines, measure_speeds
+from stretto.joined.protocol.status import Report, Status, Training
 
 SLOT = Slot("0.0.0.0", "", (3,), "torch.float32")
+RECORD = Record(options=Options(), machines=2)
+
+
+def plan_of(state, scripts):
+    """Return the plan of a full round, with the state after its exchange."""
+    plan = plan_round(state, RECORD, scripts, {})
+    return replace(plan, state=commit(plan, range(1), 1, [one.machine for one in scripts]))
 
 
 def progress_at(position, **missed):
     machines = {int(name[1]): Contribution(round=5, missed=n, reached=position - n) for name, n in missed.items()}
-    return RoundProgress(round=5, position=position, rates={"0.0": [1.0]}, machines=machines)
+    return RunState(round=5, position=position, rates={"0.0": [1.0]}, machines=machines)
 
 
 def training(machine, position, rate=1.0, **report):
@@ -25,7 +39,7 @@ def training(machine, position, rate=1.0, **report):
 
 
 def test_a_machine_that_lags_counts_less_when_the_learning_rate_has_decayed_since():
-    plan = plan_round(progress_at(100, m0=0, m1=60), [training(0, 104, rate=0.25), training(1, 44)], {}, 4)
+    plan = plan_of(progress_at(100, m0=0, m1=60), [training(0, 104, rate=0.25), training(1, 44)])
     assert plan.weights == {0: 1.0, 1: 0.25}
 
 
@@ -33,34 +47,34 @@ def test_a_restarted_script_counts_only_from_its_second_interval():
     progress, weights = progress_at(100, m0=0, m1=0), []
     for number in range(3):
         both = [training(0, 104 + 4 * number), training(1, 2 + 4 * number, is_first=number == 0)]
-        plan = plan_round(progress, both, {}, 4)
-        progress, weights = plan.progress, [*weights, plan.weights.get(1, 0)]
+        plan = plan_of(progress, both)
+        progress, weights = plan.state, [*weights, plan.weights.get(1, 0)]
     assert weights == [0, 0, 1] and progress.machines[1].missed == 102
 
 
 def test_a_machine_that_was_cut_off_sends_no_update_of_old_weights():
-    progress = RoundProgress(
+    progress = RunState(
         round=7, position=108, machines={0: Contribution(round=7), 1: Contribution(round=5, reached=100)}
     )
-    plan = plan_round(progress, [training(0, 112), training(1, 104)], {}, 4)
+    plan = plan_of(progress, [training(0, 112), training(1, 104)])
     assert plan.weights == {0: 1.0}
-    assert (plan.progress.machines[1].missed, plan.progress.machines[1].dropped) == (8, 4)
+    assert (plan.state.machines[1].missed, plan.state.machines[1].dropped) == (8, 4)
 
 
 def test_a_script_goes_on_lagging_while_the_furthest_one_restarts():
-    away = plan_round(progress_at(100, m0=0, m1=60), [training(1, 44)], {}, 4)
-    assert (away.has_leader, away.progress.rates, away.weights) == (False, {"0.0": [1.0]}, {1: 1.0})
-    back = plan_round(away.progress, [training(0, 92, is_first=True), training(1, 48)], {}, 4).progress
+    away = plan_of(progress_at(100, m0=0, m1=60), [training(1, 44)])
+    assert (away.state.has_old_rates, away.state.rates, away.weights) == (True, {"0.0": [1.0]}, {1: 1.0})
+    back = plan_of(away.state, [training(0, 92, is_first=True), training(1, 48)]).state
     assert (back.machines[0].missed, back.machines[1].missed) == (8, 60)
 
 
 def test_a_script_that_resumes_ahead_of_the_run_makes_the_others_lag():
-    plan = plan_round(progress_at(100, m0=0), [training(1, 500, is_first=True), training(0, 104)], {}, 4)
-    assert (plan.progress.machines[0].missed, plan.progress.machines[1].missed) == (396, 0)
+    plan = plan_of(progress_at(100, m0=0), [training(1, 500, is_first=True), training(0, 104)])
+    assert (plan.state.machines[0].missed, plan.state.machines[1].missed) == (396, 0)
 
 
 def test_a_script_that_is_saving_is_not_ended_because_another_one_made_a_later_round():
-    progress = RoundProgress(round=7, position=100, machines={0: Contribution(round=6), 1: Contribution(round=7)})
+    progress = RunState(round=7, position=100, machines={0: Contribution(round=6), 1: Contribution(round=7)})
     statuses = [
         Status(label=0, machine=0, state="ending", position=100),
         Status(label=1, machine=1, state="finished", position=100),
@@ -69,24 +83,25 @@ def test_a_script_that_is_saving_is_not_ended_because_another_one_made_a_later_r
 
 
 def test_checkpoints_that_differ_by_a_few_skipped_steps_do_not_lag():
-    plan = plan_round(RoundProgress(), [training(0, 500), training(1, 497), training(2, 400)], {}, 4)
-    assert [own.missed for own in plan.progress.machines.values()] == [0, 0, 100]
+    plan = plan_of(RunState(), [training(0, 500), training(1, 497), training(2, 400)])
+    assert [own.missed for own in plan.state.machines.values()] == [0, 0, 100]
 
 
 def test_a_script_that_lags_cannot_roll_the_run_back():
     both = [training(0, 104), training(1, 44, has_replaced_weights=True)]
-    plan = plan_round(progress_at(100, m0=0, m1=60), both, {}, 4)
+    plan = plan_of(progress_at(100, m0=0, m1=60), both)
     assert (plan.replaced_by, plan.weights) == (None, {0: 1.0})
 
 
 @pytest.mark.parametrize(
     ("finished_at", "other", "missed", "over"),
-    [(100, "stepping", 60, True), (100, "starting", 0, True), (100, "stepping", 0, False), (80, "stepping", 9, False)],
+    [(100, "waiting", 60, True), (100, "starting", 0, True), (100, "stepping", 60, False), (80, "waiting", 9, False)],
 )
-def test_the_run_ends_with_the_furthest_script(finished_at, other, missed, over):
+def test_a_run_without_a_leader_ends_with_the_furthest_script(finished_at, other, missed, over):
+    report = Report(steps=4) if other == "waiting" else None
     statuses = [
         Status(label=0, machine=0, state="finished", position=finished_at),
-        Status(label=1, machine=1, state=other, position=0 if other == "starting" else 100 - missed),
+        Status(label=1, machine=1, state=other, report=report, position=0 if other == "starting" else 100 - missed),
     ]
     assert is_over(statuses, progress_at(100, m0=0, m1=missed)) == over
 
@@ -161,12 +176,16 @@ def test_weights_are_exchanged_after_the_last_optimizer_but_after_the_first_of_s
 def test_a_slow_machine_and_one_that_makes_no_step_are_each_named_once():
     said = []
     notices = Notices(said.append)
+    state, data = replace_fields(progress_at(100, m0=0, m1=0), leader=0), DataState(is_divided=True, steps_per_pass=50)
+    both = [training(m, 104, step_seconds=1 + 2 * m, optimizers=frozenset("0"), data=data) for m in (0, 1)]
+    record = Record(options=Options(strategy="diloco"), machines=2)
     for _ in range(20):
-        notices.on_round([training(m, 4, step_seconds=1 + 2 * m, optimizers=frozenset("0")) for m in (0, 1)])
+        notices.on_round(state, plan_of(state, both), record, measure_speeds(record, both))
     for seconds in range(200):
         notices.on_waiting([Status(label=2, machine=2, state="stepping", quiet_seconds=seconds)])
     assert len(said) == 2
-    assert "3.0 times as long on machine 1" in said[0] and "machine 2, which has made no step for 121 s" in said[1]
+    assert "machine 1 takes 3.0 times as long" in said[0] and "--share 3,1" in said[0]
+    assert "machine 2, which has made no step for 121 s" in said[1]
 
 
 def test_a_model_that_does_not_fit_is_named_with_the_memory_that_it_needs():

@@ -95,11 +95,12 @@ def test_all_machines_save_one_model_after_the_named_last_step(join, strategy):
 
 
 def test_the_summary_says_what_the_furthest_model_lacks_if_machines_end_at_different_steps(join):
-    ended = join("tally", EXACT, stop=(6, 11))
+    ended = join("tally", EXACT, stop=(11, 6))
     assert ended.code == 0
-    assert "machine 1 has the final model, after 11 steps" in ended.said
-    assert "lacks 2 steps on the data of machine 0" in ended.said and "--steps 11" in ended.said
-    assert float(ended.saved(1)["counts"].sum()) == 4 * 11  # (a machine that has finished does not dilute the mean)
+    assert "machine 0 has the final model, after 11 steps" in ended.said
+    assert "machine 1 has ended early, after step 6" in ended.said
+    assert "lacks 2 steps on the data of machine 1" in ended.said and "--steps 11" in ended.said
+    assert float(ended.saved(0)["counts"].sum()) == 4 * 11  # (a machine that has finished does not dilute the mean)
 
 
 @pytest.mark.sampled(1)
@@ -261,12 +262,12 @@ def test_an_equal_first_epoch_stops_with_advice_that_works(join, monkeypatch):
 def test_a_script_that_catches_an_interrupt_inside_a_round_leaves_the_run_and_can_save(join):
     ended = join("interrupted_in_a_round", EXACT)
     assert ended.code == 0 and "trains alone from here on" in ended.said
-    assert min(ended.saved(machine)["weights"][machine] for machine in (0, 1)) >= 16
+    assert ended.saved(0)["weights"][0] >= 16
 
 
 @pytest.mark.proof
 def test_a_lack_of_memory_is_named_before_the_first_round(join, monkeypatch):
-    monkeypatch.setattr("stretto.joined.machine.rounds.free_memory", lambda: 100)
+    monkeypatch.setattr("stretto.joined.machine.host.free_memory", lambda: 100)
     ended = join("regression", EXACT)
     assert ended.code == 0 and ended.said.index("2 imitated machines need") < ended.said.index("weights together")
 

@@ -13,7 +13,8 @@ from stretto.errors import UsageError
 from stretto.hooks.settings import VARIABLE, Options
 from stretto.joined.launch import Launch
 from stretto.joined.machine.memory import SharedMemory
-from stretto.joined.machine.script import Script
+from stretto.joined.machine.script import RunningScript
+from stretto.joined.protocol.run_state import Record
 from stretto.launch.process_groups import adopt_orphans
 
 TORCHRUN = "python -m torch.distributed.run --standalone --local-addr=127.0.0.1 train.py"
@@ -40,7 +41,9 @@ def start(tmp_path, monkeypatch):
     def run(line, code, **options):
         Path("train.py").write_text(code)
         words = tuple(shlex.split(line.replace("python", sys.executable)))
-        started.append(Script(Launch(command=words, **options), Options(), 0, 2, SharedMemory()))
+        started.append(
+            RunningScript(Launch(command=words, **options), Record(options=Options(), machines=2), 0, SharedMemory())
+        )
         return started[-1]
 
     monkeypatch.chdir(tmp_path)

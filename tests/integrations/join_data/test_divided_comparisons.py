@@ -16,13 +16,13 @@ from torch.utils.data import (
 from stretto.errors import Disagreement
 from stretto.hooks.data_messages import DataState
 from stretto.joined.protocol.data_checks import check_data
-from stretto.joined.protocol.status import RoundProgress
+from stretto.joined.protocol.run_state import RunState
 
 
 def compare(ranks):
     states = [DataState(probes=rank.division.probes, samples=rank.division.samples) for rank in ranks]
     reports = [SimpleNamespace(data=state) for state in states]
-    check_data([SimpleNamespace(machine=m, position=2, report=one) for m, one in enumerate(reports)], RoundProgress())
+    check_data([SimpleNamespace(machine=m, position=2, report=one) for m, one in enumerate(reports)], RunState())
 
 
 @dataclass

@@ -1,0 +1,22 @@
+"""Connects the protocol to this process."""
+
+from __future__ import annotations
+
+from stretto.agent.agent import Agent
+from stretto.joined.launch import Launch
+from stretto.joined.machine.group import AgentGroup
+from stretto.joined.machine.host import ThisHost
+from stretto.joined.machine.memory import SharedMemory
+from stretto.joined.machine.model import Model
+from stretto.joined.protocol.machine import Machine
+from stretto.joined.protocol.run_state import Record
+
+
+def make_machine(agent: Agent, launch: Launch) -> Machine:
+    """Return this machine, when it has entered the run."""
+    memory, record = SharedMemory(), Record(options=launch.options, machines=agent.launched_size)
+    host = ThisHost(launch, memory, agent.label, record.machines)
+    model = Model(agent, memory, host, record, has_gpu=launch.exchange_gpu is not None)
+    machine = Machine(host, AgentGroup(agent), model)
+    machine.enter()
+    return machine

@@ -1,0 +1,85 @@
+"""The clock, the terminal and the disk of a machine process."""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from stretto.core.linux import free_memory
+from stretto.core.logging import logger
+from stretto.joined.launch import Launch
+from stretto.joined.machine import working_folder
+from stretto.joined.machine.command import names_machine
+from stretto.joined.machine.memory import SharedMemory
+from stretto.joined.machine.script import RunningScript
+from stretto.joined.machine.speeds import Speeds
+from stretto.joined.protocol.checks import find_lack_of_memory
+from stretto.joined.protocol.layout import Slot
+from stretto.joined.protocol.run_state import Record
+from stretto.joined.protocol.shares import Speed
+from stretto.joined.protocol.status import Status
+
+
+class ThisHost:
+    """Implements :class:`stretto.joined.protocol.ports.Host`.
+
+    Attributes:
+        name: empty on an imitated machine.
+        mark: until the training begins, a file by which other machines notice that they share the working folder.
+        speaks_for_all: whether the user sees only the output of this machine.
+    """
+
+    def __init__(self, launch: Launch, memory: SharedMemory, label: int, machines: int) -> None:
+        self._launch, self._memory, self._speeds = launch, memory, Speeds(launch, label, machines)
+        self._sharing_memory = 1 if launch.gpus is None else machines
+        self.name = socket.gethostname() if launch.gpus is None else ""
+        self.mark = ""
+        self.speaks_for_all = launch.is_invited
+
+    def now(self) -> float:
+        return time.monotonic()
+
+    def sleep(self, seconds: float) -> None:
+        time.sleep(seconds)
+
+    def say(self, text: str) -> None:
+        logger.info(text)
+
+    def warn(self, text: str) -> None:
+        logger.warning(text)
+
+    def find_speed(self) -> Speed:
+        return self._speeds.find()
+
+    def keep_speed(self, share: int, measured: float) -> None:
+        self._speeds.keep(share, measured)
+
+    def start_script(self, machine: int, record: Record) -> RunningScript:
+        if self.speaks_for_all:
+            logger.info(f"this is machine {machine} of machines 0 to {record.machines - 1}")
+        if not (record.stages or self.mark):
+            self.mark = working_folder.put_mark()
+        return RunningScript(self._launch, record, machine, self._memory)
+
+    def on_training_begun(self, machine: int | None, statuses: Sequence[Status], record: Record) -> None:
+        sharing = [s.machine for s in statuses if s.mark not in ("", self.mark) and Path(s.mark).exists()]
+        may_collide = sharing and not names_machine(self._launch.command)
+        if may_collide and machine is not None and all(machine < (other or 0) for other in sharing):
+            logger.warning(
+                f"machines {machine} and {sharing[0]} share their working folder, and each script takes itself for "
+                "rank 0; if they write the same files, put {machine} into the output path"
+            )
+        working_folder.save_machines(record.machines)
+        if machine is not None:
+            self._speeds.keep(record.share_of(machine), 0.0)
+
+    def remove_mark(self) -> None:
+        working_folder.remove_mark(self.mark)
+        self.mark = ""
+
+    def check_memory(self, slots: Sequence[Slot]) -> None:
+        """Only warn: the need is an estimate, and there may be swap space."""
+        if warning := find_lack_of_memory(slots, free_memory(), self._sharing_memory):
+            logger.warning(warning)

@@ -1,0 +1,120 @@
+"""For which scripts the machines wait: before a round, at the end of a pass, and at the end of the run."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from stretto.joined.protocol.plan import Plan
+from stretto.joined.protocol.run_state import FIRST_STEPS, Record, RunState
+from stretto.joined.protocol.status import RUNNING, Status
+
+PATIENCE_SECONDS, _PATIENCE_STEPS = 60.0, 20
+"""The others wait this long for a script that makes no step, or as long as this number of their steps takes."""
+LAST_PATIENCE_SECONDS: Final = 600.0
+"""How long such a script may still evaluate or save when all others have ended."""
+
+
+def find_awaited(statuses: Sequence[Status], state: RunState) -> list[Status]:
+    """Return the machines without which no round begins. The first round waits for all."""
+    stepping = [s for s in statuses if s.state == "stepping" and not state.of(s.machine).is_late]
+    return stepping + [s for s in statuses if s.state == "starting" and not state.round]
+
+
+def find_late(statuses: Sequence[Status], state: RunState) -> list[Status]:
+    """Return the machines for which the others have waited long enough."""
+    waiting = [(s.quiet_seconds, s.report.step_seconds) for s in statuses if s.report and not s.report.is_first]
+    if not waiting or not state.round:
+        return []
+    waited, step_seconds = map(max, zip(*waiting, strict=True))
+    patience = max(PATIENCE_SECONDS, _PATIENCE_STEPS * step_seconds)
+    return [s for s in find_awaited(statuses, state) if min(waited, s.quiet_seconds) > patience]
+
+
+def mark_late(state: RunState, late: Sequence[Status]) -> RunState:
+    numbers = [status.machine for status in late if status.machine is not None]
+    marked = {machine: replace(state.of(machine), is_late=True, was_late=True) for machine in numbers}
+    return replace(state, machines=state.machines | marked)
+
+
+def check_leader(statuses: Sequence[Status], state: RunState, record: Record) -> RunState:
+    """Return the state without its leader, if that is lost or has less data than others. The next round chooses one."""
+    leader = next((status for status in statuses if status.machine == state.leader), None)
+    if state.leader is None or leader is None or leader.state in ("starting", "failed"):
+        return replace(state, leader=None)
+    has_less_data = record.options.data == "own" and bool(find_overrunning(statuses, state))
+    return replace(state, leader=None) if has_less_data else state
+
+
+def find_overrunning(statuses: Sequence[Status], state: RunState) -> list[Status]:
+    """Return the machines whose scripts train beyond the step in which the leader's has finished."""
+    leader = next((s for s in statuses if s.machine == state.leader and s.state == "finished"), None)
+    if leader is None:
+        return []
+    return [s for s in statuses if s.report and reach(s, state) > reach(leader, state)]
+
+
+def find_short(plan: Plan, record: Record) -> dict[int, int]:
+    """Return the scripts that are about to reach the end at which another one waits, with the steps that they get.
+
+    Shares differ by a batch, and paces are rounded to whole steps.
+    """
+    level = [one for one in plan.training if one.machine in plan.weights and not plan.state.of(one.machine).missed]
+    ended, last_step = [one for one in level if one.report.is_last], record.options.last_step
+    if not ended or plan.replaced_by is not None:
+        return {}
+    slowest = min(plan.state.of(one.machine).pace for one in level)
+    short = [one for one in level if not one.report.is_last and one.report.data.is_divided and not one.report.new]
+    if last_step is not None and any(one.position == last_step for one in ended):
+        return {one.machine: last_step - one.position for one in short if one.position < last_step and slowest == 1}
+    return {one.machine: FIRST_STEPS + math.ceil(2 * plan.state.of(one.machine).pace / slowest) for one in short}
+
+
+def find_final(statuses: Sequence[Status], state: RunState) -> Status | None:
+    """Return the machine whose finished script has the final model: the leader, and else the furthest one."""
+
+    def precedence(status: Status) -> tuple[int, ...]:
+        own = state.of(status.machine)
+        return status.machine == state.leader, reach(status, state), -own.missed, own.round, -(status.machine or 0)
+
+    finished = [status for status in statuses if status.state == "finished" and state.of(status.machine).round > 0]
+    return max(finished, key=precedence, default=None)
+
+
+def find_ended(statuses: Sequence[Status], state: RunState) -> list[Status]:
+    """Return the machines whose scripts would train on, although a finished script has the final model."""
+    final = find_final(statuses, state)
+    if final is None or not (
+        final.machine == state.leader or (state.leader is None and reach(final, state) >= state.position)
+    ):
+        return []
+    overrunning, last = find_overrunning(statuses, state), state.of(final.machine)
+
+    def lags(status: Status) -> bool:
+        if status.report is None:
+            return status.state == "starting"
+        own = state.of(status.machine)
+        is_behind = status.report.is_first or own.missed > last.missed or own.round < last.round
+        return is_behind and reach(status, state) <= reach(final, state)
+
+    return [status for status in statuses if status in overrunning or lags(status)]
+
+
+def is_over(statuses: Sequence[Status], state: RunState) -> bool:
+    """Return whether no script runs that could still supply the final model, or that may be saving it."""
+    ended, running = find_ended(statuses, state), [status for status in statuses if status.state in RUNNING]
+    return all(status in ended or _is_given_up(status, statuses, state) for status in running)
+
+
+def _is_given_up(status: Status, statuses: Sequence[Status], state: RunState) -> bool:
+    ended = [other.quiet_seconds for other in statuses if other.state in ("finished", "failed")]
+    is_late = state.of(status.machine).is_late and bool(ended)
+    return is_late and min(status.quiet_seconds, *ended) > LAST_PATIENCE_SECONDS
+
+
+def reach(status: Status, state: RunState) -> int:
+    """Return the step of the run that a machine's script has reached."""
+    return state.of(status.machine).in_run(status.position)

@@ -1,0 +1,100 @@
+"""How often the default strategy exchanges, and whether the scripts wait for the result.
+
+Long intervals and late results both harm the model. So the cadence is the most harmless one that costs little time.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from stretto.joined.protocol.run_state import MIN_INTERVAL, Cadence, RunState
+from stretto.joined.protocol.status import Status, Training
+
+FRAGMENTS: Final = 8
+MIN_OUTER_STEPS: Final = MIN_INTERVAL // 2
+"""A fragment takes an outer step if its update covers this number of steps, and else a plain mean."""
+_MIN_PARTS: Final = 4
+"""So a result is at most a quarter of an interval late."""
+_MAX_INTERVAL: Final = 512
+_MIN_EXCHANGES: Final = 8
+"""Beyond twice the shortest interval, the steps so far must be enough for this number of intervals."""
+_LATE_HARM: Final = 3
+"""A result that lands one step later harms about as much as an interval that is this many steps longer."""
+_TOLERATED: Final = 1.05
+"""The time of a more harmless cadence, relative to the quickest one."""
+_JITTER: Final = 1.15
+_GATHERS_IN_ROUND, _ROUND_SECONDS = 3, 0.004
+_SECONDS_PER_WEIGHT: Final = 8e-8
+"""Of an exchange, until the first one is measured."""
+_EQUALIZING_SECONDS: Final = 3e-8
+"""What equalizing takes for each element of a matrix, on one CPU core."""
+_EQUALIZING_STEPS: Final = 8
+"""The outer step equalizes if that takes no longer than this number of training steps, or than a second."""
+
+
+@dataclass(frozen=True, slots=True)
+class Costs:
+    """In seconds: a step of the run, the exchange of all weights, and the delays of each round."""
+
+    step: float
+    exchange: float
+    delays: float
+
+    def of_round(self, parts: int) -> float:
+        return self.delays + self.exchange / parts
+
+    def of_step(self, cadence: Cadence) -> float:
+        exchange = self.of_round(cadence.parts) / cadence.stride
+        return self.step + exchange if cadence.parts == 1 else max(self.step, _JITTER * exchange)
+
+
+def delays_of_round(state: RunState) -> float:
+    return _GATHERS_IN_ROUND * state.delay + _ROUND_SECONDS
+
+
+def measure(state: RunState, statuses: Sequence[Status], training: Sequence[Training], weights: int) -> Costs:
+    """The slowest script and the slowest exchange set the pace."""
+    step = max(one.report.step_seconds * state.of(one.machine).steps_per_step for one in training)
+    exchange = max(status.exchange_seconds for status in statuses) or weights * _SECONDS_PER_WEIGHT
+    return Costs(max(step, 1e-6), exchange, delays_of_round(state))
+
+
+def choose(costs: Costs, *, steps: int, fragments: int = FRAGMENTS, slowest: float = 1.0) -> Cadence:
+    """Return the cadence after this number of steps. ``slowest``: the fewest steps of a script for one of the run.
+
+    >>> [choose(Costs(1.0, exchange, 0.1), steps=0) for exchange in (0.5, 10.0, 19.0)]
+    [Cadence(interval=16, parts=1), Cadence(interval=16, parts=8), Cadence(interval=24, parts=8)]
+    >>> choose(Costs(0.01, 0.01, 0.1), steps=1000)
+    Cadence(interval=48, parts=4)
+    """
+    longest = min(_MAX_INTERVAL, max(2 * MIN_INTERVAL, steps // _MIN_EXCHANGES))
+    times = {cadence: costs.of_step(cadence) for cadence in _candidates(longest, fragments, slowest)}
+    limit = _TOLERATED * min(times.values())
+    return min((cadence for cadence, seconds in times.items() if seconds <= limit), key=_harm)
+
+
+def _candidates(longest: int, fragments: int, slowest: float) -> Iterator[Cadence]:
+    """The slowest script makes a whole number of steps in a round. Otherwise the others would wait in every other."""
+    yield from (Cadence(interval) for interval in range(MIN_INTERVAL, longest + 1, MIN_INTERVAL))
+    for parts in (parts for parts in range(_MIN_PARTS, fragments + 1) if fragments % parts == 0):
+        strides = (round(steps / slowest) for steps in range(1, math.ceil(longest * slowest / parts) + 1))
+        yield from (Cadence(parts * s, parts) for s in strides if MIN_INTERVAL <= parts * s <= longest)
+
+
+def _harm(cadence: Cadence) -> int:
+    return cadence.interval + (_LATE_HARM * cadence.stride if cadence.parts > 1 else 0)
+
+
+def can_equalize(matrix_elements: int, statuses: Sequence[Status], step_seconds: float) -> bool:
+    """The outer step runs on the CPU. Beside a fast GPU, only a step without equalizing may be affordable."""
+    cores = min((status.cores for status in statuses if status.cores), default=math.inf)
+    return matrix_elements * _EQUALIZING_SECONDS / cores <= max(1, _EQUALIZING_STEPS * step_seconds)
+
+
+def steps_after_full_round(state: RunState) -> int:
+    """Return the steps until the next round, which must be enough for an outer step."""
+    first = MIN_OUTER_STEPS if state.cadence.parts > 1 else state.cadence.interval
+    return max(first - state.ages[0], state.cadence.stride if state.cadence.parts > 1 else 1)

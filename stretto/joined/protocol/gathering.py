@@ -1,0 +1,28 @@
+"""Gathers a value from each machine."""
+
+from __future__ import annotations
+
+import zlib
+from typing import TypeVar
+
+import msgspec
+
+from stretto.joined.protocol.ports import Group
+
+T = TypeVar("T")
+
+
+class CutOff(Exception):
+    """The other machines have gone on without this one."""
+
+
+def gather(group: Group, own: T, kind: type[T]) -> dict[int, T]:
+    """Return the value of each machine by its label, the oldest machine first.
+
+    Raises:
+        CutOff: this machine is no member.
+    """
+    found = group.gather(zlib.compress(msgspec.msgpack.encode(own)))
+    if found is None:
+        raise CutOff
+    return {label: msgspec.msgpack.decode(zlib.decompress(data), type=kind) for label, data in found.items()}

@@ -1,0 +1,223 @@
+"""One machine of a run, from its start to its last lines.
+
+1. The machine waits until its script has made its steps (:mod:`~stretto.joined.protocol.meetings`).
+2. All machines gather their statuses, and see whether the run goes on, and with whom
+   (:mod:`~stretto.joined.protocol.attendance`).
+3. A round takes what the machines offer (:mod:`~stretto.joined.protocol.rounds`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from stretto.errors import Disagreement, NetworkError, UsageError
+from stretto.joined.protocol import attendance, checks, data_checks, shares
+from stretto.joined.protocol.gathering import CutOff, gather
+from stretto.joined.protocol.meetings import Meetings
+from stretto.joined.protocol.notices import Notices
+from stretto.joined.protocol.ports import Group, Host, Script, Weights
+from stretto.joined.protocol.rounds import Rounds
+from stretto.joined.protocol.run_state import RunState
+from stretto.joined.protocol.start import Start, ended_early
+from stretto.joined.protocol.status import RUNNING, Status, Training, find_training
+from stretto.joined.protocol.summary import describe_end
+
+_STEPPING_SECONDS: Final = 10.0
+"""A machine whose script takes longer for its steps tells the others that it is still there."""
+_IDLE_SECONDS: Final = 1.0
+"""The same while scripts only start or end."""
+
+
+class Machine:
+    """Owns the state of the run on this machine.
+
+    Attributes:
+        is_stopping: set when a signal has asked the command to end.
+    """
+
+    def __init__(self, host: Host, group: Group, weights: Weights) -> None:
+        self._host, self._group, self._weights = host, group, weights
+        self._notices = Notices(self._say)
+        self._start = Start(host, group, weights, self._say)
+        self._rounds = Rounds(host, group, weights, self._notices)
+        self._meetings: Meetings | None = None
+        self._lacks_state = False
+        self._others_wait = True
+        """Whether a round may be waiting for this machine's status."""
+        self.state = RunState()
+        self.is_stopping = False
+
+    @property
+    def script(self) -> Script | None:
+        """None while this machine has no share of the data."""
+        meetings = self._meetings
+        return meetings.script if meetings is not None else None
+
+    def enter(self) -> None:
+        """Begin the run with the others, or join it."""
+        try:
+            if not self._group.is_member:
+                raise CutOff
+            self.state = self._start.agree()
+        except CutOff:
+            self._join()
+
+    def run(self) -> int | None:
+        """Train until the run ends, and return the exit code; None if a signal has stopped the command.
+
+        Raises:
+            StrettoError: the machines cannot train together.
+        """
+        try:
+            while True:
+                own = self._wait()
+                if self.is_stopping and (self.script is None or self.script.has_exited):
+                    return None
+                try:
+                    statuses = self._gather(own)
+                    if attendance.is_over(statuses, self.state):
+                        return self._end(statuses)
+                    self._train(statuses)
+                except CutOff:
+                    self._join()
+        finally:
+            self._host.remove_mark()
+            self._close_script()
+
+    def _say(self, text: str) -> None:
+        """Say what concerns the whole run. Where the user sees the output of all machines, the oldest one speaks."""
+        if self._host.speaks_for_all or self._group.labels[0] == self._group.label:
+            self._host.say(text)
+
+    def _join(self) -> None:
+        if self._meetings is not None:
+            self._meetings.forget_weights()
+        self._weights.join()
+        self.state, self._lacks_state, self._others_wait = RunState(), True, True
+
+    def _close_script(self) -> None:
+        if self._meetings is not None:
+            self._meetings.withdraw()
+            self._meetings.script.close()
+            self._meetings = None
+
+    # The statuses
+
+    def _wait(self) -> Status:
+        meetings, error = self._meetings, ""
+        if meetings is not None:
+            try:
+                meetings.wait(self._patience(meetings.script), self.state)
+            except UsageError as e:
+                error = f"on machine {meetings.script.machine}, {e}"
+        own = Status(
+            label=self._group.label,
+            machine=None,
+            state="spare",
+            host=self._host.name,
+            lacks_state=self._lacks_state,
+            sees_newcomer=self._group.sees_newcomer,
+            error=error,
+            exchange_seconds=self._rounds.exchange_seconds,
+            cores=self._weights.cores,
+            mark=self._host.mark,
+        )
+        return own if meetings is None else meetings.describe(own)
+
+    def _patience(self, script: Script) -> float:
+        """Only the machines that all others wait for take their time. The others wait in the gather."""
+        if script.state == "stepping" and not (self.state.of(script.machine).is_late or self._lacks_state):
+            return _STEPPING_SECONDS
+        return _IDLE_SECONDS if script.state in RUNNING and not self._others_wait else 0.0
+
+    def _gather(self, own: Status) -> list[Status]:
+        """Return the statuses of all machines, the oldest first, and follow what they say."""
+        statuses = list(gather(self._group, own, Status).values())
+        while any(status.lacks_state for status in statuses):
+            statuses = self._share_state(statuses)
+        statuses = self._follow_assignment(statuses)
+        for status in statuses:
+            if status.error:
+                raise UsageError(status.error)
+            if status.state in ("finished", "failed") and not self._weights.slots:
+                raise ended_early(status)
+        data_checks.check_updates(statuses)
+        late = attendance.find_late(statuses, self.state)
+        self.state = attendance.check_leader(statuses, attendance.mark_late(self.state, late), self._weights.record)
+        self._notices.on_statuses(statuses, late, self.state)
+        return statuses
+
+    def _share_state(self, statuses: Sequence[Status]) -> list[Status]:
+        """The oldest machine that has the state sends it. Return the statuses of the machines that are left."""
+        sender = next((status.label for status in statuses if not status.lacks_state), None)
+        if sender is None:
+            raise NetworkError("all machines that knew how far the run is were lost; start the run again")
+        found = gather(self._group, [self.state] if sender == self._group.label else [], list[RunState])
+        if sender in found:
+            self.state, self._lacks_state = found[sender][0], False
+        left = [status for status in statuses if status.label in found]
+        return [replace(status, lacks_state=False) for status in left] if sender in found else left
+
+    def _follow_assignment(self, statuses: Sequence[Status]) -> list[Status]:
+        """Start the command if this machine has got a share of the data. Return the statuses with these shares."""
+        record, script = self._weights.record, self.script
+        assigned = shares.assign_machines(statuses, record.machines)
+        machine = assigned.get(self._group.label)
+        if script is not None and script.machine != machine:
+            self._host.warn(f"another machine has taken the place of machine {script.machine} while it was away")
+            self._close_script()
+        if self._meetings is None and machine is not None and not self.is_stopping:
+            self._meetings = Meetings(self._host.start_script(machine, record), self._weights)
+        return [_with_share(status, assigned.get(status.label)) for status in statuses]
+
+    # The rounds
+
+    def _train(self, statuses: Sequence[Status]) -> None:
+        awaited, ended = attendance.find_awaited(statuses, self.state), attendance.find_ended(statuses, self.state)
+        offers = [status for status in statuses if status not in ended]
+        training = find_training(offers, self.state)
+        self._others_wait = bool(self.state.round and (awaited or training))
+        if awaited and training:
+            self._notices.on_waiting(awaited)
+        if awaited or not training:
+            return
+        if self._weights.slots:
+            training = [one for one in training if self._fits(one)]
+        elif not self._start.check(statuses, training, self.script):
+            self._close_script()
+            return
+        if training:
+            if self.script is not None:
+                self.script.restart_if_failed()
+            self.state = self._rounds.run(self.state, statuses, training, self._meetings)
+
+    def _fits(self, one: Training) -> bool:
+        problem = checks.find_misfit(one, self._weights.slots, self._weights.record.frozen)
+        if problem and self._meetings is not None and self._meetings.script.machine == one.machine:
+            self._host.warn(f"{problem}. The others continue without it")
+            self._meetings.withdraw()
+            self._meetings.script.give_up(Disagreement.exit_code)
+        return problem is None
+
+    def _end(self, statuses: Sequence[Status]) -> int:
+        """Say what the run has produced. A failure counts unless a finished script has trained on after it."""
+        record, state, final = self._weights.record, self.state, attendance.find_final(statuses, self.state)
+        for line in describe_end(statuses, state, record.machines, has_own_data=record.options.data == "own"):
+            self._say(line)
+        own = next(status for status in statuses if status.label == self._group.label)
+        if own.state in RUNNING:
+            self._host.say(f"the command of machine {own.machine} is ended, because the training is over")
+        if final is not None and own.machine is not None and (speed := self._rounds.speeds.get(own.machine)):
+            self._host.keep_speed(record.share_of(own.machine), speed)
+        is_outlived = final is not None and attendance.reach(final, state) > attendance.reach(own, state)
+        return own.exit_code if own.state == "failed" and not is_outlived else 0
+
+
+def _with_share(status: Status, machine: int | None) -> Status:
+    if machine == status.machine:
+        return status
+    status = replace(status, report=None, norm=None, is_released=False)
+    return replace(status, machine=machine, state="spare" if machine is None else "starting")

@@ -1,0 +1,164 @@
+"""What a machine does with its own script when the ranks have arrived.
+
+In a *passing* meeting, the ranks add the correction of the last round, write the fragments of the next one, and train
+on. That needs nothing but the state of the run. In any other meeting, the ranks wait until the round has ended.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from itertools import zip_longest
+from typing import Final
+
+from msgspec.structs import replace
+
+from stretto.hooks.messages import Resume
+from stretto.joined.protocol.layout import Slot
+from stretto.joined.protocol.plan import is_current
+from stretto.joined.protocol.ports import Block, Script, Weights
+from stretto.joined.protocol.run_state import RunState
+from stretto.joined.protocol.status import Report, Status
+
+_SKETCHED_INTERVALS: Final = 2
+
+
+class Meetings:
+    """Owns the offer of this machine, from the arrival of its ranks until a round has taken it.
+
+    Attributes:
+        report: of the offer; None if there is no offer.
+        is_released: whether the script has gone on since the offer.
+    """
+
+    def __init__(self, script: Script, weights: Weights) -> None:
+        self.script, self._weights = script, weights
+        self.report: Report | None = None
+        self.is_released = False
+        self._position = 0
+        self._taken: Sequence[Block] = ()
+        self._norm: float | None = None
+        self._corrections: dict[Block, int] = {}
+        self._earlier_steps = 0
+        """Of offers that were withdrawn."""
+        self._credit = 0.0
+        """The part of a step that rounding has taken from the script."""
+        self._sketch: list[float] = []
+        self._sketches = 0
+        self._is_sketch_due = False
+        self._state_of_script: RunState | None = None
+        self._state_of_corrections: RunState | None = None
+        self._has_shared_weights = False
+
+    def wait(self, seconds: float, state: RunState) -> None:
+        """Wait at most this long for the ranks, and meet them if they come."""
+        if self.is_released:
+            return
+        self.script.wait(0.0 if self.report else seconds)
+        if self.script.report is None:
+            self.withdraw()
+        elif self.report is None:
+            self._meet(self.script.report, state)
+
+    def _meet(self, report: Report, state: RunState) -> None:
+        script, own = self.script, state.of(self.script.machine)
+        if report.is_first:
+            self._earlier_steps = 0
+        self.report, self._position = replace(report, steps=report.steps + self._earlier_steps), script.position
+        corrections, self._corrections = self._corrections, {}
+        if not is_current(state, script.machine, report) or report.has_replaced_weights:
+            return
+        if corrections:
+            script.add(corrections)
+            self._state_of_script = self._state_of_corrections
+        if state.cadence.parts == 1:
+            return
+        left_out = {slot for slot, _ in report.new} | self.find_idle(state)
+        self._take(self._weights.blocks_of(state.due_fragments), left_out)
+        if not (report.is_last or report.new or state.calls) and script.is_waiting:
+            self.resume(state, state.cadence.stride * own.steps_per_step)
+            self.is_released = True
+        self._weights.updates.keep_sent(self._taken)
+        self._norm = self._weights.updates.measure(self._taken)
+
+    def describe(self, status: Status) -> Status:
+        """Return ``status`` with what is known of the script."""
+        script = self.script
+        status = replace(status, machine=script.machine, quiet_seconds=round(script.quiet_seconds))
+        if self._is_sketch_due:
+            status, self._sketch, self._is_sketch_due = replace(status, sketch=self._sketch), [], False
+        if self.report is not None:
+            status = replace(status, report=self.report, norm=self._norm, is_released=self.is_released)
+            return replace(status, state="waiting", position=self._position)
+        if script.state == "finished":
+            is_shared = self._has_shared_weights and not script.has_stepped
+            status = replace(status, state_of_script=self._state_of_script, has_shared_weights=is_shared)
+        return replace(status, state=script.state, position=script.position, exit_code=script.exit_code or 0)
+
+    # The update
+
+    def find_idle(self, state: RunState) -> set[Slot]:
+        """A script that lags has no update for slots that the run has frozen."""
+        lags = state.of(self.script.machine).missed
+        return {slot for slot in self.script.slots if slot.tensor in state.idle} if lags else set()
+
+    def _take(self, blocks: Iterable[Block], left_out: Collection[Slot]) -> None:
+        self._taken = [block for block in blocks if block.slot in self.script.slots and block.slot not in left_out]
+        self.script.write(self._taken)
+
+    def take(self, blocks: Iterable[Block], left_out: Collection[Slot]) -> float | None:
+        """Let the waiting ranks write their weights, and return the norm of the update; None if a rank has ended."""
+        self._take(blocks, left_out)
+        return self._weights.updates.measure(self._taken) if self.script.is_waiting else None
+
+    def add_to_sketch(self, *, completes: bool) -> None:
+        """A sketch covers all fragments: one fragment may only decay, and equally on all machines."""
+        if self._sketches < _SKETCHED_INTERVALS:
+            pairs = zip_longest(self._sketch, self._weights.updates.sketch(self._taken), fillvalue=0.0)
+            self._sketch, self._is_sketch_due = [a + b for a, b in pairs], completes
+            self._sketches += completes
+
+    def discard(self) -> None:
+        """Send nothing of what was taken. The script still has it."""
+        self._weights.updates.discard(self._taken)
+        self._taken, self._norm = (), None
+
+    def withdraw(self) -> None:
+        """Make no offer until the ranks arrive again."""
+        if self.report is not None:
+            self.discard()
+            self._earlier_steps, self.report, self.is_released = self.report.steps, None, False
+
+    def forget_weights(self) -> None:
+        """This machine was cut off, so its script has missed a round."""
+        self.discard()
+        self._corrections = {}
+        if self.is_released:
+            self.withdraw()
+
+    # The result
+
+    def correct_later(self, state: RunState) -> None:
+        """The ranks add the difference between the new shared weights and what they have sent, when they next come."""
+        self._corrections, self._state_of_corrections = self._weights.updates.find_corrections(), state
+
+    def give(self, slots: Iterable[Slot], state: RunState, *, repairs: bool = False) -> None:
+        """Let the waiting ranks read the weights of the run."""
+        self.script.read([slot for slot in slots if slot in self.script.slots], repairs=repairs)
+        self._state_of_script = state
+
+    def end_round(self, state: RunState, steps: int, *, has_shared_weights: bool) -> None:
+        """Let a waiting script make its part of this number of steps of the run."""
+        assert self.report is not None
+        own = state.of(self.script.machine)
+        if self.report.is_first or self.report.is_last:
+            self._credit = 0.0 if self.report.is_last else self.report.steps * (own.pace - 1)
+        if not self.is_released:
+            self.resume(state, steps * own.steps_per_step)
+        self._has_shared_weights = has_shared_weights
+        self.report, self.is_released, self._taken, self._norm, self._earlier_steps = None, False, (), None, 0
+
+    def resume(self, state: RunState, steps: float) -> None:
+        whole = max(1, round(steps + self._credit))
+        self._credit, self._has_shared_weights = self._credit + steps - whole, False
+        rates = state.rates if state.of(self.script.machine).follows_rates else {}
+        self.script.resume(Resume(whole, self._position, rates, state.has_old_rates, state.factor))

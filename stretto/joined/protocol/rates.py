@@ -1,0 +1,70 @@
+"""The learning rates of the run: the leader's, times a factor.
+
+N machines make 1/N of the steps, so each step must go further.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from typing import Final
+
+from stretto.hooks.messages import Rates
+from stretto.hooks.settings import Options
+from stretto.joined.protocol.run_state import RunState
+from stretto.joined.protocol.status import Training
+
+_RAMP_STEPS: Final = 32
+_MAX_MACHINES: Final = 8
+"""More machines were not measured, and get the factor of this number."""
+_TOLERANCE: Final = 0.05
+"""A schedule gives slightly different rates to machines whose passes differ by a step."""
+
+
+def _pairs(one: Rates, other: Rates) -> list[tuple[float, float]]:
+    both = (pair for name in one if name in other for pair in zip(one[name], other[name], strict=False))
+    return [(a, b) for a, b in both if a is not None and b is not None]
+
+
+def differ(one: Rates, other: Rates) -> tuple[float, float] | None:
+    """Return the first two learning rates that differ."""
+    return next((pair for pair in _pairs(one, other) if not math.isclose(*pair, rel_tol=_TOLERANCE)), None)
+
+
+def used_by(state: RunState, one: Training) -> Rates:
+    """Return the learning rates with which a script has trained since the last round."""
+    follows = state.of(one.machine).follows_rates and not state.has_old_rates
+    return one.report.rates | state.rates if follows else one.report.rates
+
+
+def discount(used: Rates, present: Rates) -> float:
+    """Return the weight of an update. It counts less if it was trained with higher rates than the present ones."""
+    return min([1.0, *(now / before for before, now in _pairs(used, present) if before)])
+
+
+def has_default_factor(options: Options, *, is_divided: bool) -> bool:
+    return options.lr_factor is None and options.strategy is None and options.last_step is None and is_divided
+
+
+def default_factor(state: RunState, shares: Collection[int]) -> float:
+    """Return the factor for the next steps. ``shares``: those of the machines that contribute."""
+    machines = sum(shares) / max(shares) if shares else 1.0
+    ramp = min(1.0, (state.steps + state.cadence.stride / 2) / _RAMP_STEPS)
+    return math.pow(min(machines, _MAX_MACHINES), ramp / 2)
+
+
+def describe_factor(options: Options, *, is_divided: bool) -> str | None:
+    if options.lr_factor is not None:
+        return f"inside optimizer steps, all learning rates are multiplied by {options.lr_factor:g}"
+    if options.strategy is not None:
+        return None
+    if not has_default_factor(options, is_divided=is_divided):
+        reason = "--steps is given" if is_divided else "no loader is divided"
+        return (
+            f"the learning rate stays as it is, since {reason}. If N machines make 1/N of the steps with Adam, "
+            "set --lr-factor to the square root of N"
+        )
+    return (
+        "to make up for fewer steps, Adam and its relatives get the learning rate times the square root of the "
+        f"number of machines (at most {math.sqrt(_MAX_MACHINES):.1f}); --lr-factor 1 turns that off"
+    )

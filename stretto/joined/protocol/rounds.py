@@ -1,0 +1,247 @@
+"""One round, which all machines make together.
+
+A *partial* round exchanges the fragments that are due, while the scripts train on. In a *full* round, all scripts wait.
+A full round is needed at the end of a pass, for new or loaded weights, and for a machine that joins.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from stretto.errors import StrettoError
+from stretto.joined.protocol import attendance, cadence, data_checks, rates, shares
+from stretto.joined.protocol.gathering import gather
+from stretto.joined.protocol.layout import Slot
+from stretto.joined.protocol.meetings import Meetings
+from stretto.joined.protocol.notices import Notices
+from stretto.joined.protocol.plan import (
+    NewSlots,
+    Plan,
+    commit,
+    find_new_slots,
+    judge_updates,
+    matching_slots,
+    plan_round,
+)
+from stretto.joined.protocol.ports import Block, Exchange, Group, Host, Weights
+from stretto.joined.protocol.run_state import MIN_INTERVAL, RunState
+from stretto.joined.protocol.status import Status, Training
+
+_MEASURED_ROUNDS: Final = 7
+_MEASURED_SECONDS: Final = 5.0
+"""Shorter trainings say too little about the speeds of the machines."""
+_CALLED, _EXTENDED = 1, 2
+"""The values of ``RunState.calls``: no script is released any more; scripts have got further steps."""
+
+
+class Rounds:
+    """Carries out the plans, and owns this machine's measurements.
+
+    Attributes:
+        speeds: of all machines, once they are measured. See :func:`shares.measure_speeds`.
+    """
+
+    def __init__(self, host: Host, group: Group, weights: Weights, notices: Notices) -> None:
+        self._host, self._group, self._weights, self._notices = host, group, weights, notices
+        self._exchange_seconds = deque[float](maxlen=_MEASURED_ROUNDS)
+        self.speeds: Mapping[int, float] = {}
+
+    @property
+    def exchange_seconds(self) -> float:
+        return statistics.median(self._exchange_seconds or [0.0])
+
+    def run(
+        self, state: RunState, statuses: Sequence[Status], training: Sequence[Training], own: Meetings | None
+    ) -> RunState:
+        """Make a round, or call the scripts together for a full one. Return the new state."""
+        record = self._weights.record
+        if own is not None and own.script.machine not in (one.machine for one in training):
+            own.discard()
+            own = None
+        state = shares.set_paces(state, training)
+        training = sorted(training, key=lambda one: (-state.of(one.machine).in_run(one.position), one.machine))
+        data_checks.check_data(training, state)
+        new = find_new_slots(training, self._weights.slots)
+        plan = plan_round(state, record, training, new)
+        offers = [status for status in statuses if status.machine in {one.machine for one in training}]
+        if state.cadence.parts > 1 and not (plan.is_last or new or _has_newcomer(statuses)):
+            return self._run_partial(state, plan, statuses, offers, own)
+        if any(status.is_released for status in offers):
+            if own is not None and own.is_released:
+                own.withdraw()
+            return replace(state, calls=max(state.calls, _CALLED))
+        if state.calls < _EXTENDED and (short := attendance.find_short(plan, record)):
+            if own is not None and own.script.machine in short:
+                own.resume(state, short[own.script.machine])
+                own.withdraw()
+            return replace(state, calls=_EXTENDED)
+        return self._run_full(state, plan, statuses, new, own)
+
+    def _run_partial(
+        self, state: RunState, plan: Plan, statuses: Sequence[Status], offers: Sequence[Status], own: Meetings | None
+    ) -> RunState:
+        norms = {s.machine: s.norm for s in offers if s.machine is not None and s.norm is not None}
+        plan = judge_updates(plan, norms)
+        after, _ = self._exchange(state, plan, statuses, state.due_fragments, own)
+        after = self._adapt(state, after, plan, statuses)
+        if own is not None and own.report is not None:
+            machine = own.script.machine
+            if machine not in norms:
+                own.give(self._weights.slots, after, repairs=state.of(machine).is_spoiled)
+            elif machine not in plan.rejected:
+                own.correct_later(after)
+                if own.report.new:
+                    own.give([slot for slot, _ in own.report.new], after)
+            own.end_round(after, state.cadence.stride, has_shared_weights=False)
+        return after
+
+    def _run_full(
+        self, state: RunState, plan: Plan, statuses: Sequence[Status], new: NewSlots, own: Meetings | None
+    ) -> RunState:
+        weights = self._weights
+        if own is not None:
+            own.discard()
+        if new:
+            self._add_slots(state, statuses, plan.training, new, own)
+        fragments, written, changed = self._find_extent(state, plan, statuses)
+        if written:
+            plan = judge_updates(plan, self._take_updates(plan, written, new, own))
+        after, is_together = self._exchange(state, plan, statuses, fragments, own)
+        has_read_all = False
+        if own is not None and not (plan.has_diverged and own.script.machine in plan.rejected):
+            machine = own.script.machine
+            slots = dict.fromkeys(block.slot for block in changed) if machine in plan.weights else weights.slots
+            own.give(slots, after, repairs=machine in plan.rejected or state.of(machine).is_spoiled)
+            has_read_all = len(slots) == len(weights.slots)
+        after = self._adapt(state, after, plan, statuses, may_switch=is_together)
+        if own is not None:
+            steps = cadence.steps_after_full_round(after) if weights.record.is_default else weights.steps_to_exchange
+            own.end_round(after, steps, has_shared_weights=has_read_all and not weights.differ)
+        return after
+
+    def _find_extent(
+        self, state: RunState, plan: Plan, statuses: Sequence[Status]
+    ) -> tuple[range, list[Block], list[Block]]:
+        """Return the fragments that a full round exchanges, the blocks that it needs, and those that it changes."""
+        weights = self._weights
+        every = range(weights.fragments)
+        blocks = weights.blocks_of(every)
+        if weights.record.is_default:
+            is_due = state.round or plan.is_last or _has_newcomer(statuses)
+            return (every, blocks, blocks) if is_due else (range(0), [], [])
+        fragments = every if plan.is_last or plan.steps >= weights.steps_to_exchange else range(0)
+        needs_all = plan.is_last or any(one.report.new for one in plan.training)
+        return (fragments, blocks, blocks) if needs_all else (fragments, *weights.blocks_of_schedule())
+
+    def _take_updates(self, plan: Plan, blocks: list[Block], new: NewSlots, own: Meetings | None) -> dict[int, float]:
+        """Return the norms of all updates. A script has none for slots that it began from other values than the run."""
+        norms = {}
+        if own is not None and own.report is not None and own.script.machine in plan.weights:
+            left_out = {slot for slot, _ in own.report.new} - matching_slots(own.report, new)
+            if (norm := own.take(blocks, left_out | own.find_idle(plan.state))) is not None:
+                norms[own.script.machine] = norm
+        return {m: norm for found in gather(self._group, norms, dict[int, float]).values() for m, norm in found.items()}
+
+    def _exchange(
+        self, state: RunState, plan: Plan, statuses: Sequence[Status], fragments: range, own: Meetings | None
+    ) -> tuple[RunState, bool]:
+        """Return the state after the exchange, and whether all present machines have been in this round."""
+        weights, count = self._weights, self._weights.fragments
+        weight = plan.weights.get(own.script.machine, 0.0) if own is not None else 0.0
+        if own is not None and not weight:
+            own.discard()
+        elif own is not None and state.round and plan.replaced_by is None:
+            own.add_to_sketch(completes=fragments.stop == count)
+        admits = weights.record.is_default and _has_newcomer(statuses)
+        ages = state.ages if len(state.ages) == count else (0,) * count
+        exchange = Exchange(
+            steps=max(1, plan.steps),
+            share=weight and weight * len(self._group.labels) / sum(plan.weights.values()),
+            fragments=fragments,
+            outer=[] if admits else [f for f in fragments if ages[f] + plan.steps >= cadence.MIN_OUTER_STEPS],
+            is_last=plan.is_last,
+            admits=admits,
+            source=next((s.label for s in statuses if s.machine is not None and s.machine == plan.replaced_by), None),
+        )
+        begun, is_together = self._host.now(), True
+        if plan.weights or admits:
+            is_together = weights.exchange(exchange)
+            if fragments and len(exchange.outer) == len(fragments) and exchange.source is None:
+                seconds = max(1e-6, self._host.now() - begun + state.delay - cadence.delays_of_round(state))
+                self._exchange_seconds.append(seconds * count / len(fragments))
+        survivors = {status.machine for status in statuses if status.label in self._group.labels}
+        return commit(plan, fragments, count, survivors), is_together
+
+    def _adapt(
+        self, before: RunState, state: RunState, plan: Plan, statuses: Sequence[Status], *, may_switch: bool = True
+    ) -> RunState:
+        """Return the state with the cadence and the factor for the next rounds."""
+        weights, record, training = self._weights, self._weights.record, plan.training
+        is_timed = state.steps >= 2 * MIN_INTERVAL and len(training) == record.machines
+        if is_timed and state.steps * min(one.report.step_seconds for one in training) >= _MEASURED_SECONDS:
+            self.speeds = shares.measure_speeds(record, training)
+        self._notices.on_round(before, plan, record, self.speeds)
+        if not record.is_default:
+            return state
+        state = shares.slow_down(state, record, training)
+        costs = cadence.measure(state, statuses, training, _count_weights(weights.slots))
+        if may_switch and weights.equalizes and not _can_equalize(weights.slots, statuses, 2 * costs.step):
+            weights.stop_equalizing()
+            self._notices.on_cheap_outer_step()
+        slowest = min(state.of(one.machine).steps_per_step for one in training)
+        chosen = cadence.choose(costs, steps=state.steps, fragments=weights.fragments, slowest=min(1.0, slowest))
+        if chosen.parts == state.cadence.parts or not state.next_fragment:
+            state = replace(state, cadence=chosen)
+            if any(status.exchange_seconds for status in statuses):
+                self._notices.on_cadence(chosen, costs)
+        if rates.has_default_factor(record.options, is_divided=training[0].report.data.is_divided):
+            return replace(state, factor=rates.default_factor(state, [*map(record.share_of, plan.weights)]))
+        return replace(state, factor=1.0)
+
+    def _add_slots(
+        self,
+        state: RunState,
+        statuses: Sequence[Status],
+        training: Sequence[Training],
+        new: NewSlots,
+        own: Meetings | None,
+    ) -> None:
+        """Give all machines the initial values of new slots. Values that all machines have already do not travel."""
+        weights, is_start, slots = self._weights, not self._weights.slots, list(new)
+        weights.add(slots)
+        matching = {one.machine: matching_slots(one.report, new) for one in training}
+        if own is not None:
+            own.script.write(map(Block, matching[own.script.machine]), initial=True)
+            if not own.script.is_waiting:
+                raise StrettoError(f"the script of machine {own.script.machine} ended while its weights were read")
+        everywhere = set.intersection(*matching.values()) if len(matching) == len(statuses) else set()
+        for status in statuses:
+            if missing := [slot for slot in slots if new[slot][0] == status.machine and slot not in everywhere]:
+                if is_start and any(len(found) < len(slots) for found in matching.values()):
+                    self._notices.on_different_weights(status)
+                weights.spread(missing, status.label)
+        equalizes = _can_equalize(weights.slots, statuses, cadence.measure(state, statuses, training, 0).step)
+        weights.begin_exchanging(slots, equalizes=equalizes)
+        if is_start:
+            self._host.remove_mark()
+            self._notices.on_start(len(training), weights.record, _count_weights(slots))
+        if weights.record.is_default and not equalizes:
+            self._notices.on_cheap_outer_step()
+
+
+def _has_newcomer(statuses: Sequence[Status]) -> bool:
+    return any(status.sees_newcomer for status in statuses)
+
+
+def _count_weights(slots: Iterable[Slot]) -> int:
+    return sum(math.prod(slot.shape) for slot in slots)
+
+
+def _can_equalize(slots: Iterable[Slot], statuses: Sequence[Status], step_seconds: float) -> bool:
+    return cadence.can_equalize(_count_weights(slot for slot in slots if len(slot.shape) > 1), statuses, step_seconds)

@@ -1,0 +1,143 @@
+"""What all machines know of their run."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import Struct
+
+from stretto.hooks.messages import Rates
+from stretto.hooks.settings import Options
+from stretto.joined.protocol.layout import Slot
+
+MIN_INTERVAL: Final = 16
+"""Of the default strategy: see ``Steady``."""
+FIRST_STEPS: Final = 2
+"""Every script makes these before its first round, whatever its share is."""
+
+
+class Record(Struct, kw_only=True):
+    """What a machine needs to know before it can join a run that has begun.
+
+    Attributes:
+        shares: each machine's part of the data; empty if all parts are equal.
+        strategy: the first one.
+        frozen: the packed description of the frozen weights; empty if it cannot be compared.
+        stages: the first slots, and those that were added each time.
+    """
+
+    options: Options
+    machines: int
+    shares: tuple[int, ...] = ()
+    strategy: str = ""
+    frozen: bytes = b""
+    stages: list[list[Slot]] = []
+
+    @property
+    def is_default(self) -> bool:
+        """Whether the user has named no strategy."""
+        return self.options.strategy is None
+
+    def share_of(self, machine: int) -> int:
+        return self.shares[machine] if self.shares else 1
+
+
+class Contribution(Struct, frozen=True, kw_only=True):
+    """What one share of the data has contributed to the model.
+
+    Attributes:
+        round: the last round in which its script got the weights.
+        pace: the steps of its script for each step of the run. A pass over a smaller share has fewer steps.
+        speed: the part of these steps that it makes. A slow script with a fixed number of steps makes fewer.
+        missed: the steps of the run by which its script lags, because the others trained while it was away.
+        reached: the last step of its script that is in all fragments of the model.
+        sent: by fragment, the later step that is in this fragment.
+        dropped: the steps before ``reached`` that did not get into the model.
+        warm_up: the rounds for which its optimizer still gets used to the weights that the script was given.
+        follows_rates: whether its script trains with the run's learning rates instead of its own.
+        is_spoiled: whether its last update was rejected, and its script has yet to get the shared weights.
+        is_late: whether the others have stopped waiting for its script.
+        was_late: whether they have done so since its script started.
+    """
+
+    round: int = -1
+    pace: float = 1.0
+    speed: float = 1.0
+    missed: int = 0
+    reached: int = 0
+    sent: dict[int, int] = {}
+    dropped: int = 0
+    warm_up: int = 0
+    follows_rates: bool = False
+    is_spoiled: bool = False
+    is_late: bool = False
+    was_late: bool = False
+
+    @property
+    def steps_per_step(self) -> float:
+        return self.pace * self.speed
+
+    def in_run(self, position: int) -> int:
+        """Return the step of the run at which its script has made this number of steps."""
+        return position if position <= FIRST_STEPS else round(position / self.pace)
+
+
+class Cadence(Struct, frozen=True):
+    """Each weight is exchanged once in ``interval`` steps, which have ``parts`` rounds.
+
+    With one part, the scripts wait for the result. Otherwise they train on, and get the result one round later.
+    """
+
+    interval: int = MIN_INTERVAL
+    parts: int = 1
+
+    @property
+    def stride(self) -> int:
+        """The steps between two rounds."""
+        return self.interval // self.parts
+
+
+class RunState(Struct, frozen=True, kw_only=True):
+    """How far the run is. All machines compute the same one, and a machine that joins adopts it.
+
+    Attributes:
+        round: the number of rounds in which a script took part.
+        position: the step of the furthest script.
+        leader: the machine whose script decides the learning rates and the end, and whose files are the result.
+        rates: the learning rates of the leader, or of the furthest script while the leader lags.
+        has_old_rates: whether that script was missing from the last round.
+        idle: the tensors that the furthest scripts keep frozen.
+        factor: the default factor on the learning rates.
+        steps: those that all rounds have covered.
+        cadence: of the default strategy.
+        ages: for each fragment of the default strategy, the steps since its last exchange.
+        next_fragment: the first one of the next round.
+        delay: the seconds that a gather takes.
+        usual_norm: the largest norm of an update lately.
+        calls: how often the machines have called for a full round since the last round.
+    """
+
+    round: int = 0
+    position: int = 0
+    leader: int | None = None
+    rates: Rates = {}
+    has_old_rates: bool = False
+    idle: frozenset[str] = frozenset()
+    factor: float = 1.0
+    steps: int = 0
+    cadence: Cadence = Cadence()
+    ages: tuple[int, ...] = ()
+    next_fragment: int = 0
+    delay: float = 0.0
+    usual_norm: float = 0.0
+    calls: int = 0
+    machines: dict[int, Contribution] = {}
+
+    def of(self, machine: int | None) -> Contribution:
+        return Contribution() if machine is None else self.machines.get(machine, Contribution())
+
+    @property
+    def due_fragments(self) -> range:
+        """Those of the next round, unless it is a full one."""
+        count = len(self.ages)
+        return range(self.next_fragment, min(count, self.next_fragment + -(-count // self.cadence.parts)))

@@ -1,0 +1,103 @@
+"""What machines agree on before their commands start, and what they check before the first round."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from stretto.errors import StrettoError, UsageError
+from stretto.hooks.settings import Options
+from stretto.joined.protocol import checks, data_checks, frozen, shares
+from stretto.joined.protocol.gathering import gather
+from stretto.joined.protocol.ports import Group, Host, Script, Weights
+from stretto.joined.protocol.run_state import RunState
+from stretto.joined.protocol.shares import Speed
+from stretto.joined.protocol.status import Status, Training
+
+_TIMED_GATHERS: Final = 4
+
+
+class Start:
+    """``say`` shows a line."""
+
+    def __init__(self, host: Host, group: Group, weights: Weights, say: Callable[[str], None]) -> None:
+        self._host, self._group, self._weights, self._say = host, group, weights, say
+        self._speeds: list[Speed] = []
+
+    def agree(self) -> RunState:
+        """Adopt the options of the first machine, fix the shares, and return the first state of the run."""
+        record = self._weights.record
+        found = gather(self._group, (record.options, self._host.find_speed()), tuple[Options, Speed])
+        options = next(iter(found.values()))[0]
+        self._speeds = [found[machine][1] if machine in found else Speed() for machine in range(record.machines)]
+        may_guess = options.strategy is None and options.data != "own"
+        sizes, source = shares.choose_shares(self._speeds, may_guess=may_guess)
+        if sizes:
+            self._say(f"the shares of the data are {_ratio(sizes)}, by {source}")
+        self._weights.publish(replace(record, options=options, shares=sizes))
+        return RunState(delay=self._measure_delay())
+
+    def _measure_delay(self) -> float:
+        begun = self._host.now()
+        for _ in range(_TIMED_GATHERS):
+            gather(self._group, 0, int)
+        return statistics.median(gather(self._group, (self._host.now() - begun) / _TIMED_GATHERS, float).values())
+
+    def check(self, statuses: Sequence[Status], training: Sequence[Training], script: Script | None) -> bool:
+        """Return whether the training can begin. If not, the commands must start again, with other shares.
+
+        Raises:
+            StrettoError: the scripts cannot train together.
+        """
+        record, first = self._weights.record, training[0].report
+        is_resumed = any(one.report.has_loaded_state or one.report.data.is_resumed_inside_epoch for one in training)
+        if is_resumed and first.data.is_divided and not self._keeps_shares():
+            return False
+        checks.check_first_reports(training)
+        if warning := data_checks.check_resume(training, record.machines):
+            self._say(warning)
+        if any(frozen.find_difference(first.frozen, one.report.frozen) for one in training):
+            self._say("the resumed scripts have different frozen weights. That is right only for a moving average")
+        self._weights.publish(replace(record, frozen=b"" if first.has_loaded_state else first.frozen))
+        self._host.on_training_begun(None if script is None else script.machine, statuses, record)
+        return True
+
+    def _keeps_shares(self) -> bool:
+        """A script finds its place in the data and in its schedule by the length of its loader."""
+        record, former = self._weights.record, shares.shares_of_checkpoints(self._speeds)
+        is_given = any(speed.given for speed in self._speeds)
+        if (former or ()) == record.shares or (former is None and is_given):
+            return True
+        if is_given:
+            raise UsageError(
+                f"the scripts resume from checkpoints of a run whose shares were {_ratio(former)}; leave --share out"
+            )
+        self._say(f"the scripts resume, so they start again with the former shares, which are {_ratio(former)}")
+        self._weights.publish(replace(record, shares=former or ()))
+        return False
+
+
+def _ratio(sizes: Sequence[int] | None) -> str:
+    return " : ".join(map(str, sizes)) if sizes else "equal"
+
+
+def ended_early(status: Status) -> StrettoError:
+    """Return the error for a command that has ended before the first round."""
+    if status.exit_code:
+        return CommandFailed(status.machine, status.exit_code)
+    return UsageError(
+        f"the command of machine {status.machine} ended before its second optimizer step, so nothing was trained "
+        "together. stretto join needs a torch.optim.Optimizer, in a Python that gets the command's PYTHONPATH: not in "
+        "a container, and not with python -I, -E or -S"
+    )
+
+
+class CommandFailed(StrettoError):
+    """A command has failed before the training began. ``code`` is its exit code."""
+
+    def __init__(self, machine: int | None, code: int) -> None:
+        super().__init__(f"the command of machine {machine} ended with exit code {code} before the training began")
+        self.code = code
