@@ -5,14 +5,22 @@ from __future__ import annotations
 import click
 
 from stretto.cli import _options, _runs_on_hosts
+from stretto.errors import UsageError
+from stretto.joined.launcher import launch_of
 from stretto.launch.gpus import with_counts
 from stretto.launch.hosts import launcher
+from stretto.launch.hosts.installing import install_where_missing
 
 
 @click.command()
 @click.argument("new", metavar="HOST[:AGENTS],...")
 @click.argument("run", required=False)
 @_options.host_setup
+@click.option(
+    "--install",
+    is_flag=True,
+    help="For a run of stretto join: install this Stretto on hosts that lack it, in an environment of its own.",
+)
 @_options.outer_addresses
 @_runs_on_hosts.finding_options
 def add(
@@ -21,6 +29,7 @@ def add(
     python: tuple[str, ...],
     folder: tuple[str, ...],
     copy: bool,
+    install: bool,
     address: tuple[str, ...],
     hosts: str | None,
     ssh: str | None,
@@ -32,9 +41,16 @@ def add(
     returns as it was.
     """
     found = launcher.find_run(run, hosts, ssh, is_only=True)
+    if found.is_invited:
+        raise UsageError(f"{found.name} has an invitation; stretto invite prints the line for a new machine")
+    if install and not found.job.command:
+        raise UsageError("--install works only for a run of stretto join; install Stretto where the script runs")
     new, pythons, folders, outer = launcher.with_former_setup(found, new, python, folder, address)
     counted = with_counts(new, pythons, folders, ssh or found.ssh)
     added = launcher.parse_hosts(counted, pythons, folders, outer, say=_runs_on_hosts.say)
+    if install:
+        needs_gpu = launch_of(found).exchange_gpu is not None
+        added = install_where_missing(added, ssh or found.ssh, needs_gpu=needs_gpu, say=_runs_on_hosts.say)
     found = launcher.add_hosts(found, added, ssh, copies=copy, say=_runs_on_hosts.say)
     size = sum(found.hosts[index].agents for index in {*found.present, *range(len(found.hosts))[-len(added) :]})
     _runs_on_hosts.say(f"{found.name} has {size} agents now; stretto status shows when the new ones train")

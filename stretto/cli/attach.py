@@ -7,6 +7,7 @@ import sys
 import click
 
 from stretto.cli import _runs_on_hosts
+from stretto.joined import invited
 from stretto.launch.hosts import launcher
 from stretto.launch.output import print_line
 
@@ -17,7 +18,8 @@ from stretto.launch.output import print_line
 def attach(run: str | None, hosts: str | None, ssh: str | None) -> None:
     """Show the output of RUN until it ends, and restart the agents of hosts that have rebooted.
 
-    RUN is part of the name of a run that `stretto run --hosts` started. The default is the newest run. Ctrl-C stops
+    RUN is part of the name of a run on several machines. The default is the newest run. Ctrl-C stops
     the run. Ctrl-\\ and closing the terminal do not. The command exits with the exit code of the run.
     """
-    sys.exit(_runs_on_hosts.follow(launcher.find_run(run, hosts, ssh), print_line, ssh))
+    found = launcher.find_run(run, hosts, ssh)
+    sys.exit(invited.attach(found) if found.is_invited else _runs_on_hosts.follow(found, print_line, ssh))

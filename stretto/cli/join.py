@@ -5,12 +5,10 @@ from __future__ import annotations
 import dataclasses
 import math
 import os
-import re
 import secrets
-import shlex
 import shutil
 import sys
-from collections.abc import Callable, Sequence
+import tempfile
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -25,20 +23,19 @@ from stretto.errors import UsageError
 from stretto.hooks.data import check_choice
 from stretto.hooks.settings import Options
 from stretto.joined import invitation as invitations
-from stretto.joined.invitation import Invitation, read_invitation
+from stretto.joined import invited
+from stretto.joined.invitation import read_invitation
 from stretto.joined.launch import Launch
-from stretto.joined.launcher import MACHINE_MODULE, InvitedMachine, encode, run_imitated
+from stretto.joined.launcher import make_job, run_imitated
 from stretto.launch.cluster_file import DEFAULT_PORT
 from stretto.launch.hosts import launcher
+from stretto.launch.hosts.installing import install_where_missing
 from stretto.launch.hosts.run import Job
 from stretto.launch.local import LaunchOptions
 from stretto.launch.output import print_line
-from stretto.membership.coordinator_process import start_coordinator
-from stretto.transport import addresses
-from stretto.transport.secret import new_secret
+from stretto.launch.state_folder import state_folder
 
-_MAX_MACHINES: Final = 1024
-_MACHINES: Final = click.IntRange(2, _MAX_MACHINES)
+_MACHINES: Final = click.IntRange(2, invitations.MAX_MACHINES)
 
 
 class _CommandAfterDashes(click.Command):
@@ -113,12 +110,13 @@ class _CommandAfterDashes(click.Command):
     "--min-machines",
     type=click.IntRange(1),
     metavar="N",
-    help="Keep training with N machines, even if they are no majority. [default: a majority]",
+    help="Begin and keep training with N machines, even if they are no majority. [default: all invited machines "
+    "begin, and a majority goes on]",
 )
 @click.option(
     "--port",
     type=click.IntRange(1, 65535),
-    help=f"The TCP port to listen on. [default: {DEFAULT_PORT} with --machines, any with --hosts]",
+    help=f"The TCP port to listen on. [default: {DEFAULT_PORT} with --machines, else any]",
 )
 @click.option(
     "--address",
@@ -132,8 +130,14 @@ class _CommandAfterDashes(click.Command):
     metavar="K",
     help="With an invitation: the number of this machine, which replaces {machine}. [default: the lowest free one]",
 )
+@click.option("--resume", is_flag=True, help="Continue the run that was stopped last in this working folder.")
 @click.option("--ssh", help="The ssh command for --hosts, with its options. [default: ssh]")
 @_options.host_setup
+@click.option(
+    "--install",
+    is_flag=True,
+    help="With --hosts: install this Stretto on hosts that lack it, in an environment of its own.",
+)
 @click.option("--detach", is_flag=True, help="With --hosts: run in the background. See stretto status, logs and stop.")
 @click.argument("invitation", required=False)
 def join(invitation: str | None, **given: Any) -> None:
@@ -152,24 +156,22 @@ def join(invitation: str | None, **given: Any) -> None:
     In COMMAND, {machine} and {machines} are replaced by the number of the machine, from 0, and by their count.
     """
     given["invitation"] = invitation
-    if not any(given[name] for name in ("invitation", "machines", "hosts", "local")):
+    if not any(given[name] for name in ("invitation", "hosts", "local")):
         given["invitation"] = os.environ.get(invitations.VARIABLE)
     way = _find_way(given)
     launch = _make_launch(click.get_current_context().meta["command"], given)
     if way != "hosts" and "{" not in launch.command[0] and shutil.which(launch.command[0]) is None:
         hint = "to run a script, put python before it" if launch.command[0].endswith(".py") else "check PATH"
         raise UsageError(f"there is no program {launch.command[0]!r}; {hint}")
-    if way in ("invitation", "machines"):
-        launch = replace(launch, shares=_parse_shares(given["share"], 1))
-    run = {"invitation": _accept, "machines": _invite, "hosts": _run_on_hosts, "local": _imitate}[way]
+    run = {"hosts": _run_on_hosts, "local": _imitate}.get(way, _run_invited)
     sys.exit(run(launch, given))
 
 
 _OPTIONS_OF_RUN: Final = ("strategy", "data", "trust_data", "steps", "lr_factor")
 _OPTIONS_OF_WAY: Final = {
-    "invitation": ("machine",),
-    "machines": ("port", "address", *_OPTIONS_OF_RUN),
-    "hosts": ("port", "address", "ssh", "python", "folder", "copy", "detach", *_OPTIONS_OF_RUN),
+    "invitation": ("machine", "port", "address", "resume"),
+    "machines": ("resume", "port", "address", *_OPTIONS_OF_RUN),
+    "hosts": ("port", "address", "ssh", "python", "folder", "copy", "install", "detach", *_OPTIONS_OF_RUN),
     "local": _OPTIONS_OF_RUN,
 }
 
@@ -177,6 +179,8 @@ _OPTIONS_OF_WAY: Final = {
 def _find_way(given: dict[str, Any]) -> str:
     """Returns the argument that says where the machines are, and refuses the options that do not go with it."""
     ways = [way for way in _OPTIONS_OF_WAY if given[way]]
+    if ways == ["invitation", "machines"]:  # (an invitation in advance)
+        ways = ["machines"]
     if len(ways) != 1:
         raise UsageError("give exactly one of --machines N, an invitation, --hosts A,B,C and --local N before --")
     others = {name for names in _OPTIONS_OF_WAY.values() for name in names} - set(_OPTIONS_OF_WAY[ways[0]])
@@ -233,7 +237,9 @@ def _begin_event_log(launch: Launch) -> dict[str, str]:
 def _imitate(launch: Launch, given: dict[str, Any]) -> int:
     machines = given["local"]
     threads = os.environ.get("OMP_NUM_THREADS", str(max(1, usable_cores() // machines)))
-    launch = replace(launch, threads=threads, gpus=_find_gpus(), shares=_parse_shares(given["share"], machines))
+    launch = replace(
+        launch, machines=machines, threads=threads, gpus=_find_gpus(), shares=_parse_shares(given["share"], machines)
+    )
     return run_imitated(launch, machines, _launch_options(machines, given), _begin_event_log(launch))
 
 
@@ -243,55 +249,43 @@ def _find_gpus() -> tuple[str, ...]:
     return tuple(str(index) for index, _ in enumerate(Path("/dev").glob("nvidia[0-9]*")))
 
 
-def _invite(launch: Launch, given: dict[str, Any]) -> int:
-    machines, port = given["machines"], given["port"] or DEFAULT_PORT
-    options, secret = _launch_options(machines, given), new_secret()
-    public = Invitation(_public_addresses(given["address"], port), machines, secret)
-
-    def print_invitation() -> None:
-        words = ["stretto", "join", public.text, *([f"--min-machines={options.min_agents}"] * bool(options.min_agents))]
-        others = "the other machine" if machines == 2 else f"each of the other {machines - 1} machines"
-        say(f"the training begins when this runs on {others}. The line contains the secret of the run:")
-        click.echo(f"\n    {shlex.join([*words, '--', *launch.command])}\n")
-
-    with start_coordinator(machines, secret, port=port, min_agents=options.min_agents):
-        own = Invitation(addresses.join("0.0.0.0", port), machines, secret)
-        return _run_invited(launch, own, 0, options, print_invitation)
-
-
-def _public_addresses(given: Sequence[str], port: int) -> str:
-    for address in given:
-        if not re.fullmatch(r"[\w.:%\[\]-]+", address):
-            raise UsageError(
-                f"--address {address}: give a name or an IP address, and a port if it is mapped: HOST:PORT"
-            )
-    return ",".join(
-        address if re.fullmatch(r"([^:]*|\[.*\]):[0-9]+", address) else addresses.join(address.strip("[]"), port)
-        for address in given or _own_addresses()
+def _run_invited(launch: Launch, given: dict[str, Any]) -> int:
+    invitation = read_invitation(given["invitation"]) if given["invitation"] else None
+    machines = invitation.machines if invitation else given["machines"]
+    index = 0 if given["machines"] else given["machine"]
+    if given["machines"] not in (None, machines):
+        raise UsageError(
+            f"--machines {given['machines']}: the invitation is for {machines} machines; give that number, or leave "
+            f"out the invitation and {invitations.VARIABLE}"
+        )
+    if index is not None and index >= machines:
+        raise UsageError(f"--machine {index}: the machines of this run have the numbers 0 to {machines - 1}")
+    threads, shares = os.environ.get("OMP_NUM_THREADS"), _parse_shares(given["share"], 1)
+    request = invited.Request(
+        launch=replace(launch, machines=machines, threads=threads, shares=shares, is_invited=True),
+        options=_launch_options(machines, given),
+        invitation=invitation,
+        index=index,
+        port=given["port"],
+        outer=invitations.check_addresses(given["address"]),
+        resumes=given["resume"],
     )
+    _find_writable_state_folder()
+    return invited.take_part(request)
 
 
-def _own_addresses() -> Sequence[str]:
-    found = addresses.reachable_addresses()
-    return [ip for ip in found if not addresses.is_loopback(ip)] or found
-
-
-def _accept(launch: Launch, given: dict[str, Any]) -> int:
-    invitation, label = read_invitation(given["invitation"]), given["machine"]
-    if label is not None and label >= invitation.machines:
-        raise UsageError(f"--machine {label}: the machines of this run have the numbers 0 to {invitation.machines - 1}")
-    return _run_invited(launch, invitation, label, _launch_options(invitation.machines, given))
-
-
-def _run_invited(
-    launch: Launch,
-    invitation: Invitation,
-    label: int | None,
-    options: LaunchOptions,
-    on_joining: Callable[[], None] | None = None,
-) -> int:
-    launch = replace(launch, threads=os.environ.get("OMP_NUM_THREADS"), is_invited=True)
-    return InvitedMachine(launch, invitation, label, options, _begin_event_log(launch), on_joining).run()
+def _find_writable_state_folder() -> None:
+    folder = state_folder()
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryFile(dir=folder, buffering=0) as file:
+            file.write(b"x")
+    except OSError as e:
+        os.environ["XDG_STATE_HOME"] = other = tempfile.mkdtemp(prefix="stretto-state-")
+        say(
+            f"{folder} cannot be written ({e.strerror}), so the run is in a temporary folder. To see its status or "
+            f"to return to it, set XDG_STATE_HOME={other}"
+        )
 
 
 def _run_on_hosts(launch: Launch, given: dict[str, Any]) -> int:
@@ -303,14 +297,9 @@ def _run_on_hosts(launch: Launch, given: dict[str, Any]) -> int:
             "command says how many processes a host runs"
         )
     options = dataclasses.replace(_launch_options(machines, given), ports=given["port"] and str(given["port"]))
-    job = Job(
-        script=MACHINE_MODULE,
-        is_module=True,
-        arguments=(encode(replace(launch, shares=_parse_shares(given["share"], machines))),),
-        command=launch.command,
-        link="tcp",
-        options=options,
-    )
+    job = make_job(replace(launch, machines=machines, shares=_parse_shares(given["share"], machines)), options)
+    if given["install"]:
+        hosts = install_where_missing(hosts, given["ssh"] or "ssh", needs_gpu=launch.exchange_gpu is not None, say=say)
     planned = launcher.plan_run(job, hosts, given["ssh"] or "ssh", copies=given["copy"], say=say)
     if (tie := launcher.describe_tie(planned, is_attached=not given["detach"])) is not None:
         say(tie)

@@ -22,7 +22,7 @@ from stretto.launch.output import print_line
 def logs(run: str | None, follow: bool, hosts: str | None, ssh: str | None) -> None:
     """Print the output of RUN from all its hosts, in chronological order.
 
-    RUN is part of the name of a run that `stretto run --hosts` started. The default is the newest run.
+    RUN is part of the name of a run on several machines. The default is the newest run.
     """
     with RunClient(launcher.find_run(run, hosts, ssh), ssh, stream="output.log") as client:
         lines = sorted(client.catch_up(), key=lambda one: Line.parse(one[1]).time or "never")

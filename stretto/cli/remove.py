@@ -15,7 +15,7 @@ from stretto.launch.hosts import launcher
 def remove(names: str, run: str | None, hosts: str | None, ssh: str | None) -> None:
     """Remove machines from RUN for good. Their agents leave, and the run no longer waits for these machines.
 
-    RUN is part of the name of a run that `stretto run --hosts` started. You need it only if several runs are active.
+    RUN is part of the name of a run on several machines. You need it only if several runs are active.
     """
     found = launcher.find_run(run, hosts, ssh, is_only=True)
     found = launcher.remove_hosts(found, [name.strip() for name in names.split(",")], ssh)

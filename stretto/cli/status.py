@@ -15,7 +15,7 @@ from stretto.cli import _options, _output, _runs_on_hosts
 from stretto.launch.hosts import launcher
 from stretto.launch.hosts.client import Contact, RunClient
 from stretto.launch.hosts.run import Run
-from stretto.launch.hosts.run_folder import Line, known_runs
+from stretto.launch.hosts.run_folder import Line, known_runs, may_be_running
 from stretto.monitoring.events import Pulse, parse_event
 from stretto.monitoring.follow import read_event
 
@@ -32,7 +32,7 @@ _MESSAGES_PER_HOST: Final = 2
 def status(run: str | None, hosts: str | None, ssh: str | None, json: str | None) -> None:
     """Show whether RUN is still running, its progress, and the state of each host.
 
-    RUN is part of the name of a run that `stretto run --hosts` started. The default is the newest run.
+    RUN is part of the name of a run on several machines. The default is the newest run.
     """
     _output.check_json(json)
     found = launcher.find_run(run, hosts, ssh)
@@ -49,12 +49,14 @@ def status(run: str | None, hosts: str | None, ssh: str | None, json: str | None
     rows = [_row(found, index, contact) for index, contact in client.contacts.items() if index not in found.removed]
     table = Table("host", "state", box=None, pad_edge=False)
     for row in rows:
-        agents = ", ".join(f"agent {label} {doing}" for label, doing in row["agents"].items())
+        agents = ", ".join(
+            doing if found.job.command else f"agent {label} {doing}" for label, doing in row["agents"].items()
+        )
         table.add_row(row["name"], agents or row["state"])
     console.print(table)
-    for line in _explain_waiting(found, ssh, pulse) if state == "running" else ():
+    for line in _explain_waiting(found, ssh, pulse) if state == "running" and found.has_begun else ():
         console.print(line, soft_wrap=True)
-    if others := [other.name for other in known_runs() if other.outcome is None and other.name != found.name]:
+    if others := [other.name for other in known_runs() if may_be_running(other) and other.name != found.name]:
         console.print(f"other runs that may be running: {', '.join(others)}")
     _output.write_json(json, {"name": found.name, "state": state, "step": pulse.step if pulse else None, "hosts": rows})
 
@@ -67,13 +69,19 @@ def _state(client: RunClient) -> tuple[str, str]:
     if any(contact.is_running for contact in client.contacts.values()):
         restarts = run.attempt.restarts.deaths
         return "running", "is running" + (f"; restarts from the checkpoint: {restarts}" if restarts else "")
+    if run.is_invited:
+        return "interrupted", "is not running on this machine; its stretto join command with --resume returns to it"
     if client.errors:
         return "unknown", "is running on no host that can be reached"
     return "interrupted", "was interrupted on all hosts; stretto attach starts it again"
 
 
 def _row(run: Run, index: int, contact: Contact) -> dict[str, Any]:
-    if contact.has_left and run.outcome is None:
+    if index in run.vacant:
+        state = "has not arrived"
+    elif run.is_invited and run.outcome is None and not contact.is_running:
+        state = "is not in contact"
+    elif contact.has_left and run.outcome is None:
         state = "has left on a signal; stretto add brings it back"
     elif index not in run.present and not contact.is_running:
         state = "is gone; the run does not wait for it"

@@ -16,6 +16,6 @@ from stretto.launch.output import print_line
 def stop(run: str | None, now: bool, hosts: str | None, ssh: str | None) -> None:
     """Stop RUN on all its hosts. Agents that write checkpoints save one first.
 
-    RUN is part of the name of a run that `stretto run --hosts` started. You need it only if several runs are active.
+    RUN is part of the name of a run on several machines. You need it only if several runs are active.
     """
     launcher.stop(launcher.find_run(run, hosts, ssh, is_only=True), print_line, ssh, at_once=now)

@@ -11,6 +11,7 @@ from stretto.errors import UsageError
 from stretto.launch.environment import parse_coordinators
 
 VARIABLE: Final = "STRETTO_INVITATION"
+MAX_MACHINES: Final = 1024
 _SCHEME: Final = "stretto://"
 _FORM: Final = re.compile(rf"{_SCHEME}([^/\s]+)/([0-9]{{1,5}})/([\w-]{{16,}})")
 _MAX_FILE_BYTES: Final = 4096
@@ -18,7 +19,7 @@ _MAX_FILE_BYTES: Final = 4096
 
 @dataclass(frozen=True, slots=True)
 class Invitation:
-    """``addresses``: where the first machine listens, separated by commas."""
+    """``addresses``: where machines of the run listen, separated by commas."""
 
     addresses: str
     machines: int
@@ -28,6 +29,14 @@ class Invitation:
     def text(self) -> str:
         """With the secret."""
         return f"{_SCHEME}{self.addresses}/{self.machines}/{self.secret}"
+
+
+def check_addresses(given: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the values of ``--address`` if they can stand in an invitation."""
+    for one in given:
+        if not re.fullmatch(r"[\w.:%\[\]-]+", one):
+            raise UsageError(f"--address {one}: give a name or an IP address, and a port if it is mapped: HOST:PORT")
+    return given
 
 
 def read_invitation(given: str) -> Invitation:

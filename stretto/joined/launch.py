@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from msgspec import Struct
 
 from stretto.hooks.settings import Options
-
-LABEL_FILE: Final = "label"
-"""In the state folder of an invited machine: empty while the machine joins, and then the number that it was given."""
 
 
 class Launch(Struct, frozen=True, kw_only=True):
@@ -23,6 +18,9 @@ class Launch(Struct, frozen=True, kw_only=True):
         exchange_gpu: the index of the GPU on which the machine process computes exchanges; None for the CPU.
         is_invited: whether the machine has a launcher of its own, as in a run with an invitation.
         shares: the relative speed of this machine, or those of all machines by their numbers; empty if not given.
+        machines: among how many machines the data is divided. Further ones are spares.
+        resumes: the name of the run whose saved state this one begins with; empty if there is none.
+        is_home: whether the user has begun the run on this machine, with an invitation.
     """
 
     command: tuple[str, ...]
@@ -33,3 +31,6 @@ class Launch(Struct, frozen=True, kw_only=True):
     exchange_gpu: int | None = None
     is_invited: bool = False
     shares: tuple[float, ...] = ()
+    machines: int = 0
+    resumes: str = ""
+    is_home: bool = False

@@ -1,26 +1,26 @@
-"""Starts the machine processes of ``stretto join`` on this machine: imitated ones, or the one of an invitation."""
+"""Starts the machine processes of ``stretto join``: imitated ones here, and the others as the job of a run."""
 
 from __future__ import annotations
 
-import os
-import signal
+import dataclasses
+import re
 import sys
-import time
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Mapping
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
-from stretto.errors import ScriptFailed
-from stretto.joined.invitation import Invitation
-from stretto.joined.launch import LABEL_FILE, Launch
-from stretto.launch.agent_process import Outcome, ProcessRun, RestartPolicy
+from stretto.errors import ScriptFailed, UsageError
+from stretto.joined.launch import Launch
+from stretto.launch.agent_process import Outcome
+from stretto.launch.hosts.run import Job, Run
+from stretto.launch.hosts.script_files import changed_files
 from stretto.launch.local import LaunchOptions, agent_environment
 from stretto.launch.output import print_line
-from stretto.launch.process_poller import ProcessPoller
-from stretto.launch.supervisor import SAME_SIGNAL_SECONDS, Supervisor
+from stretto.launch.supervisor import Supervisor
 from stretto.membership.coordinator_process import CoordinatorOptions
+from stretto.membership.standing import expect_waiting
 from stretto.transport.secret import new_secret
 
 MACHINE_MODULE: Final = "stretto.joined.machine"
@@ -36,15 +36,26 @@ def _machine_command(launch: Launch) -> list[str]:
     return [sys.executable, "-P", "-m", MACHINE_MODULE, encode(launch)]
 
 
+def _print_with_machines(line: str, is_error: bool) -> None:
+    """The supervisor's own lines call the machines agents."""
+    print_line(re.sub(r"\bagent(?=s? \d)", "machine", line) if line.startswith("stretto: ") else line, is_error)
+
+
 def run_imitated(launch: Launch, machines: int, options: LaunchOptions, environ: Mapping[str, str]) -> int:
     """Run all machines here, and return the exit code."""
     secret = new_secret()
     with Supervisor(
-        print_line, piped=True, restarts=options.restarts, stop_notice=STOP_NOTICE, passes_signal=True
+        _print_with_machines, piped=True, restarts=options.restarts, stop_notice=STOP_NOTICE, passes_signal=True
     ) as run:
         request = CoordinatorOptions(
-            num_agents=machines, secret=secret, host="127.0.0.1", port=0, min_agents=options.min_agents
+            num_agents=machines,
+            secret=secret,
+            host="127.0.0.1",
+            port=0,
+            min_agents=options.min_agents,
+            folder=str(run.folder),
         )
+        expect_waiting(run.folder)
         address = run.start_coordinator(request)
         common = agent_environment(environ, address, machines, 0, secret, "tcp", None, run.folder, options)
         common["OMP_NUM_THREADS"] = launch.threads or "1"
@@ -59,79 +70,51 @@ def run_imitated(launch: Launch, machines: int, options: LaunchOptions, environ:
             return codes[0] or ScriptFailed.exit_code  # (the machine has said why)
 
 
-class InvitedMachine:
-    """Runs the one machine process of this machine, and restarts it if it is killed. The output is not redirected.
+def say(text: str) -> None:
+    print_line(f"stretto: {text}", True)
 
-    Args:
-        label: its number; None for the lowest free one.
-        on_joining: called once, when the machine process is about to take its number.
-    """
 
-    def __init__(
-        self,
-        launch: Launch,
-        invitation: Invitation,
-        label: int | None,
-        options: LaunchOptions,
-        environ: Mapping[str, str],
-        on_joining: Callable[[], None] | None = None,
-    ) -> None:
-        self._launch, self._invitation, self._label = launch, invitation, label
-        self._options, self._environ, self._on_joining = options, environ, on_joining
-        self._poller = ProcessPoller(print_line, self._on_signal)
-        self._run: ProcessRun | None = None
-        self._signal: int | None = None
-        self._signaled_at = 0.0
+def make_job(launch: Launch, options: LaunchOptions) -> Job:
+    """Return what a host supervisor runs."""
+    arguments = (encode(launch),)
+    return Job(
+        script=MACHINE_MODULE, is_module=True, arguments=arguments, command=launch.command, link="tcp", options=options
+    )
 
-    def run(self) -> int:
-        """Return the exit code."""
-        restarts = RestartPolicy(self._options.restarts)
-        with self._poller:
-            while True:
-                run = self._run_once()
-                assert run.exit_code is not None
-                if self._signal is not None:
-                    return 128 + self._signal
-                if run.exit_code >= 0:
-                    return run.exit_code
-                restarts = restarts.after_death(run.ended_at - run.started_at)
-                event = f"the process of Stretto on this machine {run.description}"
-                if restarts.refusal is not None:
-                    raise ScriptFailed(f"{event}; {restarts.refusal}")
-                print_line(f"stretto: {event}; {restarts}", True)
-                time.sleep(restarts.delay)
 
-    def _run_once(self) -> ProcessRun:
-        invitation, folder = self._invitation, self._poller.folder
-        with suppress(OSError, ValueError):
-            self._label = int((folder / LABEL_FILE).read_bytes())
-        environ = agent_environment(
-            self._environ,
-            invitation.addresses,
-            max(invitation.machines, (self._label or 0) + 1),  # (a spare has a higher number)
-            0,
-            invitation.secret,
-            "tcp",
-            None,
-            folder,
-            self._options,
+def launch_of(run: Run) -> Launch:
+    return msgspec.json.decode(run.job.arguments[0], type=Launch)
+
+
+def is_same_training(one: Launch, other: Launch) -> bool:
+    return one.command == other.command and _has_same_options(one, other)
+
+
+def _has_same_options(one: Launch, other: Launch) -> bool:
+    options = dataclasses.replace(one.options, seed=other.options.seed)
+    return (one.machines, options) == (other.machines, other.options)
+
+
+def check_options(run: Run, launch: Launch) -> None:
+    """Refuse to continue a run with other options than its own."""
+    if not _has_same_options(before := launch_of(run), launch):
+        raise UsageError(
+            f"--resume: {run.name} continues only with its {before.machines} machines and its options for the data, "
+            "the steps, the strategy and the learning rate. With --min-machines, fewer machines may begin"
         )
-        environ |= {"STRETTO_RANK": "" if self._label is None else str(self._label), "STRETTO_LOCAL_RANK": "0"}
-        run = self._run = self._poller.start(_machine_command(self._launch), environ, piped=False)
-        while run.is_running:
-            self._poller.poll()
-            if self._on_joining is not None and (folder / LABEL_FILE).exists():
-                on_joining, self._on_joining = self._on_joining, None
-                on_joining()
-        self._poller.kill(run)
-        return run
 
-    def _on_signal(self, number: int) -> None:
-        run, now = self._run, time.monotonic()
-        if self._signal is None:
-            self._signal, self._signaled_at = number, now
-            print_line(f"stretto: {STOP_NOTICE}", True)
-            if run is not None and run.is_running:
-                os.kill(run.group.pgid, number)
-        elif run is not None and (number == signal.SIGINT or now - self._signaled_at > SAME_SIGNAL_SECONDS):
-            run.group.send_signal(signal.SIGKILL)
+
+def check_unchanged(run: Run, command: tuple[str, ...]) -> None:
+    """Refuse to return to an interrupted run with another script, unasked."""
+    if changed := changed_files(run.files) + ["the command"] * (command != run.job.command):
+        raise UsageError(
+            f"{run.name} was interrupted, and this has changed since it began: {', '.join(changed)}. Add --resume to "
+            f"continue it anyway. To start anew, first run: stretto stop {run.name}"
+        )
+
+
+def resuming(run: Run, launch: Launch) -> Launch:
+    """Return the launch of a new run that begins with the saved state of one that has ended."""
+    check_options(run, launch)
+    say(f"this run continues {run.name}")
+    return replace(launch, options=launch_of(run).options, resumes=run.name)

@@ -52,6 +52,11 @@ class Pipe:
         self.open = bool(data)
         return [self._prefix + _decode_line(line) for line in lines]
 
+    @property
+    def unfinished_line(self) -> str:
+        """What a terminal would show after the last line, such as a progress bar."""
+        return _decode_line(self._rest)
+
     def read_all(self) -> list[str]:
         """Return everything that is available, including an incomplete last line."""
         lines: list[str] = []

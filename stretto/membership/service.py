@@ -44,7 +44,7 @@ from stretto.membership.leader import WAITS_FOR
 from stretto.membership.listener import listen
 from stretto.membership.messages import STORE_UID, Hello, Prepare, Propose, View, encode
 from stretto.membership.next_view import process_name
-from stretto.membership.standing import Standing, load_gateways, load_given_up, save_standing
+from stretto.membership.standing import Standing, is_waiting_expected, load_gateways, load_given_up, save_standing
 from stretto.membership.state_machine import MembershipStateMachine
 from stretto.membership.stores.base import Store
 from stretto.membership.stores.voter import Answer, StoreVoter, join_addresses
@@ -396,7 +396,7 @@ class MembershipService:
             self._callbacks.on_latest_round(self._control.latest_round_of_run())
             if self._machine.view is not view:
                 detector, view = StragglerDetector(), self._machine.view
-            if view.leader != self._machine.uid:
+            if view.leader != self._machine.uid or is_waiting_expected(self._options.vote_folder):
                 continue
             labels = {agent.uid: agent.label for agent in view.agents}
             rounds = {uid: round for uid, round in self._control.latest_rounds().items() if uid in labels}

@@ -15,6 +15,7 @@ from typing import Final, Literal
 import msgspec
 
 _GIVEN_UP: Final = "given-up"
+_UNEVEN: Final = "uneven"
 _GATEWAYS: Final = "gateways"
 
 
@@ -62,6 +63,15 @@ def load_gateways(folder: Path | None) -> tuple[str, ...]:
     with contextlib.suppress(OSError, msgspec.MsgspecError):
         return msgspec.json.decode((folder / _GATEWAYS).read_bytes(), type=tuple[str, ...]) if folder else ()
     return ()
+
+
+def expect_waiting(folder: Path) -> None:
+    """Says that agents wait for each other by design, so that none is reported as slow."""
+    _write(folder / _UNEVEN, True)
+
+
+def is_waiting_expected(folder: Path | None) -> bool:
+    return folder is not None and (folder / _UNEVEN).exists()
 
 
 def _write(path: Path, value: object) -> None:

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import signal
 import sys
 import threading
 import time
-from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -18,7 +16,7 @@ from stretto.agent.join import join
 from stretto.core.linux import usable_cores
 from stretto.core.logging import logger
 from stretto.errors import StrettoError, UsageError
-from stretto.joined.launch import LABEL_FILE, Launch
+from stretto.joined.launch import Launch
 from stretto.joined.machine.driver import make_machine
 from stretto.joined.protocol.machine import Machine
 from stretto.joined.protocol.start import CommandFailed
@@ -78,15 +76,8 @@ def main(launch: Launch) -> int:
     """Take part in the run that the environment describes, and return the exit code."""
     stop = _Stop()
     adopt_orphans(True)
-    label_file = Path(os.environ["STRETTO_STATE"]) / LABEL_FILE if launch.is_invited else None
-    if label_file is not None:
-        label_file.touch()
-    if launch.is_invited and os.environ["STRETTO_RANK"] == "0":  # (lines about waiting would hide the invitation)
-        logger.setLevel(logging.WARNING)
     agent = join(environ={**os.environ, "STRETTO_PATIENCE": _NO_LIMIT})  # (a script may evaluate for any time)
-    logger.setLevel(logging.INFO)
-    if label_file is not None:
-        label_file.write_text(str(agent.label), encoding="ascii")
+    agent.launched_size = launch.machines
     agent.loop.leave_setup_to_script()
     agent.loop.allow_other_builds()
     agent.prints_summary = False

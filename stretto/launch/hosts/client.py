@@ -9,10 +9,11 @@ import threading
 from dataclasses import dataclass
 from typing import Final, Self
 
+from stretto.errors import UsageError
 from stretto.launch.hosts.requests import Follow, Update
 from stretto.launch.hosts.run import HostStatus, Message, Run
 from stretto.launch.hosts.run_folder import RunFolder, Stream
-from stretto.launch.hosts.ssh import HostError, Session, check_command
+from stretto.launch.hosts.ssh import HostError, Session, check_command, is_here
 
 _POLL_SECONDS: Final = 0.25
 _RETRY_SECONDS: Final = 3.0
@@ -43,6 +44,8 @@ class Contact:
 
 class RunClient:
     """Follows a run. A context manager, for one thread.
+
+    A run with an invitation has no ssh. Only this machine is asked then, and tells what it has heard of the others.
 
     Args:
         ssh: the ssh command; by default that of the run.
@@ -77,9 +80,13 @@ class RunClient:
         self._closed = threading.Event()
         self._sessions: dict[int, Session] = {}
         self._threads: list[threading.Thread] = []
+        self._heard_of: set[int] = set()
 
     def __enter__(self) -> Self:
-        check_command(self._ssh or self.run.ssh)
+        if not self.run.is_invited:
+            check_command(self._ssh or self.run.ssh)
+        elif not any(is_here(self.run, index) for index in range(len(self.run.hosts))):
+            raise UsageError(f"{self.run.name} was started with an invitation; run this command on one of its machines")
         self._save()
         self.update(self.run)
         return self
@@ -95,6 +102,8 @@ class RunClient:
     @property
     def awaited(self) -> dict[int, Contact]:
         """The contacts without those of hosts that are gone. Only a host that runs knows for sure which are."""
+        if self.run.is_invited:
+            return {index: one for index, one in self.contacts.items() if index not in self._heard_of}
         if self._waits_for_all or not any(one.is_running or one.knows_outcome for one in self.contacts.values()):
             return {
                 index: one
@@ -106,11 +115,8 @@ class RunClient:
     @property
     def uninformed(self) -> list[int]:
         """The hosts that are away, and may not know that the run has ended."""
-        return [
-            i
-            for i, one in self.contacts.items()
-            if i not in self.run.present | self.run.removed and not one.knows_outcome
-        ]
+        certain = self.run.removed | self.run.vacant | (self.run.present - self._heard_of)
+        return [index for index, one in self.contacts.items() if index not in certain and not one.knows_outcome]
 
     @property
     def is_current(self) -> bool:
@@ -136,6 +142,10 @@ class RunClient:
         if self.run != before:
             self._save()
         for index in range(len(self.contacts), len(self.run.hosts)):
+            if self.run.is_invited and not is_here(self.run, index):
+                self._heard_of.add(index)
+                self.contacts[index] = Contact(is_current=True)
+                continue
             self.contacts[index] = Contact()
             self._threads.append(threading.Thread(target=self._follow, args=(index,), name="stretto-ssh", daemon=True))
             self._threads[-1].start()
@@ -155,9 +165,17 @@ class RunClient:
             )
             self._creates |= self._supervises and status is not None
             self.update(run)
+            self._hear_of_others(news.message)
         if self._supervises and is_further_machine(self.run):
             self._unreachable = frozenset(index for index, one in self.contacts.items() if one.error)
         return [] if isinstance(news, HostError) else [(index, line) for line in news.lines]
+
+    def _hear_of_others(self, message: Message) -> None:
+        for index in self._heard_of:
+            status = message.statuses.get(index)
+            is_running = status is not None and not status.has_left
+            is_told = message.run.outcome is not None and (is_running or self.contacts[index].knows_outcome)
+            self.contacts[index] = Contact(None, is_running, status, is_current=True, knows_outcome=is_told)
 
     def catch_up(self) -> list[tuple[int, str]]:
         """Return all lines that the hosts have so far."""

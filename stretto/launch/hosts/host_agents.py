@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 import re
 import sys
 import time
@@ -11,14 +10,16 @@ from typing import Final, Self
 
 from stretto.core.redaction import redact
 from stretto.launch.agent_process import AgentProcess
+from stretto.launch.hosts.programs import program_path
 from stretto.launch.hosts.run import AgentState, AgentStatus, HostStatus, Outcome, Run
-from stretto.launch.hosts.run_folder import RunFolder
+from stretto.launch.hosts.run_folder import FOLDER_VARIABLE, RunFolder
+from stretto.launch.hosts.script_files import changed_files
 from stretto.launch.hosts.situation import Situation
 from stretto.launch.local import agent_environment
 from stretto.launch.supervisor import NobodyLeft, Supervisor
 from stretto.membership.coordinator_process import CoordinatorOptions
 from stretto.membership.leader import WAITS_FOR
-from stretto.membership.standing import save_gateways, save_given_up
+from stretto.membership.standing import expect_waiting, save_gateways, save_given_up
 
 _MAX_CAUSE_LINES: Final = 200
 _REJOIN_SECONDS: Final = 30.0
@@ -31,11 +32,6 @@ _STATES: Final[dict[str, AgentState]] = {
     "outside": "joining",
     "left": "leaving",
 }
-
-
-def program_path() -> str:
-    """Return the PATH for a user's command. ssh activates no environment, so that of this Python comes first."""
-    return os.pathsep.join([os.path.dirname(sys.executable), os.environ.get("PATH", os.defpath)])
 
 
 class HostAgents:
@@ -51,6 +47,8 @@ class HostAgents:
         self._gateways: list[str] = []
         self._index, self._folder, self.key = index, folder, run.attempt.key
         self._votes, is_new = folder.begin_attempt(self.key)
+        if run.job.command:
+            expect_waiting(self._votes)
         self._is_founder = is_new and index in run.attempt.founders
         self._is_started = False
         self._cause: list[str] = []
@@ -105,7 +103,7 @@ class HostAgents:
     def failure(self, host: str) -> Outcome | None:
         """Return the end of the run if a script has failed here."""
         error = self.supervisor.error
-        if error is None or isinstance(error, NobodyLeft):
+        if error is None or isinstance(error, NobodyLeft) or self._run.is_invited:
             return None
         cause = self._cause[:1] + self._cause[1:][-_MAX_CAUSE_LINES:]
         code = self.supervisor.failed_exit_code if self._run.job.command else error.exit_code
@@ -113,7 +111,33 @@ class HostAgents:
             kind="failed", exit_code=code, wall=time.time(), reason=f"on {host}, {error}", cause=tuple(cause)
         )
 
+    @property
+    def own_exit_code(self) -> int | None:
+        """The exit code of an invited machine whose process has failed for good. The others go on without it."""
+        for agent in self.supervisor.agents if self._run.is_invited else ():
+            if self.supervisor.has_given_up(agent) and (code := agent.run.exit_code):
+                return code if code > 0 else 128 - code
+        return None
+
+    @property
+    def unfinished_line(self) -> str:
+        lines = (pipe.unfinished_line for agent in self.supervisor.agents for pipe in agent.run.pipes)
+        return max(lines, key=len, default="")
+
     def _write_line(self, line: str, is_error: bool) -> None:
+        if not self._run.is_invited:
+            self._write_line_of_host(line, is_error)
+        elif not (is_error and f"stretto: {WAITS_FOR} " in line):  # (the supervisor says it, with other advice)
+            line = line.removeprefix(f"{self._index}| ")
+            if line.startswith("stretto: "):
+                line = _AGENTS.sub(self._name_machines, line).replace("this agent", "this machine")
+            self._folder.write_line("err" if is_error else "out", line)
+
+    def _name_machines(self, found: re.Match[str]) -> str:
+        labels = [int(number) for number in found[1].split(", ")]
+        return self._run.names(labels) if max(labels) < len(self._run.hosts) else found[0]
+
+    def _write_line_of_host(self, line: str, is_error: bool) -> None:
         if is_error and f"stretto: {WAITS_FOR} " in line and time.monotonic() - self._missed_hosts_at < _REJOIN_SECONDS:
             return  # The supervisor names the lost hosts. The advice of an agent, --min-agents, would split the run.
         if is_error and _ABOUT_WAITING.search(line):
@@ -130,12 +154,12 @@ class HostAgents:
         elif self._is_founder and run.attempt.first == self._index:
             self._start_coordinator(situation)
             self._start(situation, joins_late=False)
-        elif self._is_founder and situation.has_coordinator:
+        elif self._is_founder and (situation.has_coordinator or run.is_invited):
             self._start(situation, joins_late=False)
 
     def _start_coordinator(self, situation: Situation) -> None:
         run = situation.run
-        if run.attempt.restarts.deaths:
+        if run.attempt.restarts.deaths and not run.job.command:
             place = redact(run.job.options.checkpoint or "")
             self._write_line(
                 f"stretto: no remaining agent has the model; all are {run.attempt.restarts}, to continue from the "
@@ -155,10 +179,20 @@ class HostAgents:
     def _start(self, situation: Situation, *, joins_late: bool) -> None:
         run, self._is_started = situation.run, True
         job, labels = run.job, run.labels(self._index)
-        command = [sys.executable, *job.launcher, *["-m"] * job.is_module, job.script, *job.arguments]
+        command = [
+            sys.executable,
+            *job.launcher,
+            *["-P"] * run.is_invited,
+            *["-m"] * job.is_module,
+            job.script,
+            *job.arguments,
+        ]
         size = max(run.attempt.size, labels.stop)
         extra = {"STRETTO_SUMMARY": "1", "STRETTO_ADDRESS": run.hosts[self._index].address}
-        extra |= {"PATH": program_path()} if job.command else {}
+        extra |= {"PATH": program_path()} if job.command and not run.is_invited else {}
+        extra |= {FOLDER_VARIABLE: str(self._folder.path)} if job.command else {}
+        if job.command and (changed := changed_files(run.files)):
+            self._write_line(f"stretto: changed since the run began: {', '.join(changed)}", True)
         first = self._first_address(run)
         common = agent_environment(extra, first, size, 0, run.agent_secret, job.link, None, self._votes, job.options)
         for local_rank, label in enumerate(labels):

@@ -7,6 +7,8 @@
 * While a quorum trains, it stops counting hosts that are lost, and counts them again when they are back.
 * SIGTERM means that its machine shuts down. Its agents leave with their work, and the other hosts go on. The same
   happens if the user removes the host.
+* In a run with an invitation there is no ssh. The first host begins when the machines have arrived, each supervisor
+  speaks to a terminal of its own, and a failure ends only its own host.
 """
 
 from __future__ import annotations
@@ -24,12 +26,13 @@ from msgspec.structs import replace
 
 from stretto.core.event_log import EventLog
 from stretto.core.redaction import redact
-from stretto.errors import NetworkError, ScriptFailed, StrettoError
+from stretto.errors import NetworkError, ScriptFailed, StrettoError, TurnedAway
 from stretto.launch.endings import UNSAVED
 from stretto.launch.hosts.host_agents import HostAgents
+from stretto.launch.hosts.notices import Notices, describe_minority, removal_command
 from stretto.launch.hosts.peers import LOST_SECONDS, PeerSupervisors
 from stretto.launch.hosts.requests import Follow, Update
-from stretto.launch.hosts.run import HostStatus, Message, Outcome, Run, plan_attempt
+from stretto.launch.hosts.run import AgentStatus, HostStatus, Message, Outcome, Run, plan_attempt
 from stretto.launch.hosts.run_folder import RunFolder
 from stretto.launch.hosts.situation import Situation
 from stretto.launch.hosts.ssh import HostError, Session
@@ -48,6 +51,8 @@ _FINISH_ALONE_SECONDS: Final = 60.0
 """How long hosts that have finished wait if they are a minority. The others may still be training."""
 _ALONE_SECONDS: Final = 24 * 3600.0
 """How long a minority that cannot train waits for the other hosts."""
+_ARRIVAL_SECONDS: Final = 20.0
+"""How long enough invited machines wait for the next one, before they begin without the rest."""
 _REVIVE_INTERVAL: Final = 10.0
 
 
@@ -66,6 +71,9 @@ class HostSupervisor:
         self._tunnels = Tunnels(index, self._print)
         self._refusing: set[int] = set()
         """Hosts that do not let this one log in."""
+        run = peers.situation().run
+        self._identity, self._notices = run.hosts[index].identity, Notices(run, self._print)
+        self._has_failed = self._has_named_missing = False
 
     def run(self) -> None:
         """Return when the run has ended, or when this host has left it."""
@@ -77,6 +85,8 @@ class HostSupervisor:
                 pass
         if (outcome := self._save().outcome) is not None:
             self._events.event("end", outcome=outcome.kind)
+            if outcome.kind == "finished":
+                self._notices.on_finish(self._save())
 
     def _run_attempt(self) -> bool:
         """Run the agents of the current attempt. Return whether another one follows."""
@@ -87,6 +97,9 @@ class HostSupervisor:
                 self._poll(agents)
                 run, situation = self._save(), self._peers.situation()
                 self._tunnels.follow(run, situation.lost)
+                if run.hosts[self._index].identity != self._identity:
+                    self._print("another machine has taken the place of this one")
+                    return False
                 if self._is_leaving(agents, run):
                     if self._leave(agents, run):
                         return False
@@ -97,11 +110,22 @@ class HostSupervisor:
                         return False
                 elif run.attempt.key != agents.key:
                     return True
-                else:
+                elif run.has_begun:
                     self._act(agents, situation)
+                else:
+                    self._await_arrivals(situation)
+
+    def _await_arrivals(self, situation: Situation) -> None:
+        run, count = situation.run, len(situation.statuses)
+        is_enough = count >= (run.job.options.min_agents or run.size)
+        is_tired = self._has_lasted(f"{count} have arrived", is_enough, _ARRIVAL_SECONDS)
+        if self._index == 0 and (situation.is_complete or is_tired):
+            self._peers.update(replace(run, attempt=plan_attempt(run.hosts, situation.statuses, run.attempt.restarts)))
+        elif self._has_lasted("no first", 0 in situation.lost, _LAST_HOPE_SECONDS):
+            self._fail(run, "its first machine was lost before it began; start it again", NetworkError.exit_code)
 
     def _is_leaving(self, agents: HostAgents, run: Run) -> bool:
-        return agents.supervisor.signal is not None or self._index in run.removed
+        return agents.supervisor.signal is not None or self._index in run.removed or self._has_failed
 
     def _leave(self, agents: HostAgents, run: Run) -> bool:
         """Let the agents save and exit while the run goes on. Return whether they have."""
@@ -110,9 +134,35 @@ class HostSupervisor:
         if not all(agent.is_over for agent in agents.supervisor.agents):
             return False
         name = run.hosts[self._index].name
-        if run.outcome is None and self._index not in run.removed:
+        if run.is_invited:
+            self._note_exit(agents, run)
+            if self._stay_as_relay(agents):
+                return False
+        elif run.outcome is None and self._index not in run.removed:
             self._print(f"{name} has left the run on a signal. It returns after a reboot, or with stretto add {name}")
         self._peers.status = HostStatus(has_left=True)
+        return True
+
+    def _note_exit(self, agents: HostAgents, run: Run) -> None:
+        number = agents.supervisor.signal
+        code = 128 + number if number else (self._has_failed and agents.own_exit_code) or TurnedAway.exit_code
+        if self._index in run.removed and not self._folder.read_note("exit"):
+            self._print("this machine was removed from the run; stretto invite on a member prints a line to join again")
+        self._folder.write_note("exit", str(code))
+        if self._index == 0 and not run.has_begun and number == signal.SIGINT:
+            self._peers.update(replace(run, outcome=Outcome(kind="stopped", exit_code=code, wall=time.time())))
+
+    def _stay_as_relay(self, agents: HostAgents) -> bool:
+        """Return whether other machines train on that may reach each other only through this one."""
+        situation = self._peers.situation()
+        run, others = situation.run, situation.statuses.keys() - {self._index}
+        is_needed = self._peers.gateway.relays_data or not any(run.hosts[index].is_hub for index in others)
+        if len(others) < 2 or not is_needed or not situation.is_training or self._index in run.removed:
+            return False
+        self._peers.status = HostStatus(attempt=agents.key, agents=(AgentStatus(self._index, "dead"),))
+        if self._has_lasted("relay", True, _SETTLE_SECONDS) and not self._folder.read_note("relays"):
+            self._print(f"this machine relays for {run.names(others)} until they end; stretto stop ends them now")
+            self._folder.write_note("relays", "yes")
         return True
 
     def _poll(self, agents: HostAgents) -> None:
@@ -122,6 +172,11 @@ class HostSupervisor:
             agents.supervisor.poll()
         run = self._peers.situation().run
         name = run.hosts[self._index].name
+        if run.is_invited:
+            self._notices.on_arrivals(run)
+            self._folder.write_note("bar", agents.unfinished_line)
+            if run.outcome is None and not self._is_leaving(agents, run):
+                self._has_failed = agents.own_exit_code is not None
         if run.outcome is None and (failure := agents.failure(name)) is not None:
             self._peers.update(replace(run, outcome=failure))
         if (error := agents.supervisor.saving_error) is not None and not self._is_leaving(agents, run):
@@ -152,7 +207,8 @@ class HostSupervisor:
                 self._print(
                     f"{own} cannot save while it waits for other hosts; a new start resumes from the last checkpoint"
                 )
-        is_saving = run.outcome.kind == "stopped" and not run.ends_at_once and not self._cannot_save
+        can_save = bool(run.job.command) or not self._cannot_save
+        is_saving = run.outcome.kind == "stopped" and not run.ends_at_once and can_save
         if is_saving:
             supervisor.stop(run.outcome.exit_code - 128)
         elif run.outcome.kind != "finished" or not any(one.is_running and one.has_left for one in supervisor.agents):
@@ -174,7 +230,10 @@ class HostSupervisor:
                 agents.begin_without(run.labels(index))
         self._report_hosts(situation)
         self._update_present(situation)
-        self._revive_hosts(situation)
+        if run.job.command:
+            self._notices.on_situation(situation)
+        if not run.is_invited:
+            self._revive_hosts(situation)
         self._decide(situation)
 
     def _update_present(self, situation: Situation) -> None:
@@ -209,7 +268,9 @@ class HostSupervisor:
         is_finished = self._has_lasted("finished", situation.is_finished, 0 if has_quorum else _FINISH_ALONE_SECONDS)
         is_lost = self._has_lasted("lost", has_quorum and situation.is_model_lost, _SETTLE_SECONDS)
         is_tired = self._has_lasted("patience", is_lost, 0 if situation.is_complete else patience)
-        if is_finished and situation.open_failure:
+        if run.job.command and is_lost and not is_tired:
+            self._name_missing(situation)
+        if is_finished and situation.open_failure and not run.is_invited:
             self._fail(run, situation.open_failure)
         elif is_finished:
             self._finish(situation)
@@ -221,10 +282,19 @@ class HostSupervisor:
             )
             self._fail(run, reason, NetworkError.exit_code)
 
+    def _name_missing(self, situation: Situation) -> None:
+        run, missing = situation.run, situation.lost & situation.awaited
+        if missing and not self._has_named_missing:
+            self._has_named_missing = True
+            self._print(
+                f"the run waits up to {_LAST_HOPE_SECONDS / 60:g} minutes for {run.names(missing)}, which may have a "
+                f"later state. To continue now, run: {removal_command(run, missing)}"
+            )
+
     def _finish(self, situation: Situation) -> None:
         """End a run whose training has finished. It fails if the script that has to save the model does not end."""
         run, first = situation.run, situation.unfinished_first_agent
-        if first is None:
+        if first is None or run.is_invited:
             outcome = Outcome(kind="finished", exit_code=0, wall=time.time(), first_host=situation.first_host)
             self._peers.update(replace(run, outcome=outcome))
         elif situation.has_died(first) or self._has_lasted("finished", True):
@@ -236,7 +306,7 @@ class HostSupervisor:
         run = situation.run
         restarts = run.attempt.restarts.after_death(monotonic() - self._attempt_began - _SETTLE_SECONDS)
         lost = "no remaining agent has the model"
-        if run.job.options.checkpoint is None:
+        if run.job.options.checkpoint is None and not run.job.command:
             self._fail(run, f"{lost}; start the run again, with --checkpoint so that it can resume by itself")
         elif restarts.refusal is not None:
             self._fail(run, f"{lost}, and {restarts.refusal}; see stretto logs, and start the run again")
@@ -254,9 +324,9 @@ class HostSupervisor:
     def _report_hosts(self, situation: Situation) -> None:
         """Say which hosts are lost or back. The first host in contact speaks for all."""
         run, own = situation.run, situation.run.hosts[self._index].name
-        lost, awaited = situation.lost - run.removed, situation.awaited
+        lost, awaited = situation.lost - run.removed - run.vacant, situation.awaited
         back = self._lost & situation.statuses.keys()
-        is_speaker = self._index == min(situation.statuses.keys() - back)
+        is_speaker = run.is_invited or self._index == min(situation.statuses.keys() - back)
         if is_speaker and 2 * len(situation.statuses) >= len(awaited):
             for index in sorted((lost - self._lost) & awaited):
                 self._print(f"{run.hosts[index].name} is lost: {own} has not heard from it for {LOST_SECONDS:g} s")
@@ -267,7 +337,9 @@ class HostSupervisor:
                 self._events.event("host back", host=run.hosts[index].name, by=own)
         is_cut_off = self._has_lasted("cut off", bool(lost & awaited) and not situation.has_quorum, LOST_SECONDS)
         if is_speaker and is_cut_off and self._had_quorum:
-            self._print(self._describe_waiting(situation))
+            self._print(
+                describe_minority(situation, self._index) if run.is_invited else self._describe_waiting(situation)
+            )
         self._lost, self._had_quorum = lost, not is_cut_off
 
     def _describe_waiting(self, situation: Situation) -> str:
@@ -283,7 +355,8 @@ class HostSupervisor:
                 "stretto stop, and start again with another reachable host"
                 f"{f' to resume from {redact(place)}' if place else ''}"
             )
-        return f"{waits}, because training may be continuing there. If a host is gone for good, use stretto remove HOST"
+        removal = removal_command(run, missing) if run.job.command else "stretto remove HOST"
+        return f"{waits}, because training may be continuing there. If a host is gone for good, use {removal}"
 
     def _revive_hosts(self, situation: Situation) -> None:
         for index in (situation.missing_hubs or situation.lost) - situation.run.removed - self._refusing:
@@ -314,7 +387,10 @@ def main(name: str, index: int) -> None:
     folder = RunFolder(name, index)
     run = folder.load()
     assert run is not None
-    os.environ["STRETTO_TRACE"] = str(folder.path / "events.jsonl")
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    folder.write_note("pid", str(os.getpid()))
+    if not run.is_invited or "STRETTO_TRACE" not in os.environ:
+        os.environ["STRETTO_TRACE"] = str(folder.path / "events.jsonl")
     try:
         with EventLog(folder.path / "events.jsonl", COORDINATOR_LABEL) as events:
             HostSupervisor(folder, index, PeerSupervisors(run, index, folder.count_starts()), events).run()

@@ -20,19 +20,28 @@ from stretto.launch.agent_process import RestartPolicy
 from stretto.launch.hosts.checks import check_hosts, has_hub
 from stretto.launch.hosts.client import RunClient, is_further_machine
 from stretto.launch.hosts.run import Host, Job, Outcome, Run, plan_attempt
-from stretto.launch.hosts.run_folder import FIND_RUNS, Line, known_runs, merge_copies, parse_run, remove_old_runs
+from stretto.launch.hosts.run_folder import (
+    FIND_RUNS,
+    Line,
+    known_runs,
+    may_be_running,
+    merge_copies,
+    parse_run,
+    remove_old_runs,
+)
 from stretto.launch.hosts.ssh import address_of, run_script
 from stretto.launch.process_poller import LineHandler
 from stretto.launch.supervisor import SAME_SIGNAL_SECONDS
 from stretto.transport import addresses
 from stretto.transport.secret import new_secret
 
-_RECENT_BYTES: Final = 2000
+RECENT_BYTES: Final = 2000
 """How much of the earlier output of each host is shown by a launcher that attaches."""
 _AWAY_SECONDS: Final = 3.0
 """How long ``stop`` waits for a first answer of hosts that are away."""
 _ADMISSION_SECONDS: Final = 15.0
 """How long ``add`` waits until the run counts the new hosts."""
+_JOINED_STOP_NOTICE: Final = "stopping; each command gets the signal. To continue later, add --resume to stretto join"
 _LOWEST_PORT: Final = 1024
 """A single number after a host is its number of agents, or from this one on the port of its sshd."""
 
@@ -142,7 +151,7 @@ def plan_run(job: Job, hosts: Sequence[Host], ssh: str, *, copies: bool, say: Ca
     checked, tunnels, files = check_hosts(hosts, job, ssh, copies=copies, warn=say)
     remove_old_runs()
     return Run(
-        name=f"{time.strftime('%Y%m%d-%H%M%S')}-{job.title}-{secrets.token_hex(2)}",
+        name=new_name(job),
         secret=new_secret(),
         ssh=ssh,
         job=job,
@@ -151,6 +160,10 @@ def plan_run(job: Job, hosts: Sequence[Host], ssh: str, *, copies: bool, say: Ca
         tunnels=tunnels,
         attempt=plan_attempt(checked, range(len(checked)), RestartPolicy(job.options.restarts)),
     )
+
+
+def new_name(job: Job) -> str:
+    return f"{time.strftime('%Y%m%d-%H%M%S')}-{job.title}-{secrets.token_hex(2)}"
 
 
 def describe_tie(run: Run, *, is_attached: bool) -> str | None:
@@ -184,7 +197,7 @@ def find_run(name: str | None, hosts: str | None = None, ssh: str | None = None,
         ]
         runs = [replace(run, ssh=ssh or "ssh") for run in merge_copies([parse_run(line) for line in lines])]
     found = [run for run in runs if (name or "") in run.name]
-    running = [run for run in found if run.outcome is None]
+    running = [run for run in found if may_be_running(run)]
     if is_only and len(running) > 1:
         raise UsageError(f"several runs may be running; name one of {', '.join(run.name for run in running)}")
     if found:
@@ -216,12 +229,12 @@ def attach(run: Run, show: LineHandler, ssh: str | None = None, *, is_new: bool 
     Raises:
         ScriptFailed: the run has failed. The cause has been shown.
     """
-    offset = 0 if is_new else -_RECENT_BYTES
+    offset = 0 if is_new else -RECENT_BYTES
     client = RunClient(
         run, ssh, stream="output.log", offset=offset, supervises=True, is_new=is_new, waits_for_all=False
     )
     reporter, has_run = _Reporter(client, show), False
-    with _signals(signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT) as received, client:
+    with collect_signals(signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT) as received, client:
         while not client.is_over:
             reporter.report(client.receive())
             has_run |= any(contact.is_running for contact in client.contacts.values())
@@ -235,7 +248,7 @@ def attach(run: Run, show: LineHandler, ssh: str | None = None, *, is_new: bool 
             while received:
                 number = received.pop(0)
                 if number in (signal.SIGHUP, signal.SIGQUIT):
-                    _forget_closed_terminal()
+                    forget_closed_terminal()
                     show(f"stretto: {run.name} keeps running; see stretto status, logs, attach and stop", True)
                     return 128 + number
                 _request_stop(client, show, 128 + number)
@@ -256,14 +269,14 @@ def stop(run: Run, show: LineHandler, ssh: str | None = None, *, at_once: bool =
         DataError: the checkpoint could not be saved.
     """
     with RunClient(run, ssh, stream="output.log", offset=-1, waits_for_all=False) as client:
-        while not any(contact.is_current for contact in client.contacts.values()) and not client.is_current:
+        while not any(contact.is_current for contact in client.awaited.values()) and not client.is_current:
             client.receive()
         if len(client.errors) == len(client.awaited):
             raise NetworkError(f"nothing was stopped. {'. '.join(map(str, client.errors.values()))}")
         if client.run.outcome is None or at_once:
             _request_stop(client, show, 128 + signal.SIGTERM, at_once=at_once)
         reporter = _Reporter(client, show)
-        with _signals(signal.SIGINT) as received:
+        with collect_signals(signal.SIGINT) as received:
             patience = time.monotonic() + _AWAY_SECONDS
             while not client.is_over or (client.uninformed and time.monotonic() < patience):
                 reporter.report(client.receive())
@@ -388,10 +401,16 @@ def _check_removal(client: RunClient, removed: set[int], ssh: str) -> None:
     if training and training <= removed:
         raise UsageError(f"only {run.names(training)} has the model; wait until stretto status shows that others train")
     hubs = {index for index in running & removed if run.hosts[index].is_hub}
-    if hubs and not has_hub(replace(run, removed=run.removed | removed), ssh):
+    if hubs and not _has_hub(replace(run, removed=run.removed | removed), ssh):
         raise UsageError(
             f"the other hosts reach each other only through {run.names(hubs)}; first add a host that all can reach"
         )
+
+
+def _has_hub(run: Run, ssh: str) -> bool:
+    if not run.is_invited:
+        return has_hub(run, ssh)
+    return len(run.present) < 2 or any(run.hosts[index].is_hub for index in run.present)
 
 
 def describe_outcome(run: Run) -> str:
@@ -437,7 +456,7 @@ def _request_stop(client: RunClient, show: LineHandler, exit_code: int, *, at_on
     """Stop the run. If it is ending already, end it at once."""
     run = client.run
     if run.outcome is None and not at_once:
-        show(f"stretto: {run.job.options.stop_notice}", True)
+        show(f"stretto: {_JOINED_STOP_NOTICE if run.job.command else run.job.options.stop_notice}", True)
     outcome = run.outcome or Outcome(kind="stopped", exit_code=exit_code, wall=time.time())
     client.update(replace(run, outcome=outcome, ends_at_once=at_once or run.outcome is not None))
 
@@ -463,7 +482,7 @@ def _exit_code(client: RunClient, show: LineHandler) -> int:
     return outcome.exit_code
 
 
-def _forget_closed_terminal() -> None:
+def forget_closed_terminal() -> None:
     """Discard what is written to a terminal that was closed. Python would fail to flush it, and exit with 120."""
     for descriptor in (1, 2):
         try:
@@ -486,7 +505,7 @@ def _describe_uninformed(client: RunClient) -> str:
 
 
 @contextlib.contextmanager
-def _signals(*numbers: signal.Signals) -> Iterator[list[int]]:
+def collect_signals(*numbers: signal.Signals) -> Iterator[list[int]]:
     """Yield a list to which these signals are appended. SIGTERM twice within a moment counts once."""
     received: list[int] = []
     terminated_at = -SAME_SIGNAL_SECONDS

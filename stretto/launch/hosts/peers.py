@@ -4,7 +4,8 @@ Once a second, and whenever the run has changed, it connects to each of them. Bo
 that is encrypted and signed with the secret of the run. A message also has the statuses that its sender has heard, so
 two hosts need no connection of their own.
 
-The same port is the gateway to the agents (:mod:`stretto.transport.gateway`).
+The same port is the gateway to the agents (:mod:`stretto.transport.gateway`), and takes the applications of
+invited machines (:mod:`.admission`).
 """
 
 from __future__ import annotations
@@ -16,12 +17,14 @@ import socket
 import threading
 import time
 from collections.abc import Callable
-from typing import Final, Self
+from typing import Final, Self, TypeVar
 
 import msgspec
 from cryptography.fernet import Fernet, InvalidToken
 from msgspec.structs import replace
 
+from stretto.errors import NetworkError, Refused, UsageError
+from stretto.launch.hosts.admission import Admission, Application, admit
 from stretto.launch.hosts.run import HostStatus, Message, Run
 from stretto.launch.hosts.situation import Situation
 from stretto.transport import addresses
@@ -39,32 +42,66 @@ _FAREWELL_SECONDS: Final = 4.0
 """How long a supervisor that ends waits for hosts that it cannot call to call it."""
 _FIRST_BYTE: Final = b"g"
 """Of every message, as of every Fernet token."""
+_NOT_UNDERSTOOD: Final = b"another secret or version\n"
+_SEARCH_SECONDS: Final = 10.0
+"""Between two searches for an invited host that others are in contact with. It may accept no connections."""
+_STARTS_PER_PLACE: Final = 1 << 20
+"""So the beats of a host are later than all beats of the one that had its place before."""
+
+_Kind = TypeVar("_Kind")
 
 
 def exchange(address: str, message: Message) -> Message | None:
     """Send a message to a supervisor and return its answer; None if there is none."""
     with contextlib.suppress(OSError), socket.create_connection(addresses.split(address), _TIMEOUT) as sock:
-        _send(sock, message)
-        return _receive(sock, message.run.secret)
+        _send(sock, message, message.run.secret)
+        return _decode(_read_line(sock), message.run.secret, Message)
     return None
+
+
+def apply(address: str, invitation: str, application: Application) -> Admission:
+    """Send an application to a supervisor, with the secret of an invitation.
+
+    Raises:
+        Refused: the supervisor has another secret or version.
+        NetworkError: there is no answer.
+    """
+    try:
+        with socket.create_connection(addresses.split(address), _TIMEOUT) as sock:
+            _send(sock, application, invitation)
+            line = _read_line(sock)
+    except OSError as e:
+        raise NetworkError(f"{address}: {e.strerror or e}") from None
+    if line == _NOT_UNDERSTOOD:
+        raise Refused(
+            f"the machine at {address} does not accept this invitation; copy the whole line that stretto invite prints "
+            "there, and install the same version of Stretto"
+        )
+    if (answer := _decode(line, invitation, Admission)) is None:
+        raise NetworkError(f"{address}: no answer from this version of Stretto")
+    return answer
 
 
 def _cipher(secret: str) -> Fernet:
     return Fernet(base64.urlsafe_b64encode(hmac.digest(secret.encode(), b"supervisors", "sha256")))
 
 
-def _send(sock: socket.socket, message: Message) -> None:
-    sock.sendall(_cipher(message.run.secret).encrypt(msgspec.json.encode(message)) + b"\n")
+def _send(sock: socket.socket, message: msgspec.Struct, secret: str) -> None:
+    sock.sendall(_cipher(secret).encrypt(msgspec.json.encode(message)) + b"\n")
 
 
-def _receive(sock: socket.socket, secret: str) -> Message | None:
+def _read_line(sock: socket.socket) -> bytes:
     data, deadline = bytearray(), time.monotonic() + _TIMEOUT
     while not data.endswith(b"\n") and len(data) < _MAX_BYTES and time.monotonic() < deadline:
         if not (received := sock.recv(1 << 16)):
             break
         data += received
+    return bytes(data)
+
+
+def _decode(line: bytes, secret: str, kind: type[_Kind]) -> _Kind | None:
     with contextlib.suppress(InvalidToken, msgspec.MsgspecError):
-        return msgspec.json.decode(_cipher(secret).decrypt(bytes(data)), type=Message)
+        return msgspec.json.decode(_cipher(secret).decrypt(line), type=kind)
     return None
 
 
@@ -84,6 +121,7 @@ class PeerSupervisors:
     def __init__(self, run: Run, index: int, start: int, clock: Callable[[], float] = time.monotonic) -> None:
         self.status, self.gateway, self._certificate = HostStatus(), Gateway(), make_certificate()
         self._run, self._index, self._start, self._clock = run, index, start, clock
+        self._start += _STARTS_PER_PLACE * run.hosts[index].revision[0]
         self._num_sent = 0
         self._heard: dict[int, HostStatus] = {}
         self._heard_at = dict.fromkeys(range(len(run.hosts)), clock())
@@ -144,6 +182,10 @@ class PeerSupervisors:
             merged = self._run.merge(run)
             if merged != self._run:
                 self._heard_at = dict.fromkeys(range(len(merged.hosts)), self._clock()) | self._heard_at
+                for index, (old, new) in enumerate(zip(self._run.hosts, merged.hosts, strict=False)):
+                    if old.identity != new.identity:
+                        self._heard.pop(index, None)
+                        self._heard_at[index] = self._clock()
                 self._run = merged
                 self._changed.notify_all()
 
@@ -167,17 +209,51 @@ class PeerSupervisors:
                     self._heard[index], self._heard_at[index] = status, self._clock()
 
     def _dial(self, index: int) -> None:
+        search_at = 0.0
         while True:
             is_last, message = self._is_closing, self.message()
             address = message.run.address_of(index, self._index)
             if address and (answer := exchange(address, message)) is not None:
                 self.hear(answer)
                 self._on_told(answer.sender, is_last)
+            elif not is_last and index in self.situation().statuses and self._clock() >= search_at:
+                search_at = self._clock() + _SEARCH_SECONDS
+                threading.Thread(target=self._search, args=(index,), name="stretto-search", daemon=True).start()
             if is_last or (index in message.run.removed and self.silent_for(index) > LOST_SECONDS):
                 return
             with self._changed:
                 if self._run is message.run and not self._is_closing:
                     self._changed.wait(_INTERVAL)
+
+    def _search(self, index: int) -> None:
+        """Find out whether, and at which of its addresses, an invited host is reached from here."""
+        for address in self._run.hosts[index].candidates:
+            if (answer := exchange(address, self.message())) is not None and answer.sender == index:
+                with self._changed:
+                    self._run = run = replace(self._run, routes=self._run.routes | {index: address})
+                    self.update(run.with_host(index, replace(run.hosts[index], is_hub=True)))
+                return
+
+    def _admit(self, application: Application) -> Admission:
+        with self._changed:
+            try:
+                if application.host is not None:
+                    self.update(admit(self.situation(), application.host, application.index))
+            except UsageError as e:
+                return Admission(self._run, self._index, str(e))
+            return Admission(self._run, self._index)
+
+    def _reply(self, sock: socket.socket) -> None:
+        line, run = _read_line(sock), self._run
+        if (message := _decode(line, run.secret, Message)) is not None:
+            self.hear(message)
+            is_last = self._is_closing
+            _send(sock, self.message(), run.secret)
+            self._on_told(message.sender, is_last)
+        elif run.is_invited and (application := _decode(line, run.invitation, Application)) is not None:
+            _send(sock, self._admit(application), run.invitation)
+        elif run.is_invited:
+            sock.sendall(_NOT_UNDERSTOOD)
 
     def _on_told(self, index: int | None, is_last: bool) -> None:
         if is_last and index is not None:
@@ -202,11 +278,7 @@ class PeerSupervisors:
                 self.gateway.answer(sock, self._run.agent_secret, self._certificate)
                 return
             with sock:
-                if (message := _receive(sock, self._run.secret)) is not None:
-                    self.hear(message)
-                    is_last = self._is_closing
-                    _send(sock, self.message())
-                    self._on_told(message.sender, is_last)
+                self._reply(sock)
         except OSError:
             sock.close()
         finally:

@@ -113,7 +113,7 @@ def _check(request: Check) -> Facts:
         has_program=_has_program(request.job),
         addresses=(*reached_at, *addresses.reachable_addresses()),
         port=own.getsockname()[1],
-        running=next((run.name for run, folder in _unfinished_runs(request.job) if _is_running(folder)), ""),
+        running=next((run.name for run, folder in _unfinished_runs(request.job) if folder.is_running), ""),
     )
 
 
@@ -183,11 +183,6 @@ def _is_same_place(one: str | None, other: str) -> bool:
     return one is not None and normalized[0] == normalized[1]
 
 
-def _is_running(folder: RunFolder) -> bool:
-    with folder.lock() as lock:
-        return lock is None
-
-
 class _Follower:
     """Stands between a launcher and the supervisor of this host, or its files if none is running."""
 
@@ -226,20 +221,9 @@ class _Follower:
     def _start(self, run: Run, index: int, folder: RunFolder, lock: IO[bytes]) -> None:
         _check_port(run.hosts[index].port)
         self._start_at = time.monotonic() + _START_INTERVAL
-        folder.has_left = False
         if folder.count_starts():
             folder.write_line("err", f"stretto: the supervisor of {run.hosts[index].name} is started again")
-        lock.write(f"{time.time():.0f}\n".encode())
-        os.fsync(lock.fileno())
-        with (folder.path / "output.log").open("ab") as log:
-            self._supervisor = subprocess.Popen(
-                [sys.executable, "-P", "-m", "stretto.launch.hosts.host_supervisor", run.name, str(index)],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                pass_fds=[lock.fileno()],
-                start_new_session=True,
-            )
+        self._supervisor = folder.start_supervisor(lock)
 
 
 def _check_port(port: int) -> None:

@@ -10,6 +10,7 @@ import hmac
 import re
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping
+from itertools import zip_longest
 from pathlib import Path
 from typing import Final, Literal, TypeAlias
 
@@ -23,6 +24,9 @@ from stretto.launch.local import LaunchOptions
 from stretto.transport import addresses
 from stretto.transport.gateway_lines import SHARED_GATEWAYS
 
+NOT_BEGUN: Final = -1
+"""The first host of the attempt in which a run waits for its invited machines."""
+
 
 class Host(Struct, frozen=True, kw_only=True):
     """One host. The check of the host fills in the fields with defaults.
@@ -35,7 +39,11 @@ class Host(Struct, frozen=True, kw_only=True):
         given_address: where the user says that other hosts reach its port; port 0 if its number is the same outside.
         address: where other hosts do reach that port, as ``host:port``; empty if none does.
         port: where its supervisor listens, for the other supervisors and as the gateway to its agents.
-        is_hub: whether all hosts reached that port when this one was checked, directly or through tunnels.
+        is_hub: whether all hosts reached that port when this one was checked, directly or through tunnels. With an
+            invitation: whether any host has.
+        identity: with an invitation, a random text that tells it from other machines that have had its place.
+        candidates: with an invitation, the addresses at which the others try to reach its port.
+        revision: how often its place was given out, and how often it has returned.
     """
 
     name: str
@@ -47,6 +55,14 @@ class Host(Struct, frozen=True, kw_only=True):
     address: str = ""
     port: int = 0
     is_hub: bool = False
+    identity: str = ""
+    candidates: tuple[str, ...] = ()
+    revision: tuple[int, int] = (0, 0)
+
+    @property
+    def precedence(self) -> tuple[int, str, int, bool]:
+        """Of two entries for one place, the greater one is in force."""
+        return self.revision[0], self.identity, self.revision[1], self.is_hub
 
 
 class Tunnel(Struct, frozen=True, order=True):
@@ -146,6 +162,9 @@ class Run(Struct, frozen=True, kw_only=True):
         ends_at_once: whether agents that are stopped get no time to save.
         saving_error: which agent could not write its last checkpoint.
         succeeded: the agents whose scripts have exited with 0. Their hosts may be switched off before the run ends.
+        invitation: the secret by which machines apply, if they are not started over ssh. Each copy then has the
+            ``job``, the ``files`` and the ``routes`` of its own host.
+        routes: the addresses at which this host has reached others.
     """
 
     name: str
@@ -163,6 +182,27 @@ class Run(Struct, frozen=True, kw_only=True):
     ends_at_once: bool = False
     saving_error: str = ""
     succeeded: frozenset[int] = frozenset()
+    invitation: str = ""
+    routes: dict[int, str] = {}
+
+    @property
+    def is_invited(self) -> bool:
+        return bool(self.invitation)
+
+    @property
+    def has_begun(self) -> bool:
+        return self.attempt.first != NOT_BEGUN
+
+    @property
+    def vacant(self) -> frozenset[int]:
+        """The places of invited machines that have not arrived."""
+        return frozenset(index for index, host in enumerate(self.hosts) if self.is_invited and not host.identity)
+
+    def index_of(self, identity: str) -> int | None:
+        return next((index for index, host in enumerate(self.hosts) if host.identity == identity), None)
+
+    def with_host(self, index: int, host: Host) -> Run:
+        return replace(self, hosts=(*self.hosts[:index], host, *self.hosts[index + 1 :]))
 
     @property
     def size(self) -> int:
@@ -204,7 +244,9 @@ class Run(Struct, frozen=True, kw_only=True):
         """Return where host ``caller`` reaches the port of host ``index``; empty if it has no address for that."""
         ports = [tunnel.port for tunnel in self.tunnels if (tunnel.hub, tunnel.host) == (index, caller)]
         ports += [self.hosts[index].port] * (index == caller)
-        return addresses.join("127.0.0.1", min(ports)) if ports else self.hosts[index].address
+        if ports:
+            return addresses.join("127.0.0.1", min(ports))
+        return self.routes.get(index, "") if self.is_invited else self.hosts[index].address
 
     def in_order_of_gateways(self, indices: Iterable[int]) -> list[int]:
         """Sort hosts: that of the coordinator if it is a hub, then the hubs, then the rest.
@@ -234,7 +276,7 @@ class Run(Struct, frozen=True, kw_only=True):
         outcomes = [run.outcome for run in (self, other) if run.outcome is not None]
         return replace(
             self,
-            hosts=max(self.hosts, other.hosts, key=lambda hosts: (len(hosts), hosts[-1].name)),
+            hosts=self._merge_hosts(other.hosts),
             tunnels=self.tunnels | other.tunnels,
             removed=self.removed | other.removed,
             comings_and_goings=dict(Counter(self.comings_and_goings) | Counter(other.comings_and_goings)),
@@ -245,6 +287,12 @@ class Run(Struct, frozen=True, kw_only=True):
             saving_error=max(self.saving_error, other.saving_error),
             succeeded=self.succeeded | other.succeeded,
         )
+
+    def _merge_hosts(self, others: tuple[Host, ...]) -> tuple[Host, ...]:
+        if not self.is_invited:
+            return max(self.hosts, others, key=lambda hosts: (len(hosts), hosts[-1].name))
+        places = zip_longest(self.hosts, others)
+        return tuple(max(filter(None, entries), key=lambda host: host.precedence) for entries in places)
 
 
 def plan_attempt(hosts: tuple[Host, ...], founders: Iterable[int], restarts: RestartPolicy) -> Attempt:

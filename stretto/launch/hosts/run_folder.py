@@ -6,6 +6,10 @@
     lock            held by the supervisor; has a line for each of its starts
     left            if the supervisor has ended on SIGTERM: identifies the machine until it reboots
     attempt-N-M/    the votes of the agents, which survive a power cut here
+    saved-N.safetensors   under ``stretto join``: the state of the training
+    terminal        held by the command that shows the output of an invited machine
+
+and the notes that :data:`Note` lists.
 
 Hosts may share a home folder, so each has its own number. A launcher keeps ``run.json`` in ``RUN/launcher``.
 """
@@ -17,7 +21,11 @@ import fcntl
 import os
 import re
 import shutil
-from collections.abc import Iterator
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Container, Iterator
 from datetime import UTC, datetime
 from functools import reduce
 from pathlib import Path
@@ -31,12 +39,21 @@ from stretto.transport.addresses import machine_id
 
 KEPT: Final = 20
 """Number of runs that are kept after they have ended."""
+KEPT_STATES: Final = 3
+"""Number of runs that keep their saved weights while they are not running."""
+SAVED_STATES: Final = "saved-*.safetensors"
+FOLDER_VARIABLE: Final = "STRETTO_RUN_FOLDER"
+"""Tells a machine process of ``stretto join`` the folder of its host."""
 FIND_RUNS: Final = 'cat "${XDG_STATE_HOME:-$HOME/.local/state}"/stretto/hosts/*/*/run.json 2>/dev/null; true'
 """A shell command that prints all copies of runs on a machine, one a line."""
 _BLOCK_BYTES: Final = 1 << 20
 _LINE: Final = re.compile(r"([0-9-]{10}T[0-9:.]{12}\+00:00) (out|err|cause) (.*)", re.DOTALL)
 
 Stream: TypeAlias = Literal["output.log", "events.jsonl"]
+Note: TypeAlias = Literal["pid", "identity", "bar", "exit", "relays"]
+"""``pid``: of the supervisor. On an invited machine, ``identity``: that of its host; ``bar``: the unfinished line of
+its command; ``exit``: the code with which it has left the run; ``relays``: its supervisor stays for the others.
+"""
 
 
 class Line(NamedTuple):
@@ -62,10 +79,13 @@ class RunFolder:
     def load(self) -> Run | None:
         return _load(self.path / "run.json")
 
-    def save(self, run: Run) -> None:
-        """Replace the copy of the run, so that a power cut leaves the old or the new one."""
+    def create(self) -> None:
         self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.path.mkdir(mode=0o700, exist_ok=True)
+
+    def save(self, run: Run) -> None:
+        """Replace the copy of the run, so that a power cut leaves the old or the new one."""
+        self.create()
         temporary = self.path / f"run.{os.getpid()}"
         with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
             file.write(msgspec.json.encode(run) + b"\n")
@@ -74,15 +94,67 @@ class RunFolder:
         temporary.replace(self.path / "run.json")
 
     @contextlib.contextmanager
-    def lock(self) -> Iterator[IO[bytes] | None]:
-        """Yield the locked file, which a child may inherit with the lock; None if a supervisor is running."""
-        with (self.path / "lock").open("ab", buffering=0) as file:
+    def lock(self, name: str = "lock", *, waits: bool = False) -> Iterator[IO[bytes] | None]:
+        """Yield the locked file, which a child may inherit with the lock; None if another process has it."""
+        with (self.path / name).open("ab", buffering=0) as file:
             try:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                fcntl.flock(file, fcntl.LOCK_EX | (0 if waits else fcntl.LOCK_NB))
             except BlockingIOError:
                 yield None
             else:
                 yield file
+
+    @property
+    def is_running(self) -> bool:
+        with contextlib.suppress(OSError), self.lock() as lock:
+            return lock is None
+        return False
+
+    def start_supervisor(self, lock: IO[bytes]) -> subprocess.Popen[bytes]:
+        """Start the supervisor without a terminal, and pass the lock on to it."""
+        for note in ("pid", "bar", "exit", "relays", "left"):
+            (self.path / note).unlink(missing_ok=True)
+        lock.write(f"{time.time():.0f}\n".encode())
+        os.fsync(lock.fileno())
+        with (self.path / "output.log").open("ab") as log:
+            return subprocess.Popen(
+                [sys.executable, "-P", "-m", "stretto.launch.hosts.host_supervisor", *self.path.parts[-2:]],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                pass_fds=[lock.fileno()],
+                start_new_session=True,
+            )
+
+    def signal_supervisor(self, number: int) -> None:
+        with contextlib.suppress(ProcessLookupError, ValueError):
+            os.kill(int(self.read_note("pid")), number)
+
+    def read_note(self, name: Note) -> str:
+        with contextlib.suppress(OSError):
+            return (self.path / name).read_bytes().decode(errors="replace")
+        return ""
+
+    def write_note(self, name: Note, text: str, *, lasts: bool = False) -> None:
+        """``lasts``: whether the note must survive a power cut."""
+        if text != self.read_note(name):
+            with contextlib.suppress(OSError), (self.path / name).open("wb", buffering=0) as file:
+                file.write(text.encode())
+                if lasts:
+                    os.fsync(file.fileno())
+
+    @property
+    def was_ended(self) -> bool:
+        """Whether Ctrl-C or an error has ended an invited machine. SIGTERM may only mean a reboot."""
+        return self.read_note("exit") not in ("", str(128 + signal.SIGTERM))
+
+    @property
+    def has_saved_state(self) -> bool:
+        return any(self.path.glob(SAVED_STATES))
+
+    def remove_saved_state(self) -> None:
+        for path in self.path.glob(f"*{SAVED_STATES}*"):  # (with those that were not written to their end)
+            path.unlink(missing_ok=True)
 
     def count_starts(self) -> int:
         """Return how often a supervisor was started."""
@@ -110,10 +182,10 @@ class RunFolder:
         return folder, is_new
 
     def write_line(self, kind: str, text: str) -> None:
-        time = datetime.now(UTC).isoformat(timespec="milliseconds")
+        now = datetime.now(UTC).isoformat(timespec="milliseconds")
         # A full disk ends the output, not the training.
         with contextlib.suppress(OSError), (self.path / "output.log").open("ab") as file:
-            file.write(f"{time} {kind} {text}\n".encode(errors="replace"))
+            file.write(f"{now} {kind} {text}\n".encode(errors="replace"))
 
     def read(self, stream: Stream, offset: int) -> tuple[list[str], int, bool]:
         """Return some complete lines from ``offset`` on, the offset after them, and whether they are the last ones.
@@ -155,8 +227,25 @@ def parse_run(text: bytes) -> Run | None:
     return None
 
 
-def remove_old_runs() -> None:
-    for run in [run for run in known_runs() if run.outcome is not None][KEPT:]:
+def host_folders(name: str) -> dict[int, RunFolder]:
+    """Return the folders that hosts of a run have on this machine's disk, by index."""
+    paths = RunFolder(name, None).path.parent.glob("[0-9]*/run.json")
+    return {index: RunFolder(name, index) for index in sorted(int(path.parent.name) for path in paths)}
+
+
+def may_be_running(run: Run) -> bool:
+    """Return whether a run has neither ended, nor has this machine left it for good."""
+    folders = host_folders(run.name).values()
+    return run.outcome is None and not (folders and all(one.was_ended and not one.is_running for one in folders))
+
+
+def remove_old_runs(but: Container[str] = ()) -> None:
+    runs = [run for run in known_runs() if run.name not in but]
+    saved = [[one for one in host_folders(run.name).values() if one.has_saved_state] for run in runs]
+    for folders in [found for found in saved if found and not any(one.is_running for one in found)][KEPT_STATES:]:
+        for folder in folders:
+            folder.remove_saved_state()
+    for run in [run for run in runs if not may_be_running(run)][KEPT:]:
         shutil.rmtree(state_folder() / "hosts" / run.name, ignore_errors=True)
 
 

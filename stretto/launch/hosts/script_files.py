@@ -6,7 +6,7 @@ import ast
 import hashlib
 import importlib.util
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from stretto.launch.hosts.run import Job
@@ -31,9 +31,18 @@ def checksums(job: Job) -> dict[str, str] | None:
         path = pending.pop()
         if (name := os.path.normpath(path)) not in found:
             source = path.read_bytes()
-            found[name] = hashlib.sha256(source).hexdigest()[:16]
+            found[name] = _checksum(source)
             pending += _imported_files(Path(name), source, root)
     return found
+
+
+def changed_files(files: Mapping[str, str]) -> list[str]:
+    """Return the files here that have other checksums than these."""
+    return sorted(name for name in files if Path(name).is_file() and _checksum(Path(name).read_bytes()) != files[name])
+
+
+def _checksum(source: bytes) -> str:
+    return hashlib.sha256(source).hexdigest()[:16]
 
 
 def _imported_files(path: Path, source: bytes, root: Path) -> Iterator[Path]:

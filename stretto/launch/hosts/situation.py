@@ -49,6 +49,11 @@ class Situation:
         )
 
     @property
+    def has_majority(self) -> bool:
+        """Whether they could go on without ``min_agents``, so that no other group can."""
+        return self._is_majority(self.statuses.keys(), self.run.present)
+
+    @property
     def is_list_agreed(self) -> bool:
         """Whether a quorum of the hosts that were present before knows which hosts are present now."""
         counts = self.run.comings_and_goings
@@ -59,6 +64,10 @@ class Situation:
         run, min_agents = self.run, self.run.job.options.min_agents
         if min_agents is not None and sum(run.hosts[index].agents for index in group) >= min_agents:
             return True
+        return self._is_majority(group, present)
+
+    def _is_majority(self, group: Set[int], present: frozenset[int]) -> bool:
+        run = self.run
         awaited = present - self.left or frozenset(self.statuses)
         here = awaited & group
         if 2 * len(here) != len(awaited):

@@ -82,9 +82,7 @@ class Session:
     @classmethod
     def of_run(cls, run: Run, index: int, ssh: str | None = None) -> Self:
         """Connect to a host of a run. That needs no ssh if the host is this machine."""
-        host = run.hosts[index]
-        is_here = host.machine == socket.gethostname() and RunFolder(run.name, index).path.exists()
-        return cls(None if is_here else ssh or run.ssh, host)
+        return cls(None if is_here(run, index) else ssh or run.ssh, run.hosts[index])
 
     def __enter__(self) -> Self:
         return self
@@ -145,7 +143,7 @@ class Session:
         code, host = self._process.wait(), self._host
         self._errors.seek(0)
         errors = self._errors.read().decode(errors="replace")
-        other_python = f"name another Python with --python {host.name}=PATH"
+        other_python = f"name another Python with --python {host.name}=PATH; stretto join --install installs it"
         if code == _NO_FOLDER:
             remedy = f"create it with --copy, or name another one with --folder {host.name}=PATH"
             return HostError(host.name, f"there is no directory {host.folder}", remedy)
@@ -156,6 +154,11 @@ class Session:
         if re.search("No module named '?stretto", errors):
             return HostError(host.name, f"{host.python} has an older Stretto", "install the same one on all machines")
         return explain(host.name, code, errors)
+
+
+def is_here(run: Run, index: int) -> bool:
+    """Return whether a host of a run is this machine."""
+    return run.hosts[index].machine == socket.gethostname() and RunFolder(run.name, index).path.exists()
 
 
 def for_all(function: Callable[[_Item], _Result], items: Iterable[_Item]) -> list[_Result]:

@@ -43,6 +43,8 @@ STRETTO = [sys.executable, "-m", "stretto"]
         ("--machines 2 --share nan -- sh", "give one number above 0"),
         ("--hosts a:2,b -- sh", "without a number of agents"),
         (f"{INVITATION.text} --steps 5 -- sh", "the first machine chooses --steps"),
+        (f"{INVITATION.text} --machines 2 -- sh", "is for 3 machines"),
+        ("--machines 2 --resume -- sh", "no saved run"),
         (f"{INVITATION.text} --machine 3 -- sh", "0 to 2"),
         (f"{INVITATION.text} {INVITATION.text} -- sh", "only one invitation"),
         (f"stretto://10.0.0.1:29400/{SECRET} -- sh", "is not complete"),
@@ -102,7 +104,7 @@ def test_machines_train_together_by_the_printed_line_and_no_log_has_the_secret(t
     assert [process.returncode for process in started] == [0, 0, 0], said
     assert all("all machines have the final model" in error for _, error in said)
     assert (3 * torch.load(tmp_path / "2.pt")["counts"]).tolist() == pytest.approx([2] * 96)
-    logs = [path.read_text() for path in (tmp_path / "state").rglob("*") if path.is_file()]
+    logs = [path.read_text() for path in (tmp_path / "state").rglob("*") if path.suffix in (".log", ".jsonl")]
     assert len(logs) > 3 and re.search(r"/3/(\S+)", line)[1].strip("'") not in str([logs, said])
 
 

@@ -1,0 +1,308 @@
+"""Makes this machine a host of a run with an invitation: it begins the run, is admitted to it, or returns to it.
+
+The machine then runs under a host supervisor (:mod:`stretto.launch.hosts`), as with ``--hosts``. Its copy of the run
+has its own command.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import secrets
+import shlex
+import signal
+import socket
+import sys
+import time
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from typing import Final
+
+from msgspec.structs import replace
+
+from stretto.errors import NetworkError, Refused, ScriptFailed, UsageError
+from stretto.joined.invitation import Invitation
+from stretto.joined.launch import Launch
+from stretto.joined.launcher import check_options, check_unchanged, is_same_training, launch_of, make_job, resuming, say
+from stretto.joined.terminal import Terminal
+from stretto.launch.agent_process import RestartPolicy
+from stretto.launch.cluster_file import DEFAULT_PORT
+from stretto.launch.hosts import peers
+from stretto.launch.hosts.admission import Admission, Application, vacant_place
+from stretto.launch.hosts.launcher import RECENT_BYTES, new_name
+from stretto.launch.hosts.remote import PORTS, checksums
+from stretto.launch.hosts.run import NOT_BEGUN, Attempt, Host, Run
+from stretto.launch.hosts.run_folder import RunFolder, host_folders, known_runs, remove_old_runs
+from stretto.launch.local import LaunchOptions
+from stretto.launch.output import print_line
+from stretto.transport import addresses
+from stretto.transport.secret import new_secret
+from stretto.transport.sockets import listen_tcp
+
+_PATIENCE_SECONDS: Final = 900.0
+"""How long a machine looks for the run. A scheduler may start the first machine much later."""
+_NOTICE_SECONDS: Final = 20.0
+_PORT_SECONDS: Final = 8.0
+"""How long the supervisor of an earlier run may take to give up the port."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Request:
+    """What the user has typed.
+
+    Attributes:
+        invitation: None if the first machine has to make one.
+        index: the place that this machine asks for. 0 begins the run, unless it has begun.
+        port: where this machine listens; None for the default.
+        outer: where the others reach that port, as ``HOST`` or ``HOST:PORT``; by default at this machine's addresses.
+    """
+
+    launch: Launch
+    options: LaunchOptions
+    invitation: Invitation | None
+    index: int | None
+    port: int | None
+    outer: tuple[str, ...]
+    resumes: bool
+
+
+@dataclass(frozen=True, slots=True)
+class _Place:
+    """This machine's copy of a run, and its index there."""
+
+    run: Run
+    index: int
+
+    @property
+    def folder(self) -> RunFolder:
+        return RunFolder(self.run.name, self.index)
+
+    @property
+    def host(self) -> Host:
+        return self.run.hosts[self.index]
+
+
+def current_invitation(run: Run) -> Invitation:
+    """Return an invitation that names the hosts which others have reached."""
+    hubs = [run.hosts[index] for index in sorted(run.present) if run.hosts[index].is_hub]
+    hosts = hubs or [run.hosts[index] for index in sorted(run.present)]
+    found = dict.fromkeys(address for host in hosts for address in host.candidates)
+    return Invitation(",".join(found), launch_of(run).machines, run.invitation)
+
+
+def invitation_line(run: Run) -> str:
+    """Return the command for a further machine. It contains the secret."""
+    return shlex.join(["stretto", "join", current_invitation(run).text, "--", *run.job.command])
+
+
+def with_port(address: str, port: int) -> str:
+    """Add the port to an address that has none.
+
+    >>> with_port("a", 1), with_port("a:2", 1), with_port("fd00::1", 1)
+    ('a:1', 'a:2', '[fd00::1]:1')
+    """
+    with suppress(UsageError):
+        return addresses.join(*addresses.split(address))
+    return addresses.join(address.strip("[]"), port)
+
+
+def take_part(request: Request) -> int:
+    """Run this machine until its part ends, and return the exit code."""
+    while True:
+        with ExitStack() as claims:
+            former = _claim_former_place(request, claims)
+            if former is not None and former.folder.is_running and not former.folder.read_note("exit"):
+                say(f"{former.run.name} is running on this machine already; this is its output")
+                return Terminal(former.folder, -RECENT_BYTES).follow()
+            place = _choose_place(request, former)
+            try:
+                return _run(place, claims)
+            except ScriptFailed:
+                if _has_place(place.folder.load() or place.run, place):
+                    raise
+        if request.invitation is None:
+            raise UsageError("the run went on without this machine; stretto invite on a member prints a line to join")
+
+
+def attach(run: Run) -> int:
+    """Follow this machine's part of a run again, and return the exit code."""
+    for index, folder in host_folders(run.name).items():
+        if run.hosts[index].machine == socket.gethostname() and (run.outcome is not None or folder.is_running):
+            return Terminal(folder, -RECENT_BYTES).follow()
+    raise UsageError(f"{run.name} is not running on this machine; repeat its stretto join command with --resume")
+
+
+def _has_place(run: Run, place: _Place) -> bool:
+    return run.index_of(place.host.identity) == place.index and place.index not in run.removed
+
+
+def _claim_former_place(request: Request, claims: ExitStack) -> _Place | None:
+    """Return the latest place of this command in this working folder that no other terminal has."""
+    for run in known_runs():
+        folders = host_folders(run.name) if run.is_invited else {}
+        for index, folder in sorted(folders.items(), reverse=True):
+            if (own := folder.load()) is None or not _is_meant(place := _Place(own, index), request):
+                continue
+            is_renamed = len(folders) == 1 and not folder.is_running  # (as a container with a lasting disk)
+            is_here = place.host.machine == socket.gethostname() or is_renamed
+            if is_here and claims.enter_context(folder.lock("terminal")):
+                return place
+    return None
+
+
+def _is_meant(place: _Place, request: Request) -> bool:
+    if place.host.identity != place.folder.read_note("identity") or place.host.folder != os.getcwd():
+        return False
+    if request.invitation is not None:
+        return place.run.invitation == request.invitation.secret and request.index in (None, place.index)
+    if request.resumes:
+        return place.folder.has_saved_state
+    return place.index == 0 and is_same_training(launch_of(place.run), request.launch)
+
+
+def _choose_place(request: Request, former: _Place | None) -> _Place:
+    can_return = (
+        former is not None
+        and former.run.outcome is None
+        and _has_place(former.run, former)
+        and (request.resumes or not former.folder.was_ended)
+    )
+    if request.invitation is not None:
+        answer = _find_run(request.invitation, waits=not can_return and request.index != 0)
+        if answer is not None:
+            return _enter(request, former, *answer)
+    if former is not None and can_return:
+        if not request.resumes:
+            check_unchanged(former.run, request.launch.command)
+        return _return_to(request, former)
+    if request.resumes and (former is None or not former.folder.has_saved_state):
+        raise UsageError("--resume: this machine has no saved run for this working folder; leave the option out")
+    return _begin(request, former.run if former is not None and request.resumes else None)
+
+
+def _find_run(invitation: Invitation, *, waits: bool) -> tuple[str, Admission] | None:
+    """Return the address and the answer of a host of the run."""
+    begun = time.monotonic()
+    notice_at = begun + 2
+    while True:
+        errors: list[Exception] = []
+        for address in invitation.addresses.split(","):
+            try:
+                if (answer := peers.apply(address, invitation.secret, Application())).run.outcome is None:
+                    return address, answer
+                errors.append(NetworkError(f"{address}: its run is over"))
+            except NetworkError as e:
+                errors.append(e)
+        if not waits:
+            return None
+        if refusal := next((error for error in errors if isinstance(error, Refused)), None):
+            raise refusal
+        problem = f"no machine of the run answers ({'; '.join(map(str, errors))})"
+        advice = "Start the first machine and open its port, or get a current line with stretto invite on a member"
+        if time.monotonic() - begun > _PATIENCE_SECONDS:
+            raise NetworkError(f"{problem}. {advice}")
+        if time.monotonic() > notice_at:
+            say(f"{problem}; still trying. {advice}")
+            notice_at += _NOTICE_SECONDS
+        time.sleep(0.5)
+
+
+def _begin(request: Request, resumed: Run | None) -> _Place:
+    launch = replace(request.launch if resumed is None else resuming(resumed, request.launch), is_home=True)
+    job, given = make_job(launch, request.options), request.invitation
+    named = tuple(given.addresses.split(",")) if given else ()
+    port = request.port or (addresses.split(named[0])[1] if named else DEFAULT_PORT)
+    host = replace(_this_host(port, request.outer or named), is_hub=True)
+    run = Run(
+        name=new_name(job),
+        secret=new_secret(),
+        invitation=given.secret if given else resumed.invitation if resumed else new_secret(),
+        ssh="",
+        job=job,
+        files=resumed.files if resumed else checksums(job) or {},
+        hosts=(host, *map(vacant_place, range(1, launch.machines))),
+        attempt=Attempt(first=NOT_BEGUN, founders=(), size=0, restarts=RestartPolicy(launch.restarts)),
+    )
+    return _Place(run, 0)
+
+
+def _enter(request: Request, former: _Place | None, address: str, answer: Admission) -> _Place:
+    run, index, route = answer.run, request.index, {answer.sender: address}
+    if former is not None and former.run.name == run.name and _has_place(run, former):
+        own = replace(former.run.merge(run), routes=former.run.routes | route, outcome=None)
+        return _return_to(request, _Place(own, former.index))
+    if former is not None and former.run.name == launch_of(run).resumes and former.index in run.vacant:
+        index = former.index
+    is_local = addresses.is_loopback(addresses.split(address)[0])
+    host = _this_host(request.port, request.outer or ("127.0.0.1",) * is_local)
+    answer = peers.apply(address, run.invitation, Application(host, index))
+    if (index := answer.run.index_of(host.identity)) is None:
+        raise UsageError(answer.refusal)
+    run = _with_own_job(answer.run, request, is_home=False)
+    say(f"this machine has joined {run.name}")
+    return _Place(replace(run, files=checksums(run.job) or {}, routes=route), index)
+
+
+def _return_to(request: Request, former: _Place) -> _Place:
+    before, launch = former.host, launch_of(former.run)
+    if request.invitation is None:
+        check_options(former.run, request.launch)
+    if former.folder.is_running and former.folder.read_note("relays"):
+        former.folder.signal_supervisor(signal.SIGKILL)
+    now = _this_host(request.port or before.port, request.outer or tuple(before.given_address.split()))
+    revision = before.revision[0], before.revision[1] + 1
+    host = replace(now, name=before.name, identity=before.identity, is_hub=before.is_hub, revision=revision)
+    say(f"this machine returns to {former.run.name}")
+    run = _with_own_job(former.run.with_host(former.index, host), request, is_home=launch.is_home)
+    return _Place(run, former.index)
+
+
+def _with_own_job(run: Run, request: Request, *, is_home: bool) -> Run:
+    """Return the run with the command of this machine, and with what the first machine has chosen for all."""
+    chosen, own = launch_of(run), request.launch
+    own = replace(own, options=chosen.options, machines=chosen.machines, resumes=chosen.resumes, is_home=is_home)
+    options = LaunchOptions(restarts=own.restarts, min_agents=request.options.min_agents or run.job.options.min_agents)
+    return replace(run, job=make_job(own, options))
+
+
+def _this_host(port: int | None, outer: tuple[str, ...]) -> Host:
+    port, ips = _free_port(port), addresses.reachable_addresses()
+    own = [ip for ip in ips if not addresses.is_loopback(ip)] or ips
+    return Host(
+        name=socket.gethostname(),
+        machine=socket.gethostname(),
+        agents=1,
+        python=sys.executable,
+        folder=os.getcwd(),
+        port=port,
+        given_address=" ".join(outer),
+        candidates=tuple(with_port(address, port) for address in outer or own),
+        identity=secrets.token_hex(8),
+    )
+
+
+def _free_port(wanted: int | None) -> int:
+    deadline = time.monotonic() + _PORT_SECONDS
+    while time.monotonic() < deadline:
+        with suppress(UsageError), listen_tcp(port=wanted or random.choice(PORTS)) as listener:
+            return int(listener.getsockname()[1])
+        time.sleep(0.1)
+    raise UsageError(f"port {wanted} is in use; stretto status shows whether a run has it. Choose another with --port")
+
+
+def _run(place: _Place, claims: ExitStack) -> int:
+    run, folder = place.run, place.folder
+    remove_old_runs(but=(run.name, launch_of(run).resumes))
+    folder.create()
+    claims.enter_context(folder.lock("terminal"))
+    terminal = Terminal(folder, folder.read("output.log", -1)[1])
+    with folder.lock(waits=True) as lock:
+        assert lock is not None
+        folder.write_note("identity", place.host.identity, lasts=True)
+        folder.save(run)
+        claims.callback(folder.start_supervisor(lock).poll)
+    if place.index == 0 and not run.has_begun:
+        others = "the other machine" if run.size == 2 else f"each of the other {run.size - 1} machines"
+        say(f"the training begins when this runs on {others}. The line contains the secret of the run:")
+        print_line(f"\n    {invitation_line(run)}\n", False)
+    return terminal.follow()

@@ -1,0 +1,90 @@
+"""Shows the output of an invited machine, and passes signals on to its supervisor. Training does not depend on it."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import signal
+import sys
+import time
+from contextlib import suppress
+from typing import Final
+
+from stretto.errors import ScriptFailed
+from stretto.launch.hosts.launcher import collect_signals, describe_outcome, forget_closed_terminal
+from stretto.launch.hosts.run_folder import Line, RunFolder
+from stretto.launch.output import print_line
+
+_POLL_SECONDS: Final = 0.1
+_STOP_NOTICE: Final = (
+    "stopping this machine; the command gets the signal (stop again to kill it). To continue later, add --resume"
+)
+_CONTROL: Final = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
+
+
+class Terminal:
+    """Follows the machine of this folder, from ``offset`` in its log."""
+
+    def __init__(self, folder: RunFolder, offset: int) -> None:
+        self._folder, self._offset = folder, offset
+        self._bar = ""
+        self._signal: int | None = None
+
+    def follow(self) -> int:
+        """Return the exit code when this machine has ended its part, or when the terminal is closed.
+
+        Raises:
+            ScriptFailed: the run has failed, or the supervisor was killed.
+        """
+        with collect_signals(signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT) as received:
+            while self._folder.is_running and not self._folder.read_note("relays"):
+                if received and received[0] in (signal.SIGHUP, signal.SIGQUIT):
+                    forget_closed_terminal()
+                    self._show("stretto: this machine trains on; see stretto status, logs, attach and stop")
+                    return 128 + received[0]
+                if received and self._folder.read_note("pid"):
+                    self._stop(received.pop(0))
+                self._show_new_lines()
+                self._show_bar(self._folder.read_note("bar"))
+                time.sleep(_POLL_SECONDS)
+        self._show_new_lines()
+        self._show_bar("")
+        return self._exit_code()
+
+    def _stop(self, number: int) -> None:
+        if self._signal is None:
+            self._signal = number
+            self._folder.write_note("exit", str(128 + number))
+            self._show(f"stretto: {_STOP_NOTICE}")
+        self._folder.signal_supervisor(number)
+
+    def _exit_code(self) -> int:
+        if self._signal is not None:
+            return 128 + self._signal
+        if code := self._folder.read_note("exit"):
+            return int(code)
+        run = self._folder.load()
+        if run is None or run.outcome is None:
+            raise ScriptFailed("Stretto has ended on this machine before the run; the same command returns to the run")
+        if run.outcome.kind != "finished":
+            self._show(f"stretto: {run.name} {describe_outcome(run)}")
+        return run.outcome.exit_code
+
+    def _show_new_lines(self) -> None:
+        is_last = False
+        while not is_last:
+            lines, self._offset, is_last = self._folder.read("output.log", self._offset)
+            for line in map(Line.parse, lines):
+                self._show(line.text, is_error=line.kind != "out")
+
+    def _show(self, text: str, *, is_error: bool = True) -> None:
+        self._show_bar("")
+        with suppress(OSError):  # (a closed terminal)
+            print_line(text, is_error)
+
+    def _show_bar(self, text: str) -> None:
+        if text != self._bar and sys.stderr.isatty():
+            self._bar = text
+            with suppress(OSError):
+                sys.stderr.write(f"\r\x1b[K{_CONTROL.sub('', text)[: shutil.get_terminal_size().columns - 1]}")
+                sys.stderr.flush()

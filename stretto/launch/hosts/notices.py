@@ -1,0 +1,58 @@
+"""What a supervisor of ``stretto join`` says about arrivals and majorities. Pure logic without clock or I/O."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable, Iterable
+
+from stretto.launch.hosts.run import Run
+from stretto.launch.hosts.situation import Situation
+
+
+def removal_command(run: Run, indices: Iterable[int]) -> str:
+    """Return the command after which the run no longer waits for these hosts."""
+    return shlex.join(["stretto", "remove", ",".join(run.hosts[index].name for index in sorted(indices)), run.name])
+
+
+def describe_minority(situation: Situation, index: int) -> str:
+    run, missing = situation.run, situation.lost & situation.awaited
+    return (
+        f"{run.hosts[index].name} has no majority, and waits for {run.names(missing)}. A machine that has rebooted "
+        f"returns with its same command. To continue from the state here instead, run: {removal_command(run, missing)}"
+    )
+
+
+class Notices:
+    """Says each thing once."""
+
+    def __init__(self, run: Run, say: Callable[[str], None]) -> None:
+        self._say, self._known = say, {host.identity for host in run.hosts}
+        self._majority: frozenset[int] = frozenset()
+        """The hosts that were lost when this part had no majority, and have not come back."""
+        self._is_apart = False
+
+    def on_arrivals(self, run: Run) -> None:
+        for host in run.hosts:
+            if host.identity not in self._known:
+                self._known.add(host.identity)
+                count = f" ({len(run.hosts) - len(run.vacant)} of {len(run.hosts)} machines)"
+                self._say(f"{host.name} has arrived{'' if run.has_begun else count}")
+
+    def on_situation(self, situation: Situation) -> None:
+        if not situation.has_majority:
+            self._majority |= (situation.lost & situation.awaited) - situation.run.vacant
+        elif self._majority & situation.statuses.keys():
+            self._majority, self._is_apart = frozenset(), False
+        if self._majority and situation.has_quorum and situation.is_training and not self._is_apart:
+            self._is_apart = True
+            self._say(self._describe_part(situation.run, "goes"))
+
+    def on_finish(self, run: Run) -> None:
+        if self._is_apart:
+            self._say(self._describe_part(run, "went"))
+
+    def _describe_part(self, run: Run, verb: str) -> str:
+        return (
+            f"this part of the run {verb} on alone, without a majority. There may be a separate model on "
+            f"{run.names(self._majority)}"
+        )
