@@ -136,7 +136,13 @@ class Loop:
         return synchronizer
 
     def exchange(
-        self, clock: Clock, steps: int, share: float, order: ExchangeOrder | None = None, *, is_load: bool = False
+        self,
+        clock: Clock,
+        steps: int,
+        share: float,
+        order: ExchangeOrder | None = None,
+        *,
+        written: Sequence[Tensor] = (),
     ) -> bool:
         """Exchange what other processes have trained in this number of steps. Return False if an agent has joined.
 
@@ -144,12 +150,12 @@ class Loop:
             clock: the prepared optimizer.
             share: the weight of this agent in the mean. The shares of all agents have the mean 1.
             order: what to exchange, in place of what the strategy's schedule says.
-            is_load: all agents have written the same weights, which become the shared ones exactly.
+            written: parameters into which all agents have written the same values, to become the shared ones exactly.
         """
         synchronizer, last_join = self.local_steps, self._position.last_join_step
-        if is_load:
+        if ids := set(map(id, written)):
             synchronizer.edits.load(None)  # (else several loads would look like a routine edit)
-            synchronizer.edits.mark(range(len(synchronizer.edits.parameters)))
+            synchronizer.edits.mark(index for index, p in enumerate(synchronizer.edits.parameters) if id(p) in ids)
         synchronizer.edits.clear()
         for left in reversed(range(steps)):
             self.local_steps.pseudo_gradients.share = share

@@ -82,7 +82,6 @@ class Arrival(Message):
         position: the steps of the script so far, with those of a checkpoint that it has loaded.
         steps, seconds: since the last arrival.
         is_last: whether the script may save its model next, so that all machines need the same weights.
-        has_replaced_weights: whether it has loaded other weights since the last arrival, and trained on from them.
         written: the tensors that it has written since the last arrival, unless it does so routinely.
         names: if there are new tensors, the name that each tensor has in its model, if it is in one.
         followers: if it ``is_last``.
@@ -100,7 +99,6 @@ class Arrival(Message):
     steps: int
     seconds: float = 0.0
     is_last: bool = False
-    has_replaced_weights: bool = False
     new: list[NewTensor] = field(default_factory=list)
     written: list[str] = field(default_factory=list)
     names: dict[str, str] = field(default_factory=dict)

@@ -1,4 +1,4 @@
-"""Divides fastai's shuffled loaders, which are not PyTorch's. A ``DataLoader`` of the same batches stands in for each."""
+"""Divides fastai's shuffled loaders, which are not PyTorch's. A ``DataLoader`` stands in for each."""
 
 from __future__ import annotations
 

@@ -62,7 +62,6 @@ class Model:
             names=self._find_names() if new else {},
             trained=self.tensors.trained,
             written=written,
-            has_replaced_weights=bool(written),
             followers=self._followers.describe(optimizers) if arrival.is_last else [],
             frozen=self._pop_frozen(),
         )
@@ -81,7 +80,7 @@ class Model:
     def _obey(self, optimizers: Sequence[Optimizer], written: set[str], order: Order, memory: Tensor) -> None:
         match order:
             case Write():
-                self.tensors.write(memory, order)
+                self.tensors.write(memory, order, written)
             case Add():  # (a result that was under way belongs to the weights before the edit)
                 offsets = {name: offset for name, offset in order.offsets.items() if name not in written}
                 self.tensors.add(memory, Add(offsets, order.rows), OptimizerStates(optimizers, self._masters))

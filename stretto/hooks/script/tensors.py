@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from types import EllipsisType
 from typing import Any, NamedTuple
@@ -114,8 +114,8 @@ class TrainedTensors:
         self._last_steps.clear()
         self._trained.clear()
 
-    def write(self, memory: Tensor, order: Write) -> None:
-        """Write tensors into ``memory`` (uint8), as float32 or float64."""
+    def write(self, memory: Tensor, order: Write, written: Container[str] = ()) -> None:
+        """Write tensors into ``memory`` (uint8), as float32 or float64. The script has ``written`` some anew."""
         for name, offset in order.offsets.items():
             one, rows = self._by_name[name], _rows(order, name)
             if order.initial:
@@ -123,7 +123,7 @@ class TrainedTensors:
                 _view(memory, offset, one.initial)[rows].copy_(one.initial[rows])
             elif (p := one.tensor()) is not None:
                 x = self._present(one, p)
-                _write(x[rows], _view(memory, offset, x)[rows])
+                _write(x[rows], _view(memory, offset, x)[rows], is_new=name in written)
 
     def add(self, memory: Tensor, order: Add, states: OptimizerStates) -> None:
         for name, offset in order.offsets.items():
@@ -152,8 +152,8 @@ def _rows(order: Write | Add, name: str) -> slice | EllipsisType:
     return slice(*order.rows[name]) if name in order.rows else ...
 
 
-def _write(x: Tensor, shared: Tensor) -> None:
-    if shared.dtype == x.dtype:
+def _write(x: Tensor, shared: Tensor, *, is_new: bool) -> None:
+    if is_new or shared.dtype == x.dtype:
         shared.copy_(x)
     else:  # Add only the change, so that the shared weights keep what bfloat16 has rounded away.
         shared.nan_to_num_(0.0, 0.0, 0.0)

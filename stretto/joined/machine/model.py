@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterable, Sequence
+from itertools import accumulate
 from typing import Final
 
 import msgspec
@@ -12,18 +13,21 @@ from msgspec.structs import replace
 from torch import Tensor, nn
 
 from stretto.agent.agent import Agent
+from stretto.checkpoint.state_tree import dtype_named
 from stretto.core.devices import accelerator_in_use
 from stretto.core.storages import byte_view, own_storage
 from stretto.errors import NetworkError, TurnedAway
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.updates import Updates, divide
+from stretto.joined.protocol.followers import Parcel
 from stretto.joined.protocol.layout import Slot
-from stretto.joined.protocol.ports import Block, Exchange, Host
+from stretto.joined.protocol.ports import Block, Exchange, Host, Script
 from stretto.joined.protocol.run_state import Record
 from stretto.joined.strategy import default_strategy, steps_to_next_exchange
 from stretto.strategies.steady_outer import Steady
 from stretto.training.clock import Clock
 from stretto.training.local.synchronizer import ExchangeOrder
+from stretto.training.local.written_weights import average_uncompressed
 from stretto.training.peers import MAX_BYTES
 
 _CALL: Final = "the first weights of stretto join"
@@ -156,16 +160,24 @@ class Model:
         Raises:
             NetworkError: a machine was lost meanwhile.
         """
-        peers, members = self._agent.loop.peers_for(_CALL), self._agent.members
-        tensors = [self.slots[slot] for slot in slots]
-        if members.labels[0] == source:
+        self._unite_slots(slots, [source], 1.0)
+
+    def _unite_slots(self, slots: Sequence[Slot], sources: Sequence[int], weight: float) -> None:
+        self._unite([self.slots[slot] for slot in slots], sources, weight)
+        if set(sources).isdisjoint(self._agent.members.labels):
+            raise NetworkError("a machine was lost while it sent its weights; start the run again")
+
+    def _unite(self, tensors: Sequence[Tensor], sources: Sequence[int], weight: float) -> None:
+        """Give all machines the uncompressed mean of the agents with these labels, in which this one has a weight."""
+        peers, members, source = self._agent.loop.peers_for(_CALL), self._agent.members, sources[0]
+        if len(sources) > 1:
+            average_uncompressed(tensors, peers, weight=weight * (self._agent.label in sources))
+        elif members.labels[0] == source:
             peers.broadcast_tensors(tensors, _CALL)
         else:
             for chunk in (chunk for x in tensors for chunk in byte_view(x).split(MAX_BYTES)):
                 chosen = peers.choose_first(chunk if self._agent.label == source else chunk.zero_(), _CALL)
                 chunk.copy_(chunk if chosen is None else chosen)
-        if source not in self._agent.members.labels:
-            raise NetworkError("a machine was lost while it sent its weights; start the run again")
 
     def begin_exchanging(self, slots: Sequence[Slot], *, equalizes: bool) -> None:
         record = self.record
@@ -196,6 +208,31 @@ class Model:
         ids = set(map(id, parameters))
         return [block for key, block in self._blocks.items() if key in ids]
 
+    def share(self, parcel: Parcel, script: Script | None, weight: float) -> None:
+        """Give the script these followers. If a source is lost meanwhile, all scripts keep their own."""
+        [(start, raw)] = self._memory.scratch([torch.empty(parcel.nbytes, dtype=torch.uint8, device="meta")])
+        starts = accumulate((x.nbytes for x in parcel.followers), initial=start)
+        offsets, has_written = {x.name: at for x, at in zip(parcel.followers, starts, strict=False)}, False
+        values = raw.zero_().view(dtype_named(parcel.followers[0].dtype.removeprefix("torch.")))
+        if script is not None and self._agent.label in parcel.sources:
+            script.copy_followers(offsets, writes=True)
+            has_written = script.is_waiting
+        self._unite([values], parcel.sources, weight)
+        complete = self._agent.loop.peers_for(_CALL).sum([has_written], _CALL)
+        if script is not None and complete is not None and round(float(complete)) == len(parcel.sources):
+            script.copy_followers(offsets, writes=False)
+
+    def _unite_written(self, exchange: Exchange) -> list[Tensor]:
+        """Give all machines the mean of what scripts have written, and return these parameters."""
+        by_sources: dict[tuple[int, ...], list[Slot]] = {}
+        for slot in self.slots if exchange.written else ():
+            if sources := tuple(label for label, tensors in exchange.written.items() if slot.tensor in tensors):
+                by_sources.setdefault(sources, []).append(slot)
+        for sources, slots in by_sources.items():
+            self._unite_slots(slots, sources, exchange.share)
+        written = frozenset[str]().union(*exchange.written.values())
+        return [p for block, p in self._parameters.items() if block.slot.tensor in written]
+
     def exchange(self, exchange: Exchange) -> bool:
         """Exchange what the ranks have written.
 
@@ -208,10 +245,9 @@ class Model:
             order = ExchangeOrder(exchange.fragments, exchange.outer, exchange.admits)
         else:
             steps = min(steps, self.steps_to_exchange)
-        if exchange.source is not None:
-            self.spread(list(self.slots), exchange.source)
+        written = self._unite_written(exchange)
         try:
-            is_together = loop.exchange(self._clock, steps, exchange.share, order, is_load=exchange.source is not None)
+            is_together = loop.exchange(self._clock, steps, exchange.share, order, written=written)
             if is_together and exchange.is_last and order is None:
                 loop.synchronize_weights()
             return is_together

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import statistics
 import time
@@ -11,11 +12,12 @@ from typing import Final
 
 from stretto.core.logging import logger
 from stretto.errors import UsageError
-from stretto.hooks.messages import Add, Arrival, Order, Read, Resume, Write
+from stretto.hooks.messages import Add, Arrival, Follower, Order, Read, Resume, Write
 from stretto.hooks.settings import Settings
 from stretto.joined.launch import Launch
 from stretto.joined.machine import working_folder
 from stretto.joined.machine.command import Command, find_free_port, names_machine
+from stretto.joined.machine.followers import RankFollowers, find_replicas
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.ranks import Ranks
 from stretto.joined.protocol import frozen
@@ -44,6 +46,8 @@ class RunningScript:
 
     def __init__(self, launch: Launch, record: Record, machine: int, memory: SharedMemory) -> None:
         self.machine, self._launch, self._record, self._memory = machine, launch, record, memory
+        self.folder = os.getcwd()
+        self._followers = RankFollowers([], [])
         self._restarts = RestartPolicy(launch.restarts)
         self._restart_at: float | None = None
         self._is_given_up = False
@@ -95,6 +99,16 @@ class RunningScript:
     @property
     def slots(self) -> Collection[Slot]:
         return self._holders.keys()
+
+    @property
+    def checksum(self) -> int:
+        """Of the model with which it has ended; 0 if a rank has not told, as after ``os._exit()``."""
+        found = [self._memory.checksum_of(ranks[0]) for ranks in find_replicas(self._holders)]
+        return sum(found) if all(found) else 0
+
+    @property
+    def followers(self) -> list[Follower]:
+        return self._followers.offered
 
     # Between two rounds
 
@@ -150,12 +164,14 @@ class RunningScript:
         if first.steps:
             self._step_seconds.append(first.seconds / first.steps)
         distinct = arrivals if any(slot.part for slot in found) else [first]
+        self._followers = RankFollowers(arrivals, find_replicas(self._holders) if first.is_last else [])
         return Report(
             steps=first.steps,
             step_seconds=statistics.median(self._step_seconds),
             is_first=is_first,
             is_last=first.is_last,
-            has_replaced_weights=any(arrival.has_replaced_weights for arrival in arrivals),
+            written=frozenset(name for arrival in arrivals for name in arrival.written),
+            has_followers=bool(self.followers),
             new=[(slot, checksum) for slot, (checksum, _) in found.items()],
             idle=sorted({slot.tensor for slot in self._holders} - trained),
             optimizers=frozenset(map(optimizer_of, trained)),
@@ -196,6 +212,10 @@ class RunningScript:
                 order.offsets[slot.tensor] = starts[slot]
                 order.rows.update({slot.tensor: rows} if rows else {})
         self._order(orders)
+
+    def copy_followers(self, offsets: Mapping[str, int], *, writes: bool) -> None:
+        """Let the ranks write these followers into the shared memory, or read them."""
+        self._order(self._followers.orders(offsets, writes=writes))
 
     def _order(self, orders: Mapping[int, Order]) -> None:
         """A rank that hangs while it copies could write into the shared memory at any time, so it is killed."""

@@ -64,7 +64,7 @@ def find_short(plan: Plan, record: Record) -> dict[int, int]:
     """
     level = [one for one in plan.training if one.machine in plan.weights and not plan.state.of(one.machine).missed]
     ended, last_step = [one for one in level if one.report.is_last], record.options.last_step
-    if not ended or plan.replaced_by is not None:
+    if not ended or plan.written:
         return {}
     slowest = min(plan.state.of(one.machine).pace for one in level)
     short = [one for one in level if not one.report.is_last and one.report.data.is_divided and not one.report.new]

@@ -205,7 +205,7 @@ class Machine:
     def _end(self, statuses: Sequence[Status]) -> int:
         """Say what the run has produced. A failure counts unless a finished script has trained on after it."""
         record, state, final = self._weights.record, self.state, attendance.find_final(statuses, self.state)
-        for line in describe_end(statuses, state, record.machines, has_own_data=record.options.data == "own"):
+        for line in describe_end(statuses, state, record):
             self._say(line)
         own = next(status for status in statuses if status.label == self._group.label)
         if own.state in RUNNING:

@@ -65,12 +65,12 @@ class Meetings:
             self._earlier_steps = 0
         self.report, self._position = replace(report, steps=report.steps + self._earlier_steps), script.position
         corrections, self._corrections = self._corrections, {}
-        if not is_current(state, script.machine, report) or report.has_replaced_weights:
+        if not is_current(state, script.machine, report):
             return
         if corrections:
             script.add(corrections)
             self._state_of_script = self._state_of_corrections
-        if state.cadence.parts == 1:
+        if state.cadence.parts == 1 or report.written:
             return
         left_out = {slot for slot, _ in report.new} | self.find_idle(state)
         self._take(self._weights.blocks_of(state.due_fragments), left_out)
@@ -92,6 +92,7 @@ class Meetings:
         if script.state == "finished":
             is_shared = self._has_shared_weights and not script.has_stepped
             status = replace(status, state_of_script=self._state_of_script, has_shared_weights=is_shared)
+            status = replace(status, checksum=script.checksum, folder=script.folder)
         return replace(status, state=script.state, position=script.position, exit_code=script.exit_code or 0)
 
     # The update

@@ -87,8 +87,8 @@ class Notices:
             self._say_once(text)
         if before.round and before.leader != state.leader:
             self._say(f"machine {state.leader} leads from now on, so its files are the result")
-        if plan.replaced_by is not None:
-            self._say(f"the script of machine {plan.replaced_by} has loaded other weights; all machines get them")
+        if plan.written:
+            self._say_once("a script has loaded or edited weights; after each such edit, they travel uncompressed once")
         for one in plan.training:
             own = state.of(one.machine)
             if own.warm_up > before.of(one.machine).warm_up:

@@ -36,7 +36,7 @@ class Plan:
         weights: by machine, the weight of its update in the mean. Other machines have 0.
         steps: the steps of the run that the round covers.
         is_last: whether a script may save its model next.
-        replaced_by: the machine whose weights all machines get, because its script has loaded other ones.
+        written: by machine, the tensors that its script has written. They become the exact mean of such machines.
         state: after the round, apart from what depends on the exchange.
         rejected: the machines whose updates are not finite, or far out of line.
         has_diverged: whether that is all of them. They then keep their weights, as they would alone.
@@ -46,7 +46,7 @@ class Plan:
     weights: dict[int, float]
     steps: int
     is_last: bool
-    replaced_by: int | None
+    written: dict[int, frozenset[str]]
     state: RunState
     rejected: frozenset[int] = frozenset()
     has_diverged: bool = False
@@ -86,7 +86,7 @@ def plan_round(state: RunState, record: Record, training: Sequence[Training], ne
     leader = _choose_leader(state, machines, training)
     ahead.sort(key=lambda one: one.machine != leader)
     present = state.rates | ahead[0].report.rates if ahead else state.rates
-    replaced_by = _find_replacement(state, ahead or training[:1])
+    written = _find_written(state, ahead or training[:1], current)
     weights = {}
     for one in training:
         own, report = machines[one.machine], one.report
@@ -94,8 +94,8 @@ def plan_round(state: RunState, record: Record, training: Sequence[Training], ne
         follows = all(one is not other for other in ahead) or differs
         machines[one.machine] = structs.replace(own, follows_rates=follows)
         weight = rates.discount(rates.used_by(state, one), present) if follows else 1.0
-        if replaced_by is not None or report.has_replaced_weights:
-            weight = float(one.machine == replaced_by)
+        if report.written:
+            weight = float(one.machine in written)
         elif one.machine not in current or state.of(one.machine).warm_up or (not state.round and weight < _WRONG_RATE):
             weight = 0.0
         if weight:
@@ -103,7 +103,7 @@ def plan_round(state: RunState, record: Record, training: Sequence[Training], ne
     contributing = [one for one in training if one.machine in weights]
     leading = [one for one in ahead if one.machine in weights] or contributing
     steps = max((max(1, one.report.steps) for one in contributing), default=0)
-    is_last = replaced_by is not None or any(one.report.is_last for one in leading or ahead)
+    is_last = bool(written) or any(one.report.is_last for one in leading or ahead)
     after = structs.replace(
         state,
         round=state.round + 1,
@@ -116,7 +116,7 @@ def plan_round(state: RunState, record: Record, training: Sequence[Training], ne
         calls=0,
         machines=machines,
     )
-    return Plan(training, weights, steps, is_last, replaced_by, after)
+    return Plan(training, weights, steps, is_last, written, after)
 
 
 def _has_common_start(state: RunState, one: Training, new: NewSlots) -> bool:
@@ -160,10 +160,10 @@ def _choose_leader(state: RunState, machines: Mapping[int, Contribution], traini
     return best.machine if own.missed > machines[best.machine].missed and not own.was_late else state.leader
 
 
-def _find_replacement(state: RunState, ahead: Sequence[Training]) -> int | None:
-    """Return the first machine whose script has loaded other weights."""
-    loading = (one.machine for one in ahead if one.report.has_replaced_weights)
-    return next((machine for machine in loading if state.of(machine).round == state.round), None)
+def _find_written(state: RunState, ahead: Sequence[Training], current: Collection[int]) -> dict[int, frozenset[str]]:
+    """A script may also roll back after an update that was rejected."""
+    present = (one for one in ahead if one.machine in current or 0 < state.round == state.of(one.machine).round)
+    return {one.machine: one.report.written for one in present if one.report.written}
 
 
 def judge_updates(plan: Plan, norms: Mapping[int, float]) -> Plan:
@@ -174,13 +174,13 @@ def judge_updates(plan: Plan, norms: Mapping[int, float]) -> Plan:
         others = [norm for other, norm in finite.items() if other != machine and norm]
         return not (usual and others) or finite[machine] <= _OUT_OF_LINE * max(usual, statistics.median(others))
 
-    good = {machine: norm for machine, norm in finite.items() if is_in_line(machine)}
-    if plan.replaced_by is None:
+    good = {machine: norm for machine, norm in finite.items() if machine in plan.written or is_in_line(machine)}
+    if not plan.written:
         usual = max([usual * _NORM_DECAY**plan.steps, *good.values()])
     return replace(
         plan,
         weights={machine: weight for machine, weight in plan.weights.items() if machine in good},
-        replaced_by=plan.replaced_by if plan.replaced_by in good else None,
+        written={machine: tensors for machine, tensors in plan.written.items() if machine in good},
         state=structs.replace(plan.state, usual_norm=usual),
         rejected=frozenset(norms.keys() - good.keys()),
         has_diverged=bool(norms) and not good,

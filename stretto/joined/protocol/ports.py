@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
-from stretto.hooks.messages import Resume
+from stretto.hooks.messages import Follower, Resume
+from stretto.joined.protocol.followers import Parcel
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import Record
 from stretto.joined.protocol.shares import Speed
@@ -28,7 +29,7 @@ class Exchange(NamedTuple):
         outer: those of them that take an outer step.
         is_last: all machines need the same weights afterward.
         admits: with the default strategy, waiting machines join.
-        source: the label of an agent whose weights become the shared ones exactly, without codec and momentum.
+        written: by label, the tensors whose mean becomes the shared weights exactly, without codec and momentum.
     """
 
     steps: int
@@ -37,7 +38,7 @@ class Exchange(NamedTuple):
     outer: Collection[int] = ()
     is_last: bool = False
     admits: bool = False
-    source: int | None = None
+    written: Mapping[int, frozenset[str]] = {}
 
 
 class Script(Protocol):
@@ -46,6 +47,7 @@ class Script(Protocol):
     machine: int
     report: Report | None
     exit_code: int | None
+    folder: str
 
     @property
     def state(self) -> State: ...
@@ -61,6 +63,11 @@ class Script(Protocol):
     def is_waiting(self) -> bool: ...
     @property
     def has_exited(self) -> bool: ...
+    @property
+    def checksum(self) -> int: ...
+    @property
+    def followers(self) -> list[Follower]: ...
+    def copy_followers(self, offsets: Mapping[str, int], *, writes: bool) -> None: ...
     def wait(self, seconds: float) -> None: ...
     def write(self, blocks: Iterable[Block], *, initial: bool = False) -> None: ...
     def read(self, slots: Iterable[Slot], *, repairs: bool = False) -> None: ...
@@ -105,6 +112,7 @@ class Weights(Protocol):
     def join(self) -> None: ...
     def add(self, slots: Sequence[Slot]) -> None: ...
     def spread(self, slots: Sequence[Slot], source: int) -> None: ...
+    def share(self, parcel: Parcel, script: Script | None, weight: float) -> None: ...
     def begin_exchanging(self, slots: Sequence[Slot], *, equalizes: bool) -> None: ...
     def stop_equalizing(self) -> None: ...
     def blocks_of(self, fragments: range) -> list[Block]: ...

@@ -15,7 +15,9 @@ from typing import Final
 from msgspec.structs import replace
 
 from stretto.errors import StrettoError
+from stretto.hooks.messages import Follower
 from stretto.joined.protocol import attendance, cadence, data_checks, rates, shares
+from stretto.joined.protocol.followers import plan_parcels
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.meetings import Meetings
@@ -119,11 +121,25 @@ class Rounds:
             slots = dict.fromkeys(block.slot for block in changed) if machine in plan.weights else weights.slots
             own.give(slots, after, repairs=machine in plan.rejected or state.of(machine).is_spoiled)
             has_read_all = len(slots) == len(weights.slots)
+        if is_together and plan.is_last:
+            self._share_followers(plan, statuses, own)
         after = self._adapt(state, after, plan, statuses, may_switch=is_together)
         if own is not None:
             steps = cadence.steps_after_full_round(after) if weights.record.is_default else weights.steps_to_exchange
             own.end_round(after, steps, has_shared_weights=has_read_all and not weights.differ)
         return after
+
+    def _share_followers(self, plan: Plan, statuses: Sequence[Status], own: Meetings | None) -> None:
+        """Give the scripts that end a pass the same buffers. Only those whose updates count offer theirs."""
+        ended = {one.machine: one.report for one in plan.training if one.report.is_last}
+        if len(ended) < 2 or not any(report.has_followers for report in ended.values()):
+            return
+        script = own.script if own is not None and own.script.machine in ended else None
+        weight = plan.weights.get(script.machine, 0.0) if script is not None else 0.0
+        offers = gather(self._group, script.followers if script is not None and weight else [], list[Follower])
+        labels = [s.label for s in sorted(statuses, key=lambda s: s.machine != plan.state.leader) if s.machine in ended]
+        for parcel in plan_parcels({label: offers[label] for label in labels if label in offers}):
+            self._weights.share(parcel, script, weight)
 
     def _find_extent(
         self, state: RunState, plan: Plan, statuses: Sequence[Status]
@@ -156,7 +172,7 @@ class Rounds:
         weight = plan.weights.get(own.script.machine, 0.0) if own is not None else 0.0
         if own is not None and not weight:
             own.discard()
-        elif own is not None and state.round and plan.replaced_by is None:
+        elif own is not None and state.round and not plan.written:
             own.add_to_sketch(completes=fragments.stop == count)
         admits = weights.record.is_default and _has_newcomer(statuses)
         ages = state.ages if len(state.ages) == count else (0,) * count
@@ -167,12 +183,12 @@ class Rounds:
             outer=[] if admits else [f for f in fragments if ages[f] + plan.steps >= cadence.MIN_OUTER_STEPS],
             is_last=plan.is_last,
             admits=admits,
-            source=next((s.label for s in statuses if s.machine is not None and s.machine == plan.replaced_by), None),
+            written={s.label: plan.written[s.machine] for s in statuses if s.machine in plan.written},
         )
         begun, is_together = self._host.now(), True
         if plan.weights or admits:
             is_together = weights.exchange(exchange)
-            if fragments and len(exchange.outer) == len(fragments) and exchange.source is None:
+            if fragments and len(exchange.outer) == len(fragments) and not plan.written:
                 seconds = max(1e-6, self._host.now() - begun + state.delay - cadence.delays_of_round(state))
                 self._exchange_seconds.append(seconds * count / len(fragments))
         survivors = {status.machine for status in statuses if status.label in self._group.labels}

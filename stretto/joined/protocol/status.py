@@ -37,7 +37,8 @@ class Report(Struct, frozen=True, kw_only=True, omit_defaults=True):
     step_seconds: float = 0.0
     is_first: bool = False
     is_last: bool = False
-    has_replaced_weights: bool = False
+    written: frozenset[str] = frozenset()
+    has_followers: bool = False
     new: list[tuple[Slot, int]] = []
     idle: list[str] = []
     optimizers: frozenset[str] = frozenset()
@@ -64,6 +65,8 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
         sees_newcomer: whether a machine waits to join.
         state_of_script: if the script has finished, the state of the run when it last got weights.
         has_shared_weights: whether its script has ended with weights that all machines had.
+        checksum: of the model with which its script has ended; 0 if that is not known.
+        folder: in which its script has run, if that has finished.
         error: why the run cannot go on.
         sketch: a random projection of its update, in the first intervals.
         exchange_seconds: how long it takes to exchange all weights, apart from delays; 0 until that is measured.
@@ -85,6 +88,8 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
     sees_newcomer: bool = False
     state_of_script: RunState | None = None
     has_shared_weights: bool = False
+    checksum: int = 0
+    folder: str = ""
     error: str = ""
     sketch: list[float] = []
     exchange_seconds: float = 0.0

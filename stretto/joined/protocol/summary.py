@@ -5,24 +5,21 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from stretto.joined.protocol.attendance import find_final, reach
-from stretto.joined.protocol.run_state import Contribution, RunState
+from stretto.joined.protocol.run_state import Contribution, Record, RunState
 from stretto.joined.protocol.status import Status
 
 
-def describe_end(statuses: Sequence[Status], state: RunState, machines: int, *, has_own_data: bool) -> list[str]:
+def describe_end(statuses: Sequence[Status], state: RunState, record: Record) -> list[str]:
+    machines, has_own_data = record.machines, record.options.data == "own"
     final = find_final(statuses, state)
     if final is None or final.machine is None:
         return [f"no script has finished; the furthest one made {_steps(state.position)}"]
     by_machine = {status.machine: status for status in statuses}
-    last_round = state.machines[final.machine].round
     included = (final.state_of_script or state).machines
-    lines, equal, is_unexchanged = [], [], False
+    lines = [f"the result is that of machine {final.name}, whose command has run in {final.folder}"]
     for machine in range(machines):
         status, own = by_machine.get(machine), included.get(machine, Contribution())
         finished = status if status is not None and status.state == "finished" else None
-        if finished is not None and finished.has_shared_weights and state.of(machine).round == last_round:
-            equal.append(machine)
-        is_unexchanged |= finished is not None and not finished.has_shared_weights
         end = round(reach(final, state) * own.pace) if finished is None else finished.position
         if missing := own.dropped + (0 if machine == final.machine else max(0, end - own.reached)):
             lines.append(
@@ -31,16 +28,35 @@ def describe_end(statuses: Sequence[Status], state: RunState, machines: int, *, 
                 else f"the final model lacks about {_steps(missing)} on the data of machine {machine}, which "
                 f"failed or lagged{', and more if its data is larger' if has_own_data else ''}"
             )
-    if is_unexchanged:
-        lines.append(f"to exchange weights in the last step, name it: --steps {final.position}")
+    ended = [by_machine[m] for m in range(machines) if m in by_machine and by_machine[m].state == "finished"]
+    holders = [status for status in ended if status is final or 0 != status.checksum == final.checksum]
+    if others := [status for status in ended if status not in holders]:
+        lines.append(_explain(final, others, record.options.last_step))
     if reach(final, state) < state.position and final.machine != state.leader:
         lines.append(f"a script that failed had come further, to step {state.position:,}")
-    holders = equal if final.machine in equal else [final.machine]
     if len(holders) == machines:
         return [f"all machines have the final model, after {_steps(final.position)} on each", *lines]
-    names = ", ".join(by_machine[machine].name for machine in holders)
-    who = f"machines {names} have" if len(holders) > 1 else f"machine {names} has"
-    return [f"only {who} the final model, after {_steps(final.position)}", *lines]
+    only = "only " if all(status.checksum for status in ended) else ""
+    return [f"{only}{_have(holders)} the final model, after {_steps(final.position)}", *lines]
+
+
+def _explain(final: Status, others: Sequence[Status], last_step: int | None) -> str:
+    """Say why these finished scripts are not known to have the final model."""
+    if not final.has_shared_weights and last_step is None:
+        return f"to exchange weights in the last step, name it: --steps {final.position}"
+    if not final.has_shared_weights and last_step != final.position:
+        return f"the script has ended in step {final.position}, not in step {last_step}, and so without an exchange"
+    if not (different := [status for status in others if status.checksum and final.checksum]):
+        return "the models were not compared: a script has ended by os._exit(), or has tensors that cannot be read"
+    return (
+        f"{_have(different)} ended with another model, as when a script ends in another step, or loads a checkpoint "
+        "from inside an epoch"
+    )
+
+
+def _have(statuses: Sequence[Status]) -> str:
+    names = ", ".join(status.name for status in statuses)
+    return f"machines {names} have" if len(statuses) > 1 else f"machine {names} has"
 
 
 def _steps(count: int) -> str:

@@ -505,8 +505,10 @@ class PseudoGradients:
             change, like = widened(mean.elements), piece.select(self._shared_weights[index])
             _zero_unchanged(change, like, mean.flags)  # (a codec may have sent a residual)
             if outer_step and self._rates is None and (finite := kernels.is_finite(change)):
+                pruned = _find_pruned(change, like) if self._has_idle_agents else None
                 change = self._update_outer_optimizer(piece, change, self._count_agents(mean), working)
                 _zero_unchanged(change, like, mean.flags)
+                change = change if pruned is None else change.masked_fill(pruned, 0.0)
             velocity = working.of(self._velocity(index)[span]) if momentum else None
             exact = shared = list(map(working.of, like))
             if index in self._remainders:
@@ -569,6 +571,13 @@ def _zero_unchanged(elements: Tensor, parameters: Sequence[Tensor], flags: Seque
         for x, flag in zip(elements.split([p.numel() for p in parameters]), flags, strict=True):
             if not flag:
                 x.zero_()
+
+
+def _find_pruned(mean: Tensor, weights: Sequence[Tensor]) -> Tensor | None:
+    """Return where weights are 0 and no agent has moved them. An outer step on whole matrices would fill these in."""
+    if all(x.count_nonzero() == x.numel() for x in weights):
+        return None
+    return torch.cat([(x == 0).reshape(-1) for x in weights]).to(mean.device) & (mean == 0)
 
 
 def _compression(codec: Codec) -> float:

@@ -87,7 +87,7 @@ class WrittenWeights:
         self._resent += bool(different)
         if different and self._resent == _RESENT_UNTIL_TOLD:
             logger.info(_RESENT)
-        _average([own[index] for index in different], peers, weight=float(not is_newcomer))
+        average_uncompressed([own[index] for index in different], peers, weight=float(not is_newcomer))
         for index, weights in own.items():
             self._parameters[index].copy_(weights)
         return [self._parameters[index] for index in common]
@@ -112,7 +112,7 @@ def _copy(p: Tensor) -> Tensor:
     return p.detach().to(CPU, copy=True, memory_format=torch.contiguous_format)
 
 
-def _average(tensors: Sequence[Tensor], peers: Peers, *, weight: float) -> None:
+def average_uncompressed(tensors: Sequence[Tensor], peers: Peers, *, weight: float) -> None:
     """Overwrite contiguous tensors with their uncompressed mean. It is also right if an agent is lost meanwhile."""
     for pieces in _in_chunks(tensors):
         chunk = torch.cat([*pieces, torch.ones(1, dtype=torch.float32, device=CPU)]).mul_(weight)  # (at least float32)

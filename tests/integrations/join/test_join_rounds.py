@@ -88,9 +88,9 @@ def test_checkpoints_that_differ_by_a_few_skipped_steps_do_not_lag():
 
 
 def test_a_script_that_lags_cannot_roll_the_run_back():
-    both = [training(0, 104), training(1, 44, has_replaced_weights=True)]
+    both = [training(0, 104), training(1, 44, written=frozenset({"0.0.0.0"}))]
     plan = plan_of(progress_at(100, m0=0, m1=60), both)
-    assert (plan.replaced_by, plan.weights) == (None, {0: 1.0})
+    assert (plan.written, plan.weights) == ({}, {0: 1.0})
 
 
 @pytest.mark.parametrize(

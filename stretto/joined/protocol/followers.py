@@ -1,0 +1,39 @@
+"""Which buffers and moving averages travel at the end of a pass, and from whom. All machines compute the same."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
+
+from stretto.hooks.messages import Follower
+
+_PARCEL_BYTES: Final = 16 << 20
+
+
+class Parcel(NamedTuple):
+    """Followers of one dtype that travel together. All machines get the mean of the ``sources``, which are labels."""
+
+    sources: tuple[int, ...]
+    followers: list[Follower]
+
+    @property
+    def nbytes(self) -> int:
+        return sum(x.nbytes for x in self.followers)
+
+
+def plan_parcels(offers: Mapping[int, Sequence[Follower]]) -> list[Parcel]:
+    """``offers``: by label, what each script at the end of a pass offers, the leader first. Equal values stay."""
+    by_name: dict[str, dict[int, Follower]] = {}
+    for label, followers in offers.items():
+        for x in followers:
+            by_name.setdefault(x.name, {})[label] = x
+    parcels: dict[tuple[tuple[int, ...], str], list[Parcel]] = {}
+    for versions in by_name.values():
+        first, are_equal = next(iter(versions.values())), len({x.checksum for x in versions.values()}) == 1
+        if not are_equal or len(versions) < len(offers):
+            sources = tuple(versions)[: None if first.is_averaged and not are_equal else 1]
+            alike = parcels.setdefault((sources, first.dtype), [])
+            if not alike or alike[-1].nbytes >= _PARCEL_BYTES:
+                alike.append(Parcel(sources, []))
+            alike[-1].followers.append(first)
+    return [parcel for alike in parcels.values() for parcel in alike]
