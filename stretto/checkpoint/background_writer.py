@@ -134,8 +134,7 @@ class BackgroundWriter:
                 write_arriving(self._storage, part, own_states)
         parts, self._unwritten = len(self._unwritten), ()
         self._unconfirmed = name = CheckpointName(self._storage.run, first.step, first.parts)
-        self._confirm()
-        if self._unconfirmed is None and parts < name.parts:  # (at least the last agent to write sees all parts)
+        if self._confirm() and parts < name.parts:  # (at least the last agent to write sees all parts)
             self._check_agreement(name)
         if first.part == 0:
             self._prune()
@@ -147,11 +146,13 @@ class BackgroundWriter:
             self._lasting_failure = str(e)
             raise
 
-    def _confirm(self) -> None:
+    def _confirm(self) -> bool:
+        """Return whether the checkpoint that was written last is complete."""
         with suppress(DataError):  # (then it counts as incomplete)
             if self._unconfirmed is not None and self._storage.has_all_parts(self._unconfirmed):
                 self._age.on_complete(self._unconfirmed)
                 self._unconfirmed = None
+        return self._unconfirmed is None
 
     def _prune(self) -> None:
         try:

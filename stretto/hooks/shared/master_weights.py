@@ -7,7 +7,7 @@ Otherwise they are recognized by their values: after a step, a parameter is its 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeGuard
 from weakref import WeakKeyDictionary
 
 import torch
@@ -227,7 +227,7 @@ def _tensors_in(attribute: Any, parameters: Sequence[Tensor]) -> list[Tensor]:
     return tensors
 
 
-def _could_be_master(x: Any, p: Any) -> bool:
+def _could_be_master(x: Any, p: Any) -> TypeGuard[Tensor]:
     if not (isinstance(x, Tensor) and isinstance(p, Tensor)) or inner_tensors(local_tensor(x)):  # (a quantized moment)
         return False
     return p.dtype in HALF_PRECISION and x.dtype in (torch.float32, p.dtype) and x.shape == p.shape

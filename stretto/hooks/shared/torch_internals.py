@@ -7,6 +7,7 @@ from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
+from torch._compile import _disable_dynamo
 from torch.utils import _pytree
 
 NormBase: Final = nn.modules.batchnorm._NormBase
@@ -60,4 +61,4 @@ def count_writes(x: Tensor) -> int:
 
 def never_compiled(function: Callable[..., None]) -> Callable[..., None]:
     """Return ``torch.compiler.disable(function)``, but import the compiler only at the first call."""
-    return torch._disable_dynamo(lambda *args, **kwargs: function(*args, **kwargs))  # noqa: PLW0108  (no method)
+    return _disable_dynamo(lambda *args, **kwargs: function(*args, **kwargs))  # noqa: PLW0108  (it takes no method)
