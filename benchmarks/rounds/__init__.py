@@ -1,0 +1,1 @@
+"""How much of their time joined machines compute."""
