@@ -16,5 +16,9 @@ class Clock(Optimizer):
     def __init__(self) -> None:
         super().__init__([{"params": []}], {})
 
+    def add_param_group(self, param_group: dict[str, Any]) -> None:
+        """That of ``Optimizer`` imports ``torch._dynamo``, which takes seconds."""
+        self.param_groups.append(param_group)
+
     def step(self, closure: Any = None) -> None:  # type: ignore[override]
         """Do nothing but call the hooks."""
