@@ -7,10 +7,13 @@ The folder holds fashion-mnist/, shakespeare/ and banking77/. The scripts are in
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import subprocess
 import sys
+from collections.abc import Callable, Sequence
+from functools import cache
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
@@ -21,6 +24,7 @@ from benchmarks.learning import recipes
 from stretto.errors import ScriptFailed
 from stretto.experiments.benchmarks.tables import Section, machine
 
+_SEEDS_ALONE: Final = 3
 _RESULT: Final = re.compile(r"^(?:0\| )?trained for (\S+) s to the held-out loss (\S+)", re.MULTILINE)
 
 
@@ -33,15 +37,19 @@ def _train(data: Path, recipe: str, machines: int, seed: int) -> tuple[float, fl
         done = subprocess.run(command, cwd=folder, env=environ, capture_output=True, text=True, check=False)
     if done.returncode or (found := _RESULT.search(done.stdout)) is None:
         raise ScriptFailed(f"{recipe} has failed on {machines} machines:\n{done.stderr}")
+    print(*re.findall(r"(?m)^0\| stretto: (a step takes.*|.*can use.*|.*cheaper.*)", done.stderr), sep="\n")
     print(f"{recipe}, {machines} machines, seed {seed}: loss {found[2]} in {found[1]} s", flush=True)
     return float(found[2]), float(found[1])
 
 
-def _compare(data: Path, recipe: str, counts: list[int], seeds: int) -> tuple[str, ...]:
-    runs = [[_train(data, recipe, count, seed) for count in (1, *counts)] for seed in range(seeds)]
+def _compare(
+    train: Callable[[str, int, int], Sequence[float]], recipe: str, counts: list[int], seeds: int
+) -> list[str]:
+    runs = [[train(recipe, count, seed) for count in (1, *counts)] for seed in range(seeds)]
     (alone, seconds), *joined = ([*map(median, zip(*column, strict=True))] for column in zip(*runs, strict=True))
+    spread = [train(recipe, 1, seed)[0] for seed in range(max(seeds, _SEEDS_ALONE))]
     cells = (f"{loss:.4g} ({loss / alone - 1:+.1%}), {taken:.0f} s" for loss, taken in joined)
-    return recipe, f"{alone:.4g}, {seconds:.0f} s", *cells
+    return [recipe, f"{alone:.4g}, {seconds:.0f} s", f"{min(spread):.4g} to {max(spread):.4g}", *cells]
 
 
 def main() -> None:
@@ -50,15 +58,26 @@ def main() -> None:
     parser.add_argument("--machines", nargs="+", type=int, default=[2, 4, 8])
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--data", type=Path, default=os.environ.get("STRETTO_DATA"))
+    parser.add_argument("--resume", type=Path, help="a folder that keeps each result, so that none is measured twice")
     options, where = pages.parse(parser), machine()
     if options.data is None:
         parser.error("name the folder of the data with --data")
     names, counts, seeds = (["policy"], [2], 1) if options.quick else (options.recipes, options.machines, options.seeds)
+
+    @cache
+    def train(recipe: str, machines: int, seed: int) -> Sequence[float]:
+        if options.resume is None:
+            return _train(options.data, recipe, machines, seed)
+        if not (kept := options.resume / f"{recipe}-{machines}-{seed}.json").exists():
+            kept.write_text(json.dumps(_train(options.data, recipe, machines, seed)))
+        return list(json.loads(kept.read_text()))
+
     table = Section(
         title="Held-out loss and time, in the same epochs",
-        about=f"Medians; seeds: {seeds}. The imitated machines share the cores, so the times show no speedup.",
-        headers=("recipe", "alone", *(f"{count} machines" for count in counts)),
-        cells=tuple(_compare(options.data, name, counts, seeds) for name in names),
+        about=f"Medians; seeds: {seeds}, and at least {_SEEDS_ALONE} for the range. "
+        "The imitated machines share the cores, so the times show no speedup.",
+        headers=("recipe", "alone", "alone, all seeds", *(f"{count} machines" for count in counts)),
+        cells=tuple(tuple(_compare(train, name, counts, seeds)) for name in names),
     )
     pages.write(options.folder, "joined", "What joined machines learn", "", [table], where)
 

@@ -78,7 +78,12 @@ def main() -> None:
     for case, results in zip(cases, zip(*runs, strict=True), strict=True):
         computes, speedup, memory = map(median, zip(*results, strict=True))
         step = " and ".join(map(str, dict.fromkeys(case.seconds)))
-        setting = f"{case.millions} M", str(len(case.seconds)), f"{case.rate}, {case.delay}", f"{case.steps} of {step} s"
+        setting = (
+            f"{case.millions} M",
+            str(len(case.seconds)),
+            f"{case.rate}, {case.delay}",
+            f"{case.steps} of {step} s",
+        )
         rows.append((*setting, f"{computes:.0%}", f"{speedup:.2f}", f"{memory:,.0f}"))
     table = Section(
         title="From the first step to the final model",

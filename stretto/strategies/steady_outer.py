@@ -57,7 +57,7 @@ class Steady:
         sizes, former, tensors = [p.numel() for p in parameters], iter(state["tensors"] if state else ()), []
         for p, own_step, own_velocity in zip(parameters, step.split(sizes), velocity.split(sizes), strict=True):
             tensors.append(dict(next(former, {"exchanges": 0, "trust": isotropic.TRUST_GAIN, "gain": 1.0})))
-            if not mean.is_meta and own_step.any():
+            if not mean.is_meta and (own_step[:_SAMPLE].any() or own_step.any()):
                 self._step(p, own_step, own_velocity, tensors[-1], agents)
         return step, {"velocity": velocity, "tensors": tensors}
 

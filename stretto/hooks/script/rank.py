@@ -221,6 +221,8 @@ class Rank:
         self._model.edits.count_step()
         if self._has_loaded_state and not self._has_arrived:
             self._division.on_resume(self._position)
+        if not (self._has_arrived or self._steps):  # (the first step warms up, and is not timed)
+            self._resumed_at = time.monotonic()
         was_postponed = self._is_last and self._steps > 0
         is_named = self._attempts_last_step() or self._position == self._settings.options.last_step
         self._is_last = was_postponed or self._division.ends_pass or is_named

@@ -161,13 +161,13 @@ class RunningScript:
         self._holders |= {slot: ranks for slot, (_, ranks) in found.items()}
         self._position = max(arrival.position for arrival in arrivals)
         trained = {name for arrival in arrivals for name in arrival.trained}
-        if first.steps:
-            self._step_seconds.append(first.seconds / first.steps)
+        if (timed := first.steps - is_first) > 0:
+            self._step_seconds.append(first.seconds / timed)
         distinct = arrivals if any(slot.part for slot in found) else [first]
         self._followers = RankFollowers(arrivals, find_replicas(self._holders) if first.is_last else [])
         return Report(
             steps=first.steps,
-            step_seconds=statistics.median(self._step_seconds),
+            step_seconds=statistics.median(self._step_seconds or [0.0]),
             is_first=is_first,
             is_last=first.is_last,
             written=frozenset(name for arrival in arrivals for name in arrival.written),

@@ -29,7 +29,7 @@ _JITTER: Final = 1.15
 _GATHERS_IN_ROUND, _ROUND_SECONDS = 3, 0.004
 _SECONDS_PER_WEIGHT: Final = 8e-8
 """Of an exchange, until the first one is measured."""
-_EQUALIZING_SECONDS: Final = 3e-8
+_EQUALIZING_SECONDS: Final = 5e-8
 """What equalizing takes for each element of a matrix, on one CPU core."""
 _EQUALIZING_STEPS: Final = 8
 """The outer step equalizes if that takes no longer than this number of training steps, or than a second."""
@@ -96,5 +96,4 @@ def can_equalize(matrix_elements: int, statuses: Sequence[Status], step_seconds:
 
 def steps_after_full_round(state: RunState) -> int:
     """Return the steps until the next round, which must be enough for an outer step."""
-    first = MIN_OUTER_STEPS if state.cadence.parts > 1 else state.cadence.interval
-    return max(first - state.ages[0], state.cadence.stride if state.cadence.parts > 1 else 1)
+    return max(MIN_OUTER_STEPS, state.cadence.stride)

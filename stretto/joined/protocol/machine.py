@@ -14,7 +14,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from stretto.errors import Disagreement, NetworkError, UsageError
-from stretto.joined.protocol import attendance, checks, data_checks, shares
+from stretto.joined.protocol import agreement, attendance, checks, data_checks, shares
 from stretto.joined.protocol.gathering import CutOff, gather
 from stretto.joined.protocol.meetings import Meetings
 from stretto.joined.protocol.notices import Notices
@@ -144,7 +144,9 @@ class Machine:
                 raise UsageError(status.error)
             if status.state in ("finished", "failed") and not self._weights.slots:
                 raise ended_early(status)
-        data_checks.check_updates(statuses)
+        if self.state.intervals <= agreement.FIRST_INTERVALS:
+            data_checks.check_updates(statuses)
+        self.state = agreement.measure(self.state, statuses)
         late = attendance.find_late(statuses, self.state)
         self.state = attendance.check_leader(statuses, attendance.mark_late(self.state, late), self._weights.record)
         self._notices.on_statuses(statuses, late, self.state)
@@ -207,6 +209,8 @@ class Machine:
         record, state, final = self._weights.record, self.state, attendance.find_final(statuses, self.state)
         for line in describe_end(statuses, state, record):
             self._say(line)
+        if final is not None and (advice := agreement.advise(state, record)):
+            self._say(advice)
         own = next(status for status in statuses if status.label == self._group.label)
         if own.state in RUNNING:
             self._host.say(f"the command of machine {own.machine} is ended, because the training is over")

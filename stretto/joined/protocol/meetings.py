@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 from itertools import zip_longest
-from typing import Final
 
 from msgspec.structs import replace
 
@@ -18,8 +17,6 @@ from stretto.joined.protocol.plan import is_current
 from stretto.joined.protocol.ports import Block, Script, Weights
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Report, Status
-
-_SKETCHED_INTERVALS: Final = 2
 
 
 class Meetings:
@@ -43,7 +40,6 @@ class Meetings:
         self._credit = 0.0
         """The part of a step that rounding has taken from the script."""
         self._sketch: list[float] = []
-        self._sketches = 0
         self._is_sketch_due = False
         self._state_of_script: RunState | None = None
         self._state_of_corrections: RunState | None = None
@@ -60,7 +56,7 @@ class Meetings:
             self._meet(self.script.report, state)
 
     def _meet(self, report: Report, state: RunState) -> None:
-        script, own = self.script, state.of(self.script.machine)
+        script = self.script
         if report.is_first:
             self._earlier_steps = 0
         self.report, self._position = replace(report, steps=report.steps + self._earlier_steps), script.position
@@ -75,8 +71,7 @@ class Meetings:
         left_out = {slot for slot, _ in report.new} | self.find_idle(state)
         self._take(self._weights.blocks_of(state.due_fragments), left_out)
         if not (report.is_last or report.new or state.calls) and script.is_waiting:
-            self.resume(state, state.cadence.stride * own.steps_per_step)
-            self.is_released = True
+            self.release(state, state.cadence.stride)
         self._weights.updates.keep_sent(self._taken)
         self._norm = self._weights.updates.measure(self._taken)
 
@@ -113,10 +108,8 @@ class Meetings:
 
     def add_to_sketch(self, *, completes: bool) -> None:
         """A sketch covers all fragments: one fragment may only decay, and equally on all machines."""
-        if self._sketches < _SKETCHED_INTERVALS:
-            pairs = zip_longest(self._sketch, self._weights.updates.sketch(self._taken), fillvalue=0.0)
-            self._sketch, self._is_sketch_due = [a + b for a, b in pairs], completes
-            self._sketches += completes
+        pairs = zip_longest(self._sketch, self._weights.updates.sketch(self._taken), fillvalue=0.0)
+        self._sketch, self._is_sketch_due = [a + b for a, b in pairs], completes
 
     def discard(self) -> None:
         """Send nothing of what was taken. The script still has it."""
@@ -147,14 +140,19 @@ class Meetings:
         self.script.read([slot for slot in slots if slot in self.script.slots], repairs=repairs)
         self._state_of_script = state
 
-    def end_round(self, state: RunState, steps: int, *, has_shared_weights: bool) -> None:
+    def release(self, state: RunState, steps: int) -> None:
         """Let a waiting script make its part of this number of steps of the run."""
         assert self.report is not None
         own = state.of(self.script.machine)
         if self.report.is_first or self.report.is_last:
             self._credit = 0.0 if self.report.is_last else self.report.steps * (own.pace - 1)
+        self.resume(state, steps * own.steps_per_step)
+        self.is_released = True
+
+    def end_round(self, state: RunState, steps: int, *, has_shared_weights: bool) -> None:
+        """The round has taken the offer. A script that still waits is released for this number of steps."""
         if not self.is_released:
-            self.resume(state, steps * own.steps_per_step)
+            self.release(state, steps)
         self._has_shared_weights = has_shared_weights
         self.report, self.is_released, self._taken, self._norm, self._earlier_steps = None, False, (), None, 0
 

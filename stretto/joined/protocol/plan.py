@@ -208,4 +208,7 @@ def commit(plan: Plan, fragments: range, count: int, survivors: Collection[int |
         machines[one.machine] = structs.replace(own, is_spoiled=is_spoiled)
     before = plan.state.ages if len(plan.state.ages) == count else (0,) * count
     ages = tuple(0 if fragment in fragments else age + plan.steps for fragment, age in enumerate(before))
-    return structs.replace(plan.state, machines=machines, ages=ages, next_fragment=fragments.stop % count)
+    intervals = plan.state.intervals + (fragments.stop == count)
+    return structs.replace(
+        plan.state, machines=machines, intervals=intervals, ages=ages, next_fragment=fragments.stop % count
+    )

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from stretto.errors import StrettoError
 from stretto.hooks.messages import Follower
-from stretto.joined.protocol import attendance, cadence, data_checks, rates, shares
+from stretto.joined.protocol import agreement, attendance, cadence, data_checks, rates, shares
 from stretto.joined.protocol.followers import plan_parcels
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.layout import Slot
@@ -110,7 +110,7 @@ class Rounds:
         if own is not None:
             own.discard()
         if new:
-            self._add_slots(state, statuses, plan.training, new, own)
+            self._add_slots(state, statuses, plan, new, own)
         fragments, written, changed = self._find_extent(state, plan, statuses)
         if written:
             plan = judge_updates(plan, self._take_updates(plan, written, new, own))
@@ -126,6 +126,8 @@ class Rounds:
         after = self._adapt(state, after, plan, statuses, may_switch=is_together)
         if own is not None:
             steps = cadence.steps_after_full_round(after) if weights.record.is_default else weights.steps_to_exchange
+            if self._only_compares(state, plan, statuses):
+                steps = MIN_INTERVAL - plan.steps
             own.end_round(after, steps, has_shared_weights=has_read_all and not weights.differ)
         return after
 
@@ -141,6 +143,10 @@ class Rounds:
         for parcel in plan_parcels({label: offers[label] for label in labels if label in offers}):
             self._weights.share(parcel, script, weight)
 
+    def _only_compares(self, state: RunState, plan: Plan, statuses: Sequence[Status]) -> bool:
+        """Return whether this is the first round of the default strategy, and has no reason to exchange updates."""
+        return self._weights.record.is_default and not (state.round or plan.is_last or _has_newcomer(statuses))
+
     def _find_extent(
         self, state: RunState, plan: Plan, statuses: Sequence[Status]
     ) -> tuple[range, list[Block], list[Block]]:
@@ -149,8 +155,7 @@ class Rounds:
         every = range(weights.fragments)
         blocks = weights.blocks_of(every)
         if weights.record.is_default:
-            is_due = state.round or plan.is_last or _has_newcomer(statuses)
-            return (every, blocks, blocks) if is_due else (range(0), [], [])
+            return (range(0), [], []) if self._only_compares(state, plan, statuses) else (every, blocks, blocks)
         fragments = every if plan.is_last or plan.steps >= weights.steps_to_exchange else range(0)
         needs_all = plan.is_last or any(one.report.new for one in plan.training)
         return (fragments, blocks, blocks) if needs_all else (fragments, *weights.blocks_of_schedule())
@@ -172,7 +177,7 @@ class Rounds:
         weight = plan.weights.get(own.script.machine, 0.0) if own is not None else 0.0
         if own is not None and not weight:
             own.discard()
-        elif own is not None and state.round and not plan.written:
+        elif own is not None and state.round and not plan.written and agreement.is_sketched(state):
             own.add_to_sketch(completes=fragments.stop == count)
         admits = weights.record.is_default and _has_newcomer(statuses)
         ages = state.ages if len(state.ages) == count else (0,) * count
@@ -221,21 +226,18 @@ class Rounds:
         return replace(state, factor=1.0)
 
     def _add_slots(
-        self,
-        state: RunState,
-        statuses: Sequence[Status],
-        training: Sequence[Training],
-        new: NewSlots,
-        own: Meetings | None,
+        self, state: RunState, statuses: Sequence[Status], plan: Plan, new: NewSlots, own: Meetings | None
     ) -> None:
         """Give all machines the initial values of new slots. Values that all machines have already do not travel."""
-        weights, is_start, slots = self._weights, not self._weights.slots, list(new)
+        weights, is_start, slots, training = self._weights, not self._weights.slots, list(new), plan.training
         weights.add(slots)
         matching = {one.machine: matching_slots(one.report, new) for one in training}
         if own is not None:
             own.script.write(map(Block, matching[own.script.machine]), initial=True)
             if not own.script.is_waiting:
                 raise StrettoError(f"the script of machine {own.script.machine} ended while its weights were read")
+            if self._only_compares(state, plan, statuses) and own.script.machine in plan.weights:
+                own.release(plan.state, MIN_INTERVAL - plan.steps)
         everywhere = set.intersection(*matching.values()) if len(matching) == len(statuses) else set()
         for status in statuses:
             if missing := [slot for slot in slots if new[slot][0] == status.machine and slot not in everywhere]:

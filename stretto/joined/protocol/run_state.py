@@ -109,6 +109,8 @@ class RunState(Struct, frozen=True, kw_only=True):
         idle: the tensors that the furthest scripts keep frozen.
         factor: the default factor on the learning rates.
         steps: those that all rounds have covered.
+        intervals: how often the last fragment was exchanged.
+        agreement: the cosine between the updates of two machines, lately.
         cadence: of the default strategy.
         ages: for each fragment of the default strategy, the steps since its last exchange.
         next_fragment: the first one of the next round.
@@ -125,6 +127,8 @@ class RunState(Struct, frozen=True, kw_only=True):
     idle: frozenset[str] = frozenset()
     factor: float = 1.0
     steps: int = 0
+    intervals: int = 0
+    agreement: float = 0.0
     cadence: Cadence = Cadence()
     ages: tuple[int, ...] = ()
     next_fragment: int = 0

@@ -1,0 +1,48 @@
+"""Finds out whether there are more machines than the training can use.
+
+The mean of N updates with the cosine c between any two is worth N / (1 + (N - 1) c) updates. That is the gain of
+AdaScale (Johnson et al., 2020). Machines whose updates agree only repeat each other.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from stretto.joined.protocol.run_state import Record, RunState
+from stretto.joined.protocol.status import Status
+
+FIRST_INTERVALS: Final = 2
+"""In these, equal updates mean equal data. Later, the weights of a model that has converged may only decay."""
+_MADE_UP: Final = 1.5
+"""How much further the longer steps of the default strategy go, where updates agree."""
+_WORTH_SAYING: Final = 1.1
+
+
+def is_sketched(state: RunState) -> bool:
+    """Return whether the machines compare their updates of the present interval: the 1st, 2nd, 4th, 8th and so on."""
+    return (state.intervals + 1).bit_count() == 1
+
+
+def measure(state: RunState, statuses: Sequence[Status]) -> RunState:
+    """Return the state with the mean cosine between the sketches, if there are any."""
+    units = [[x / norm for x in s.sketch] for s in statuses if (norm := math.hypot(*s.sketch))]
+    if (count := len(units)) < 2:
+        return state
+    cosine = (sum(sum(column) ** 2 for column in zip(*units, strict=True)) - count) / (count * (count - 1))
+    return replace(state, agreement=round(cosine, 3))
+
+
+def advise(state: RunState, record: Record) -> str | None:
+    """Return advice for the next run, if the machines have divided their epochs and repeated each other."""
+    repeated = 1 + (record.machines - 1) * max(0.0, state.agreement)
+    epochs = math.sqrt(repeated) / _MADE_UP
+    if state.factor == 1 or epochs < _WORTH_SAYING:
+        return None
+    return (
+        f"{record.machines} machines are more than this training can use: their updates are much alike (cosine "
+        f"{state.agreement:.2f}). If the model is worse than on one machine, train about {epochs:.1f} times the epochs"
+    )
