@@ -53,6 +53,8 @@ class EscapeSearch:
     def __init__(self, pid: int, startup: Path) -> None:
         self._pid, self._startup = pid, os.path.realpath(startup)
         self._found_at: dict[int, float] = {}
+        self._hooked: set[psutil.Process] = set()
+        """They are remembered, because a Python that exits drops its mark long before PyTorch."""
 
     def find(self) -> Escape | None:
         """Return the process for which the command must be stopped."""
@@ -67,16 +69,16 @@ class EscapeSearch:
 
     def _escapes(self) -> list[Escape]:
         """There are none while a process has PyTorch with hooks: compilers and servers beside it set their own path."""
-        found = []
-        for process in self._processes():
+        found, processes = [], list(self._processes())
+        for process in processes:
             with suppress(psutil.Error):
                 files = mapped_files(process.pid)
                 has_torch = "/libtorch_python.so" in files
                 if has_torch and f"{self._startup}/sitecustomize.py" in files:
-                    return []
-                if (has_torch or _starts_container(process.cmdline())) and not process.environ().get(_EXEMPT):
+                    self._hooked.add(process)
+                elif (has_torch or _starts_container(process.cmdline())) and not process.environ().get(_EXEMPT):
                     found.append(self._explain(process))
-        return found
+        return found if self._hooked.isdisjoint(processes) else []
 
     def _processes(self) -> Iterator[psutil.Process]:
         with suppress(psutil.Error):

@@ -147,6 +147,23 @@ def test_a_process_without_hooks_stops_the_command(start, said, monkeypatch, lin
     assert [cause in text for text in said] == [True] * bool(cause)
 
 
+def test_a_process_with_hooks_may_take_long_to_exit(start, monkeypatch):
+    monkeypatch.setattr("stretto.joined.machine.script._SEARCH_SECONDS", 0)
+    monkeypatch.setattr("stretto.joined.machine.escapes._GRACE_SECONDS", 0)
+    exiting = """
+while os.path.exists("ready"):
+    time.sleep(0.01)
+__import__("_stretto_hooks")._mark.close()
+open("ready", "w").close()
+time.sleep(600)"""
+    script = start("python train.py", LOADING.replace("time.sleep(600)", exiting))
+    for _ in range(2):
+        wait_until_ready()
+        script.wait(0)
+        Path("ready").unlink()
+    assert not script.has_exited
+
+
 def test_a_command_that_starts_a_container_is_refused_before_it_starts(start):
     with pytest.raises(UsageError, match="inside the container"):
         start("./docker run --gpus all image python train.py", "")
