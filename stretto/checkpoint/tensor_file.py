@@ -23,8 +23,10 @@ _MAX_HEADER_BYTES: Final = 100_000_000
 """The limit of the safetensors package."""
 
 
-def write_tensors(path: Path, tensors: Mapping[str, Tensor], metadata: Mapping[str, str]) -> None:
-    """Writes a file, which appears when it is complete.
+def write_tensors(
+    path: Path, tensors: Mapping[str, Tensor], metadata: Mapping[str, str], *, lasts: bool = False
+) -> None:
+    """Writes a file, which appears when it is complete. ``lasts``: that holds after a power cut too.
 
     Raises:
         OSError: it cannot be written.
@@ -44,6 +46,9 @@ def write_tensors(path: Path, tensors: Mapping[str, Tensor], metadata: Mapping[s
             file.write(len(text).to_bytes(8, "little") + text)
             for _, x in ordered:
                 file.write(as_bytes(x))
+            if lasts:
+                file.flush()
+                os.fsync(file.fileno())
         os.replace(temporary, path)
     except BaseException:
         Path(temporary).unlink(missing_ok=True)

@@ -21,6 +21,7 @@ INTERRUPTED = 130
 COMMANDS = {
     "join": "Run your unchanged training on several machines.",
     "invite": "Print an invitation for stretto join.",
+    "weights": "Write the weights of an unfinished run of stretto join.",
     "demo": "Train a small CNN with four agents, as a demonstration.",
     "train": "Train a built-in workload with several agents on this machine.",
     "predict": "Write the predictions of a trained model for a file.",

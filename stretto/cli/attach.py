@@ -7,7 +7,7 @@ import sys
 import click
 
 from stretto.cli import _runs_on_hosts
-from stretto.joined import invited
+from stretto.joined import invited, on_hosts
 from stretto.launch.hosts import launcher
 from stretto.launch.output import print_line
 
@@ -22,4 +22,8 @@ def attach(run: str | None, hosts: str | None, ssh: str | None) -> None:
     the run. Ctrl-\\ and closing the terminal do not. The command exits with the exit code of the run.
     """
     found = launcher.find_run(run, hosts, ssh)
-    sys.exit(invited.attach(found) if found.is_invited else _runs_on_hosts.follow(found, print_line, ssh))
+    if found.is_invited:
+        sys.exit(invited.attach(found))
+    code = _runs_on_hosts.follow(found, print_line, ssh)
+    on_hosts.fetch_output(found.name, ssh)
+    sys.exit(code)

@@ -23,14 +23,15 @@ from stretto.errors import UsageError
 from stretto.hooks.data import check_choice
 from stretto.hooks.settings import Options
 from stretto.joined import invitation as invitations
-from stretto.joined import invited
+from stretto.joined import invited, on_hosts
 from stretto.joined.invitation import read_invitation
 from stretto.joined.launch import Launch
-from stretto.joined.launcher import make_job, run_imitated
+from stretto.joined.launcher import check_options, check_unchanged, make_job, resuming, run_imitated
 from stretto.launch.cluster_file import DEFAULT_PORT
 from stretto.launch.hosts import launcher
 from stretto.launch.hosts.installing import install_where_missing
-from stretto.launch.hosts.run import Job
+from stretto.launch.hosts.run import Job, Run
+from stretto.launch.hosts.script_files import changed_files
 from stretto.launch.local import LaunchOptions
 from stretto.launch.output import print_line
 from stretto.launch.state_folder import state_folder
@@ -130,6 +131,11 @@ class _CommandAfterDashes(click.Command):
     metavar="K",
     help="With an invitation: the number of this machine, which replaces {machine}. [default: the lowest free one]",
 )
+@click.option(
+    "--output",
+    metavar="DIR",
+    help="The folder that the command writes. A replacement gets a copy of it, and at the end so does this machine.",
+)
 @click.option("--resume", is_flag=True, help="Continue the run that was stopped last in this working folder.")
 @click.option("--ssh", help="The ssh command for --hosts, with its options. [default: ssh]")
 @_options.host_setup
@@ -171,7 +177,7 @@ _OPTIONS_OF_RUN: Final = ("strategy", "data", "trust_data", "steps", "lr_factor"
 _OPTIONS_OF_WAY: Final = {
     "invitation": ("machine", "port", "address", "resume"),
     "machines": ("resume", "port", "address", *_OPTIONS_OF_RUN),
-    "hosts": ("port", "address", "ssh", "python", "folder", "copy", "install", "detach", *_OPTIONS_OF_RUN),
+    "hosts": ("port", "address", "ssh", "python", "folder", "copy", "install", "detach", "resume", *_OPTIONS_OF_RUN),
     "local": _OPTIONS_OF_RUN,
 }
 
@@ -201,6 +207,8 @@ def _make_launch(command: tuple[str, ...], given: dict[str, Any]) -> Launch:
         strategy = check_strategy(given["strategy"])
     if (factor := given["lr_factor"]) is not None and not 0 < factor < math.inf:
         raise UsageError(f"--lr-factor {factor:g}: give a number above 0; 1 keeps the script's learning rates")
+    if (output := given["output"] or "") and Path.cwd().is_relative_to(Path(output).expanduser().resolve()):
+        raise UsageError(f"--output {output} contains the working folder; name a folder that has only the results")
     data = check_choice(given["data"] or "auto")
     options = Options(
         strategy=strategy,
@@ -210,7 +218,9 @@ def _make_launch(command: tuple[str, ...], given: dict[str, Any]) -> Launch:
         last_step=given["steps"],
         seed=secrets.randbits(31),
     )
-    return Launch(command=command, options=options, restarts=given["restarts"], exchange_gpu=given["exchange_gpu"])
+    return Launch(
+        command=command, options=options, restarts=given["restarts"], exchange_gpu=given["exchange_gpu"], output=output
+    )
 
 
 def _parse_shares(text: str | None, count: int) -> tuple[float, ...]:
@@ -297,15 +307,39 @@ def _run_on_hosts(launch: Launch, given: dict[str, Any]) -> int:
             "command says how many processes a host runs"
         )
     options = dataclasses.replace(_launch_options(machines, given), ports=given["port"] and str(given["port"]))
-    job = make_job(replace(launch, machines=machines, shares=_parse_shares(given["share"], machines)), options)
+    launch = replace(launch, machines=machines, shares=_parse_shares(given["share"], machines))
+    former = on_hosts.find_former_run(launch, hosts, given["ssh"], resumes=given["resume"])
+    if former is not None and former.outcome is None:
+        return _return_to(former, launch, given)
+    if given["resume"]:
+        if former is None or (former.outcome is not None and former.outcome.first_host is not None):
+            raise UsageError("--resume: this machine knows no unfinished run on these hosts; leave the option out")
+        launch = resuming(former, launch)
+    job = make_job(launch, options)
     if given["install"]:
         hosts = install_where_missing(hosts, given["ssh"] or "ssh", needs_gpu=launch.exchange_gpu is not None, say=say)
     planned = launcher.plan_run(job, hosts, given["ssh"] or "ssh", copies=given["copy"], say=say)
     if (tie := launcher.describe_tie(planned, is_attached=not given["detach"])) is not None:
         say(tie)
+    return _follow(planned, given, is_new=True)
+
+
+def _return_to(run: Run, launch: Launch, given: dict[str, Any]) -> int:
+    check_options(run, launch)
+    if not given["resume"]:
+        check_unchanged(run, launch.command)
+    elif launch.command != run.job.command or changed_files(run.files):
+        raise UsageError(f"the hosts of {run.name} have another script or command; first run: stretto stop {run.name}")
+    say(f"{run.name} has not ended, so this command returns to it. To start anew, stop it first")
+    return _follow(run, given, is_new=False)
+
+
+def _follow(run: Run, given: dict[str, Any], *, is_new: bool) -> int:
     if given["detach"]:
-        launcher.start_detached(planned)
-        say(f"{planned.name} is running; see stretto status, logs, attach and stop")
+        launcher.start_detached(run, given["ssh"])
+        say(f"{run.name} is running; see stretto status, logs, attach and stop")
         return 0
-    say(f"{planned.name} is starting. Ctrl-C stops it; closing this terminal does not")
-    return _runs_on_hosts.follow(planned, print_line, is_new=True)
+    say(f"{run.name} is starting. Ctrl-C stops it; closing this terminal does not")
+    code = _runs_on_hosts.follow(run, print_line, given["ssh"], is_new=is_new)
+    on_hosts.fetch_output(run.name, given["ssh"])
+    return code

@@ -228,17 +228,20 @@ def _begin(request: Request, resumed: Run | None) -> _Place:
 
 def _enter(request: Request, former: _Place | None, address: str, answer: Admission) -> _Place:
     run, index, route = answer.run, request.index, {answer.sender: address}
+    if request.launch.output and not launch_of(run).output:
+        raise UsageError("--output: the first machine has named no output folder; leave the option out here")
     if former is not None and former.run.name == run.name and _has_place(run, former):
         own = replace(former.run.merge(run), routes=former.run.routes | route, outcome=None)
         return _return_to(request, _Place(own, former.index))
-    if former is not None and former.run.name == launch_of(run).resumes and former.index in run.vacant:
+    if former is not None and former.run.name in launch_of(run).resumes and former.index in run.vacant:
         index = former.index
     is_local = addresses.is_loopback(addresses.split(address)[0])
     host = _this_host(request.port, request.outer or ("127.0.0.1",) * is_local)
     answer = peers.apply(address, run.invitation, Application(host, index))
     if (index := answer.run.index_of(host.identity)) is None:
         raise UsageError(answer.refusal)
-    run = _with_own_job(answer.run, request, is_home=False)
+    is_home = former is not None and former.run.name == run.name and launch_of(former.run).is_home
+    run = _with_own_job(answer.run, request, is_home=is_home)
     say(f"this machine has joined {run.name}")
     return _Place(replace(run, files=checksums(run.job) or {}, routes=route), index)
 
@@ -252,7 +255,8 @@ def _return_to(request: Request, former: _Place) -> _Place:
     now = _this_host(request.port or before.port, request.outer or tuple(before.given_address.split()))
     revision = before.revision[0], before.revision[1] + 1
     host = replace(now, name=before.name, identity=before.identity, is_hub=before.is_hub, revision=revision)
-    say(f"this machine returns to {former.run.name}")
+    hint = "" if request.invitation or request.resumes else ". To start anew, press Ctrl-C and repeat the command"
+    say(f"this machine returns to {former.run.name}{hint}")
     run = _with_own_job(former.run.with_host(former.index, host), request, is_home=launch.is_home)
     return _Place(run, former.index)
 
@@ -261,6 +265,7 @@ def _with_own_job(run: Run, request: Request, *, is_home: bool) -> Run:
     """Return the run with the command of this machine, and with what the first machine has chosen for all."""
     chosen, own = launch_of(run), request.launch
     own = replace(own, options=chosen.options, machines=chosen.machines, resumes=chosen.resumes, is_home=is_home)
+    own = replace(own, output=chosen.output and (own.output or chosen.output))
     options = LaunchOptions(restarts=own.restarts, min_agents=request.options.min_agents or run.job.options.min_agents)
     return replace(run, job=make_job(own, options))
 
@@ -292,7 +297,7 @@ def _free_port(wanted: int | None) -> int:
 
 def _run(place: _Place, claims: ExitStack) -> int:
     run, folder = place.run, place.folder
-    remove_old_runs(but=(run.name, launch_of(run).resumes))
+    remove_old_runs(but=(run.name, *launch_of(run).resumes))
     folder.create()
     claims.enter_context(folder.lock("terminal"))
     terminal = Terminal(folder, folder.read("output.log", -1)[1])

@@ -19,7 +19,8 @@ class Launch(Struct, frozen=True, kw_only=True):
         is_invited: whether the machine has a launcher of its own, as in a run with an invitation.
         shares: the relative speed of this machine, or those of all machines by their numbers; empty if not given.
         machines: among how many machines the data is divided. Further ones are spares.
-        resumes: the name of the run whose saved state this one begins with; empty if there is none.
+        resumes: the runs whose saved state this one may begin with, the newest first.
+        output: the folder that the command writes, with placeholders; empty if it is not named.
         is_home: whether the user has begun the run on this machine, with an invitation.
     """
 
@@ -32,5 +33,6 @@ class Launch(Struct, frozen=True, kw_only=True):
     is_invited: bool = False
     shares: tuple[float, ...] = ()
     machines: int = 0
-    resumes: str = ""
+    resumes: tuple[str, ...] = ()
+    output: str = ""
     is_home: bool = False

@@ -92,7 +92,7 @@ def is_same_training(one: Launch, other: Launch) -> bool:
 
 def _has_same_options(one: Launch, other: Launch) -> bool:
     options = dataclasses.replace(one.options, seed=other.options.seed)
-    return (one.machines, options) == (other.machines, other.options)
+    return (one.machines, one.output, options) == (other.machines, other.output, other.options)
 
 
 def check_options(run: Run, launch: Launch) -> None:
@@ -100,7 +100,7 @@ def check_options(run: Run, launch: Launch) -> None:
     if not _has_same_options(before := launch_of(run), launch):
         raise UsageError(
             f"--resume: {run.name} continues only with its {before.machines} machines and its options for the data, "
-            "the steps, the strategy and the learning rate. With --min-machines, fewer machines may begin"
+            "the steps, the output, the strategy and the learning rate. With --min-machines, fewer machines may begin"
         )
 
 
@@ -117,4 +117,4 @@ def resuming(run: Run, launch: Launch) -> Launch:
     """Return the launch of a new run that begins with the saved state of one that has ended."""
     check_options(run, launch)
     say(f"this run continues {run.name}")
-    return replace(launch, options=launch_of(run).options, resumes=run.name)
+    return replace(launch, options=launch_of(run).options, resumes=(run.name, *launch_of(run).resumes))

@@ -128,9 +128,12 @@ class Gateway:
         return lines
 
     def _put_through(self, sock: socket.socket, caller: Claim, *, may_relay: bool) -> None:
-        """A caller that wants anyone gets the oldest process of this machine, or else one of another machine."""
+        """A caller that wants anyone gets the oldest process of this machine, or else one of another machine.
+
+        Services with negative uids are reached only by name.
+        """
         with self._changed:
-            wanted = [uid for uid in self._lines if uid != caller.rank] if caller.peer == ANYONE else [caller.peer]
+            wanted = [uid for uid in self._lines if 0 <= uid != caller.rank] if caller.peer == ANYONE else [caller.peer]
         if not any(_hand_over(sock, uid, caller.purpose) for uid in wanted) and may_relay:
             for uid in wanted:
                 if (line := self._take_line(uid, caller.purpose)) is not None:

@@ -17,6 +17,7 @@ from stretto.core.linux import usable_cores
 from stretto.core.logging import logger
 from stretto.errors import StrettoError, UsageError
 from stretto.joined.launch import Launch
+from stretto.joined.machine.disk import ThisDisk
 from stretto.joined.machine.driver import make_machine
 from stretto.joined.protocol.machine import Machine
 from stretto.joined.protocol.start import CommandFailed
@@ -32,6 +33,7 @@ class _Stop:
 
     def __init__(self) -> None:
         self.rounds: Machine | None = None
+        self.disk: ThisDisk | None = None
         self.exit_code = 0
         self._is_requested = threading.Event()
         threading.Thread(target=self._watch, name="stretto stop", daemon=True).start()
@@ -53,6 +55,8 @@ class _Stop:
             while not script.has_exited:
                 time.sleep(0.1)
         time.sleep(_LEAVE_SECONDS)
+        if self.disk is not None:
+            self.disk.close()
         os._exit(self.exit_code)
 
 
@@ -86,11 +90,14 @@ def main(launch: Launch) -> int:
     try:
         if launch.exchange_gpu is not None:
             agent.loop.compute_exchanges_on(_open_gpu(launch.exchange_gpu))
-        stop.rounds = make_machine(agent, launch)
+        stop.rounds, stop.disk = make_machine(agent, launch)
         code = stop.rounds.run()
     except StrettoError as e:
         logger.error(str(e))
         code = e.code if isinstance(e, CommandFailed) else e.exit_code
+    finally:
+        if stop.disk is not None:
+            stop.disk.close()
     agent.leave()
     return stop.exit_code if code is None else code
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from stretto.agent.agent import Agent
 from stretto.joined.launch import Launch
+from stretto.joined.machine.disk import ThisDisk
 from stretto.joined.machine.group import AgentGroup
 from stretto.joined.machine.host import ThisHost
 from stretto.joined.machine.memory import SharedMemory
@@ -12,11 +13,13 @@ from stretto.joined.protocol.machine import Machine
 from stretto.joined.protocol.run_state import Record
 
 
-def make_machine(agent: Agent, launch: Launch) -> Machine:
-    """Return this machine, when it has entered the run."""
+def make_machine(agent: Agent, launch: Launch) -> tuple[Machine, ThisDisk]:
+    """Return this machine, when it has entered the run, and its disk, which the caller closes."""
     memory, record = SharedMemory(), Record(options=launch.options, machines=agent.launched_size)
     host = ThisHost(launch, memory, agent.label, record.machines)
     model = Model(agent, memory, host, record, has_gpu=launch.exchange_gpu is not None)
-    machine = Machine(host, AgentGroup(agent), model)
+    group = AgentGroup(agent)
+    disk = ThisDisk(launch, host, group, model)
+    machine = Machine(host, group, model, disk)
     machine.enter()
-    return machine
+    return machine, disk

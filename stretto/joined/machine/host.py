@@ -29,6 +29,7 @@ class ThisHost:
         name: empty on an imitated machine.
         mark: until the training begins, a file by which other machines notice that they share the working folder.
         speaks_for_all: whether the user sees only the output of this machine.
+        script: the one that was started last.
     """
 
     def __init__(self, launch: Launch, memory: SharedMemory, label: int, machines: int) -> None:
@@ -36,6 +37,7 @@ class ThisHost:
         self._sharing_memory = 1 if launch.gpus is None else machines
         self.name = socket.gethostname() if launch.gpus is None else ""
         self.mark = ""
+        self.script: RunningScript | None = None
         self.speaks_for_all = launch.is_invited
 
     def now(self) -> float:
@@ -61,7 +63,8 @@ class ThisHost:
             logger.info(f"this is machine {machine} of machines 0 to {record.machines - 1}")
         if not (record.stages or self.mark):
             self.mark = working_folder.put_mark()
-        return RunningScript(self._launch, record, machine, self._memory)
+        self.script = RunningScript(self._launch, record, machine, self._memory)
+        return self.script
 
     def on_training_begun(self, machine: int | None, statuses: Sequence[Status], record: Record) -> None:
         sharing = [s.machine for s in statuses if s.mark not in ("", self.mark) and Path(s.mark).exists()]

@@ -13,16 +13,18 @@ from msgspec.structs import replace
 from torch import Tensor, nn
 
 from stretto.agent.agent import Agent
-from stretto.checkpoint.state_tree import dtype_named
+from stretto.checkpoint.state_tree import dtype_named, flatten
 from stretto.core.devices import accelerator_in_use
 from stretto.core.storages import byte_view, own_storage
 from stretto.errors import NetworkError, TurnedAway
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.updates import Updates, divide
 from stretto.joined.protocol.followers import Parcel
+from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.layout import Slot
-from stretto.joined.protocol.ports import Block, Exchange, Host, Script
-from stretto.joined.protocol.run_state import Record
+from stretto.joined.protocol.ports import Block, Exchange, Group, Host, Script
+from stretto.joined.protocol.run_state import Record, RunState
+from stretto.joined.saved_run import Header, SavedRun
 from stretto.joined.strategy import default_strategy, steps_to_next_exchange
 from stretto.strategies.steady_outer import Steady
 from stretto.training.clock import Clock
@@ -31,6 +33,7 @@ from stretto.training.local.written_weights import average_uncompressed
 from stretto.training.peers import MAX_BYTES
 
 _CALL: Final = "the first weights of stretto join"
+_LOST_WITH_RUN: Final = "a machine was lost while it sent the saved run; start the run again with --resume"
 _RECORD_SECONDS: Final = 30.0
 
 
@@ -144,6 +147,71 @@ class Model:
         if self._stages < len(self.record.stages):
             self._allocate(self.record.stages[self._stages])
             self._add_to_module()
+
+    # The saved run
+
+    def snapshot(self, state: RunState) -> SavedRun:
+        """Return the run between two rounds. Its tensors are not copied."""
+        shared, outer = self.shared_tensors(), flatten(self._agent.loop.local_steps.pseudo_gradients.shared_state())
+        blocks, buckets = self._layout()
+        header = Header(
+            record=self.record,
+            state=state,
+            strategy=str(self._agent.strategy),
+            blocks=blocks,
+            buckets=buckets,
+            outer=outer.metadata.decode(),
+        )
+        return SavedRun(header, [*(shared[key] for key in self._blocks), *outer.tensors])
+
+    def _layout(self) -> tuple[list[int], list[list[int]]]:
+        """Return the slot of each block, and the blocks of each bucket."""
+        slots, blocks = {slot: i for i, slot in enumerate(self.slots)}, {key: i for i, key in enumerate(self._blocks)}
+        buckets = [[blocks[id(p)] for p in bucket.parameters] for bucket in self._agent.loop.local_steps.buckets]
+        return [slots[block.slot] for block in self._blocks.values()], buckets
+
+    def restore(self, group: Group, own: SavedRun | None) -> Header | None:
+        """Adopt the latest run that any machine has saved, and return its header. All machines call it together."""
+        reached = (own.header.state.steps, own.header.state.round) if own is not None else (0, 0)
+        found = gather(group, reached, tuple[int, int])
+        source = max(found, key=found.__getitem__)
+        if found[source] == (0, 0):
+            return None
+        saved = self._receive(group, own if source == group.label else None, source)
+        self._load(saved)
+        return saved.header
+
+    def _receive(self, group: Group, own: SavedRun | None, source: int) -> SavedRun:
+        offer = [(own.header, [(tuple(x.shape), str(x.dtype)) for x in own.tensors])] if own is not None else []
+        found = gather(group, offer, list[tuple[Header, list[tuple[tuple[int, ...], str]]]])
+        if source not in found:
+            raise NetworkError(_LOST_WITH_RUN)
+        header, kinds = found[source][0]
+        empty = (torch.empty(shape, dtype=dtype_named(dtype.removeprefix("torch."))) for shape, dtype in kinds)
+        saved = own or SavedRun(header, list(empty))
+        self._unite(saved.tensors, [source], 1.0)
+        if source not in group.labels:
+            raise NetworkError(_LOST_WITH_RUN)
+        return saved
+
+    def _load(self, saved: SavedRun) -> None:
+        """Go through the stages as the run did, so that the agent is like that of a machine which joins later."""
+        header, weights = saved.header, saved.weights()
+        self.publish(header.record)
+        for index, slots in enumerate(header.record.stages):
+            self._allocate(slots)
+            for slot in slots:
+                self.slots[slot].copy_(weights.pop(slot))
+            if not index:
+                self._prepare()
+        self._add_to_module()
+        if self._stages > 1 or header.strategy != str(self._agent.strategy):
+            self._agent.loop.switch_now(header.strategy)
+        if self._layout() != (header.blocks, header.buckets):
+            self._host.warn("the saved run has divided its weights differently, so its outer momentum begins at zero")
+            return
+        with torch.no_grad():
+            self._agent.loop.local_steps.pseudo_gradients.load_shared(saved.outer_state())
 
     # New slots. All machines make these calls together.
 

@@ -9,12 +9,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
 from msgspec.structs import replace
 
 from stretto.errors import Disagreement, NetworkError, UsageError
 from stretto.joined.protocol import agreement, attendance, checks, data_checks, shares
+from stretto.joined.protocol.disk import Disk
 from stretto.joined.protocol.gathering import CutOff, gather
 from stretto.joined.protocol.meetings import Meetings
 from stretto.joined.protocol.notices import Notices
@@ -38,7 +40,10 @@ class Machine:
         is_stopping: set when a signal has asked the command to end.
     """
 
-    def __init__(self, host: Host, group: Group, weights: Weights) -> None:
+    def __init__(self, host: Host, group: Group, weights: Weights, disk: Disk | None = None) -> None:
+        self._disk = disk or Disk()
+        self._share: int | None = None
+        """The share of this machine, also while its command has yet to start."""
         self._host, self._group, self._weights = host, group, weights
         self._notices = Notices(self._say)
         self._start = Start(host, group, weights, self._say)
@@ -57,11 +62,11 @@ class Machine:
         return meetings.script if meetings is not None else None
 
     def enter(self) -> None:
-        """Begin the run with the others, or join it."""
+        """Begin or resume the run with the others, or join it."""
         try:
             if not self._group.is_member:
                 raise CutOff
-            self.state = self._start.agree()
+            self.state, self._share = self._disk.restore() or (self._start.agree(), None)
         except CutOff:
             self._join()
 
@@ -95,6 +100,7 @@ class Machine:
     def _join(self) -> None:
         if self._meetings is not None:
             self._meetings.forget_weights()
+        self._disk.advance(RunState)  # (the weights that come belong to no state that this machine knows)
         self._weights.join()
         self.state, self._lacks_state, self._others_wait = RunState(), True, True
 
@@ -115,8 +121,8 @@ class Machine:
                 error = f"on machine {meetings.script.machine}, {e}"
         own = Status(
             label=self._group.label,
-            machine=None,
-            state="spare",
+            machine=self._share,
+            state="spare" if self._share is None else "starting",
             host=self._host.name,
             lacks_state=self._lacks_state,
             sees_newcomer=self._group.sees_newcomer,
@@ -167,13 +173,18 @@ class Machine:
         """Start the command if this machine has got a share of the data. Return the statuses with these shares."""
         record, script = self._weights.record, self.script
         assigned = shares.assign_machines(statuses, record.machines)
-        machine = assigned.get(self._group.label)
+        machine = self._share = assigned.get(self._group.label)
+        statuses = [_with_share(status, assigned.get(status.label)) for status in statuses]
         if script is not None and script.machine != machine:
             self._host.warn(f"another machine has taken the place of machine {script.machine} while it was away")
             self._close_script()
         if self._meetings is None and machine is not None and not self.is_stopping:
-            self._meetings = Meetings(self._host.start_script(machine, record), self._weights)
-        return [_with_share(status, assigned.get(status.label)) for status in statuses]
+            others = [s for s in statuses if s.machine not in (None, machine)]
+            leading = [s for s in others if s.machine == self.state.leader]
+            training = [s for s in others if s.state in ("stepping", "waiting") and self.state.round]
+            if self._disk.has_output(machine, max(leading or training, key=lambda s: s.position, default=None)):
+                self._meetings = Meetings(self._host.start_script(machine, record), self._weights)
+        return statuses
 
     # The rounds
 
@@ -194,7 +205,7 @@ class Machine:
         if training:
             if self.script is not None:
                 self.script.restart_if_failed()
-            self.state = self._rounds.run(self.state, statuses, training, self._meetings)
+            self.state = self._disk.advance(lambda: self._rounds.run(self.state, statuses, training, self._meetings))
 
     def _fits(self, one: Training) -> bool:
         problem = checks.find_misfit(one, self._weights.slots, self._weights.record.frozen)
@@ -216,6 +227,10 @@ class Machine:
             self._host.say(f"the command of machine {own.machine} is ended, because the training is over")
         if final is not None and own.machine is not None and (speed := self._rounds.speeds.get(own.machine)):
             self._host.keep_speed(record.share_of(own.machine), speed)
+        if final is not None:
+            self._close_script()
+            with suppress(CutOff):
+                self._disk.deliver(final, own.machine)
         is_outlived = final is not None and attendance.reach(final, state) > attendance.reach(own, state)
         return own.exit_code if own.state == "failed" and not is_outlived else 0
 

@@ -12,7 +12,7 @@ from stretto.core.redaction import redact
 from stretto.launch.agent_process import AgentProcess
 from stretto.launch.hosts.programs import program_path
 from stretto.launch.hosts.run import AgentState, AgentStatus, HostStatus, Outcome, Run
-from stretto.launch.hosts.run_folder import FOLDER_VARIABLE, RunFolder
+from stretto.launch.hosts.run_folder import RUN_VARIABLE, RunFolder
 from stretto.launch.hosts.script_files import changed_files
 from stretto.launch.hosts.situation import Situation
 from stretto.launch.local import agent_environment
@@ -39,6 +39,7 @@ class HostAgents:
 
     Attributes:
         key: identifies the attempt.
+        is_new: whether no earlier supervisor of this host has taken part in it.
         supervisor: starts and restarts the processes.
     """
 
@@ -46,10 +47,10 @@ class HostAgents:
         self._run = run = situation.run
         self._gateways: list[str] = []
         self._index, self._folder, self.key = index, folder, run.attempt.key
-        self._votes, is_new = folder.begin_attempt(self.key)
+        self._votes, self.is_new = folder.begin_attempt(self.key)
         if run.job.command:
             expect_waiting(self._votes)
-        self._is_founder = is_new and index in run.attempt.founders
+        self._is_founder = self.is_new and index in run.attempt.founders
         self._is_started = False
         self._cause: list[str] = []
         self._given_up: frozenset[int] | None = None
@@ -98,6 +99,7 @@ class HostAgents:
             coordinates=self.supervisor.has_coordinator,
             is_model_lost=self.supervisor.is_model_lost,
             open_failure=self.supervisor.open_failure,
+            has_result=bool(self._folder.read_note("result")),
         )
 
     def failure(self, host: str) -> Outcome | None:
@@ -190,7 +192,7 @@ class HostAgents:
         size = max(run.attempt.size, labels.stop)
         extra = {"STRETTO_SUMMARY": "1", "STRETTO_ADDRESS": run.hosts[self._index].address}
         extra |= {"PATH": program_path()} if job.command and not run.is_invited else {}
-        extra |= {FOLDER_VARIABLE: str(self._folder.path)} if job.command else {}
+        extra |= {RUN_VARIABLE: run.name} if job.command else {}
         if job.command and (changed := changed_files(run.files)):
             self._write_line(f"stretto: changed since the run began: {', '.join(changed)}", True)
         first = self._first_address(run)

@@ -14,6 +14,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import signal
 import sys
@@ -87,12 +88,14 @@ class HostSupervisor:
             self._events.event("end", outcome=outcome.kind)
             if outcome.kind == "finished":
                 self._notices.on_finish(self._save())
+                if outcome.first_host is not None:
+                    self._folder.remove_saved_state()
 
     def _run_attempt(self) -> bool:
         """Run the agents of the current attempt. Return whether another one follows."""
         self._since.clear()
-        self._attempt_began = monotonic()
         with HostAgents(self._peers.situation(), self._index, self._folder) as agents:
+            self._attempt_began = monotonic() if agents.is_new else -math.inf  # (a power cut is no quick death)
             while True:
                 self._poll(agents)
                 run, situation = self._save(), self._peers.situation()

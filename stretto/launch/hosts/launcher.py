@@ -421,7 +421,8 @@ def describe_outcome(run: Run) -> str:
     reason = outcome.reason or run.saving_error
     if not reason and outcome.first_host is not None:
         host = run.hosts[outcome.first_host]
-        reason = f"rank 0 was on {host.name}, so the files that it has saved are there, in {host.folder}"
+        who = "the leading script" if run.job.command else "rank 0"
+        reason = f"{who} was on {host.name}, so the files that it has saved are there, in {host.folder}"
     return f"{verb} at {time.strftime('%H:%M on %b %d', time.localtime(outcome.wall))}{': ' if reason else ''}{reason}"
 
 

@@ -138,7 +138,7 @@ class Outcome(Struct, frozen=True, kw_only=True):
         wall: when, in seconds since 1970.
         reason: why it has failed, in one line.
         cause: the lines that show the error of the script.
-        first_host: the host that had rank 0 when the run finished.
+        first_host: the host that had rank 0 when the run finished, or the final model of ``stretto join``.
     """
 
     kind: Literal["finished", "stopped", "failed"]
@@ -329,6 +329,7 @@ class HostStatus(Struct, frozen=True, kw_only=True):
         comings_and_goings: those of its copy of the run.
         knows_outcome: whether it knows that the run has ended.
         has_left: whether its agents have left the run, which goes on. This is then its last status.
+        has_result: under ``stretto join``, whether its command has saved the final model.
     """
 
     beat: tuple[int, int] = (0, 0)
@@ -340,6 +341,7 @@ class HostStatus(Struct, frozen=True, kw_only=True):
     comings_and_goings: dict[int, int] = {}
     knows_outcome: bool = False
     has_left: bool = False
+    has_result: bool = False
 
 
 class Message(Struct, frozen=True, tag=True):

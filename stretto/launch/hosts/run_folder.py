@@ -6,7 +6,7 @@
     lock            held by the supervisor; has a line for each of its starts
     left            if the supervisor has ended on SIGTERM: identifies the machine until it reboots
     attempt-N-M/    the votes of the agents, which survive a power cut here
-    saved-N.safetensors   under ``stretto join``: the state of the training
+    saved.safetensors   under ``stretto join``: the state of the training
     terminal        held by the command that shows the output of an invited machine
 
 and the notes that :data:`Note` lists.
@@ -41,18 +41,19 @@ KEPT: Final = 20
 """Number of runs that are kept after they have ended."""
 KEPT_STATES: Final = 3
 """Number of runs that keep their saved weights while they are not running."""
-SAVED_STATES: Final = "saved-*.safetensors"
-FOLDER_VARIABLE: Final = "STRETTO_RUN_FOLDER"
-"""Tells a machine process of ``stretto join`` the folder of its host."""
+_SAVED_STATE: Final = "saved.safetensors"
+RUN_VARIABLE: Final = "STRETTO_RUN_NAME"
+"""Tells a machine process of ``stretto join`` in which run's folder it saves."""
 FIND_RUNS: Final = 'cat "${XDG_STATE_HOME:-$HOME/.local/state}"/stretto/hosts/*/*/run.json 2>/dev/null; true'
 """A shell command that prints all copies of runs on a machine, one a line."""
 _BLOCK_BYTES: Final = 1 << 20
 _LINE: Final = re.compile(r"([0-9-]{10}T[0-9:.]{12}\+00:00) (out|err|cause) (.*)", re.DOTALL)
 
 Stream: TypeAlias = Literal["output.log", "events.jsonl"]
-Note: TypeAlias = Literal["pid", "identity", "bar", "exit", "relays"]
+Note: TypeAlias = Literal["pid", "identity", "bar", "exit", "relays", "result"]
 """``pid``: of the supervisor. On an invited machine, ``identity``: that of its host; ``bar``: the unfinished line of
-its command; ``exit``: the code with which it has left the run; ``relays``: its supervisor stays for the others.
+its command; ``exit``: the code with which it has left the run; ``relays``: its supervisor stays for the others. Under
+``stretto join``, ``result``: the output folder, if this host has the final model.
 """
 
 
@@ -112,7 +113,7 @@ class RunFolder:
 
     def start_supervisor(self, lock: IO[bytes]) -> subprocess.Popen[bytes]:
         """Start the supervisor without a terminal, and pass the lock on to it."""
-        for note in ("pid", "bar", "exit", "relays", "left"):
+        for note in ("pid", "bar", "exit", "relays", "result", "left"):
             (self.path / note).unlink(missing_ok=True)
         lock.write(f"{time.time():.0f}\n".encode())
         os.fsync(lock.fileno())
@@ -149,11 +150,15 @@ class RunFolder:
         return self.read_note("exit") not in ("", str(128 + signal.SIGTERM))
 
     @property
+    def saved_state(self) -> Path:
+        return self.path / _SAVED_STATE
+
+    @property
     def has_saved_state(self) -> bool:
-        return any(self.path.glob(SAVED_STATES))
+        return self.saved_state.exists()
 
     def remove_saved_state(self) -> None:
-        for path in self.path.glob(f"*{SAVED_STATES}*"):  # (with those that were not written to their end)
+        for path in self.path.glob(f"*{_SAVED_STATE}*"):  # (with those that were not written to their end)
             path.unlink(missing_ok=True)
 
     def count_starts(self) -> int:
@@ -231,6 +236,14 @@ def host_folders(name: str) -> dict[int, RunFolder]:
     """Return the folders that hosts of a run have on this machine's disk, by index."""
     paths = RunFolder(name, None).path.parent.glob("[0-9]*/run.json")
     return {index: RunFolder(name, index) for index in sorted(int(path.parent.name) for path in paths)}
+
+
+def saved_states() -> dict[str, list[Path]]:
+    """Return the saved states on this machine's disk, by the name of the run."""
+    found: dict[str, list[Path]] = {}
+    for path in (state_folder() / "hosts").glob(f"*/*/{_SAVED_STATE}"):
+        found.setdefault(path.parts[-3], []).append(path)
+    return found
 
 
 def may_be_running(run: Run) -> bool:

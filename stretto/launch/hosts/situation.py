@@ -150,8 +150,10 @@ class Situation:
     @property
     def first_host(self) -> int | None:
         """The host that had rank 0 at the last step; None if that does not say where the results are."""
+        if self.run.job.command:
+            return next((index for index, status in self.statuses.items() if status.has_result), None)
         endings = [agent.ending for agent in self._agents("finished") if agent.ending is not None]
-        if not endings or self.run.job.command:
+        if not endings:
             return 0 if self.run.job.launcher else None
         return self.run.host_of(max(endings, key=lambda ending: ending.steps).first)
 

@@ -1,0 +1,92 @@
+"""Serves and fetches the folder of ``--output``, through the gateways of the run. No round waits for that."""
+
+from __future__ import annotations
+
+import hmac
+import os
+import socket
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from stretto.errors import NetworkError
+from stretto.joined import output_folder
+from stretto.membership.standing import load_gateways
+from stretto.transport.addresses import split
+from stretto.transport.dialing import call
+from stretto.transport.gateway_lines import GatewayLines
+from stretto.transport.handshake import ANYONE, TIMEOUT, Claim, Handshake, Purpose, authenticate
+from stretto.transport.sockets import configure
+from stretto.transport.tls import make_certificate
+
+_ATTEMPTS: Final = 6
+_SILENT_SECONDS: Final = 900.0
+"""The sender waits for a step of its script, which may be evaluating."""
+
+
+class OutputService:
+    """The folder of the machine with this label.
+
+    Args:
+        folder: returns it; None while the machine has no share.
+        wait_for_step: see :func:`stretto.joined.output_folder.send`.
+    """
+
+    def __init__(self, label: int, folder: Callable[[], Path | None], wait_for_step: Callable[[], None]) -> None:
+        self._secret, self._certificate = os.environ["STRETTO_SECRET"], make_certificate()
+        self._uid, self._folder, self._wait_for_step = self._uid_of(label), folder, wait_for_step
+        self._lines = GatewayLines(self._uid, self._secret, _gateways, self._on_call)
+        self._lines.start()
+
+    def close(self) -> None:
+        self._lines.close()
+
+    def _uid_of(self, label: int) -> int:
+        """It is negative, so that gateways do not take this service for a member of the run."""
+        return -(1 << 30) - int.from_bytes(hmac.digest(self._secret.encode(), b"output", "sha256")[:3]) * 32 - label
+
+    def _on_call(self, _: Purpose, sock: socket.socket) -> None:
+        threading.Thread(target=self._serve, args=(sock,), name="stretto output", daemon=True).start()
+
+    def _serve(self, plain: socket.socket) -> None:
+        plain.settimeout(TIMEOUT)
+        with suppress(OSError, NetworkError), plain, self._certificate.wrap_server(plain) as sock:
+            claim, binding = Claim(Purpose.LINK, 0, self._uid, ANYONE), self._certificate.binding(sock)
+            authenticate(sock, Handshake(self._secret, claim, is_dialer=False, binding=binding))
+            sock.settimeout(_SILENT_SECONDS)
+            if (folder := self._folder()) is not None:
+                with sock.makefile("rwb") as stream:
+                    output_folder.send(folder, stream, stream, self._wait_for_step)
+
+    def fetch(self, source: Callable[[], int], folder: Path) -> str:
+        """Copy the folder of the machine whose label ``source`` returns. Return a sentence about the copy.
+
+        Raises:
+            OSError: several attempts have failed.
+        """
+        for attempt in range(1, _ATTEMPTS):
+            with suppress(OSError):
+                return self._fetch_once(source(), folder)
+            time.sleep(attempt / 2)
+        return self._fetch_once(source(), folder)
+
+    def _fetch_once(self, label: int, folder: Path) -> str:
+        with self._connect(label) as sock, sock.makefile("rwb") as stream:
+            configure(sock)
+            sock.settimeout(_SILENT_SECONDS)
+            return output_folder.receive(folder, stream, stream)
+
+    def _connect(self, label: int) -> socket.socket:
+        claim = Claim(Purpose.LINK, 0, self._uid, self._uid_of(label))
+        for relays, address in ((relays, address) for relays in (False, True) for address in _gateways()):
+            with suppress(OSError, NetworkError):
+                sock = socket.create_connection(split(address), 3.0)
+                return call(sock, self._secret, claim, make_certificate, address, encrypts=True, may_relay=relays)[0]
+        raise OSError("it cannot be reached")
+
+
+def _gateways() -> Sequence[str]:
+    return load_gateways(Path(os.environ["STRETTO_STATE"])) or (os.environ["STRETTO_COORDINATOR"],)

@@ -1,0 +1,102 @@
+"""Saves the run behind the rounds."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Final
+
+from stretto.core.linux import free_memory
+from stretto.core.logging import logger
+from stretto.joined.protocol.run_state import RunState
+from stretto.joined.saved_run import SavedRun, write_run
+
+_POLL_SECONDS: Final = 0.25
+_MIN_SECONDS, _MAX_SECONDS = 1.0, 600.0
+_AT_RISK: Final = 0.01
+"""Between these limits, this part of the time so far lies between two saves."""
+_BUSY: Final = 0.05
+"""The part of the time that regular saves may take."""
+_BLOCKED_SECONDS, _BLOCKED_ROUNDS = 5.0, 3
+"""The run counts as blocked when it has made no round for the longer of these."""
+_ROUND_SECONDS: Final = 2.0
+"""How long a save waits for the round in progress."""
+
+
+class Saver:
+    """Writes one file again and again, in a thread of its own.
+
+    Args:
+        snapshot: returns the run with this state, on the memory of the agent.
+
+    Attributes:
+        former: a file that is removed once this one is written.
+    """
+
+    def __init__(self, path: Path, snapshot: Callable[[RunState], SavedRun]) -> None:
+        self._path, self._snapshot = path, snapshot
+        self.former: Path | None = None
+        self._weights, self._file, self._closed = threading.Lock(), threading.Lock(), threading.Event()
+        self._state = self._saved = RunState()
+        self._begun = self._changed_at = self._due_at = time.monotonic()
+        self._blocked_at, self._has_failed = math.inf, False
+        self._thread = threading.Thread(target=self._save_when_due, name="stretto save", daemon=True)
+        self._thread.start()
+
+    def advance(self, change: Callable[[], RunState]) -> RunState:
+        """Return ``change()``. Nothing is read while it runs, or after it has failed."""
+        with self._weights:
+            self._state = RunState()
+            self._state = state = change()
+        now = time.monotonic()
+        self._blocked_at = now + max(_BLOCKED_SECONDS, _BLOCKED_ROUNDS * (now - self._changed_at))
+        self._changed_at = now
+        return state
+
+    def close(self, *, saves: bool) -> None:
+        """Any thread may call it."""
+        self._closed.set()
+        self._thread.join()
+        if saves:
+            self._save()
+
+    def _save_when_due(self) -> None:
+        while not self._closed.wait(_POLL_SECONDS):
+            if time.monotonic() >= min(self._due_at, self._blocked_at):
+                self._save()
+
+    def _save(self) -> None:
+        with self._file, ExitStack() as reading:
+            if not self._weights.acquire(timeout=_ROUND_SECONDS):
+                return
+            reading.callback(self._weights.release)
+            if not self._state.round or self._state is self._saved:
+                return
+            begun, saved, self._blocked_at = time.monotonic(), self._snapshot(self._state), math.inf
+            if 2 * sum(x.nbytes for x in saved.tensors) < free_memory():  # (else the next round waits for the disk)
+                saved = SavedRun(saved.header, [x.clone() for x in saved.tensors])
+                reading.close()
+            self._write(saved)
+            now = time.monotonic()
+            pause = min(_MAX_SECONDS, max(_MIN_SECONDS, _AT_RISK * (now - self._begun)))
+            self._due_at = now + max(pause, (now - begun) / _BUSY)
+
+    def _write(self, saved: SavedRun) -> None:
+        try:
+            for unfinished in self._path.parent.glob(f".{self._path.name}.*"):
+                unfinished.unlink()
+            write_run(self._path, saved)
+            if self.former not in (None, self._path):
+                self.former.unlink(missing_ok=True)
+            self._saved, self._has_failed = saved.header.state, False
+        except OSError as e:
+            if not self._has_failed:
+                logger.warning(
+                    f"this machine cannot save the run in {self._path.parent} ({e.strerror}). It trains on and tries "
+                    f"again; make room for {sum(x.nbytes for x in saved.tensors) / 1e6:,.1f} MB"
+                )
+            self._has_failed = True

@@ -1,0 +1,65 @@
+"""What ``stretto join --hosts`` does beyond ``stretto run --hosts``: it finds its earlier run, and gets the output."""
+
+from __future__ import annotations
+
+import shlex
+import subprocess
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from stretto.errors import DataError
+from stretto.joined import output_folder
+from stretto.joined.launch import Launch
+from stretto.joined.launcher import is_same_training, launch_of, say
+from stretto.joined.machine.command import fill_in
+from stretto.launch.hosts import ssh
+from stretto.launch.hosts.client import RunClient
+from stretto.launch.hosts.run import Host, Run
+from stretto.launch.hosts.run_folder import known_runs
+
+_KEEP_ALIVE: Final = " -o ServerAliveInterval=15"
+
+
+def find_former_run(launch: Launch, hosts: Sequence[Host], command: str | None, *, resumes: bool) -> Run | None:
+    """Return the latest run of this training on these hosts, as they know it.
+
+    Args:
+        command: the ssh command.
+        resumes: whether the run may have had another command, and only one of the hosts.
+    """
+    places = [(host.name, host.folder) for host in hosts]
+    for run in (run for run in known_runs() if run.job.command and not run.is_invited):
+        own = [(host.name, host.folder) for host in run.hosts]
+        is_same = own[: len(places)] == places and is_same_training(launch_of(run), launch)
+        if is_same or (resumes and set(own) & set(places)):
+            return run if run.outcome is not None else _ask_hosts(run, command)
+    return None
+
+
+def _ask_hosts(run: Run, command: str | None) -> Run | None:
+    with RunClient(run, command, waits_for_all=False) as client:
+        client.catch_up()
+    return client.run if any(contact.is_current for contact in client.contacts.values()) else None
+
+
+def fetch_output(name: str, command: str | None) -> None:
+    """Copy the ``--output`` of a finished run from the host of the final model, if the run has one.
+
+    Raises:
+        DataError: that has failed.
+    """
+    run = next((run for run in known_runs() if run.name == name and run.job.command), None)
+    if run is None or run.outcome is None or run.outcome.first_host is None or not launch_of(run).output:
+        return
+    launch, index, command = launch_of(run), run.outcome.first_host, command or run.ssh
+    host, folder = run.hosts[index], Path(fill_in([launch.output], 0, launch.machines)[0]).expanduser()
+    script = f"exec {ssh.quote(host.python)} -P -m {output_folder.__name__} {shlex.quote(name)} {index}"
+    words, destination = ssh.login(command + _KEEP_ALIVE * ssh.is_openssh(command), host.name)
+    words = ["sh", "-c", script] if ssh.is_here(run, index) else [*words, destination, ssh.in_shell(script)]
+    try:
+        with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as sender:
+            assert sender.stdin is not None and sender.stdout is not None
+            say(f"the files of {host.name} have come: {output_folder.receive(folder, sender.stdout, sender.stdin)}")
+    except OSError as e:
+        raise DataError(f"the files of {host.name} have not come ({e}); to try again: stretto attach {name}") from e

@@ -1,0 +1,30 @@
+"""What the protocol asks of a machine's disk."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from stretto.joined.protocol.run_state import RunState
+from stretto.joined.protocol.status import Status
+
+
+class Disk:
+    """This one keeps nothing. See :class:`stretto.joined.machine.disk.ThisDisk`."""
+
+    def restore(self) -> tuple[RunState, int | None] | None:
+        """Give all machines the latest saved weights. Return their state, and the share that this machine had.
+
+        All machines that begin together call it. Returns None if none has saved anything.
+        """
+        return None
+
+    def advance(self, change: Callable[[], RunState]) -> RunState:
+        """Return ``change()``, which changes the shared weights. They may be saved with that state afterward."""
+        return change()
+
+    def has_output(self, machine: int, leader: Status | None) -> bool:
+        """Return whether the command for this share may start. It may need the files of the leader first."""
+        return True
+
+    def deliver(self, final: Status, machine: int | None) -> None:
+        """Bring the files of the final model to the user. All machines call it, each with its own share."""

@@ -1,0 +1,117 @@
+"""The file in which a machine keeps its run. ``docs/details/joined-runs.md`` has the format."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+import torch
+from msgspec import Struct
+from torch import Tensor
+
+from stretto.checkpoint import checksum, unflatten
+from stretto.checkpoint.tensor_file import read_tensors, write_tensors
+from stretto.errors import DataError, UsageError
+from stretto.joined.protocol.layout import Slot
+from stretto.joined.protocol.run_state import Record, RunState
+
+FORMAT: Final = 1
+"""Fields with defaults may be added within a format."""
+_SHARD: Final = re.compile(r"S\((\d+)\):(\d+)/\d+")
+
+
+class Header(Struct, frozen=True, kw_only=True):
+    """All but the tensors.
+
+    Attributes:
+        strategy: the present one.
+        blocks: for each of the first tensors, the index of its slot. The blocks of a slot are its rows, in order.
+        buckets: the blocks that each state of the outer optimizer is about.
+        outer: describes these states, which have the remaining tensors; see :func:`stretto.checkpoint.flatten`.
+        machine: the share of the machine that has saved it.
+        names: of the parameters, by their places in the optimizers.
+    """
+
+    record: Record
+    state: RunState
+    strategy: str
+    blocks: list[int]
+    buckets: list[list[int]]
+    outer: str
+    machine: int | None = None
+    names: dict[str, str] = {}
+
+
+@dataclass(frozen=True, slots=True)
+class SavedRun:
+    """The shared weights and the momentum between two rounds, with the state of the run."""
+
+    header: Header
+    tensors: list[Tensor]
+
+    def outer_state(self) -> Any:
+        return unflatten(self.header.outer.encode(), self.tensors[len(self.header.blocks) :])
+
+    def weights(self) -> dict[Slot, Tensor]:
+        slots = [slot for stage in self.header.record.stages for slot in stage]
+        blocks: dict[Slot, list[Tensor]] = {slot: [] for slot in slots}
+        for index, x in zip(self.header.blocks, self.tensors, strict=False):
+            blocks[slots[index]].append(x)
+        return {slot: torch.cat(rows) if len(rows) > 1 else rows[0] for slot, rows in blocks.items()}
+
+    def named_weights(self) -> dict[str, Tensor]:
+        """Return the weights by the names of their parameters.
+
+        A name that is unknown or occurs twice gets the place in the optimizers after ``@``. Shards are put together if
+        they are ranges of one dimension, and else get their part after ``@``.
+        """
+        parts: dict[str, dict[str, Tensor]] = {}
+        for slot, x in self.weights().items():
+            parts.setdefault(slot.tensor, {})[slot.part] = x
+        names = {place: self.header.names.get(place, "") for place in parts}
+        counts = Counter(names.values())
+        unique = {place: name if name and counts[name] == 1 else f"{name}@{place}" for place, name in names.items()}
+        return {unique[place] + end: x for place in parts for end, x in _put_together(parts[place]).items()}
+
+
+def _put_together(parts: dict[str, Tensor]) -> dict[str, Tensor]:
+    shards = sorted(filter(None, map(_SHARD.fullmatch, parts)), key=lambda found: int(found[2]))
+    if len(shards) == len(parts):
+        return {"": torch.cat([parts[found[0]] for found in shards], int(shards[0][1]))}
+    return {part and f"@{part}": x for part, x in parts.items()}
+
+
+def write_run(path: Path, saved: SavedRun) -> None:
+    """Replace the file, so that a power cut leaves the old or the new one.
+
+    Raises:
+        OSError: it cannot be written.
+    """
+    header = msgspec.json.encode(saved.header)
+    metadata = {"joined_run": str(FORMAT), "header": header.decode(), "checksum": checksum(header, saved.tensors)}
+    write_tensors(path, {str(index): x for index, x in enumerate(saved.tensors)}, metadata, lasts=True)
+
+
+def read_run(path: Path) -> SavedRun:
+    """Return the run in a file, whose tensors are mapped into memory.
+
+    Raises:
+        DataError: it is damaged.
+        UsageError: a later release has written it.
+    """
+    named, metadata = read_tensors(path)
+    try:
+        if int(metadata["joined_run"]) > FORMAT:
+            raise UsageError(f"a later release of Stretto has saved {path}; install that one")
+        header, tensors = metadata["header"].encode(), [named[str(index)] for index in range(len(named))]
+        if checksum(header, tensors) != metadata["checksum"]:
+            raise DataError(f"{path} is damaged: its checksum is wrong")
+        return SavedRun(msgspec.json.decode(header, type=Header), tensors)
+    except (UsageError, DataError):
+        raise
+    except (KeyError, ValueError, msgspec.MsgspecError) as e:
+        raise DataError(f"{path} is damaged or no saved run: {e}") from e

@@ -1,0 +1,49 @@
+"""A training that keeps no checkpoint: ``saving_script.py NAME MACHINE [KEY=VALUE]``, as ``joined_scripts.py``."""
+
+import ast
+import os
+import signal
+import sys
+import time
+from pathlib import Path
+
+import torch
+from torch import nn
+
+from stretto.hooks.script.install import install
+
+
+def train(fails_at=None, width=8, unfreezes=False, loses=None):
+    """``loses``: the machine whose process is killed once. The others go slowly until it is back."""
+    torch.manual_seed(0)
+    model, out = nn.Sequential(nn.Linear(4, width), nn.Linear(width, 1)), Path(f"out-{MACHINE}")
+    found, seen = sorted(path.name for path in out.glob("*")), []
+    optimizer = torch.optim.SGD(model.parameters(), 0.02)
+    out.mkdir(exist_ok=True)
+    (out / f"by-{MACHINE}").touch()
+    if found and loses == MACHINE:
+        torch.save(found, "back.pt")
+    for step in range(200 if loses is not None else 64):
+        model[0].requires_grad_(step > 8 or not unfreezes)
+        if step == fails_at:
+            sys.exit(1)
+        if (step, loses, found) == (20, MACHINE, []):
+            os.kill(os.getppid(), signal.SIGKILL)
+            time.sleep(60)
+        if loses is not None and step > 20 and not Path("back.pt").exists():
+            time.sleep(0.2)
+        x = torch.randn(16, 4, generator=torch.Generator().manual_seed(1000 * MACHINE + step))
+        (model(x) - x[:, :1]).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        seen.append({name: p.detach().clone() for name, p in model.named_parameters()})
+        if step == 1:
+            torch.save(seen[-1], f"{MACHINE}.pt")
+    torch.save(seen[-1], out / "model.pt")
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    install()
+    MACHINE = int(sys.argv[2])
+    train(**{name: ast.literal_eval(value) for name, value in (option.split("=") for option in sys.argv[3:])})

@@ -1,0 +1,103 @@
+"""The state that machines keep on their disks. Imitated machines get the folders of a run here."""
+
+import errno
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+from msgspec.structs import replace
+from test_joined_runs import join as join
+from torch.distributed.tensor import Shard
+
+from stretto.checkpoint.tensor_file import read_tensors
+from stretto.cli import main
+from stretto.errors import DataError, UsageError
+from stretto.joined.protocol.layout import Slot
+from stretto.joined.saved_run import SavedRun, read_run
+from stretto.launch.hosts.run_folder import RUN_VARIABLE, RunFolder
+
+pytestmark = [pytest.mark.network, pytest.mark.slow]
+FORMAT_1 = Path(__file__).with_name("format-1.safetensors")
+"""Saved by ``train(fails_at=40)``. Every later release must continue it, so it is never written again."""
+
+
+@pytest.fixture(autouse=True)
+def files(monkeypatch, tmp_path):
+    monkeypatch.setattr("test_joined_runs.SCRIPTS", str(Path(__file__).with_name("saving_script.py")))
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setenv(RUN_VARIABLE, "run")
+    folders = [RunFolder("run", index) for index in range(3)]
+    for folder in folders:
+        folder.create()
+    return [folder.saved_state for folder in folders]
+
+
+@pytest.mark.sampled(1, among="True")
+@pytest.mark.parametrize(
+    ("options", "unfreezes"), [((), False), ((), True), (("--strategy=diloco(4)",), False)], ids=str
+)
+def test_a_machine_without_a_state_gets_the_exact_weights_and_momentum_of_another(join, files, options, unfreezes):
+    assert join("train", *options, "--restarts=0", fails_at=40, unfreezes=unfreezes).code == 1
+    before = read_run(files[1])
+    files[0].write_bytes(b"damaged")
+    assert "continues from its saved state" in join("train", *options, fails_at=0).said
+    after = read_run(files[0])
+    assert any(x.any() for x in before.tensors[len(before.header.blocks) :])
+    assert after.header.state == before.header.state and after.header.state.position > 16
+    torch.testing.assert_close(after.tensors, before.tensors, rtol=0, atol=0)
+
+
+def test_a_run_of_the_first_format_is_exported_and_continued(join, files):
+    shutil.copy(FORMAT_1, files[0])
+    with pytest.raises(SystemExit, match="0"):
+        main(["weights", "exported"])
+    ended = join("train")
+    assert ended.code == 0 and "momentum begins at zero" not in ended.said
+    torch.testing.assert_close(ended.saved(1), read_tensors(Path("exported"))[0], rtol=0, atol=0)
+
+
+@pytest.mark.proof
+def test_another_model_is_refused_and_the_saved_weights_stay(join, files):
+    shutil.copy(FORMAT_1, files[0])
+    ended = join("train", width=9)
+    assert ended.code and "train different tensors" in ended.said
+    torch.testing.assert_close(read_run(files[0]).tensors, read_run(FORMAT_1).tensors)
+
+
+@pytest.mark.proof
+def test_machines_with_full_disks_warn_once_and_train_on(join, monkeypatch):
+    def fail(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr("stretto.joined.machine.saving.write_run", fail)
+    monkeypatch.setattr("stretto.joined.machine.saving._POLL_SECONDS", 0.001)
+    ended = join("train")
+    assert (ended.code, ended.said.count("cannot save the run")) == (0, 2)
+
+
+@pytest.mark.proof
+def test_the_first_machine_gets_the_leaders_files_before_it_starts_again_and_at_the_end(join):
+    assert join("train", "--output=out-{machine}", "--strategy=local_sgd(4)", machines=3, loses=0).code == 0
+    assert torch.load("back.pt") == ["by-0", "by-1"]
+    assert Path("out-0/model.pt").read_bytes() == Path("out-1/model.pt").read_bytes()
+
+
+def test_a_changed_byte_and_a_later_format_are_refused(files):
+    data = FORMAT_1.read_bytes()
+    files[0].write_bytes(data[:-1] + bytes([data[-1] ^ 1]))
+    files[1].write_bytes(data.replace(b'"joined_run": "1"', b'"joined_run": "9"'))
+    with pytest.raises(DataError, match="checksum"):
+        read_run(files[0])
+    with pytest.raises(UsageError, match="a later release"):
+        read_run(files[1])
+
+
+def test_shards_are_put_together_and_equal_names_are_kept_apart():
+    shard = Shard(0)
+    parts = [("a", f"{shard}:1/2"), ("a", f"{shard}:0/2"), ("b", ""), ("c", ""), ("d", "0/2")]
+    header = read_run(FORMAT_1).header
+    record = replace(header.record, stages=[[Slot(place, part, (1,), "torch.float32") for place, part in parts]])
+    header = replace(header, record=record, blocks=[*range(5)], names={"a": "w", "b": "bias", "c": "bias"})
+    named = SavedRun(header, list(torch.arange(5).split(1))).named_weights()
+    assert {name: x.tolist() for name, x in named.items()} == {"w": [1, 0], "bias@b": [2], "bias@c": [3], "@d@0/2": [4]}

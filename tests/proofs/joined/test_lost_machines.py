@@ -1,0 +1,104 @@
+"""Joined runs on hosts with separate disks, which lose power or are replaced. ``pytest -rP`` shows the figures."""
+
+import json
+import re
+import shutil
+import signal
+import sys
+import time
+from collections import Counter
+from pathlib import Path
+
+import pytest
+from support.launched_scripts import wait_until
+from support.ssh_lab import PATIENCE, open_lab
+
+pytestmark = [pytest.mark.proof, pytest.mark.network]
+SCRIPT = Path(__file__).with_name("noting_trainer.py")
+BATCH = 16
+
+
+def command(samples):
+    return ("--", sys.executable, SCRIPT.name, str(samples), "0.25")
+
+
+def batches(lab, name):
+    path = lab.hosts.folder / name / "samples"
+    return path.read_text().splitlines() if path.exists() else []
+
+
+def wait_for_steps(lab, names, steps):
+    goals = {name: len(batches(lab, name)) + steps for name in names}
+    wait_until(lambda: all(len(batches(lab, name)) >= goal for name, goal in goals.items()), PATIENCE)
+
+
+def cut_power(lab, names):
+    for name in names:
+        lab.hosts.set_cable(name, is_plugged=False)
+    for name in names:
+        lab.hosts.power_off(name)
+        lab.hosts.boot(name)
+
+
+def check_end(lab, home, names):
+    assert (lab.hosts.work(home) / "out/model.safetensors").exists()
+    lab.check_nothing_runs(names)
+    assert not [path for name in names for path in (lab.hosts.folder / name).rglob("saved.safetensors")]
+
+
+@pytest.mark.parametrize("is_calm", [True, False], ids=["calm", "storm"])
+def test_a_trainer_survives_the_replacement_of_each_host_and_a_power_cut(tmp_path, is_calm):
+    samples = 3 * 1200 * BATCH
+    with open_lab(tmp_path, "abcdef") as lab:
+        shutil.copy(SCRIPT, lab.hosts.work("laptop"))
+        words, begun = ("--hosts=a,b,c", "--folder=~/work", "--copy", "--output=out", *command(samples)), time.time()
+        launcher = lab.start("join", *words)
+        if not is_calm:
+            wait_for_steps(lab, "abc", 60)
+            for old, new in ("cd", "be", "af"):
+                lab.hosts.power_off(old)
+                lab.ask("add", new, "--copy")
+                wait_for_steps(lab, new, 60)
+            cut_power(lab, ("laptop", *"def"))
+            launcher = lab.start("join", *words)
+        assert launcher.wait(4 * PATIENCE) == 0
+        seconds, loss = time.time() - begun, json.loads((lab.hosts.work("laptop") / "out/loss.json").read_text())
+        check_end(lab, "laptop", "abc" if is_calm else "def")
+        seen = Counter(number for name in "abcdef" for line in batches(lab, name) for number in line.split())
+        repeated, missed = seen.total() - len(seen), samples - len(seen)
+        print(f"{seconds:.0f} s, loss {loss:.4f}; of {samples} samples, {repeated} were repeated and {missed} missed")
+        told = re.search(r"([\d,]+) samples were trained, ([\d,]+) repeated and ([\d,]+) missed", lab.output)
+        # The notes also have the steps whose updates were lost with a host, or were dropped after a start.
+        allowed = 0 if is_calm else 0.03 * samples
+        assert repeated <= allowed and ("continues from its saved state" in lab.output) != is_calm
+        counts = [int(text.replace(",", "")) for text in told.groups()]
+        assert counts == pytest.approx([len(seen), repeated, missed], abs=allowed)
+
+
+def test_invited_containers_continue_after_a_power_cut_and_a_stop_and_the_model_comes_home(tmp_path):
+    with open_lab(tmp_path, "ab", {"a": {41100: 29400}, "b": {}}) as lab:
+
+        def start(name, *words):
+            return lab.hosts.start(name, sys.executable, "-m", "stretto", *words, output=tmp_path / "output")
+
+        def start_both(*options):
+            own = ("--machines=2", f"--address={lab.hosts.address('a')}:41100", "--output=out", *options)
+            first = start("a", "join", *own, *command(2 * 400 * BATCH))
+            wait_until(lambda: "stretto://" in lab.output)
+            second = start("b", "join", re.search(r"stretto://\S+", lab.output)[0], *command(2 * 400 * BATCH))
+            wait_for_steps(lab, "ab", 60)
+            return first, second
+
+        for name in "ab":
+            shutil.copy(SCRIPT, lab.hosts.work(name))
+        start_both()
+        cut_power(lab, "ab")
+        machines = start_both()
+        assert [one.wait(PATIENCE) for one in (start("b", "stop"), *machines)] == [0, 143, 143]
+        first, second = start_both("--resume")
+        first.send_signal(signal.SIGINT)
+        assert first.wait(PATIENCE) == 130
+        first = start("a", "join", re.search(r"stretto://\S+", lab.output)[0], "--resume", *command(2 * 400 * BATCH))
+        assert [first.wait(PATIENCE), second.wait(PATIENCE)] == [0, 0]
+        assert lab.output.count("continues from its saved state") == 4
+        check_end(lab, "a", "ab")
