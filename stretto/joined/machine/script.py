@@ -52,6 +52,7 @@ class RunningScript:
         self._restart_at: float | None = None
         self._is_given_up = False
         self._failed_at = -1
+        self.names: dict[str, str] = {}
         self._step_seconds = deque[float](maxlen=_MEASURED_ROUNDS)
         self._start()
 
@@ -160,6 +161,7 @@ class RunningScript:
             self._holders.clear()
         self._holders |= {slot: ranks for slot, (_, ranks) in found.items()}
         self._position = max(arrival.position for arrival in arrivals)
+        self.names = self.names | {place: name for arrival in arrivals for place, name in arrival.names.items()}
         trained = {name for arrival in arrivals for name in arrival.trained}
         if (timed := first.steps - is_first) > 0:
             self._step_seconds.append(first.seconds / timed)
