@@ -70,19 +70,21 @@ class DataState(Message):
     Attributes:
         fingerprints: digests that must be equal on all machines, by what they describe.
         samples: a digest of early batches, which must differ between machines; empty if it is not known.
+        inputs: without a loader, digests of what the model receives, in the same steps on all machines.
+        has_all_inputs: whether no further one follows.
         skipping_sampler: the name of a batch sampler that resumes as if it yielded only this machine's batches.
         reading: None until a divided loader trains.
         probes: of the datasets with which the latest training has begun, by a phrase for an error message.
-        batches_per_pass: of one rank, in the present pass; 0 if that is not known.
         steps_per_pass: the optimizer steps of the present pass; 0 if that is not known.
     """
 
     fingerprints: dict[str, str] = field(default_factory=dict)
     samples: str = ""
+    inputs: tuple[str, ...] = ()
+    has_all_inputs: bool = False
     probes: dict[str, Probe] = field(default_factory=dict)
     is_resumed_inside_epoch: bool = False
     is_divided: bool = False
-    batches_per_pass: int = 0
     steps_per_pass: int = 0
     skipping_sampler: str = ""
     reading: Reading | None = None

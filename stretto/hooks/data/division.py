@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable
+from threading import get_ident
 from typing import Any, Final
 
 from torch import nn
@@ -154,9 +155,8 @@ class Division:
         trained = (self._bookmark.loaded_steps or 0) * self._progress.batches_per_step % count(whole)
         return current.unknown_sampler if count(whole - trained) == current.length else ""
 
-    def on_meeting(self, steps: int, order: DataOrder | None = None) -> None:
-        """Note that the machines have compared their data, and will do so again after this number of steps."""
-        self._inputs.end_at(self._progress.steps + steps)
+    def on_meeting(self, order: DataOrder | None) -> None:
+        """Note that the machines have compared their data, and follow what the run says about this share."""
         self._meetings_since_probe += 1
         self._probes = {subject: one for subject, one in self._probes.items() if not one.may_differ}  # (one warning)
         if order is not None and order.seed is None:
@@ -179,8 +179,9 @@ class Division:
             fingerprints=self.fingerprints(),
             samples=self.samples,
             is_divided=self.is_divided,
-            batches_per_pass=self.place.batches_per_epoch or 0,
             steps_per_pass=self._progress.steps_per_pass,
+            inputs=tuple(self._inputs.digests),
+            has_all_inputs=self._inputs.is_done,
             probes=self.probes,
             is_resumed_inside_epoch=self.place.resumed_inside_epoch
             or has_skipped
@@ -213,7 +214,7 @@ class Division:
     @property
     def samples(self) -> str:
         """A digest of some early training batches, which must differ among machines. Empty while it is unknown."""
-        return self._progress.samples or self._inputs.digest
+        return self._progress.samples
 
     @property
     def probes(self) -> dict[str, Probe]:
@@ -320,7 +321,7 @@ class Division:
             self._warn_of_completion(current.source)
         if not current.divided or current.steps or not current.drawn:
             return
-        what = f"The script went through {current.source} without an optimizer step, and saw only this machine's share."
+        what = _without_step(current.source)
         is_clear = self._progress.steps or (current.source.is_in_order and self._choice == "auto")
         is_checked = self._choice == "auto" or (self._sources.named and not self._is_trusted)
         if is_clear and is_checked and not current.source.trains:
@@ -328,7 +329,10 @@ class Division:
                 f"{what} It is unclear which loader trains. If this one evaluates, put its loop inside "
                 f"torch.no_grad(). {self._how_to_choose()}"
             )
-        self._say_once(f"{what} To see all the data, put the loop inside torch.no_grad().")
+        self._warn_of_share(current.source)
+
+    def _warn_of_share(self, source: Source) -> None:
+        self._say_once(f"{_without_step(source)} To see all the data, put the loop inside torch.no_grad().")
 
     def _warn_of_completion(self, source: Source) -> None:
         self._warn_of_length(source)
@@ -378,7 +382,9 @@ class Division:
         if leading is None or not divided or (leading.steps > 1 and all(each.steps > 1 for each in divided)):
             return
         for each in divided:
-            if not each.finished:
+            if each.steps == 1 and each.drew_last and each.drawn > leading.drawn and each.thread == get_ident():
+                self._warn_of_share(each.source)  # Ignite asks for no batch after the last one
+            elif not each.finished:
                 self._announce(each.source)
         if self._progress.epoch not in self._compared:
             self._keep_fingerprints(leading, [each for each in divided if each.source is not leading.source])
@@ -423,3 +429,7 @@ class Division:
         if gist not in self._said and len(self._said) < 8:
             self._said.add(gist)
             self._say(line)
+
+
+def _without_step(source: Source) -> str:
+    return f"The script went through {source} without an optimizer step, and saw only this machine's share."

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import time
 from threading import get_ident
 from typing import Any, Final
 
@@ -13,9 +14,12 @@ from torch.utils.hooks import RemovableHandle
 from .digests import arrays_in, digest
 
 _STEPS: Final = 3
-_EARLIEST_END: Final = 32
-"""Earlier batches may have been drawn during the set-up, as the first rollout of reinforcement learning is."""
+_FIRST_END: Final = 16
+_SECONDS, _LEAST_WINDOWS = 45.0, 3
+"""Until then, batches may follow from the set-up, as a first permutation or a first rollout does."""
 _MAX_TENSORS: Final = 64
+_WITH_KWARGS: Final = vars(torch.nn.modules.module).get("_global_forward_hooks_with_kwargs")
+"""None in an older PyTorch, whose global hooks see only positional arguments."""
 
 
 def _has_compiled() -> bool:
@@ -25,42 +29,46 @@ def _has_compiled() -> bool:
 
 
 class ModelInputs:
-    """Watches the outermost calls of modules with gradients.
+    """Watches the outermost calls of modules with gradients, in windows of steps that lie further and further apart.
 
     Attributes:
-        digest: empty while it is unknown, and if the inputs are constant.
+        digests: one for each window; empty where the inputs are constant.
+        is_done: whether no further window follows.
     """
 
     def __init__(self, *, is_enabled: bool) -> None:
-        self.digest, self._is_enabled = "", is_enabled
-        self._last_step: int | None = None
+        self.digests: list[str] = []
+        self.is_done, self._last_step, self._deadline = not is_enabled, _FIRST_END, 0.0
         self._hooks: list[RemovableHandle] = []
         self._thread = self._depth = 0
         self._tensors: list[torch.Tensor] = []
         self._steps: list[list[str]] = []
 
-    def end_at(self, step: int) -> None:
-        """Watch the steps up to this one. Only the first call counts."""
-        self._last_step = self._last_step or max(step, _EARLIEST_END)
-
     def on_step(self, step: int, *, has_loader: bool) -> None:
+        self._deadline = self._deadline or time.monotonic() + _SECONDS
         if self._hooks:
             self._steps.append(self._pop_sums())
             if len(self._steps) == _STEPS:
                 self._end()
-        elif step + _STEPS == self._last_step and self._is_enabled and not has_loader and not _has_compiled():
+        elif has_loader or _has_compiled():
+            self.digests, self.is_done = [], True
+        elif len(self.digests) >= _LEAST_WINDOWS and time.monotonic() > self._deadline:
+            self.is_done = True
+        elif step + _STEPS == self._last_step and not self.is_done:
             self._thread = get_ident()
+            options = {} if _WITH_KWARGS is None else {"with_kwargs": True}
             self._hooks = [
                 register_module_forward_pre_hook(self._before_call),
-                register_module_forward_hook(self._after_call, with_kwargs=True, always_call=True),
+                register_module_forward_hook(self._after_call, always_call=True, **options),
             ]
 
     def _end(self) -> None:
         while self._hooks:
             (hook := self._hooks.pop()).remove()
-            vars(torch.nn.modules.module)["_global_forward_hooks_with_kwargs"].pop(hook.id, None)  # remove() forgets it
+            (_WITH_KWARGS or {}).pop(hook.id, None)  # remove() forgets it
         changing = [sums for sums in zip(*self._steps, strict=False) if len(set(sums)) == _STEPS]
-        self.digest = digest(changing[0]) if changing else ""  # (a later one may be a hidden state, after dropout)
+        self.digests.append(digest(changing[0]) if changing else "")  # (a later one may be a hidden state)
+        self._steps, self._last_step = [], self._last_step * 3 // 2
 
     def _before_call(self, *_: object) -> None:
         self._depth += get_ident() == self._thread

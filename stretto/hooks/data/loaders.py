@@ -19,7 +19,7 @@ from .endless import EndlessBatches, EpochShares, find_wrapped
 from .passes import DataProgress, Pass
 from .random_streams import is_main_thread
 from .shares import LateSampler, Seat, StreamShare, complete, divide, is_divided_by_samples, restored_batches
-from .sources import Source, Sources, batch_samplers_of, sampler_of
+from .sources import Source, Sources, batch_samplers_of, dataset_of, sampler_of
 
 _END: Final[Any] = object()
 
@@ -49,8 +49,21 @@ class Loaders:
 
     def add(self, loader: DataLoader[Any]) -> None:
         source = self.sources.of(loader)
+        self._refuse_second_division(loader)
         if type(loader).__iter__ is not DataLoader.__iter__:
             self._made[loader] = _Made(source, loader.batch_sampler)
+
+    def _refuse_second_division(self, loader: DataLoader[Any]) -> None:
+        """Opacus makes a batch sampler from the ``len()`` of a loader, and may round that down."""
+        batches = batch_samplers_of(loader)[-1]
+        for source in self.sources.of_dataset(dataset_of(loader)).values():
+            is_told = not source.trains and 0 < source.told_batches < source.batches - 1
+            if is_told and _unknown_name(batches) and source.told_batches - (length_of(batches) or -1) in (0, 1):
+                raise UsageError(
+                    f"{_unknown_name(batches)} has the len() of this machine's share of {source}, so the data would be "
+                    "divided twice, and a sampling rate or a privacy budget would be wrong. Give each machine its own "
+                    "files, and add --data own."
+                )
 
     def are_followed(self) -> bool:
         """A loader inside a data worker or inside divided data is a part of the dataset, and is left alone."""
@@ -78,6 +91,7 @@ class Loaders:
         source = self.sources.of(loader)
         if torch.is_grad_enabled():
             source.told_share = self._divides_now(source)
+            source.told_batches = own_length * (source.told_share and is_divided_by_samples(loader.batch_sampler))
         return self.seat.turns.count(own_length) if source.is_stream and self._divides_now(source) else own_length
 
     def start(self, loader: DataLoader[Any], make_iterator: Callable[[], Any]) -> tuple[Pass, Any]:
@@ -131,9 +145,7 @@ class Loaders:
             sampler_knows_epoch=epoch > 0,
             first_epoch=epoch,
             skipped=skipped,
-            unknown_sampler=""
-            if type(layers[-1]).__module__.startswith(("torch.", "torchdata."))
-            else type(layers[-1]).__name__,
+            unknown_sampler=_unknown_name(layers[-1]),
             restored=getattr(loader, "next_iter_state", None) is not None,
             may_be_shortened=not _is_stateful(loader) and _is_ordered(loader),
         )
@@ -264,6 +276,10 @@ class _Batches:
 
     def _own_iterator(self) -> Any:
         return self._batches.inner if isinstance(self._batches, StreamShare) else self._batches
+
+
+def _unknown_name(batches: object) -> str:
+    return "" if type(batches).__module__.startswith(("torch.", "torchdata.")) else type(batches).__name__
 
 
 def _is_stateful(loader: DataLoader[Any]) -> bool:

@@ -132,8 +132,10 @@ def _fields(item: Any, name: str) -> Iterator[tuple[str, Any]]:
     elif isinstance(item, Mapping | list | tuple):
         for key in sorted(item, key=str) if isinstance(item, Mapping) else range(len(item)):
             yield from _fields(item[key], f"{name}[{key!r}]")
-    elif is_dataclass(item) or hasattr(item, "to_dict"):
-        yield from _fields(item.to_dict() if hasattr(item, "to_dict") else vars(item), name)
+    elif hasattr(item, "to_dict"):
+        yield from _fields(item.to_dict(), name)
+    elif is_dataclass(item):
+        yield from _fields({key: getattr(item, key, None) for key in item.__dataclass_fields__}, name)
 
 
 def _is_numbers(item: object) -> bool:

@@ -279,6 +279,7 @@ class _RepeatedGroups:
         if batch in self._seen:
             raise UsageError(
                 f"{self._name} repeats its batches, so it cannot be divided among machines. Add --data own, and give "
-                "each machine its own files or its own seed: {machine} in the command is replaced by its number."
+                "each machine its own files, or its own seed and its part of the steps: {machine} in the command is "
+                "replaced by its number."
             )
         self._seen.append(list(batch))

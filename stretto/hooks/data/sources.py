@@ -43,6 +43,8 @@ class Source:
     """Whether the present training has used it only without gradients."""
     told_share: bool | None = None
     """Whether its latest ``len()`` with gradients enabled was that of a share. None if there was none."""
+    told_batches: int = 0
+    """That length, if it was a share of samples."""
     split: str | None = None
     is_of_set_up: bool = False
     """Whether it was made before the first step of a training. Later data may be made by each machine's own model."""
@@ -124,7 +126,7 @@ class Sources:
         dataset, sampler = dataset_of(loader), sampler_of(loader)
         is_stream = isinstance(dataset, IterableDataset)
         way = (length_of(dataset), False) if is_stream else (_size(dataset, sampler), _shuffles(sampler))
-        known = self._sources_of(dataset)
+        known = self.of_dataset(dataset)
         if way not in known:
             batches = -(-(way[0] or 0) // loader.batch_size) if loader.batch_size else 0
             known[way] = Source(
@@ -167,7 +169,7 @@ class Sources:
             return False
         return all((source.size or 0) >= (other.size or 0) for other in rivals)
 
-    def _sources_of(self, dataset: object) -> dict[tuple[int | None, bool], Source]:
+    def of_dataset(self, dataset: object) -> dict[tuple[int | None, bool], Source]:
         if id(dataset) not in self._by_dataset:  # datasets need not be hashable
             self._by_dataset[id(dataset)] = {}
             try:

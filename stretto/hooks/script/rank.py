@@ -236,7 +236,7 @@ class Rank:
             self._is_linked = False
         else:
             self._resume, self._position = resume, resume.position
-            self._division.on_meeting(resume.steps, resume.data)
+            self._division.on_meeting(resume.data)
 
     def _describe(self) -> Arrival:
         rates = {name: [None if lr is None else float(lr) for lr in found] for name, found in self._rates.items()}

@@ -60,9 +60,11 @@ def find_overrunning(statuses: Sequence[Status], state: RunState) -> list[Status
 def find_short(plan: Plan, record: Record) -> dict[int, int]:
     """Return the scripts that are about to reach the end at which another one waits, with the steps that they get.
 
-    Shares differ by a batch, and paces are rounded to whole steps.
+    Shares differ by a batch, and paces are rounded to whole steps. If all scripts have restarted, all lag in steps, but
+    not in their data.
     """
-    level = [one for one in plan.training if one.machine in plan.weights and not plan.state.of(one.machine).missed]
+    contributing = [one for one in plan.training if one.machine in plan.weights]
+    level = [one for one in contributing if not plan.state.of(one.machine).missed] or contributing
     ended, last_step = [one for one in level if one.report.is_last], record.options.last_step
     if not ended or plan.written:
         return {}

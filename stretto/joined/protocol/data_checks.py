@@ -24,10 +24,6 @@ _SAME_DATA: Final = (
     "so they train the same data. Name the training DataLoader with --data, or use --data own and give each machine "
     "its own files or seed: {machine} and {machines} in the command are replaced"
 )
-_FIRST_EPOCH: Final = (
-    "If the script has no DataLoader and shuffles for each epoch, as with torch.randperm(), only its first epoch is "
-    "the same: add --trust-data to accept that"
-)
 _OTHER_SAMPLES: Final = (
     "The machines may thus train on each other's validation samples. The usual causes are glob(), os.listdir() or a "
     "set without sorted(), and a split without a seed. If each machine has data of its own, such as rollouts, add "
@@ -88,9 +84,7 @@ def check_data(training: Sequence[Training], progress: RunState) -> None:
         _check_probes(compared)
     for one, other in combinations((one for one in training if one.report.data.samples), 2):
         if one.report.data.samples == other.report.data.samples:
-            raise Disagreement(
-                f"machines {one.machine} and {other.machine} get the same batches, {_SAME_DATA}. {_FIRST_EPOCH}"
-            )
+            raise Disagreement(f"machines {one.machine} and {other.machine} get the same batches, {_SAME_DATA}")
 
 
 def _check_probes(training: Sequence[Training]) -> None:

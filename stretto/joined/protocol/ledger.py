@@ -9,15 +9,12 @@ from __future__ import annotations
 import dataclasses
 import zlib
 from collections.abc import Collection, Mapping
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from stretto.hooks.data_messages import DataOrder, Reading
-
-if TYPE_CHECKING:
-    from stretto.joined.protocol.status import Report
 
 _KEPT_EPOCHS: Final = 16
 
@@ -97,22 +94,25 @@ class Ledger(Struct, frozen=True, kw_only=True):
         return Mark(first.epoch, first.position * size // first.size if first.size else first.position)
 
 
-def commit(ledger: Ledger, reports: Mapping[int, Report], counted: Collection[int]) -> Ledger:
+def commit(
+    ledger: Ledger, readings: Mapping[int, Reading | None], started: Mapping[int, list[int]], counted: Collection[int]
+) -> Ledger:
     """Return the ledger after a round.
 
     Args:
-        reports: by machine.
+        readings: by machine.
+        started: for each script that reports for the first time, the checksums of its initial weights.
         counted: the machines whose steps since their last committed report are in the shared weights.
     """
     if not ledger.origins:
-        ledger = replace(ledger, origins=tuple(sorted(set(map(_origin, reports.values())))))
+        ledger = replace(ledger, origins=tuple(sorted(set(map(_origin, started.values())))))
     is_beginning = ledger.first is None
-    for machine, report in sorted(reports.items()):
+    for machine, reading in sorted(readings.items()):
         share = ledger.shares.get(machine, Share())
-        if report.is_first:
-            reader = Reader(is_fresh=_origin(report) in ledger.origins, may_skip=not share.reader.ends_early)
+        if machine in started:
+            reader = Reader(is_fresh=_origin(started[machine]) in ledger.origins, may_skip=not share.reader.ends_early)
             share = replace(share, reader=reader)
-        if (reading := report.data.reading) is not None:
+        if reading is not None:
             if share.reader.offset is None:
                 share = _begin(share, reading) if is_beginning else _place(ledger, share, reading)
             share = _advance(share, reading, is_counted=machine in counted)
@@ -135,8 +135,8 @@ def order_for(ledger: Ledger, machine: int) -> DataOrder | None:
     return DataOrder(epoch=share.mark.epoch - reader.offset, position=share.mark.position)
 
 
-def _origin(report: Report) -> int:
-    return zlib.crc32(repr(sorted(checksum for _, checksum in report.new)).encode())
+def _origin(checksums: list[int]) -> int:
+    return zlib.crc32(repr(sorted(checksums)).encode())
 
 
 def _start_of(reading: Reading) -> Mark:

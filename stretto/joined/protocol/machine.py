@@ -15,7 +15,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from stretto.errors import Disagreement, NetworkError, UsageError
-from stretto.joined.protocol import agreement, attendance, checks, data_checks, shares
+from stretto.joined.protocol import agreement, attendance, checks, data_checks, equal_inputs, shares
 from stretto.joined.protocol.disk import Disk
 from stretto.joined.protocol.gathering import CutOff, gather
 from stretto.joined.protocol.meetings import Meetings
@@ -25,7 +25,7 @@ from stretto.joined.protocol.rounds import Rounds
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.start import Start, ended_early
 from stretto.joined.protocol.status import RUNNING, Status, Training, find_training
-from stretto.joined.protocol.summary import describe_end
+from stretto.joined.protocol.summary import describe_data, describe_end
 
 _STEPPING_SECONDS: Final = 10.0
 """A machine whose script takes longer for its steps tells the others that it is still there."""
@@ -218,6 +218,9 @@ class Machine:
     def _end(self, statuses: Sequence[Status]) -> int:
         """Say what the run has produced. A failure counts unless a finished script has trained on after it."""
         record, state, final = self._weights.record, self.state, attendance.find_final(statuses, self.state)
+        if final is not None:
+            equal_inputs.check(state.inputs)
+        self._say(describe_data(statuses, state, record))
         for line in describe_end(statuses, state, record):
             self._say(line)
         if final is not None and (advice := agreement.advise(state, record)):

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from stretto.errors import StrettoError
 from stretto.hooks.messages import Follower
-from stretto.joined.protocol import agreement, attendance, cadence, data_checks, rates, shares
+from stretto.joined.protocol import agreement, attendance, cadence, data_checks, equal_inputs, rates, shares
 from stretto.joined.protocol.followers import plan_parcels
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.layout import Slot
@@ -69,6 +69,8 @@ class Rounds:
         state = shares.set_paces(state, training)
         training = sorted(training, key=lambda one: (-state.of(one.machine).in_run(one.position), one.machine))
         data_checks.check_data(training, state)
+        inputs = equal_inputs.compare(state.inputs, {one.machine: one.report.data for one in training})
+        state = replace(state, inputs=inputs)
         new = find_new_slots(training, self._weights.slots)
         plan = plan_round(state, record, training, new)
         offers = [status for status in statuses if status.machine in {one.machine for one in training}]

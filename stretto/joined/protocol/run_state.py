@@ -8,7 +8,9 @@ from msgspec import Struct
 
 from stretto.hooks.messages import Rates
 from stretto.hooks.settings import Options
+from stretto.joined.protocol.equal_inputs import Comparison
 from stretto.joined.protocol.layout import Slot
+from stretto.joined.protocol.ledger import Ledger
 
 MIN_INTERVAL: Final = 16
 """Of the default strategy: see ``Steady``."""
@@ -136,6 +138,8 @@ class RunState(Struct, frozen=True, kw_only=True):
     usual_norm: float = 0.0
     calls: int = 0
     machines: dict[int, Contribution] = {}
+    data: Ledger = Ledger()
+    inputs: Comparison = Comparison()
 
     def of(self, machine: int | None) -> Contribution:
         return Contribution() if machine is None else self.machines.get(machine, Contribution())

@@ -21,7 +21,7 @@ def count(ledger: Ledger, parts: Sequence[int], finished: Collection[int]) -> Ta
 
     Args:
         parts: of the data, one for each machine.
-        finished: the machines whose scripts have reached their own end. They miss nothing beyond it.
+        finished: the machines whose scripts have reached their own end without lagging. They miss nothing beyond it.
     """
     shares = [ledger.shares.get(machine, Share()) for machine in range(len(parts))]
     ahead = max(range(len(parts)), key=lambda machine: _progress(shares[machine], parts[machine]))

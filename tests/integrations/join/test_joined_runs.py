@@ -75,6 +75,7 @@ def test_each_sample_is_in_the_weights_once_for_each_epoch(join, machines, argum
     counts = ended.saved(0)["counts"] * machines
     assert counts.tolist() == pytest.approx([arguments.get("epochs", 2)] * arguments.get("samples", 96), abs=1e-4)
     assert "lacks" not in ended.said
+    assert f"{counts.sum():.0f} samples were trained, 0 repeated and 0 missed" in ended.said
 
 
 @pytest.mark.sampled(1)
@@ -250,11 +251,10 @@ def test_the_summary_does_not_call_models_equal_that_differ(join, script, strate
 
 
 @pytest.mark.proof
-def test_an_equal_first_epoch_stops_with_advice_that_works(join, monkeypatch):
+def test_an_equal_first_epoch_is_named_and_needs_no_option(join, monkeypatch):
     monkeypatch.setattr("torch._dynamo.convert_frame.FRAME_COUNTER", 0)  # other tests compile
     ended = join("permuted", EXACT)
-    assert ended.code and "add --trust-data to accept that" in ended.said
-    ended = join("permuted", EXACT, "--trust-data")
+    assert "at first, the machines trained the same batches" in ended.said
     assert ended.code == 0 and ended.saved(0) != ended.saved(1)
 
 

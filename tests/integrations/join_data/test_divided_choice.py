@@ -1,5 +1,6 @@
 """Which loaders are divided."""
 
+import itertools
 import subprocess
 import sys
 
@@ -209,6 +210,15 @@ def test_a_pass_over_the_training_loader_without_a_step_is_reported():
     assert "saw only this machine's share" in run(lambda rank: list(LOADERS["shuffle"]())).said[0]
 
 
+def test_a_pass_without_a_step_is_reported_although_it_asks_for_no_batch_after_the_last():
+    def script(rank):
+        rank.train(loader := LOADERS["shuffle"]())
+        list(itertools.islice(loader, len(loader)))
+        rank.train(loader)
+
+    assert "saw only this machine's share" in run(script).said[1]
+
+
 def test_two_loaders_that_train_together_are_both_divided():
     def script(rank):
         for a, b in zip(LOADERS["shuffle"](), DataLoader(range(50, 100), 4, shuffle=True), strict=True):
@@ -224,6 +234,15 @@ def test_two_loaders_that_train_together_are_both_divided():
 def test_a_new_dataset_of_the_same_kind_and_size_in_each_epoch_is_announced_once():
     said = run(lambda rank: [rank.train(DataLoader(list(DATA), 4, shuffle=True)) for _ in range(3)]).said
     assert sum(line.startswith("Dividing") for line in said) == 1
+
+
+def test_a_batch_sampler_that_is_made_from_the_length_of_a_share_is_refused():
+    def script(rank):
+        return len(DataLoader(DATA, batch_sampler=torch.randperm(50).tensor_split(len(LOADERS["shuffle"]()))))
+
+    with pytest.raises(UsageError, match=r"divided twice.*--data own"):
+        run(script)
+    assert run(script, choice="own").result == 13
 
 
 def test_own_data_is_not_divided_and_its_passes_end():

@@ -1,6 +1,6 @@
 """The machines have the same dataset, and different batches."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from types import SimpleNamespace
 from typing import Any
 
@@ -15,6 +15,7 @@ from torch.utils.data import (
 
 from stretto.errors import Disagreement
 from stretto.hooks.data_messages import DataState
+from stretto.joined.protocol import equal_inputs
 from stretto.joined.protocol.data_checks import check_data
 from stretto.joined.protocol.run_state import RunState
 
@@ -51,6 +52,7 @@ SAMPLES = {
     "augmented": lambda index: torch.tensor(IMAGES[index]).bfloat16() * sum(draw()),
     "label beside noise": lambda index, own=np.random.default_rng(0): (own.random(4), index // 5),  # noqa: B008
     "tokens": lambda index: {"input_ids": [50_000 + index] * 20},
+    "dataclass with slots": make_dataclass("Sample", ["label"], slots=True),
     "text": lambda index: f"sentence {index}",
 }
 
@@ -102,7 +104,7 @@ def test_rollouts_of_each_machine_get_one_warning_and_a_split_of_different_data_
     own = np.random.default_rng(0)
     compare(rollouts := ranks(list))
     for rank in rollouts:
-        rank.division.on_meeting(4)
+        rank.division.on_meeting(None)
     compare(rollouts)
     assert ["--data own" in line for line in warned] == [True]
     with pytest.raises(Disagreement, match="training dataset 1"):
@@ -169,14 +171,21 @@ def test_equal_slices_stop_the_run_despite_dropout_but_random_and_constant_input
     def ranks(rows, **options):
         def script(rank):
             data, model = torch.randn(40, 4), torch.nn.Sequential(torch.nn.Dropout(), torch.nn.Linear(4, 1))
-            rank.division.on_meeting(16)
-            for step in range(32):
+            for step in range(40):
                 model(input=data[rows(step)]), model(torch.randn(4))
                 rank.step()
             assert not torch.nn.modules.module._has_any_global_hook()
 
         return run_all(script, **options)
 
+    def compare(ranks):
+        return equal_inputs.compare(equal_inputs.Comparison(), dict(enumerate(r.division.describe() for r in ranks)))
+
+    unfinished = compare(ranks(lambda step: step))
+    with pytest.raises(Disagreement, match="get the same batches"):
+        equal_inputs.check(unfinished)
+    monkeypatch.setattr("stretto.hooks.data.inputs._SECONDS", 0)
+    compare(ranks(lambda step: step if step < 30 else torch.randint(40, (4,))))
     compare(ranks(lambda step: torch.randint(40, (4,))))
     compare(ranks(lambda step: slice(None)))
     compare(ranks(lambda step: step, is_trusted=True))

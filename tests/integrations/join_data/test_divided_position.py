@@ -55,12 +55,12 @@ class Run:
             if (steps := len(rank.batches)) <= 2 and loaded:
                 rank.division.on_resume(loaded + steps)
             if steps % 2 == 0 or rank.division.ends_pass:
-                report = SimpleNamespace(is_first=steps == 2, new=[(None, loaded)], data=rank.division.describe())
-                after = ledger.commit(self.ledger, {machine: report}, [] if steps in uncounted else [machine])
+                reading, started = rank.division.describe().reading, {machine: [loaded]} if steps == 2 else {}
+                after = ledger.commit(self.ledger, {machine: reading}, started, [] if steps in uncounted else [machine])
                 self.ledger = msgspec.msgpack.decode(msgspec.msgpack.encode(after), type=ledger.Ledger)
                 self.seen.update([] if steps in uncounted else unsent)
                 unsent.clear()
-                rank.division.on_meeting(2, ledger.order_for(self.ledger, machine))
+                rank.division.on_meeting(ledger.order_for(self.ledger, machine))
 
         def command(rank):
             rank.division.on_optimizer()
