@@ -80,6 +80,7 @@ nav:
           - details/joined-data.md
           - details/joined-runs.md
           - details/joined-machines.md
+          - details/joined-simulation.md
           - details/frameworks.md
           - details/gpus.md
           - details/launchers.md

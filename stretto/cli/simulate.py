@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import click
@@ -15,7 +16,7 @@ from rich.table import Table
 from rich.text import Text
 
 from stretto.cli import _options, _output
-from stretto.core import Strategy, registry
+from stretto.core import registry
 from stretto.errors import StrettoError, UnknownName, UsageError
 from stretto.experiments.benchmarks.tables import markdown_table
 from stretto.simulation import (
@@ -29,6 +30,7 @@ from stretto.simulation import (
     run_many,
     trace_run,
 )
+from stretto.simulation.search import JOINED, Subject
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):
@@ -61,6 +63,9 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     help="Strategies to test, separated by semicolons. [default: all, and all-reduce with each topology]",
 )
 @click.option("--codecs", is_flag=True, help="Test all codecs instead of all strategies.")
+@click.option(
+    "--joined", is_flag=True, help="Test the machines of stretto join, at least two. Their scripts fail, too."
+)
 @click.option("--agents", default="1..5", show_default=True, help="Range of the number of agents.")
 @click.option("--servers", default=0, show_default=True, help="Number of parameter servers. They can fail, too.")
 @click.option("--seed", default=0, show_default=True, help="First seed.")
@@ -73,6 +78,7 @@ def simulate(
     seeds: int,
     strategy: str | None,
     codecs: bool,
+    joined: bool,
     agents: str,
     servers: int,
     seed: int,
@@ -91,10 +97,9 @@ def simulate(
     _output.check_json(json)
     _output.check_json(page)
     options = _simulation_options(faults, agents, servers)
-    if strategy is not None and codecs:
-        raise UsageError("--codecs tests all codecs; give either --codecs or --strategy")
-    everything = compressed_strategies() if codecs else all_strategies()
-    chosen = everything if strategy is None else [registry.parse(one, "strategy") for one in registry.split(strategy)]
+    if joined and (strategy is not None or codecs or servers or options.most < 2):
+        raise UsageError("--joined needs two or more --agents, and takes no --strategy, --codecs or --servers")
+    chosen: Sequence[Subject] = [JOINED] if joined else _choose_strategies(strategy, codecs=codecs)
     console = _output.console(json)
     if traced:
         if len(chosen) > 1:
@@ -105,7 +110,7 @@ def simulate(
         raise UsageError("give --seeds and --jobs 1 or more")
     command = f"stretto simulate --faults {faults} --seeds {seeds} --agents {agents} --seed {seed}"
     command += f" --servers {servers}" if servers else ""
-    command += f" --strategy '{strategy}'" if strategy else " --codecs" if codecs else ""
+    command += f" --strategy '{strategy}'" if strategy else " --codecs" if codecs else " --joined" if joined else ""
     started, runs = time.monotonic(), seeds * len(chosen)
     tallies = []
     with Live(console=console, transient=True) as live:
@@ -125,14 +130,23 @@ def simulate(
     show(console, result)
     _output.write_json(json, result)
     if page is not None:
-        Path(page).write_text(_page(result), encoding="utf-8")
+        Path(page).write_text(_page(result, _ABOUT_JOINED if joined else ABOUT), encoding="utf-8")
     if result.failures:
         first = result.failures[0]
+        subject = "--joined" if joined else f"--strategy '{first.strategy}'"
         raise StrettoError(
             f"{len(result.failures)} of {runs} runs violated a guarantee; look at one with: stretto simulate --faults "
-            f"{faults} --agents {agents}{f' --servers {servers}' if servers else ''} --strategy '{first.strategy}' "
+            f"{faults} --agents {agents}{f' --servers {servers}' if servers else ''} {subject} "
             f"--seed {first.seed} --trace"
         )
+
+
+def _choose_strategies(strategy: str | None, *, codecs: bool) -> Sequence[Subject]:
+    if strategy is None:
+        return compressed_strategies() if codecs else all_strategies()
+    if codecs:
+        raise UsageError("--codecs tests all codecs; give either --codecs or --strategy")
+    return [registry.parse(one, "strategy") for one in registry.split(strategy)]
 
 
 def _simulation_options(faults: str, agents: str, servers: int) -> SimulationOptions:
@@ -150,7 +164,7 @@ def _simulation_options(faults: str, agents: str, servers: int) -> SimulationOpt
     return options
 
 
-def _print_trace(console: Console, seed: int, strategy: Strategy, options: SimulationOptions) -> None:
+def _print_trace(console: Console, seed: int, strategy: Subject, options: SimulationOptions) -> None:
     """Runs one seed and prints every event."""
     say = _output.printer(console)
     say(f"seed {seed}, {strategy}")
@@ -175,6 +189,8 @@ def show(console: Console, result: Result) -> None:
     if not console.is_terminal:
         console.width = FILE_WIDTH
     console.print(table)
+    for line in _explain_impossible(result):
+        console.print(line)
     for failure in result.failures[:10]:
         console.print(f"seed {failure.seed}, {failure.agents} agents, {failure.strategy}: {failure.why}")
         for fault in failure.faults:
@@ -205,6 +221,7 @@ checks these guarantees:
 *impossible*: the training could not end. No agent that had the model was alive, all replicas of a partition were lost,
 too few agents were left for a majority, or all had left. *one step ahead*: agents that left during a membership change
 and have one step more than the others."""
+_ABOUT_JOINED = "`docs/details/joined-simulation.md` says what these runs check, and why some cannot end."
 FILE_WIDTH = 200
 """Columns of the table where the output is no terminal."""
 HEADERS = ("strategy", "runs", "faults", "steps", "ended", "impossible", "one step ahead", "violations")
@@ -219,15 +236,22 @@ def rows(result: Result) -> Iterator[tuple[str, ...]]:
         yield (t.strategy, *(f"{n:,}" for n in numbers))
 
 
-def _page(result: Result) -> str:
+def _explain_impossible(result: Result) -> list[str]:
+    outcomes = sum((Counter(row.outcomes) for row in result.rows), Counter[str]())
+    reasons = [f"{reason} {count:,}" for reason, count in outcomes.most_common() if reason != "ended"]
+    return [f"impossible: {', '.join(reasons)}"] if reasons else []
+
+
+def _page(result: Result, about: str) -> str:
     lines = [
         "# Simulated runs with faults",
         "",
         f"Written by `{result.command} --page PATH`: {result.runs:,} runs in {result.seconds:,.0f} s "
         f"({result.per_minute:,} per minute on {len(os.sched_getaffinity(0))} cores).",
         "",
-        ABOUT,
+        about,
         "",
         *markdown_table(HEADERS, rows(result)),
+        *(f"\n{line}" for line in _explain_impossible(result)),
     ]
     return "\n".join(lines) + "\n"

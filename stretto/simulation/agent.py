@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, Generic, Protocol, TypeVar
 
 from stretto.communicator.messages import Failed, Response
 from stretto.communicator.session import Session
@@ -15,24 +16,46 @@ from stretto.membership.effects import Effect
 from stretto.membership.next_view import waiting_place
 from stretto.parameter_server.session.server_session import ServerSession
 from stretto.parameter_server.session.server_traffic import ServerTraffic
+from stretto.simulation.channel import SimulatedChannel
 from stretto.simulation.checks import InvariantError
 from stretto.simulation.process import Cluster, SimulatedProcess
 from stretto.simulation.recorded_server import recording_factories
-from stretto.simulation.trainer import Trainer
 
 
-class SimulatedAgent(SimulatedProcess):
+class Program(Protocol):
+    """What an agent runs; see :class:`stretto.simulation.trainer.Trainer`."""
+
+    channel: SimulatedChannel
+    finished: bool
+
+    def start(self) -> None: ...
+    def kill(self) -> None: ...
+    def request_leave(self) -> None: ...
+
+
+P = TypeVar("P", bound=Program)
+
+
+class SimulatedAgent(SimulatedProcess, Generic[P]):
     """The process of an agent, or of the coordinator.
 
     Attributes:
         trainer: the training script, once the process has entered the run.
     """
 
-    def __init__(self, world: Cluster, uid: int, label: int, vote: Vote | None) -> None:
+    def __init__(
+        self,
+        world: Cluster,
+        uid: int,
+        label: int,
+        vote: Vote | None,
+        program: Callable[[SimulatedProcess, Session, View], P],
+    ) -> None:
         super().__init__(world, uid, label, vote)
+        self._program = program
         traffic = partial(ServerTraffic, factories=recording_factories(world.history))
         self._session = Session(uid, self, Responder(self._respond), traffic)
-        self.trainer: Trainer | None = None
+        self.trainer: P | None = None
 
     @property
     def session(self) -> Session:
@@ -46,7 +69,7 @@ class SimulatedAgent(SimulatedProcess):
     def start(self, view: View) -> None:
         """Start to train."""
         assert self.membership is not None
-        self.trainer = Trainer(self, self._session, view)
+        self.trainer = self._program(self, self._session, view)
         if any(member.uid == self.uid for member in view.agents):
             self.enter_view(view)
         self.carry_out(self.membership.start())
@@ -62,7 +85,7 @@ class SimulatedAgent(SimulatedProcess):
 
     def request_leave(self) -> None:
         if self.trainer is not None:
-            self.trainer.leaving = True
+            self.trainer.request_leave()
 
     def on_dismissed(self) -> None:
         raise AssertionError(f"{self} trains, and was told to stop")

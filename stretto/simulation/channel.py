@@ -106,13 +106,19 @@ class SimulatedChannel:
                 process = self._process
                 self._session.leave(lambda: process.schedule(TO_SESSION, process.leave), finished=request.finished)
             case KeepSetupRecord():
-                pass
+                self._process.setup_record = request.data
             case FetchSetupRecord():
-                self.respond(SetupRecordFetched(b""))
+                self.respond(SetupRecordFetched(self._fetch_setup_record()))
             case GetCodecState():
                 self.respond(CodecState(-1, len(packing.pack(self._session.state_dict(), self._allocate_codec_state))))
             case _:
                 self._requests.carry_out(request)
+
+    def _fetch_setup_record(self) -> bytes:
+        """Return that of the first agent that would answer."""
+        own, cluster = self._process, self._process.cluster
+        others = (cluster.by_uid[agent.uid] for agent in self.view.agents if agent.label != own.label)
+        return next((x.setup_record for x in others if x.alive and cluster.network.can_reach(own.uid, x.uid)), b"")
 
     def _allocate_codec_state(self, nbytes: int) -> Tensor:
         self._codec_state = _private_memory(nbytes)

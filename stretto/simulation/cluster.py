@@ -27,8 +27,6 @@ from stretto.simulation.toy_problem import ToyProblem, TrainingRecord, draw_prob
 from stretto.simulation.trainer import Trainer
 from stretto.transport.simulated.clock import VirtualClock
 
-MAX_SECONDS_TO_END = 400.0
-"""Virtual seconds in which a run must end after the last fault."""
 TOLERANCE = 1e-12
 RESTART_DELAY = 3.0
 """Seconds after which a process that was rejected is started again."""
@@ -73,6 +71,11 @@ class SimulatedCluster:
         torn: agents that left while the members changed, and have one step more than the others.
     """
 
+    delays = (0.005, 0.02, 0.05)
+    """The scales of the network's delays, in seconds. A run has one of them."""
+    seconds_to_end = 400.0
+    """Virtual seconds in which a run must end after the last fault."""
+
     def __init__(
         self,
         seed: int,
@@ -89,7 +92,7 @@ class SimulatedCluster:
         self.random = rng = random.Random(seed)
         self.strategy, self.size, self.faults, self.log = strategy, size, faults, log
         self.clock = VirtualClock()
-        self.network = Network(self.clock, rng, rng.choice((0.005, 0.02, 0.05)))
+        self.network = Network(self.clock, rng, rng.choice(self.delays))
         self.step_seconds = rng.choice((0.02, 0.1, 0.3))
         self.delays_sends = rng.random() < 0.25
         self._handovers = Handovers()
@@ -128,7 +131,7 @@ class SimulatedCluster:
             self.clock.run(last + 0.5)
             if not self.clock.halted:
                 self._end_faults()
-                self.clock.run(self.clock.now + MAX_SECONDS_TO_END)
+                self.clock.run(self.clock.now + self.seconds_to_end)
             self._check_result()
 
     @contextmanager
@@ -149,11 +152,14 @@ class SimulatedCluster:
     # Processes
 
     def _create_process(self, label: int, vote: Vote | None) -> SimulatedProcess:
-        kind = SimulatedServer if label >= FIRST_SERVER else SimulatedAgent
-        agent: SimulatedProcess = kind(self, next(self._uids), label, vote)
+        uid = next(self._uids)
+        agent = SimulatedServer(self, uid, label, vote) if label >= FIRST_SERVER else self._make_agent(uid, label, vote)
         self.agents.append(agent)
         self.by_uid[agent.uid] = self._by_label[label] = agent
         return agent
+
+    def _make_agent(self, uid: int, label: int, vote: Vote | None) -> SimulatedProcess:
+        return SimulatedAgent(self, uid, label, vote, Trainer)
 
     def _restart(self, label: int) -> None:
         if label != COORDINATOR_LABEL and label not in self._departed and not self._by_label[label].alive:
@@ -305,7 +311,7 @@ class SimulatedCluster:
         self.outcome = "ended" if ended else self._find_obstacle() if stuck else "all left"
         if not self.clock.halted and not self._find_obstacle():
             raise InvariantError(
-                f"the faults are over, and {', '.join(map(str, stuck))} did not end in {MAX_SECONDS_TO_END:g} s"
+                f"the faults are over, and {', '.join(map(str, stuck))} did not end in {self.seconds_to_end:g} s"
             )
         if not self.outcome:
             raise InvariantError("the run is over, but no agent has finished the training")

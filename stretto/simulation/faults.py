@@ -10,7 +10,12 @@ from stretto.core import FIRST_SERVER
 from stretto.errors import UnknownName
 from stretto.membership.messages import COORDINATOR_LABEL
 
-Kind: TypeAlias = Literal["kill", "fall", "power", "restart", "leave", "cut", "stop", "snap", "sever", "suspect"]
+_JoinedKind: TypeAlias = Literal["crash", "trip", "hang", "nan", "replace", "add"]
+Kind: TypeAlias = Literal[
+    "kill", "fall", "power", "restart", "leave", "cut", "stop", "snap", "sever", "suspect", _JoinedKind
+]
+JOINED_SECONDS: Final = 16.0
+"""About as long as joined machines train."""
 
 _DEATHS: Final[tuple[Kind, ...]] = ("kill", "kill", "fall", "fall", "power", "restart", "restart", "restart")
 _CUTS: Final[tuple[Kind, ...]] = ("cut", "cut", "stop", "snap", "sever", "sever", "suspect")
@@ -20,6 +25,11 @@ MIXES: Final[dict[str, tuple[Kind, ...]]] = {
     "cuts": _CUTS,
     "storm": (*_DEATHS, *_CUTS, "leave"),
 }
+_OF_JOINED: Final[dict[str, tuple[Kind, ...]]] = {
+    "deaths": ("crash", "trip", "add"),
+    "storm": ("crash", "crash", "trip", "trip", "hang", "hang", "nan", "nan", "add"),
+}
+"""What a mix has besides for joined machines."""
 
 DESCRIPTIONS: Final[dict[Kind, str]] = {
     "kill": "dies; what it sent last may be lost",
@@ -32,6 +42,12 @@ DESCRIPTIONS: Final[dict[Kind, str]] = {
     "snap": "lose their control connection",
     "sever": "lose their data connection",
     "suspect": "one reports the other as lost",
+    "crash": "its script dies",
+    "trip": "its script dies while it copies weights for this number of times",
+    "hang": "its script makes no step",
+    "nan": "its script computes NaN",
+    "replace": "an empty machine takes its place",
+    "add": "a spare machine joins",
 }
 
 
@@ -91,16 +107,31 @@ def draw_faults(rng: random.Random, mix: str, agents: int, span: float, servers:
     return tuple(sorted(faults, key=lambda fault: fault.time))
 
 
+def draw_joined_faults(rng: random.Random, mix: str, machines: int) -> tuple[Fault, ...]:
+    """Draw up to six faults of joined machines and their scripts. Most machines that die return or are replaced."""
+    kinds = [kind for kind in (*MIXES[mix], *_OF_JOINED.get(mix, ())) if kind != "restart"]
+    faults, at = [], rng.uniform(0, rng.choice((3.0, JOINED_SECONDS)))
+    for _ in range(rng.randint(1, 6) if kinds else 0):
+        at = rng.choice((rng.uniform(0, 1.4 * JOINED_SECONDS), at + rng.expovariate(rng.choice((0.5, 4)))))
+        if (fault := _draw_fault(rng, rng.choice(kinds), at, list(range(machines)))) is not None:
+            faults.append(fault)
+            if fault.kind in (*_DEATHS, "leave") and rng.random() < 0.8:
+                at += rng.uniform(0.1, 4)
+                faults.append(Fault(at, "restart" if rng.random() < 0.6 else "replace", fault.labels))
+    return tuple(sorted(faults, key=lambda fault: fault.time))
+
+
 def _draw_fault(rng: random.Random, kind: Kind, at: float, labels: list[int]) -> Fault | None:
     everybody = [COORDINATOR_LABEL, *labels]
     match kind:
-        case "fall":
-            return Fault(at, kind, (rng.choice(labels),), pieces=rng.randint(1, 40))
+        case "fall" | "trip":
+            return Fault(at, kind, (rng.choice(labels),), pieces=rng.randint(1, 40 if kind == "fall" else 3))
         case "kill" | "power" | "stop":
             lasting = rng.choice((0.5, 3.0, 8.0)) * (1 + rng.random()) if kind == "stop" else 0.0
             return Fault(at, kind, (rng.choice(everybody),), lasting)
-        case "restart" | "leave":
-            return Fault(at, kind, (rng.choice(labels),))
+        case "restart" | "leave" | "crash" | "nan" | "add" | "hang":
+            lasting = rng.uniform(55, 95) if kind == "hang" and rng.random() < 0.9 else 0.0  # (else for good)
+            return Fault(at, kind, (rng.choice(labels),), lasting)
         case "cut":
             side = tuple(rng.sample(everybody, rng.randint(1, len(labels))))
             return Fault(at, kind, side, rng.choice((0.5, 3.0, 8.0)) * (1 + rng.random()))

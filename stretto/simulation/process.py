@@ -111,6 +111,7 @@ class SimulatedProcess(ABC):
         self.number = 0
         self.excluded = self.has_model = self.departing = False
         self.states: dict[int, str] = {}
+        self.setup_record = b""
         self.tries = 0
         self.sent = 0
         self.shares_memory = False

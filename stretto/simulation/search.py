@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Literal, TypeAlias
 
 import torch
 
@@ -17,8 +17,12 @@ from stretto.core import Strategy
 from stretto.core.registry import names, parse
 from stretto.errors import UnknownName
 from stretto.simulation.cluster import SimulatedCluster
-from stretto.simulation.faults import Fault, draw_faults
+from stretto.simulation.faults import Fault, draw_faults, draw_joined_faults
+from stretto.simulation.joined.cluster import JoinedCluster
 
+JOINED: Final = "stretto join"
+Subject: TypeAlias = Strategy | Literal["stretto join"]
+"""What is tested: agents with this strategy, or joined machines."""
 FAULT_SECONDS: Final = 4.0
 """Most faults happen in the first seconds of a run, which takes about as long without faults."""
 _SHORT_WINDOWS: Final = {
@@ -124,16 +128,19 @@ def compressed_strategies() -> list[Strategy]:
     return [parse(f"allreduce(codec={text})", "strategy") for text in texts if text != "identity"]
 
 
-def draw_run(seed: int, setting: SimulationOptions) -> tuple[int, tuple[Fault, ...]]:
+def draw_run(seed: int, setting: SimulationOptions, *, joined: bool = False) -> tuple[int, tuple[Fault, ...]]:
     """Draw the number of agents and the faults of a run."""
     rng = random.Random(seed ^ 0x5EED)
+    if joined:
+        size = min(rng.choices(range(max(setting.fewest, 2), setting.most + 1), k=2))  # (small runs are cheaper)
+        return size, draw_joined_faults(rng, setting.mix, size)
     size = rng.choice(range(setting.fewest, setting.most + 1))
     return size, draw_faults(rng, setting.mix, size, FAULT_SECONDS, setting.servers)
 
 
 def run_one(
     seed: int,
-    strategy: Strategy,
+    strategy: Subject,
     size: int,
     faults: Sequence[Fault],
     log: Callable[[str], None] | None = None,
@@ -145,12 +152,16 @@ def run_one(
     Raises:
         InvariantError: a guarantee was violated.
     """
-    world = SimulatedCluster(seed, strategy, size, faults, log, servers=servers)
+    world = (
+        JoinedCluster(seed, size, faults, log)
+        if isinstance(strategy, str)
+        else SimulatedCluster(seed, strategy, size, faults, log, servers=servers)
+    )
     world.run()
     return world
 
 
-def find_error(seed: int, strategy: Strategy, size: int, faults: Sequence[Fault], servers: int = 0) -> Exception | None:
+def find_error(seed: int, strategy: Subject, size: int, faults: Sequence[Fault], servers: int = 0) -> Exception | None:
     try:
         run_one(seed, strategy, size, faults, servers=servers)
     except Exception as e:
@@ -158,7 +169,7 @@ def find_error(seed: int, strategy: Strategy, size: int, faults: Sequence[Fault]
     return None
 
 
-def shrink(seed: int, strategy: Strategy, size: int, faults: tuple[Fault, ...], servers: int = 0) -> tuple[Fault, ...]:
+def shrink(seed: int, strategy: Subject, size: int, faults: tuple[Fault, ...], servers: int = 0) -> tuple[Fault, ...]:
     """Remove all faults that are not needed for the failure."""
     at = 0
     while at < len(faults):
@@ -170,7 +181,7 @@ def shrink(seed: int, strategy: Strategy, size: int, faults: tuple[Fault, ...], 
     return faults
 
 
-def run_seeds(seeds: range, strategy: Strategy, setting: SimulationOptions) -> Tally:
+def run_seeds(seeds: range, strategy: Subject, setting: SimulationOptions) -> Tally:
     """Simulate these seeds one after another."""
     steps = torn = 0
     struck: Counter[str] = Counter()
@@ -178,7 +189,7 @@ def run_seeds(seeds: range, strategy: Strategy, setting: SimulationOptions) -> T
     breaks = []
     with _garbage_collection_off():
         for seed in seeds:
-            size, faults = draw_run(seed, setting)
+            size, faults = draw_run(seed, setting, joined=strategy == JOINED)
             struck.update(fault.kind for fault in faults)
             try:
                 world = run_one(seed, strategy, size, faults, servers=setting.servers)
@@ -191,7 +202,7 @@ def run_seeds(seeds: range, strategy: Strategy, setting: SimulationOptions) -> T
 
 
 def _describe_failure(
-    seed: int, strategy: Strategy, size: int, faults: tuple[Fault, ...], error: Exception, servers: int
+    seed: int, strategy: Subject, size: int, faults: tuple[Fault, ...], error: Exception, servers: int
 ) -> Failure:
     least = shrink(seed, strategy, size, faults, servers)
     error = find_error(seed, strategy, size, least, servers) or error
@@ -213,9 +224,7 @@ def _garbage_collection_off() -> Iterator[None]:
             gc.enable()
 
 
-def run_many(
-    strategies: Sequence[Strategy], seeds: range, setting: SimulationOptions, jobs: int = 1
-) -> Iterator[Tally]:
+def run_many(strategies: Sequence[Subject], seeds: range, setting: SimulationOptions, jobs: int = 1) -> Iterator[Tally]:
     """Simulate all seeds with each strategy in ``jobs`` processes. Yield results as they come, for some seeds each."""
     lots = [range(at, min(at + _SEEDS_PER_TASK, seeds.stop)) for at in range(seeds.start, seeds.stop, _SEEDS_PER_TASK)]
     work = [(lot, strategy, setting) for lot in lots for strategy in strategies]
@@ -227,15 +236,13 @@ def run_many(
         yield from pool.imap_unordered(_run_task, work)
 
 
-def _run_task(work: tuple[range, Strategy, SimulationOptions]) -> Tally:
+def _run_task(work: tuple[range, Subject, SimulationOptions]) -> Tally:
     return run_seeds(*work)
 
 
-def trace_run(
-    seed: int, strategy: Strategy, setting: SimulationOptions, say: Callable[[str], None]
-) -> Exception | None:
+def trace_run(seed: int, strategy: Subject, setting: SimulationOptions, say: Callable[[str], None]) -> Exception | None:
     """Simulate one seed and pass each event to ``say``. If it fails, only with the faults that are needed for it."""
-    size, faults = draw_run(seed, setting)
+    size, faults = draw_run(seed, setting, joined=strategy == JOINED)
     if find_error(seed, strategy, size, faults, setting.servers) is not None:
         faults = shrink(seed, strategy, size, faults, setting.servers)
     for fault in faults:

@@ -114,7 +114,7 @@ class Trainer:
 
     Attributes:
         channel: leads to its session.
-        leaving: set this to let the script leave its loop after the current step.
+        leaving: whether the script leaves its loop after the current step.
         finished: whether the script has ended.
     """
 
@@ -141,6 +141,9 @@ class Trainer:
 
     def kill(self) -> None:
         self._thread.kill()
+
+    def request_leave(self) -> None:
+        self.leaving = True
 
     # The script
 

@@ -168,15 +168,6 @@ class Script:
             self.sleep(1e-3)
 
 
-class ScriptProcess(SimulatedAgent):
-    def start(self, view):
-        self.trainer = self.cluster.script_class(self, self.session, view)
-        if any(member.uid == self.uid for member in view.agents):
-            self.enter_view(view)
-        self.carry_out(self.membership.start())
-        self.trainer.start()
-
-
 class ScriptRun(SimulatedCluster):
     """One run of ``script(Script)`` on all agents. A killed agent is restarted.
 
@@ -197,12 +188,9 @@ class ScriptRun(SimulatedCluster):
         self.hits: list[str] = []
         super().__init__(seed, parse(strategy, "strategy"), agents, (), log, PROBLEM)
 
-    def _create_process(self, label, vote):
+    def _make_agent(self, uid, label, vote):
         self.history = None
-        process = ScriptProcess(self, next(self._uids), label, vote)
-        self.agents.append(process)
-        self.by_uid[process.uid] = self._by_label[label] = process
-        return process
+        return SimulatedAgent(self, uid, label, vote, self.script_class)
 
     def next_cell(self, epoch, sample):
         self._cells[epoch, sample] += 1

@@ -77,6 +77,7 @@ class Synchronizers:
         self._communicator, self._bucket_bytes = communicator, bucket_bytes
         self._joins_late, self.device = position.is_waiting, CPU
         self.has_idle_agents = False
+        self.min_round_bytes: int | None = None
         self._backward_queue: deque[GradientSynchronizer] = deque()
 
     def add(
@@ -170,7 +171,8 @@ class Synchronizers:
             buffer_rule=prepared.buffers,
             is_first_agent=lambda: self._position.rank == 0,
             gradient_noise=self._state.gradient_noise,
-            min_round_bytes=0 if self._state.is_split else MIN_ROUND_BYTES,  # (all parts need equally many rounds)
+            # (All parts of a split model need equally many rounds.)
+            min_round_bytes=0 if self._state.is_split else self.min_round_bytes or MIN_ROUND_BYTES,
             network=self._network_between_hosts,
             hosts=lambda: self._position.world.agents.hosts,
             device=self.device,

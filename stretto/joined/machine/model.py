@@ -66,7 +66,7 @@ class Model:
     @property
     def fragments(self) -> int:
         """Their number. A named strategy decides itself what it exchanges, so the protocol sees one fragment."""
-        return self._agent.strategy.schedule.fragments if self.record.is_default else 1
+        return len(self._agent.loop.local_steps.pseudo_gradients.fragments) if self.record.is_default else 1
 
     @property
     def steps_to_exchange(self) -> int:

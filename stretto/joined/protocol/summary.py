@@ -48,7 +48,8 @@ def describe_end(statuses: Sequence[Status], state: RunState, record: Record) ->
     if reach(final, state) < state.position and final.machine != state.leader:
         lines.append(f"a script that failed had come further, to step {state.position:,}")
     if len(holders) == machines:
-        return [f"all machines have the final model, after {_steps(final.position)} on each", *lines]
+        where = "each" if all(status.position == final.position for status in holders) else f"machine {final.machine}"
+        return [f"all machines have the final model, after {_steps(final.position)} on {where}", *lines]
     only = "only " if all(status.checksum for status in ended) else ""
     return [f"{only}{_have(holders)} the final model, after {_steps(final.position)}", *lines]
 

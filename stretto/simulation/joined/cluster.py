@@ -1,0 +1,115 @@
+"""Simulates one run of ``stretto join``, with the faults of machines and of their scripts."""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final
+
+from stretto.errors import NetworkError, TurnedAway
+from stretto.joined.protocol.attendance import LAST_PATIENCE_SECONDS
+from stretto.joined.protocol.start import CommandFailed
+from stretto.membership.messages import Vote
+from stretto.simulation.agent import SimulatedAgent
+from stretto.simulation.checks import InvariantError
+from stretto.simulation.cluster import SimulatedCluster
+from stretto.simulation.faults import JOINED_SECONDS, Fault
+from stretto.simulation.joined.last_lines import check_last_lines
+from stretto.simulation.joined.machine import SimulatedMachine
+from stretto.simulation.joined.observer import Observer
+from stretto.simulation.joined.script import KILLED
+from stretto.simulation.joined.training import ToyTraining, draw_training
+from stretto.simulation.process import SimulatedProcess
+from stretto.strategies import local_sgd
+
+_EXPECTED_ERRORS: Final = (CommandFailed, NetworkError, TurnedAway)
+"""Faults may cause these: before the first round, when the only copy of something is lost, and after the end."""
+
+
+class JoinedCluster(SimulatedCluster):
+    """Its agents are joined machines. The arguments and attributes are those of the base class."""
+
+    delays = (0.005, 0.06, 0.1)
+    """With the first, scripts wait for each exchange. With the others, they mostly train on."""
+    seconds_to_end = SimulatedCluster.seconds_to_end + 2 * LAST_PATIENCE_SECONDS
+
+    def __init__(
+        self,
+        seed: int,
+        size: int,
+        faults: Sequence[Fault],
+        log: Callable[[str], None] | None = None,
+        training: ToyTraining | None = None,
+    ) -> None:
+        self.observer = Observer(training or draw_training(random.Random(f"training {seed}"), size, JOINED_SECONDS))
+        super().__init__(seed, local_sgd(), size, faults, log)  # (the machines choose their strategy themselves)
+        self.write_log(str(self.observer.training))
+
+    @property
+    def machines(self) -> dict[SimulatedProcess, SimulatedMachine]:
+        return {a: a.trainer for a in self.agents if isinstance(a, SimulatedAgent) and a.trainer is not None}
+
+    def _make_agent(self, uid: int, label: int, vote: Vote | None) -> SimulatedProcess:
+        return SimulatedAgent(self, uid, label, vote, partial(SimulatedMachine, self.observer))
+
+    def _inject(self, fault: Fault) -> None:
+        super()._inject(fault)
+        process = self._by_label[fault.labels[0]]
+        if fault.kind == "replace" and not process.alive:
+            self._saved_votes.pop(process.label, None)
+            self._departed.discard(process.label)
+            self._restart(process.label)
+        elif fault.kind == "add":
+            self.control_network.try_to_join(self._create_process(max(self._by_label) + 1, None))
+        elif process.alive and process in self.machines:
+            self._hit_script(self.machines[process], fault)
+
+    def _hit_script(self, machine: SimulatedMachine, fault: Fault) -> None:
+        if (script := machine.script) is None or script.has_exited:
+            return
+        match fault.kind:
+            case "crash":
+                script.command.end(KILLED)
+            case "trip":
+                script.orders_left = fault.pieces
+            case "hang":
+                script.command.hangs_until = self.clock.now + (fault.seconds or math.inf)
+            case "nan":
+                script.command.computes_nan = True
+
+    def check_finished(self) -> None:
+        """Halt the clock if no member is left. Machines that are cut off at the end never learn of it."""
+        running = [a for a in self.agents if a.alive and a.trains and not a.finished]
+        members = [a for a in running if a.number and not a.excluded]
+        self.clock.halted |= not members and any(a.finished for a in self.agents)
+
+    def _check_result(self) -> None:
+        machines = self.machines
+        errors = {process: machine.error for process, machine in machines.items() if machine.error is not None}
+        for process, error in errors.items():
+            if not (self.faults and isinstance(error, _EXPECTED_ERRORS)):
+                raise InvariantError(f"{process} has ended with {type(error).__name__}: {error}") from error
+        ended = [machine for machine in machines.values() if machine.exit_code is not None]
+        finals = {check_last_lines(machine.lines, self.observer, is_calm=not self.faults) for machine in ended}
+        if len({final.checksum for final in finals if final is not None}) > 1:
+            raise InvariantError("machines name different final models")
+        if not self.clock.halted and not self._find_obstacle():
+            raise InvariantError(f"the faults are over, and the run did not end in {self.seconds_to_end:g} s")
+        self.steps = len(self.observer.steps)
+        if ended:
+            self.outcome = "ended" if any(finals) else "all scripts failed"
+        elif any(isinstance(error, CommandFailed) for error in errors.values()):
+            self.outcome = "never began"
+        elif any(not isinstance(error, TurnedAway) for error in errors.values()):
+            self.outcome = "sender lost"
+        else:
+            self.outcome = self._find_obstacle()
+
+    def _find_obstacle(self) -> str:
+        members = [m for a, m in self.machines.items() if a.alive and not a.excluded and m.script is not None]
+        running = [m.script.command for m in members if m.script is not None and not m.script.has_exited]
+        hung = [command for command in running if command.hangs_until == math.inf]
+        is_stuck = hung and (hung == running or not self.observer.snapshots[-1].state.round)
+        return super()._find_obstacle() or ("script hangs" if is_stuck else "")

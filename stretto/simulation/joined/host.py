@@ -1,0 +1,71 @@
+"""The clock, the terminal and the disk of a simulated machine."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+from stretto.joined.machine.memory import SharedMemory
+from stretto.joined.protocol.layout import Slot
+from stretto.joined.protocol.run_state import Record
+from stretto.joined.protocol.shares import Speed
+from stretto.joined.protocol.status import Status
+from stretto.simulation.joined.command import ToyCommand
+from stretto.simulation.joined.observer import Observer
+from stretto.simulation.joined.script import ToyScript
+from stretto.simulation.joined.timer import Timer
+from stretto.simulation.process import SimulatedProcess
+
+
+class ToyHost:
+    """Implements :class:`stretto.joined.protocol.ports.Host`.
+
+    Attributes:
+        lines: what the machine has said.
+        script: the one that it has started last.
+    """
+
+    def __init__(self, process: SimulatedProcess, timer: Timer, memory: SharedMemory, observer: Observer) -> None:
+        self._process, self._timer, self._memory, self._observer = process, timer, memory, observer
+        self.name, self.mark, self.speaks_for_all = f"process {process.uid}", "", True
+        self.lines: list[str] = []
+        self.script: ToyScript | None = None
+
+    def now(self) -> float:
+        return self._timer.now
+
+    def sleep(self, seconds: float) -> None:
+        self._timer.sleep(seconds)
+
+    def say(self, text: str) -> None:
+        self.lines.append(text)
+        self._process.log_message(text)
+
+    def warn(self, text: str) -> None:
+        self.say(text)
+
+    def find_speed(self) -> Speed:
+        return Speed(given=self._observer.training.shares[self._process.label])
+
+    def start_script(self, machine: int, record: Record) -> ToyScript:
+        self.script = ToyScript(partial(self._start_command, machine), self._memory, self._timer)
+        return self.script
+
+    def _start_command(self, machine: int) -> ToyCommand:
+        observer = self._observer
+        observer.commands.append(
+            ToyCommand(self._process, observer.training, machine, observer.steps, self._timer.notify)
+        )
+        return observer.commands[-1]
+
+    def keep_speed(self, share: int, measured: float) -> None:
+        """No later run reads it."""
+
+    def check_memory(self, slots: Sequence[Slot]) -> None:
+        """There is enough."""
+
+    def remove_mark(self) -> None:
+        """There is no working folder."""
+
+    def on_training_begun(self, machine: int | None, statuses: Sequence[Status], record: Record) -> None:
+        """There is no working folder."""

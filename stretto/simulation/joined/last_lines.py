@@ -1,0 +1,68 @@
+"""Compares the last lines of a machine with the weights that the toy commands have ended with."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+import numpy as np
+
+from stretto.simulation.checks import InvariantError
+from stretto.simulation.joined.command import ToyCommand
+from stretto.simulation.joined.observer import ROUNDING, Observer
+from stretto.simulation.joined.training import COUNTING
+
+
+def check_last_lines(lines: Sequence[str], observer: Observer, *, is_calm: bool) -> ToyCommand | None:
+    """Return the command that has the final model; None if the lines say that there is none.
+
+    After faults, the lines may claim less than the model has: a lost machine's last update may have arrived.
+
+    Raises:
+        InvariantError: a line is missing or not true.
+    """
+    text = re.sub(r"(?<=\d),(?=\d{3})", "", "\n".join(lines))
+    if "no script has finished" in text and not is_calm:
+        return None
+    final = _command_of(observer, _find(r"the result is that of machine \d+ \(process (\d+)\).*", text)[1])
+    _check_holders(text, observer, final)
+    if observer.training.is_exact and np.isfinite(final.weights).all():
+        _check_lacking_steps(text, observer, final, is_calm=is_calm)
+    if is_calm and observer.training.is_divided and ("lacks" in text or "all machines have" not in text):
+        raise InvariantError("nothing has failed, but not all machines have a model with all steps")
+    return final
+
+
+def _find(pattern: str, text: str) -> re.Match[str]:
+    if (found := re.search(pattern, text)) is None:
+        raise InvariantError(f"none of the last lines matches {pattern!r}")
+    return found
+
+
+def _command_of(observer: Observer, uid: str) -> ToyCommand:
+    command = [command for command in observer.commands if command.process.uid == int(uid)][-1]
+    if command.exit_code != 0:
+        raise InvariantError(f"the last lines name {command.process}, whose script has not finished")
+    return command
+
+
+def _check_holders(text: str, observer: Observer, final: ToyCommand) -> None:
+    line = _find(r"(.*) the final model, after (\d+) steps?( on each)?", text)
+    equal = [command for command in observer.commands if command.exit_code == 0 and command.checksum == final.checksum]
+    named = [_command_of(observer, uid) for uid in re.findall(r"process (\d+)", line[1])]
+    if not (set(named) <= set(equal) if named else len({c.machine for c in equal}) == len(observer.training.shares)):
+        raise InvariantError(f"'{line[0]}', but only {[command.machine for command in equal]} have it")
+    if (steps := {len(command.cells) for command in (equal if line[3] else [final])}) != {int(line[2])}:
+        raise InvariantError(f"'{line[0]}', but the steps were {sorted(steps)}")
+
+
+def _check_lacking_steps(text: str, observer: Observer, final: ToyCommand, *, is_calm: bool) -> None:
+    """Check the shares that had one script, which has finished. For the others, the lines only estimate."""
+    is_complete = (final.weights[:COUNTING] > ROUNDING).all(0)
+    for machine in range(len(observer.training.shares)):
+        commands = [command for command in observer.commands if command.machine == machine]
+        if [command.exit_code for command in commands] == [0] and not re.search(f"machine {machine} .* is lost", text):
+            line = re.search(rf"lacks (\d+) steps? on the data of machine {machine}\b", text)
+            said, lacking = int(line[1]) if line else 0, int((~is_complete[commands[0].cells]).sum())
+            if said < lacking or (is_calm and said != lacking):
+                raise InvariantError(f"the final model lacks {lacking} steps of machine {machine}, not {said}")

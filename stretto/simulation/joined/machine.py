@@ -1,0 +1,145 @@
+"""The machine process of ``stretto join`` in a simulated cluster: the real protocol, model and agent."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Callable, Sequence
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from stretto.agent.agent import Agent
+from stretto.agent.components import AgentComponents
+from stretto.communicator.session import Session
+from stretto.core import Network
+from stretto.errors import StrettoError
+from stretto.joined.machine.group import AgentGroup
+from stretto.joined.machine.memory import SharedMemory
+from stretto.joined.machine.model import Model
+from stretto.joined.protocol.machine import Machine
+from stretto.joined.protocol.ports import Exchange
+from stretto.membership import View
+from stretto.simulation.channel import SimulatedChannel
+from stretto.simulation.joined.host import ToyHost
+from stretto.simulation.joined.observer import Observer, Snapshot
+from stretto.simulation.joined.script import ToyScript
+from stretto.simulation.joined.timer import Timer
+from stretto.simulation.joined.training import COUNTING
+from stretto.simulation.process import SimulatedProcess
+from stretto.simulation.script_thread import ScriptThread
+
+_NUMBER_BYTES: Final = 4
+
+
+class _Components(AgentComponents):
+    def measure_network(self) -> Network:
+        """That would take more messages than the training."""
+        return Network()
+
+
+class _WatchedModel(Model):
+    """Shows its exchanges to the observer."""
+
+    observer: Observer
+
+    def copy_shared(self) -> NDArray[np.float32]:
+        shared = self.shared_tensors() if self.record.stages else {}
+        return np.array([shared[key].numpy() for key in self._blocks if key in shared], np.float32)
+
+    def exchange(self, exchange: Exchange) -> bool:
+        before, slots, name = self.copy_shared(), list(self.slots), self._host.name
+        rows = [row for block in self.blocks_of(exchange.fragments) if (row := slots.index(block.slot)) < COUNTING]
+        if exchange.share and rows:
+            own = np.array([self.slots[slots[row]].numpy() for row in rows])
+            self.observer.before_exchange(name, rows, own - before[rows])
+        is_together = super().exchange(exchange)
+        self.observer.after_exchange(name, before, self.copy_shared())
+        return is_together
+
+
+class _WatchedGroup(AgentGroup):
+    """Sends the number of a snapshot with each value, so that the observer knows which ones belong together."""
+
+    def __init__(self, agent: Agent, observer: Observer, take_snapshot: Callable[[], Snapshot]) -> None:
+        super().__init__(agent)
+        self._observer, self._take_snapshot = observer, take_snapshot
+
+    def gather(self, data: bytes) -> dict[int, bytes] | None:
+        number = self._observer.before_gather(self._take_snapshot())
+        if (found := super().gather(number.to_bytes(_NUMBER_BYTES) + data)) is None:
+            return None
+        self._observer.after_gather(number, (int.from_bytes(raw[:_NUMBER_BYTES]) for raw in found.values()))
+        return {label: raw[_NUMBER_BYTES:] for label, raw in found.items()}
+
+
+class SimulatedMachine:
+    """Implements :class:`stretto.simulation.agent.Program`, as :mod:`stretto.joined.machine.__main__` does.
+
+    Attributes:
+        exit_code: if it has seen the end of the run.
+        error: with which it has ended.
+    """
+
+    def __init__(self, observer: Observer, process: SimulatedProcess, session: Session, view: View) -> None:
+        self._observer, self._process = observer, process
+        self._thread = ScriptThread(self._run, process.log_message)
+        self.channel = SimulatedChannel(process, session, view, self._thread, lambda request: None)
+        self._machine: Machine | None = None
+        self._host: ToyHost | None = None
+        self.exit_code: int | None = None
+        self.error: StrettoError | None = None
+        self.finished = False
+
+    @property
+    def lines(self) -> Sequence[str]:
+        return self._host.lines if self._host is not None else ()
+
+    @property
+    def script(self) -> ToyScript | None:
+        return self._host.script if self._host is not None else None
+
+    def start(self) -> None:
+        self._process.cluster.clock.after(0.0, self._process, self._thread.resume)
+
+    def kill(self) -> None:
+        self._thread.kill()
+
+    def request_leave(self) -> None:
+        if self._machine is not None and self.script is not None:
+            self._machine.is_stopping = True
+            self.script.terminate(signal.SIGTERM)
+
+    def _run(self) -> None:
+        components, memory = _Components(self.channel, None, is_explicit=True), SharedMemory()
+        components.synchronizers.min_round_bytes = 1 if self._observer.training.is_large else None
+        try:
+            with Agent(components=components) as agent:
+                agent.loop.leave_setup_to_script()
+                self._take_part(agent, memory)
+                agent.leave()
+        finally:
+            os.close(memory.file)
+            self.channel.hang_up()
+            for prepared in components.state.prepared:  # (hooks would keep the agent in memory)
+                components.synchronizers.stop(prepared)
+        self.finished = True
+
+    def _take_part(self, agent: Agent, memory: SharedMemory) -> None:
+        observer = self._observer
+        self._host = host = ToyHost(self._process, Timer(self._process, self._thread), memory, observer)
+        model = _WatchedModel(agent, memory, host, observer.training.record, has_gpu=False)
+        model.observer = observer
+
+        def take_snapshot() -> Snapshot:
+            return Snapshot(host.name, host.now(), machine.state, model.copy_shared())
+
+        machine: Machine = Machine(host, _WatchedGroup(agent, observer, take_snapshot), model)
+        self._machine = machine
+        try:
+            machine.enter()
+            self.exit_code = machine.run()
+        except StrettoError as e:
+            self.error = e
+            host.warn(str(e))

@@ -1,0 +1,93 @@
+"""Watches all machines of a run from outside, and checks each gather and each exchange."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from stretto.joined.protocol.run_state import RunState
+from stretto.simulation.checks import InvariantError
+from stretto.simulation.joined.command import ToyCommand
+from stretto.simulation.joined.training import COUNTING, Step, ToyTraining
+
+ROUNDING: Final = 1e-4
+"""A cell with less than this is empty."""
+_IDLE_GATHERS, _IDLE_SECONDS = 40, 20.0
+"""Machines that gather so often in this time, and make no round, are in a busy loop."""
+
+
+class Snapshot(NamedTuple):
+    """What a machine has when it begins a gather. ``shared`` has a row for each tensor; none before the training."""
+
+    name: str
+    time: float
+    state: RunState
+    shared: NDArray[np.float32]
+
+
+class Observer:
+    """Its methods raise :class:`InvariantError`.
+
+    Attributes:
+        steps: those of all commands, by cell.
+        commands: all that were started.
+        snapshots: of all machines, by their numbers.
+    """
+
+    def __init__(self, training: ToyTraining) -> None:
+        self.training = training
+        self.steps: list[Step] = []
+        self.commands: list[ToyCommand] = []
+        self.snapshots: list[Snapshot] = []
+        self._by_machine: dict[str, list[Snapshot]] = {}
+        self._sent = np.zeros((COUNTING, training.cells), bool)
+
+    def before_gather(self, snapshot: Snapshot) -> int:
+        """Return the number of this snapshot."""
+        own = self._by_machine.setdefault(snapshot.name, [])
+        if not np.isfinite(snapshot.shared).all():
+            raise InvariantError(f"the shared weights of {snapshot.name} are not finite")
+        if len(own) >= _IDLE_GATHERS:
+            earlier = own[-_IDLE_GATHERS]
+            if earlier.state.round == snapshot.state.round and snapshot.time - earlier.time < _IDLE_SECONDS:
+                raise InvariantError(f"{snapshot.name} gathers without a pause after round {snapshot.state.round}")
+        own.append(snapshot)
+        self.snapshots.append(snapshot)
+        return len(self.snapshots) - 1
+
+    def after_gather(self, number: int, numbers: Iterable[int]) -> None:
+        """The machines of a gather have the same shared weights, and the same state if they have any."""
+        own, every, empty = self.snapshots[number], [self.snapshots[n] for n in numbers], RunState()
+        other = next((snapshot for snapshot in every if snapshot.state != empty), every[0])
+        who = f"after round {other.state.round}, {own.name} and {other.name} have"
+        if not np.array_equal(own.shared, other.shared):
+            raise InvariantError(f"{who} different shared weights")
+        if own.state not in (empty, other.state):
+            name = next(x for x in RunState.__struct_fields__ if getattr(own.state, x) != getattr(other.state, x))
+            raise InvariantError(
+                f"{who} different states: {name} is {getattr(own.state, name)} and {getattr(other.state, name)}"
+            )
+
+    def before_exchange(self, name: str, rows: list[int], update: NDArray[np.float32]) -> None:
+        """An update of these tensors consists of whole steps, none of which was sent before."""
+        has_step = update > 0.5
+        if not (abs(update - has_step) < ROUNDING).all():
+            raise InvariantError(f"{name} sends an update that is no sum of steps")
+        if (again := (has_step & self._sent[rows]).any(0)).any():
+            raise InvariantError(f"{name} sends {self.steps[again.argmax()]} a second time")
+        self._sent[rows] |= has_step
+
+    def after_exchange(self, name: str, before: NDArray[np.float32], after: NDArray[np.float32]) -> None:
+        """A plain mean only fills empty cells, and the weights of the machines add up to 1."""
+        if not self.training.is_exact:
+            return
+        changed = abs(after[:COUNTING] - before[:COUNTING]) > ROUNDING
+        if (wrong := (changed & ~(self._sent & (abs(before[:COUNTING]) < ROUNDING))).any(0)).any():
+            raise InvariantError(f"the shared weights of {name} count {self.steps[wrong.argmax()]} wrongly")
+        for row in np.flatnonzero(changed.any(1)):
+            weights = {self.steps[cell].machine: float(after[row, cell]) for cell in np.flatnonzero(changed[row])}
+            if abs(sum(weights.values()) - 1) > ROUNDING:
+                raise InvariantError(f"{name} takes a mean in which the machines have the weights {weights}")

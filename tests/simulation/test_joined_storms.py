@@ -1,0 +1,73 @@
+"""Joined machines keep their guarantees in simulated storms, and the simulator finds faults that are planted."""
+
+from __future__ import annotations
+
+import pytest
+from click.testing import CliRunner
+from joined_clusters import FAR, NEAR, THREE, TWO, run
+
+from stretto.cli.simulate import simulate
+from stretto.simulation import Fault, InvariantError, SimulationOptions, run_seeds
+from stretto.simulation.joined.cluster import JoinedCluster
+from stretto.simulation.search import JOINED
+from stretto.training.local.pseudo_gradients import PseudoGradients
+
+pytestmark = pytest.mark.slow
+
+
+def test_the_command_runs_storms_that_violate_no_guarantee():
+    result = CliRunner().invoke(simulate, ["--joined", "--seeds", "12", "--jobs", "1"])
+    assert result.exit_code == 0, result.output
+    assert "12 runs" in result.output
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize(("machines", "seeds"), [((2, 5), 500), ((6, 16), 20), ((64, 64), 1)])
+def test_more_storms_violate_no_guarantee(machines, seeds):
+    tally = run_seeds(range(seeds), JOINED, SimulationOptions("storm", *machines))
+    assert not tally.breaks and tally.outcomes["ended"] > seeds / 2
+
+
+@pytest.mark.parametrize(("seed", "overlaps"), [(NEAR, False), (FAR, True)])
+def test_unequal_machines_end_with_one_complete_model_whether_or_not_their_scripts_wait(seed, overlaps):
+    cluster = run(THREE, seed=seed, has_buffer=True)
+    assert cluster.outcome == "ended"
+    assert any(snapshot.state.cadence.parts > 1 for snapshot in cluster.observer.snapshots) == overlaps
+
+
+def test_a_seed_determines_the_run():
+    logs = [], []
+    for log in logs:
+        run(TWO, Fault(5.0, "kill", (1,)), Fault(6.0, "restart", (1,)), log=log.append)
+    assert logs[0] == logs[1]
+
+
+@pytest.mark.parametrize(
+    ("target", "planted", "kinds", "finding"),
+    [
+        ("meetings.Meetings.correct_later", lambda *_: None, [], "no sum of steps"),
+        ("start.Start._measure_delay", lambda self: self._host.now(), [], "different states: delay"),
+        ("rounds.judge_updates", lambda plan, _: plan, ["nan"], "no sum of steps"),
+        ("attendance.find_late", lambda *_: [], ["hang"], "did not end"),
+        ("machine._STEPPING_SECONDS", 0.0, ["hang"], "without a pause"),
+        ("summary._steps", lambda count: f"{count + 1} steps", [], "but the steps were"),
+    ],
+)
+def test_a_planted_fault_is_found(monkeypatch, target, planted, kinds, finding):
+    monkeypatch.setattr(f"stretto.joined.protocol.{target}", planted)
+    monkeypatch.setattr(JoinedCluster, "seconds_to_end", 800.0)
+    with pytest.raises(InvariantError, match=finding):
+        run(TWO, *(Fault(8.0, kind, (1,)) for kind in kinds), seed=FAR)
+
+
+def test_storms_find_a_newcomer_that_keeps_its_own_weights(monkeypatch):
+    load = PseudoGradients.load_shared
+
+    def load_wrongly(self, state):
+        self.parameters[-1].data.zero_()
+        load(self, state)
+
+    monkeypatch.setattr(PseudoGradients, "load_shared", load_wrongly)
+    tallies = (run_seeds(range(seed, seed + 1), JOINED, SimulationOptions("deaths", 2, 2)) for seed in range(20))
+    failure = next(failure for tally in tallies for failure in tally.breaks)
+    assert "different shared weights" in failure.why and len(failure.faults) <= 2
