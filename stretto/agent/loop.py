@@ -135,6 +135,11 @@ class Loop:
         assert isinstance(synchronizer, LocalTrainingSynchronizer)
         return synchronizer
 
+    @property
+    def states_received(self) -> int:
+        """How often this agent has joined or returned. That can happen in any exchange that admits agents."""
+        return self._step.states_received
+
     def exchange(
         self,
         clock: Clock,

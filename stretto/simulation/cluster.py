@@ -113,6 +113,9 @@ class SimulatedCluster:
         self._faults_over = False
         for fault in faults:
             self.clock.at(fault.time, None, partial(self._inject, fault))
+        self._begin(size, servers)
+
+    def _begin(self, size: int, servers: int) -> None:
         coordinator = self._create_process(COORDINATOR_LABEL, None)
         assert isinstance(coordinator, SimulatedAgent)
         coordinator.start_coordinator(size, servers)

@@ -10,7 +10,7 @@ from stretto.core import FIRST_SERVER
 from stretto.errors import UnknownName
 from stretto.membership.messages import COORDINATOR_LABEL
 
-_JoinedKind: TypeAlias = Literal["crash", "trip", "hang", "nan", "replace", "add"]
+_JoinedKind: TypeAlias = Literal["crash", "trip", "hang", "nan", "replace", "add", "blackout"]
 Kind: TypeAlias = Literal[
     "kill", "fall", "power", "restart", "leave", "cut", "stop", "snap", "sever", "suspect", _JoinedKind
 ]
@@ -26,8 +26,8 @@ MIXES: Final[dict[str, tuple[Kind, ...]]] = {
     "storm": (*_DEATHS, *_CUTS, "leave"),
 }
 _OF_JOINED: Final[dict[str, tuple[Kind, ...]]] = {
-    "deaths": ("crash", "trip", "add"),
-    "storm": ("crash", "crash", "trip", "trip", "hang", "hang", "nan", "nan", "add"),
+    "deaths": ("crash", "trip", "add", "blackout"),
+    "storm": ("crash", "crash", "trip", "trip", "hang", "hang", "nan", "nan", "add", "blackout"),
 }
 """What a mix has besides for joined machines."""
 
@@ -48,6 +48,7 @@ DESCRIPTIONS: Final[dict[Kind, str]] = {
     "nan": "its script computes NaN",
     "replace": "an empty machine takes its place",
     "add": "a spare machine joins",
+    "blackout": "all machines die, and begin again from their disks",
 }
 
 
@@ -129,7 +130,7 @@ def _draw_fault(rng: random.Random, kind: Kind, at: float, labels: list[int]) ->
         case "kill" | "power" | "stop":
             lasting = rng.choice((0.5, 3.0, 8.0)) * (1 + rng.random()) if kind == "stop" else 0.0
             return Fault(at, kind, (rng.choice(everybody),), lasting)
-        case "restart" | "leave" | "crash" | "nan" | "add" | "hang":
+        case "restart" | "leave" | "crash" | "nan" | "add" | "blackout" | "hang":
             lasting = rng.uniform(55, 95) if kind == "hang" and rng.random() < 0.9 else 0.0  # (else for good)
             return Fault(at, kind, (rng.choice(labels),), lasting)
         case "cut":

@@ -98,6 +98,7 @@ class Step:
         end_of_run: ends the data if the other agents have finished without this one.
         meeting: with parameter servers: what the script wants to do when the agents synchronize.
         is_set_up_by_script: whether the script has made the weights equal, and divides the data, as under DDP.
+        states_received: how often this agent has joined or returned.
     """
 
     def __init__(
@@ -119,6 +120,7 @@ class Step:
         self.loops = LoopSelector(position, state, services, self.end_of_run)
         self.meeting = Meeting()
         self.is_set_up_by_script = False
+        self.states_received = 0
         self._schedules = Schedules(position, state, peers)
         self._checkpoint_timing = CheckpointTiming(position, state, peers, self.wait_for_exchange)
         self._weighted_step = WeightedStep()
@@ -528,6 +530,7 @@ class Step:
     def on_state_received(self, state: dict[str, Any]) -> None:
         """This agent joins in the middle of a step, and continues from the state of another one."""
         self.skipped_epochs.end()  # (else it would later restore an older state)
+        self.states_received += 1
         self._state.load_shared_state(state, join=True)
         self.weight.ignore_current_step(until_next_batch=not self.loops.current.backward_begins_step)
         self.skipped_batches.forget_current_batch()

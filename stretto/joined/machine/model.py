@@ -20,7 +20,7 @@ from stretto.errors import NetworkError, TurnedAway
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.updates import Updates, divide
 from stretto.joined.protocol.followers import Parcel
-from stretto.joined.protocol.gathering import gather
+from stretto.joined.protocol.gathering import CutOff, gather
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.ports import Block, Exchange, Group, Host, Script
 from stretto.joined.protocol.run_state import Record, RunState
@@ -58,6 +58,8 @@ class Model:
         self._blocks: dict[int, Block] = {}
         """By the ``id`` of their parameters."""
         self._stages = 0
+        self._has_returned = False
+        """Whether the last exchange has already done what :meth:`join` does."""
         self.updates = Updates(memory, self._parameters, self.shared_tensors)
 
     def shared_tensors(self) -> dict[int, Tensor]:
@@ -119,8 +121,8 @@ class Model:
             self._fetch_record()
             self._allocate(self.record.stages[0])
             self._prepare()
-        members = self._agent.members
-        while self._agent.members is members:
+        members, has_returned, self._has_returned = self._agent.members, self._has_returned, False
+        while self._agent.members is members and not has_returned:
             order = ExchangeOrder(range(self.fragments), admits=True) if self.record.is_default else None
             self._agent.loop.exchange(self._clock, 1, 0.0, order)
         self._agent.loop.catch_up()
@@ -222,30 +224,35 @@ class Model:
         self._allocate(slots)
 
     @torch.no_grad()
-    def spread(self, slots: Sequence[Slot], source: int) -> None:
-        """Give all machines the exact values that the agent with the label ``source`` has.
+    def spread(self, slots: Sequence[Slot], holders: Sequence[int]) -> None:
+        """Give all machines the exact values that the agents with these labels have.
 
         Raises:
-            NetworkError: a machine was lost meanwhile.
+            NetworkError: all of these were lost meanwhile.
         """
-        self._unite_slots(slots, [source], 1.0)
-
-    def _unite_slots(self, slots: Sequence[Slot], sources: Sequence[int], weight: float) -> None:
-        self._unite([self.slots[slot] for slot in slots], sources, weight)
-        if set(sources).isdisjoint(self._agent.members.labels):
+        self._copy([self.slots[slot] for slot in slots], holders)
+        if self._are_lost(holders):
             raise NetworkError("a machine was lost while it sent its weights; start the run again")
+
+    def _are_lost(self, labels: Sequence[int]) -> bool:
+        return set(labels).isdisjoint(self._agent.members.labels)
 
     def _unite(self, tensors: Sequence[Tensor], sources: Sequence[int], weight: float) -> None:
         """Give all machines the uncompressed mean of the agents with these labels, in which this one has a weight."""
-        peers, members, source = self._agent.loop.peers_for(_CALL), self._agent.members, sources[0]
         if len(sources) > 1:
+            peers = self._agent.loop.peers_for(_CALL)
             average_uncompressed(tensors, peers, weight=weight * (self._agent.label in sources))
-        elif members.labels[0] == source:
-            peers.broadcast_tensors(tensors, _CALL)
         else:
-            for chunk in (chunk for x in tensors for chunk in byte_view(x).split(MAX_BYTES)):
-                chosen = peers.choose_first(chunk if self._agent.label == source else chunk.zero_(), _CALL)
-                chunk.copy_(chunk if chosen is None else chosen)
+            self._copy(tensors, sources)
+
+    def _copy(self, tensors: Sequence[Tensor], holders: Sequence[int]) -> None:
+        peers = self._agent.loop.peers_for(_CALL)
+        if list(holders) == [self._agent.members.labels[0]]:
+            peers.broadcast_tensors(tensors, _CALL)
+            return
+        for chunk in (chunk for x in tensors for chunk in byte_view(x).split(MAX_BYTES)):
+            chosen = peers.choose_first(chunk if self._agent.label in holders else chunk.zero_(), _CALL)
+            chunk.copy_(chunk if chosen is None else chosen)
 
     def begin_exchanging(self, slots: Sequence[Slot], *, equalizes: bool) -> None:
         record = self.record
@@ -297,7 +304,10 @@ class Model:
             if sources := tuple(label for label, tensors in exchange.written.items() if slot.tensor in tensors):
                 by_sources.setdefault(sources, []).append(slot)
         for sources, slots in by_sources.items():
-            self._unite_slots(slots, sources, exchange.share)
+            self._unite([self.slots[slot] for slot in slots], sources, exchange.share)
+            if self._are_lost(sources):
+                self._host.warn("the machines whose scripts had edited weights were lost, and so is that edit")
+                self.updates.discard([block for block in self._parameters if block.slot in slots])
         written = frozenset[str]().union(*exchange.written.values())
         return [p for block, p in self._parameters.items() if block.slot.tensor in written]
 
@@ -307,17 +317,23 @@ class Model:
         Returns:
             Whether all machines go on together. A machine that has just joined knows nothing of the present round, so
             the round ends at once for all.
+
+        Raises:
+            CutOff: the others have gone on without this machine. :meth:`join` follows.
         """
         loop, steps, order = self._agent.loop, exchange.steps, None
         if self.record.is_default:
             order = ExchangeOrder(exchange.fragments, exchange.outer, exchange.admits)
         else:
             steps = min(steps, self.steps_to_exchange)
-        written = self._unite_written(exchange)
+        written, received = self._unite_written(exchange), loop.states_received
         try:
             is_together = loop.exchange(self._clock, steps, exchange.share, order, written=written)
             if is_together and exchange.is_last and order is None:
                 loop.synchronize_weights()
+            self._has_returned = loop.states_received != received
+            if self._has_returned or loop.local_steps.is_cut_off:
+                raise CutOff
             return is_together
         finally:
             if (kind := accelerator_in_use()) is not None:

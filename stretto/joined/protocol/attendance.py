@@ -26,7 +26,7 @@ def find_awaited(statuses: Sequence[Status], state: RunState) -> list[Status]:
 
 def find_late(statuses: Sequence[Status], state: RunState) -> list[Status]:
     """Return the machines for which the others have waited long enough."""
-    waiting = [(s.quiet_seconds, s.report.step_seconds) for s in statuses if s.report and not s.report.is_first]
+    waiting = [(s.quiet_seconds, s.report.step_seconds) for s in statuses if s.report]
     if not waiting or not state.round:
         return []
     waited, step_seconds = map(max, zip(*waiting, strict=True))

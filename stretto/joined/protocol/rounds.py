@@ -65,6 +65,8 @@ class Rounds:
         record = self._weights.record
         if own is not None and own.script.machine not in (one.machine for one in training):
             own.discard()
+            if own.is_released:
+                own.withdraw()
             own = None
         state = shares.set_paces(state, training)
         training = sorted(training, key=lambda one: (-state.of(one.machine).in_run(one.position), one.machine))
@@ -240,12 +242,15 @@ class Rounds:
                 raise StrettoError(f"the script of machine {own.script.machine} ended while its weights were read")
             if self._only_compares(state, plan, statuses) and own.script.machine in plan.weights:
                 own.release(plan.state, MIN_INTERVAL - plan.steps)
-        everywhere = set.intersection(*matching.values()) if len(matching) == len(statuses) else set()
-        for status in statuses:
-            if missing := [slot for slot in slots if new[slot][0] == status.machine and slot not in everywhere]:
-                if is_start and any(len(found) < len(slots) for found in matching.values()):
-                    self._notices.on_different_weights(status)
-                weights.spread(missing, status.label)
+        if is_start and any(len(found) < len(slots) for found in matching.values()):
+            self._notices.on_different_weights(next(s for s in statuses if s.machine == training[0].machine))
+        by_holders: dict[tuple[int, ...], list[Slot]] = {}
+        for slot in slots:
+            holders = tuple(s.label for s in statuses if s.machine is not None and slot in matching.get(s.machine, ()))
+            if len(holders) < len(statuses):
+                by_holders.setdefault(holders, []).append(slot)
+        for holders, missing in by_holders.items():
+            weights.spread(missing, holders)
         equalizes = _can_equalize(weights.slots, statuses, cadence.measure(state, statuses, training, 0).step)
         weights.begin_exchanging(slots, equalizes=equalizes)
         if is_start:

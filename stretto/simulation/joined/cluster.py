@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import math
 import random
+import re
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
-from stretto.errors import NetworkError, TurnedAway
+from stretto.errors import TurnedAway
 from stretto.joined.protocol.attendance import LAST_PATIENCE_SECONDS
 from stretto.joined.protocol.start import CommandFailed
+from stretto.joined.saved_run import SavedRun
 from stretto.membership.messages import Vote
 from stretto.simulation.agent import SimulatedAgent
-from stretto.simulation.checks import InvariantError
+from stretto.simulation.checks import InvariantError, Invariants
 from stretto.simulation.cluster import SimulatedCluster
 from stretto.simulation.faults import JOINED_SECONDS, Fault
 from stretto.simulation.joined.last_lines import check_last_lines
@@ -24,8 +26,8 @@ from stretto.simulation.joined.training import ToyTraining, draw_training
 from stretto.simulation.process import SimulatedProcess
 from stretto.strategies import local_sgd
 
-_EXPECTED_ERRORS: Final = (CommandFailed, NetworkError, TurnedAway)
-"""Faults may cause these: before the first round, when the only copy of something is lost, and after the end."""
+_EXPECTED_ERRORS: Final = re.compile("before the training began|(was|were) lost|weights were read|may have finished")
+"""Faults may cause these: before the first round, when a sender is lost, and after the end."""
 
 
 class JoinedCluster(SimulatedCluster):
@@ -44,6 +46,8 @@ class JoinedCluster(SimulatedCluster):
         training: ToyTraining | None = None,
     ) -> None:
         self.observer = Observer(training or draw_training(random.Random(f"training {seed}"), size, JOINED_SECONDS))
+        self.saved: dict[int, SavedRun] = {}
+        """What each machine has on its disk, by label."""
         super().__init__(seed, local_sgd(), size, faults, log)  # (the machines choose their strategy themselves)
         self.write_log(str(self.observer.training))
 
@@ -52,19 +56,31 @@ class JoinedCluster(SimulatedCluster):
         return {a: a.trainer for a in self.agents if isinstance(a, SimulatedAgent) and a.trainer is not None}
 
     def _make_agent(self, uid: int, label: int, vote: Vote | None) -> SimulatedProcess:
-        return SimulatedAgent(self, uid, label, vote, partial(SimulatedMachine, self.observer))
+        return SimulatedAgent(self, uid, label, vote, partial(SimulatedMachine, self.observer, self.saved))
 
     def _inject(self, fault: Fault) -> None:
         super()._inject(fault)
         process = self._by_label[fault.labels[0]]
         if fault.kind == "replace" and not process.alive:
             self._saved_votes.pop(process.label, None)
+            self.saved.pop(process.label, None)
             self._departed.discard(process.label)
             self._restart(process.label)
+        elif fault.kind == "blackout":
+            self._cut_power()
         elif fault.kind == "add":
             self.control_network.try_to_join(self._create_process(max(self._by_label) + 1, None))
         elif process.alive and process in self.machines:
             self._hit_script(self.machines[process], fault)
+
+    def _cut_power(self) -> None:
+        """The supervisors of the hosts begin a new membership then."""
+        processes = [process for process in self.agents if process.alive]
+        if not any(process.finished for process in self.agents):
+            for process in processes:
+                self._kill(process, silently=True)
+            self.agents, self.invariants, self._saved_votes = [], Invariants(self._handovers), {}
+            self._begin(self.size, 0)
 
     def _hit_script(self, machine: SimulatedMachine, fault: Fault) -> None:
         if (script := machine.script) is None or script.has_exited:
@@ -89,7 +105,7 @@ class JoinedCluster(SimulatedCluster):
         machines = self.machines
         errors = {process: machine.error for process, machine in machines.items() if machine.error is not None}
         for process, error in errors.items():
-            if not (self.faults and isinstance(error, _EXPECTED_ERRORS)):
+            if not (self.faults and _EXPECTED_ERRORS.search(str(error))):
                 raise InvariantError(f"{process} has ended with {type(error).__name__}: {error}") from error
         ended = [machine for machine in machines.values() if machine.exit_code is not None]
         finals = {check_last_lines(machine.lines, self.observer, is_calm=not self.faults) for machine in ended}

@@ -1,4 +1,4 @@
-"""The clock, the terminal and the disk of a simulated machine."""
+"""The clock and the terminal of a simulated machine."""
 
 from __future__ import annotations
 

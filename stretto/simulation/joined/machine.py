@@ -20,8 +20,10 @@ from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.model import Model
 from stretto.joined.protocol.machine import Machine
 from stretto.joined.protocol.ports import Exchange
+from stretto.joined.saved_run import SavedRun
 from stretto.membership import View
 from stretto.simulation.channel import SimulatedChannel
+from stretto.simulation.joined.disk import ToyDisk
 from stretto.simulation.joined.host import ToyHost
 from stretto.simulation.joined.observer import Observer, Snapshot
 from stretto.simulation.joined.script import ToyScript
@@ -82,8 +84,10 @@ class SimulatedMachine:
         error: with which it has ended.
     """
 
-    def __init__(self, observer: Observer, process: SimulatedProcess, session: Session, view: View) -> None:
-        self._observer, self._process = observer, process
+    def __init__(
+        self, observer: Observer, saved: dict[int, SavedRun], process: SimulatedProcess, session: Session, view: View
+    ) -> None:
+        self._observer, self._saved, self._process = observer, saved, process
         self._thread = ScriptThread(self._run, process.log_message)
         self.channel = SimulatedChannel(process, session, view, self._thread, lambda request: None)
         self._machine: Machine | None = None
@@ -135,7 +139,8 @@ class SimulatedMachine:
         def take_snapshot() -> Snapshot:
             return Snapshot(host.name, host.now(), machine.state, model.copy_shared())
 
-        machine: Machine = Machine(host, _WatchedGroup(agent, observer, take_snapshot), model)
+        group = _WatchedGroup(agent, observer, take_snapshot)
+        machine: Machine = Machine(host, group, model, ToyDisk(self._saved, group, model, self._process.cluster.random))
         self._machine = machine
         try:
             machine.enter()

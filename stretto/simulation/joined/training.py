@@ -17,7 +17,7 @@ from stretto.joined.protocol.run_state import MIN_INTERVAL, Record
 COUNTING: Final = FRAGMENTS
 """The tensors that only steps change. A script may edit one more, or begin to train it later."""
 _EXACT: Final = f"streaming_diloco({MIN_INTERVAL}, {FRAGMENTS}, 0, outer=mean, codec=identity)"
-_SPARE_SCRIPTS: Final = 12
+_SPARE_SCRIPTS: Final = 8
 
 
 class Step(NamedTuple):
@@ -60,7 +60,7 @@ class ToyTraining:
 
     @property
     def cells(self) -> int:
-        return self.epochs * (sum(self.batches) + _SPARE_SCRIPTS * max(self.batches))
+        return self.epochs * (3 * sum(self.batches) + _SPARE_SCRIPTS * max(self.batches))
 
     @property
     def slots(self) -> list[Slot]:

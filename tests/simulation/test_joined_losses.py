@@ -1,0 +1,88 @@
+"""Joined machines go on correctly if one of them fails at an awkward moment."""
+
+from __future__ import annotations
+
+import pytest
+from joined_clusters import THREE, TWO, run
+
+from stretto.joined.machine.model import Model
+from stretto.simulation import Fault
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def strike(monkeypatch):
+    """Return a function that plans a fault for the first call of a method of ``Model`` whose arguments fit."""
+
+    def plan(method, label, kind, fits=lambda *_: True):
+        original, struck = getattr(Model, method), []
+
+        def call(model, *args):
+            process = model._host._process
+            if process.label == label and not struck and fits(*args):
+                struck.append(Fault(0.0, kind, (label,), 4.0))
+                process.cluster.faults = struck
+                process.cluster.clock.after(0.0, None, lambda: process.cluster._inject(struck[0]))
+                model._host.sleep(6.0)
+            return original(model, *args)
+
+        monkeypatch.setattr(Model, method, call)
+
+    return plan
+
+
+def ends_after_fault(cluster):
+    return cluster.faults and cluster.outcome == "ended"
+
+
+def test_a_machine_that_returns_within_an_exchange_adopts_the_state_of_the_run(strike):
+    strike("exchange", 1, "cut", lambda exchange: exchange.fragments)
+    assert ends_after_fault(run(THREE, strategy="local_sgd(8)"))
+
+
+def test_a_machine_that_is_cut_off_in_an_exchange_does_not_save_that_round(strike, monkeypatch):
+    monkeypatch.setattr("stretto.simulation.joined.disk._SAVED_ROUNDS", 1.0)
+    strike("exchange", 1, "cut", lambda exchange: exchange.fragments)
+    by_round, snapshot = {}, Model.snapshot
+
+    def compare(model, state):
+        assert (by_round.setdefault(state.round, model.copy_shared()) == model.copy_shared()).all()
+        return snapshot(model, state)
+
+    monkeypatch.setattr(Model, "snapshot", compare)
+    assert ends_after_fault(run(THREE))
+
+
+def test_the_run_continues_after_a_power_cut():
+    cluster = run(THREE, Fault(9.0, "blackout", (0,)))
+    assert ends_after_fault(cluster) and cluster.observer.commands[-1].weights[0, 0] > 0
+
+
+def test_the_pieces_after_a_loss_are_a_mean_of_the_remaining_machines(strike):
+    strike("exchange", 2, "kill", lambda exchange: exchange.fragments)
+    assert ends_after_fault(run(THREE, is_large=True))
+
+
+def test_the_run_outlives_the_only_machine_that_has_edited_weights(strike):
+    strike("exchange", 0, "kill", lambda exchange: list(exchange.written) == [0])
+    assert ends_after_fault(run(TWO, Fault(2.0, "crash", (1,)), twist="edit"))
+
+
+@pytest.mark.parametrize("kind", ["kill", "crash", "cut"])
+def test_the_run_outlives_the_machine_that_sends_new_tensors(strike, kind):
+    strike("add", 0, kind, lambda slots: len(slots) == 1)
+    assert ends_after_fault(run(THREE, Fault(2.0, "crash", (2,)), twist="unfreeze", is_exact=False))
+
+
+@pytest.mark.parametrize("label", [0, 1])
+@pytest.mark.parametrize("method", ["publish", "add"])
+def test_a_machine_that_is_cut_off_at_the_start_returns(strike, method, label):
+    strike(method, label, "cut")
+    cluster = run(THREE)
+    assert ends_after_fault(cluster) and all(machine.exit_code == 0 for machine in cluster.machines.values())
+
+
+def test_a_script_that_has_just_started_does_not_wait_for_a_hung_one_for_good():
+    faults = Fault(2.0, "crash", (0,)), Fault(5.0, "hang", (1,), 200.0)
+    assert any("go on without it" in line for m in run(TWO, *faults).machines.values() for line in m.lines)
