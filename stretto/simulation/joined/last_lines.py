@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from stretto.joined.protocol.run_state import FIRST_STEPS
 from stretto.simulation.checks import InvariantError
 from stretto.simulation.joined.command import ToyCommand
 from stretto.simulation.joined.observer import ROUNDING, Observer
@@ -28,6 +29,8 @@ def check_last_lines(lines: Sequence[str], observer: Observer, *, is_calm: bool)
     _check_holders(text, observer, final)
     if observer.training.is_exact and np.isfinite(final.weights).all():
         _check_lacking_steps(text, observer, final, is_calm=is_calm)
+        if observer.training.is_divided:
+            _check_tally(text, observer, final, is_calm=is_calm)
     if is_calm and observer.training.is_divided and ("lacks" in text or "all machines have" not in text):
         raise InvariantError("nothing has failed, but not all machines have a model with all steps")
     return final
@@ -66,3 +69,14 @@ def _check_lacking_steps(text: str, observer: Observer, final: ToyCommand, *, is
             said, lacking = int(line[1]) if line else 0, int((~is_complete[commands[0].cells]).sum())
             if said < lacking or (is_calm and said != lacking):
                 raise InvariantError(f"the final model lacks {lacking} steps of machine {machine}, not {said}")
+
+
+def _check_tally(text: str, observer: Observer, final: ToyCommand, *, is_calm: bool) -> None:
+    """A batch counts if any tensor has it. The tally also has the first steps of a script that was lost soon."""
+    line = _find(r"(\d+) batches were trained, (\d+) repeated and (\d+) missed", text)
+    said, repeated, missed = map(int, line.groups())
+    trained = len({observer.steps[cell] for cell in np.flatnonzero((final.weights[:COUNTING] > ROUNDING).any(0))})
+    total = observer.training.epochs * sum(observer.training.batches)
+    is_too_good = max(said, total - missed) > trained + FIRST_STEPS * len(observer.training.shares)
+    if is_too_good or (is_calm and (said, repeated, missed) != (total, 0, 0)):
+        raise InvariantError(f"'{line[0]}', but the final model has {trained} of {total}")
