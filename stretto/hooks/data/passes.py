@@ -86,7 +86,7 @@ class DataProgress:
     """Owns the step counter, the epoch, and the passes that were used since the last step."""
 
     def __init__(self) -> None:
-        self.steps = 0
+        self.steps = self._stepping_thread = 0
         self.epoch = -1
         self.leading: Pass | None = None
         """The training pass that counts the epochs."""
@@ -128,7 +128,7 @@ class DataProgress:
 
     def on_step(self) -> list[Pass]:
         """Return the passes that may have fed this step."""
-        self.steps += 1
+        self.steps, self._stepping_thread = self.steps + 1, get_ident()
         used, self._used = list(self._used), {}
         for each in used:
             each.steps += 1
@@ -174,8 +174,9 @@ class DataProgress:
         return self.steps - last.last_step in (self._steps_per_batch - 1, ahead)
 
     def has_ended(self, current: Pass) -> bool:
-        """Whether this is the leading pass, and all ranks have just got all its batches."""
-        return current is self.leading and current.drew_last and _is_reliable(current)
+        """Whether this is the leading pass, and all ranks have just got all its batches in the thread that steps."""
+        is_stepping = get_ident() == self._stepping_thread
+        return is_stepping and current is self.leading and current.drew_last and _is_reliable(current)
 
     def may_end_training(self, current: Pass) -> bool:
         """Whether the script has all batches of this pass, and what it draws next belongs to no step."""

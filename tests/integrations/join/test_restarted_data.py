@@ -13,6 +13,7 @@ from test_joined_runs import join as join
 from torch.utils.data import DataLoader
 
 from stretto.joined.protocol.run_state import Cadence
+from stretto.launch.hosts.run_folder import RUN_VARIABLE, RunFolder
 
 EPOCHS, SAMPLES = 3, 480
 
@@ -34,6 +35,37 @@ def train(machine):
         optimizer.step()
         optimizer.zero_grad()
     torch.save({"trained": torch.stack(weights) < -1e-3, "steps": step + 1}, f"{machine}.pt")
+
+
+def train_across_a_stop(machine):
+    """All scripts fail once in the second epoch, and have no checkpoint. The learning rate decays."""
+    weights = torch.nn.Parameter(torch.zeros(EPOCHS, SAMPLES))
+    optimizer, loader = torch.optim.SGD([weights], 1.0), DataLoader(range(SAMPLES), 4, shuffle=True)
+    for step, (epoch, batch) in enumerate((epoch, batch) for epoch in range(EPOCHS) for batch in loader):
+        if step == 102 and not Path("again").exists():
+            sys.exit(1)
+        optimizer.param_groups[0]["lr"] = 1 - step / (EPOCHS * len(loader))
+        weights[epoch, batch].sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    torch.save({"rates": -2 * weights.detach(), "steps": step + 1}, f"{machine}.pt")
+
+
+@pytest.mark.network
+@pytest.mark.proof
+def test_a_saved_run_continues_in_its_data_and_with_its_learning_rate(join, monkeypatch, tmp_path):
+    monkeypatch.setattr("test_joined_runs.SCRIPTS", __file__)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setenv(RUN_VARIABLE, "run")
+    for machine in 0, 1:
+        RunFolder("run", machine).create()
+    assert join("train_across_a_stop", "--strategy=local_sgd(4)", "--restarts=0").code == 1
+    Path("again").touch()
+    ended = join("train_across_a_stop", "--strategy=local_sgd(4)")
+    final = ended.saved(0)
+    assert ended.code == 0 and final["steps"] < 90 and torch.equal(final["rates"], ended.saved(1)["rates"])
+    assert "1,440 samples were trained" in ended.said and final["rates"].min() > 0
+    assert final["rates"][-1].max() < 0.5
 
 
 @pytest.mark.network
@@ -58,4 +90,4 @@ if __name__ == "__main__":
     from stretto.hooks.script.install import install
 
     install()
-    train(int(sys.argv[2]))
+    globals()[sys.argv[1]](int(sys.argv[2]))

@@ -1,6 +1,7 @@
 """The last step of a pass."""
 
 import itertools
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from support.divided_data import (
@@ -51,6 +52,17 @@ def test_a_look_at_a_batch_or_an_evaluation_on_one_rank_changes_no_end():
         assert rank.division.place == Place(0, 7, 7, 4, False)
 
     assert run(script).ends == [7]
+
+
+def test_a_thread_that_reads_the_batches_announces_no_end():
+    def script(rank):
+        rank.division.on_pass_end = lambda: pytest.fail("the thread would exchange weights during a step")
+        batches = iter(LOADERS["shuffle"]())
+        with ThreadPoolExecutor(1) as pool:
+            while (batch := pool.submit(next, batches, None).result()) is not None:
+                rank.step(batch)
+
+    assert len(run(script).batches) == 7
 
 
 def test_only_the_end_of_a_training_pass_is_announced():
