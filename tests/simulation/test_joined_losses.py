@@ -86,3 +86,8 @@ def test_a_machine_that_is_cut_off_at_the_start_returns(strike, method, label):
 def test_a_script_that_has_just_started_does_not_wait_for_a_hung_one_for_good():
     faults = Fault(2.0, "crash", (0,)), Fault(5.0, "hang", (1,), 200.0)
     assert any("go on without it" in line for m in run(TWO, *faults).machines.values() for line in m.lines)
+
+
+def test_a_machine_that_has_just_joined_can_go_on_alone():
+    faults = Fault(2.0, "kill", (1,)), Fault(2.5, "restart", (1,)), Fault(6.5, "kill", (0,))
+    assert run(TWO, *faults).outcome == "ended"

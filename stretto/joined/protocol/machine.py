@@ -50,6 +50,8 @@ class Machine:
         self._rounds = Rounds(host, group, weights, self._notices)
         self._meetings: Meetings | None = None
         self._lacks_state = False
+        self._informed: set[int] = set()
+        """The labels of the last gather. Any other member has just joined, and waits for the state."""
         self._others_wait = True
         """Whether a round may be waiting for this machine's status."""
         self.state = RunState()
@@ -135,6 +137,8 @@ class Machine:
 
     def _patience(self, script: Script) -> float:
         """Only the machines that all others wait for take their time. The others wait in the gather."""
+        if not self._informed.issuperset(self._group.labels):
+            return 0.0
         if script.state == "stepping" and not (self.state.of(script.machine).is_late or self._lacks_state):
             return _STEPPING_SECONDS
         return _IDLE_SECONDS if script.state in RUNNING and not self._others_wait else 0.0
@@ -144,6 +148,7 @@ class Machine:
         statuses = list(gather(self._group, own, Status).values())
         while any(status.lacks_state for status in statuses):
             statuses = self._share_state(statuses)
+        self._informed = {status.label for status in statuses}
         statuses = self._follow_assignment(statuses)
         for status in statuses:
             if status.error:

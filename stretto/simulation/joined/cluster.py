@@ -122,6 +122,8 @@ class JoinedCluster(SimulatedCluster):
             self.outcome = "sender lost"
         else:
             self.outcome = self._find_obstacle()
+        if not self.outcome:
+            raise InvariantError("the run is over, but no machine has said its last lines")
 
     def _find_obstacle(self) -> str:
         members = [m for a, m in self.machines.items() if a.alive and not a.excluded and m.script is not None]

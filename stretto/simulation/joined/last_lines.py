@@ -61,12 +61,12 @@ def _check_holders(text: str, observer: Observer, final: ToyCommand) -> None:
 
 def _check_lacking_steps(text: str, observer: Observer, final: ToyCommand, *, is_calm: bool) -> None:
     """Check the shares that had one script, which has finished. For the others, the lines only estimate."""
-    is_complete = (final.weights[:COUNTING] > ROUNDING).all(0)
+    is_empty = final.weights[:COUNTING] < ROUNDING
     for machine in range(len(observer.training.shares)):
         commands = [command for command in observer.commands if command.machine == machine]
         if [command.exit_code for command in commands] == [0] and not re.search(f"machine {machine} .* is lost", text):
             line = re.search(rf"lacks (\d+) steps? on the data of machine {machine}\b", text)
-            said, lacking = int(line[1]) if line else 0, int((~is_complete[commands[0].cells]).sum())
+            said, lacking = int(line[1]) if line else 0, int(is_empty[:, commands[0].cells].any(0).sum())
             if said < lacking or (is_calm and said != lacking):
                 raise InvariantError(f"the final model lacks {lacking} steps of machine {machine}, not {said}")
 
