@@ -59,6 +59,7 @@ class Node(Generic[S]):
         keep_freed_memory()
         self._options, self._on_stop, self._status = options, on_stop, status
         self.name = name_of(options.participant.label)
+        self._latest_view = options.view
         label, agents = options.participant.label, len(options.view.agents)
         self.event_log = EventLog(options.event_log, label, rounds=options.log_rounds, agents=agents)
         self.loop = EventLoop()
@@ -117,7 +118,7 @@ class Node(Generic[S]):
     def fetch_setup_record(self, on_answer: Callable[[bytes], object]) -> None:
         """Ask the agents that train already for their record."""
         label = self._options.participant.label
-        others = [agent.uid for agent in self._options.view.agents if agent.label != label]
+        others = [agent.uid for agent in self._latest_view.agents if agent.label != label]
         self.loop.spawn(self.setup_record.fetch(others, on_answer))
 
     def _on_note(self, line: bytes) -> None:
@@ -179,6 +180,7 @@ class Node(Generic[S]):
         threading.Thread(target=self._membership.close, daemon=True).start()
 
     def _on_outside(self, view: View) -> None:
+        self._latest_view = view
         if self._status is not None:
             self._status.set_waiting_place(waiting_place(view, self._options.participant.label))
 
@@ -196,6 +198,7 @@ class Node(Generic[S]):
                 PeerLost(f"{self.name} stops ({view.reason}): with link c10d no agent may be lost; use link tcp")
             )
             return
+        self._latest_view = view
         self.session.enter_view(view)
         self._tell_trackers(view)
 

@@ -117,8 +117,10 @@ class SimulatedChannel:
     def _fetch_setup_record(self) -> bytes:
         """Return that of the first agent that would answer."""
         own, cluster = self._process, self._process.cluster
-        others = (cluster.by_uid[agent.uid] for agent in self.view.agents if agent.label != own.label)
-        return next((x.setup_record for x in others if x.alive and cluster.network.can_reach(own.uid, x.uid)), b"")
+        assert own.membership is not None
+        others = (cluster.by_uid[agent.uid] for agent in own.membership.view.agents if agent.label != own.label)
+        awake = (x for x in others if x.alive and x.stopped_until <= cluster.clock.now)
+        return next((x.setup_record for x in awake if cluster.network.can_reach(own.uid, x.uid)), b"")
 
     def _allocate_codec_state(self, nbytes: int) -> Tensor:
         self._codec_state = _private_memory(nbytes)

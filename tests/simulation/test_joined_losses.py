@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from joined_clusters import THREE, TWO, run
+from joined_clusters import FAR, THREE, TWO, run
 
 from stretto.joined.machine.model import Model
 from stretto.simulation import Fault
@@ -91,3 +91,19 @@ def test_a_script_that_has_just_started_does_not_wait_for_a_hung_one_for_good():
 def test_a_machine_that_has_just_joined_can_go_on_alone():
     faults = Fault(2.0, "kill", (1,)), Fault(2.5, "restart", (1,)), Fault(6.5, "kill", (0,))
     assert run(TWO, *faults).outcome == "ended"
+
+
+def test_after_a_power_cut_no_script_trains_ahead_of_those_that_start_later(monkeypatch):
+    monkeypatch.setattr("stretto.simulation.joined.disk._SAVED_ROUNDS", 1.0)
+    cluster = run(TWO, Fault(2.0, "blackout", (0,)), Fault(2.5, "hang", (1,), 8.0))
+    assert all("all machines have the final model" in str(machine.lines) for machine in cluster.machines.values())
+
+
+@pytest.mark.parametrize("order", [1, 2])
+def test_a_script_that_dies_in_a_passing_meeting_has_no_weight_in_the_mean(order):
+    assert run(TWO, Fault(9.0, "trip", (1,), pieces=order), seed=FAR).outcome == "ended"
+
+
+def test_batches_count_as_missed_if_no_update_of_the_last_rounds_has_counted(monkeypatch):
+    monkeypatch.setattr("stretto.simulation.joined.disk._SAVED_ROUNDS", 1.0)
+    assert run(TWO, Fault(10.0, "blackout", (0,))).outcome == "ended"

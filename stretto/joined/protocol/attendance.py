@@ -16,12 +16,14 @@ PATIENCE_SECONDS, _PATIENCE_STEPS = 60.0, 20
 """The others wait this long for a script that makes no step, or as long as this number of their steps takes."""
 LAST_PATIENCE_SECONDS: Final = 600.0
 """How long such a script may still evaluate or save when all others have ended."""
+_TRAINED: Final = ("stepping", "ending", "finished")
 
 
 def find_awaited(statuses: Sequence[Status], state: RunState) -> list[Status]:
-    """Return the machines without which no round begins. The first round waits for all."""
-    stepping = [s for s in statuses if s.state == "stepping" and not state.of(s.machine).is_late]
-    return stepping + [s for s in statuses if s.state == "starting" and not state.round]
+    """Return the machines without which no round begins. The first round waits for all, also after a resume."""
+    has_begun = any(not s.report.is_first if s.report else s.state in _TRAINED for s in statuses)
+    states = ("stepping",) if state.round and has_begun else ("stepping", "starting")
+    return [s for s in statuses if s.state in states and not state.of(s.machine).is_late]
 
 
 def find_late(statuses: Sequence[Status], state: RunState) -> list[Status]:

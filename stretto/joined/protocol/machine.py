@@ -197,7 +197,8 @@ class Machine:
         awaited, ended = attendance.find_awaited(statuses, self.state), attendance.find_ended(statuses, self.state)
         offers = [status for status in statuses if status not in ended]
         training = find_training(offers, self.state)
-        self._others_wait = bool(self.state.round and (awaited or training))
+        is_starting = any(status.state == "starting" for status in awaited)
+        self._others_wait = bool(self.state.round and (awaited or training)) and not is_starting
         if awaited and training:
             self._notices.on_waiting(awaited)
         if awaited or not training:

@@ -71,7 +71,10 @@ class Meetings:
             return
         left_out = {slot for slot, _ in report.new} | self.find_idle(state)
         self._take(self._weights.blocks_of(state.due_fragments), left_out)
-        if not (report.is_last or report.new or state.calls) and script.is_waiting:
+        if not script.is_waiting:
+            self.withdraw()
+            return
+        if not (report.is_last or report.new or state.calls):
             self.release(state, state.cadence.stride)
         self._weights.updates.keep_sent(self._taken)
         self._norm = self._weights.updates.measure(self._taken)

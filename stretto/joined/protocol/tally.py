@@ -26,7 +26,7 @@ def count(ledger: Ledger, parts: Sequence[int], finished: Collection[int]) -> Ta
     shares = [ledger.shares.get(machine, Share()) for machine in range(len(parts))]
     ahead = max(range(len(parts)), key=lambda machine: _progress(shares[machine], parts[machine]))
     furthest, missed = shares[ahead], 0
-    epoch, position = furthest.mark or Mark()
+    epoch, position = _read_until(furthest)
     for machine, share in enumerate(shares):
         size = share.size or furthest.size * parts[machine] // parts[ahead]
         scale = size / furthest.size if furthest.size else parts[machine] / parts[ahead]
@@ -35,8 +35,12 @@ def count(ledger: Ledger, parts: Sequence[int], finished: Collection[int]) -> Ta
     return Tally(sum(share.trained for share in shares), sum(share.repeated for share in shares), missed)
 
 
+def _read_until(share: Share) -> Mark:
+    return max(share.mark or Mark(), share.reader.mark)
+
+
 def _progress(share: Share, part: int) -> tuple[int, float]:
-    epoch, position = share.mark or Mark()
+    epoch, position = _read_until(share)
     return epoch, position / part
 
 
