@@ -326,7 +326,7 @@ class Supervisor:
         return max((standing.view for agent in self._agents if (standing := agent.standing) is not None), default=0)
 
     def _on_exit_while_saving(self, run: ProcessRun) -> None:
-        if run.outcome is Outcome.FAILED:
+        if run.outcome is Outcome.FAILED or self._passes_signal:  # (what follows a KeyboardInterrupt is held too)
             self._poller.show_traceback(run)
         if run.exit_code == DataError.exit_code:
             self.unsaved = next((agent for agent in self._training_agents if agent.run is run), self.unsaved)

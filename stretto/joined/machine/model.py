@@ -209,6 +209,8 @@ class Model:
         self._add_to_module()
         if self._stages > 1 or header.strategy != str(self._agent.strategy):
             self._agent.loop.switch_now(header.strategy)
+        for _ in range(header.state.steps * header.record.is_default):  # (a named schedule begins again)
+            self._agent.loop.count_step()
         if self._layout() != (header.blocks, header.buckets):
             self._host.warn("the saved run has divided its weights differently, so its outer momentum begins at zero")
             return

@@ -26,6 +26,7 @@ _REJOIN_SECONDS: Final = 30.0
 """Agents that were cut off may still wait for so long after their host is back."""
 _ABOUT_WAITING: Final = re.compile(r"stretto: .*(?: waits for | is slow: | cannot connect to )")
 _AGENTS: Final = re.compile(r"\bagents? (\d+(?:, \d+)*)")
+_AGENT_AS_WORD: Final = re.compile(r"(this |\d |--min-)agent")
 _STATES: Final[dict[str, AgentState]] = {
     "member": "training",
     "blocked": "blocked",
@@ -132,7 +133,7 @@ class HostAgents:
         elif not (is_error and f"stretto: {WAITS_FOR} " in line):  # (the supervisor says it, with other advice)
             line = line.removeprefix(f"{self._index}| ")
             if line.startswith("stretto: "):
-                line = _AGENTS.sub(self._name_machines, line).replace("this agent", "this machine")
+                line = _AGENT_AS_WORD.sub(r"\1machine", _AGENTS.sub(self._name_machines, line))
             self._folder.write_line("err" if is_error else "out", line)
 
     def _name_machines(self, found: re.Match[str]) -> str:
