@@ -53,4 +53,5 @@ def add(
         added = install_where_missing(added, ssh or found.ssh, needs_gpu=needs_gpu, say=_runs_on_hosts.say)
     found = launcher.add_hosts(found, added, ssh, copies=copy, say=_runs_on_hosts.say)
     size = sum(found.hosts[index].agents for index in {*found.present, *range(len(found.hosts))[-len(added) :]})
-    _runs_on_hosts.say(f"{found.name} has {size} agents now; stretto status shows when the new ones train")
+    kind = "machines" if found.job.command else "agents"
+    _runs_on_hosts.say(f"{found.name} has {size} {kind} now; stretto status shows when the new ones train")

@@ -128,12 +128,14 @@ class HostAgents:
         return max(lines, key=len, default="")
 
     def _write_line(self, line: str, is_error: bool) -> None:
+        if self._run.job.command and "stretto: " in line:
+            line = _AGENT_AS_WORD.sub(r"\1machine", line)
         if not self._run.is_invited:
             self._write_line_of_host(line, is_error)
         elif not (is_error and f"stretto: {WAITS_FOR} " in line):  # (the supervisor says it, with other advice)
             line = line.removeprefix(f"{self._index}| ")
             if line.startswith("stretto: "):
-                line = _AGENT_AS_WORD.sub(r"\1machine", _AGENTS.sub(self._name_machines, line))
+                line = _AGENTS.sub(self._name_machines, line)
             self._folder.write_line("err" if is_error else "out", line)
 
     def _name_machines(self, found: re.Match[str]) -> str:
