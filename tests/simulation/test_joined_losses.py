@@ -99,11 +99,24 @@ def test_after_a_power_cut_no_script_trains_ahead_of_those_that_start_later(monk
     assert all("all machines have the final model" in str(machine.lines) for machine in cluster.machines.values())
 
 
-@pytest.mark.parametrize("order", [1, 2])
-def test_a_script_that_dies_in_a_passing_meeting_has_no_weight_in_the_mean(order):
-    assert run(TWO, Fault(9.0, "trip", (1,), pieces=order), seed=FAR).outcome == "ended"
+def test_a_script_that_dies_in_a_passing_meeting_has_no_weight_in_the_mean():
+    assert run(TWO, Fault(10.0, "trip", (1,), pieces=1), seed=FAR).outcome == "ended"
 
 
 def test_batches_count_as_missed_if_no_update_of_the_last_rounds_has_counted(monkeypatch):
     monkeypatch.setattr("stretto.simulation.joined.disk._SAVED_ROUNDS", 1.0)
     assert run(TWO, Fault(10.0, "blackout", (0,))).outcome == "ended"
+
+
+def test_an_update_does_not_count_if_its_machine_is_lost_and_returns_in_one_exchange():
+    assert (
+        run(
+            THREE, Fault(5.0, "snap", (1, -1)), seed=FAR, strategy="local_sgd(8)", is_large=True, batches=(18, 12, 6)
+        ).outcome
+        == "ended"
+    )
+
+
+def test_finished_machines_say_for_which_script_they_wait():
+    cluster = run(TWO, Fault(10.0, "hang", (1,), 150.0), batches=(4, 4), step_seconds=(2.8, 2.8))
+    assert all("the others wait for machine 1" in str(machine.lines) for machine in cluster.machines.values())

@@ -85,6 +85,12 @@ class Model:
         return self._agent.strategy.outer == Steady()
 
     @property
+    def contributors(self) -> list[int]:
+        """The labels of the members that were in the last exchange, without those that joined or returned in it."""
+        members, uids = self._agent.members, self._agent.loop.local_steps.last_result.contributors
+        return [label for label, uid in zip(members.labels, members.uids, strict=True) if uid in uids]
+
+    @property
     def cores(self) -> int:
         return 0 if self._has_gpu and not self._agent.loop.device_lacks_room else torch.get_num_threads()
 
@@ -334,7 +340,7 @@ class Model:
             if is_together and exchange.is_last and order is None:
                 loop.synchronize_weights()
             self._has_returned = loop.states_received != received
-            if self._has_returned or loop.local_steps.is_cut_off:
+            if self._has_returned or loop.local_steps.last_result.not_in_world:
                 raise CutOff
             return is_together
         finally:

@@ -199,7 +199,7 @@ class Machine:
         training = find_training(offers, self.state)
         is_starting = any(status.state == "starting" for status in awaited)
         self._others_wait = bool(self.state.round and (awaited or training)) and not is_starting
-        if awaited and training:
+        if awaited and (training or any(status.state == "finished" for status in statuses)):
             self._notices.on_waiting(awaited)
         if awaited or not training:
             return

@@ -51,7 +51,7 @@ class Notices:
                 )
 
     def on_waiting(self, awaited: Sequence[Status]) -> None:
-        """Some scripts wait in an optimizer step for those of these machines."""
+        """Other scripts have finished, or wait in an optimizer step for those of these machines."""
         last = max(awaited, key=lambda status: status.quiet_seconds)
         if last.quiet_seconds > self._next_notice:
             self._next_notice = 2 * last.quiet_seconds

@@ -195,9 +195,11 @@ def commit(plan: Plan, fragments: range, count: int, survivors: Collection[int |
         survivors: the machines that were still there at the end of the exchange.
     """
     machines = dict(plan.state.machines)
-    for one in (one for one in plan.training if one.machine in survivors):
+    for one in plan.training:
         own = machines[one.machine]
-        if one.machine in plan.weights:
+        if one.machine not in survivors:
+            own = structs.replace(own, round=own.round - 1)  # (its script has not got the weights of this round)
+        elif one.machine in plan.weights:
             sent = own.sent | dict.fromkeys(fragments, one.position)
             reached = max(own.reached, min(sent.get(fragment, 0) for fragment in range(count)))
             own = structs.replace(own, reached=reached, sent={f: at for f, at in sent.items() if at > reached})

@@ -200,7 +200,8 @@ class Rounds:
             if fragments and len(exchange.outer) == len(fragments) and not plan.written:
                 seconds = max(1e-6, self._host.now() - begun + state.delay - cadence.delays_of_round(state))
                 self._exchange_seconds.append(seconds * count / len(fragments))
-        survivors = {status.machine for status in statuses if status.label in self._group.labels}
+        labels = self._group.labels if is_together else weights.contributors
+        survivors = {status.machine for status in statuses if status.label in labels}
         return commit(plan, fragments, count, survivors), is_together
 
     def _adapt(

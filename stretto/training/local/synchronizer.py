@@ -104,7 +104,7 @@ class LocalTrainingSynchronizer(Synchronizer):
         peers: averages with some peers, if the strategy does that.
         script: what the script has written into the weights.
         order: if set, it replaces the schedule in the next step.
-        is_cut_off: whether the last exchange has not taken place, because this agent was no member.
+        last_result: of the latest exchange.
     """
 
     stored_as = "Loose"
@@ -145,7 +145,7 @@ class LocalTrainingSynchronizer(Synchronizer):
         self._exchanged_at = [0] * len(pseudo_gradients.fragments)
         """For each fragment, the last batch that was in its weights when it was sent."""
         self._pending: PendingExchange | None = None
-        self.is_cut_off = False
+        self.last_result = RoundResult(0)
         self.order: ExchangeOrder | None = None
         self.peers = PeerAverages(strategy.beside, pseudo_gradients, communication)
         self.script = ScriptEdits(strategy, pseudo_gradients, agents, optimizers)
@@ -560,7 +560,7 @@ class LocalTrainingSynchronizer(Synchronizer):
         Raises:
             Diverged: weights of an agent are not finite. All agents raise it, before anything is applied.
         """
-        requests, self.is_cut_off = self._read_requests(result), result.not_in_world
+        requests, self.last_result = self._read_requests(result), result
         if result.not_in_world:
             self._full_next = True
             return NO_REQUESTS
