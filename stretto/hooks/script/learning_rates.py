@@ -14,11 +14,11 @@ from ..messages import Resume
 from ..shared.logging import logger
 from ..shared.torch_internals import count_writes
 
-_ADAM: Final = re.compile("adam", re.IGNORECASE)
+_ADAM: Final = re.compile("adam|adadelta", re.IGNORECASE)
 
 
 def _takes_factor(optimizer: Optimizer, group: dict[str, Any]) -> bool:
-    """Adam's rate bounds the length of its step. SGD has no such bound, and may diverge at any higher rate.
+    """The rate of Adam and Adadelta bounds the length of a step. SGD has no bound, and may diverge at a higher rate.
 
     Prodigy and D-Adaptation estimate their own rate, which they call ``d``. Muon learned less at a higher rate.
     """
