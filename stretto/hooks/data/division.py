@@ -121,6 +121,7 @@ class Division:
             self._check_undivided(used)
             self._check_named()
             self._bookmark.on_step(used)
+            self._warn_of_shortening()
             self._note_divided([each for each in used if each.divided])
 
     def on_resume(self, position: int) -> None:
@@ -342,12 +343,21 @@ class Division:
                 "share came first. If their order matters, put the loop inside torch.no_grad()."
             )
 
+    def _warn_of_shortening(self) -> None:
+        if (current := self._progress.leading) is None or not current.left_out or self._bookmark.loaded_steps:
+            return
+        self._say_once(
+            "This script leaves out the batches that the run has trained, so it makes fewer steps than it plans. Its "
+            "early stopping counts the short epochs, and if all scripts have restarted, a schedule in steps does not "
+            "reach its end. To avoid both, let the script save checkpoints and resume from them."
+        )
+
     def _check_named(self) -> None:
-        is_due = self._sources.named and self._progress.steps == _STEPS_FOR_NAMED and not self._is_trusted
+        is_due = self._sources.named and self._progress.steps == _STEPS_FOR_NAMED
         if is_due and not any(source.divided and source.trains for source in self._sources.all):
-            raise UsageError(
+            self._say(
                 f"--data {self._choice} names no loader that has fed one of the first {_STEPS_FOR_NAMED} steps, so "
-                f"nothing is divided. If it trains later, add --trust-data. {self._how_to_choose()}"
+                f"nothing is divided so far. {self._how_to_choose()}"
             )
 
     def _check_undivided(self, used: list[Pass]) -> None:

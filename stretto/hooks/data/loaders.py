@@ -165,7 +165,7 @@ class Loaders:
     def _complete(self, current: Pass, loader: DataLoader[Any], make_iterator: Callable[[], Any]) -> Any:
         """If a guessed loader has fed no step, it evaluates. Return an iterator over the other samples, or None."""
         source, share = current.source, current.order.cursor.kept
-        is_alone = is_main_thread() and not has_process_group()
+        is_alone = is_main_thread() and current.stride == current.batch_size  # (no other rank has a part of the share)
         if not (source.is_guess and current.divided and current.samples and share and is_alone):
             return None
         source.divided, source.is_guess, source.evaluates = None, False, True

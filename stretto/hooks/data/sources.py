@@ -104,11 +104,14 @@ class Sources:
     def on_loop(self, source: Source) -> None:
         """A loop with gradients begins. After ``model.eval()`` it is no reason for a guess."""
         source.evaluates = False
-        if self.divides(source) and source.is_guess and self._is_in_eval_mode():
+        if self.divides(source) and source.is_guess and self._may_evaluate(source):
             source.divided = source.is_guess = False
 
-    def _is_in_eval_mode(self) -> bool:
-        modules = list(self._modules.values())
+    def _may_evaluate(self, source: Source) -> bool:
+        """A wrong guess changes the order. That would part the features of a frozen model from their labels."""
+        modules = [m for m in list(self._modules.values()) if own_parameters(m)]
+        if source.is_in_order and not any(other.trains for other in self.all):
+            return not all(module.training for module in modules)
         trainable = [m for m in modules if any(p is not None and p.requires_grad for p in own_parameters(m).values())]
         return bool(trainable) and not any(module.training for module in trainable)
 

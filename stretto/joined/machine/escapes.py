@@ -13,18 +13,18 @@ from typing import Final, NamedTuple
 import psutil
 
 from stretto.core.linux import mapped_files
+from stretto.core.logging import logger
 from stretto.errors import UsageError
 from stretto.hooks.settings import VARIABLE
 
 _GRACE_SECONDS: Final = 10.0
 """Enough for a process that only counts the GPUs, or that launches ranks which do get the hooks."""
-_EXEMPT: Final = "STRETTO_NO_TRAINING"
 _CONTAINER: Final = re.compile(r"(sudo (-\S+ )*)?(\S*/)?(docker|podman|nerdctl)([ -]compose| container)? (run|exec) ")
 _INSIDE: Final = "run stretto join inside the container"
 
 
 class Escape(NamedTuple):
-    """``is_final``: the command is to be stopped now."""
+    """``is_final``: it is the command itself, so no linked training can follow."""
 
     pid: int
     cause: str
@@ -53,18 +53,23 @@ class EscapeSearch:
     def __init__(self, pid: int, startup: Path) -> None:
         self._pid, self._startup = pid, os.path.realpath(startup)
         self._found_at: dict[int, float] = {}
+        self._named_causes: set[str] = set()
         self._hooked: set[psutil.Process] = set()
         """They are remembered, because a Python that exits drops its mark long before PyTorch."""
 
     def find(self) -> Escape | None:
-        """Return the process for which the command must be stopped."""
+        """Return the process for which the command must be stopped. Warn of those that may only prepare a training."""
         now = time.monotonic()
         for escape in self._escapes():
             if escape.is_final:
                 return escape
-            if now - self._found_at.setdefault(escape.pid, now) >= _GRACE_SECONDS:
-                advice = f"if process {escape.pid} only prepares the training, start it with {_EXEMPT}=1"
-                return Escape(escape.pid, f"{escape.cause} ({advice})", is_final=True)
+            is_due = now - self._found_at.setdefault(escape.pid, now) >= _GRACE_SECONDS
+            if is_due and escape.cause not in self._named_causes:
+                self._named_causes.add(escape.cause)
+                logger.warning(
+                    f"if process {escape.pid} of the command is the training, stop the run, because it trains alone. "
+                    f"Stretto's hooks do not reach it, since {escape.cause}"
+                )
         return None
 
     def _escapes(self) -> list[Escape]:
@@ -76,7 +81,7 @@ class EscapeSearch:
                 has_torch = "/libtorch_python.so" in files
                 if has_torch and f"{self._startup}/sitecustomize.py" in files:
                     self._hooked.add(process)
-                elif (has_torch or _starts_container(process.cmdline())) and not process.environ().get(_EXEMPT):
+                elif has_torch or _starts_container(process.cmdline()):
                     found.append(self._explain(process))
         return found if self._hooked.isdisjoint(processes) else []
 

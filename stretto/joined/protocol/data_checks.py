@@ -57,13 +57,16 @@ def check_resume(training: Sequence[Training], machines: int) -> str | None:
         return (
             f"the scripts resume inside an epoch. If the checkpoint is not of a run with {machines} machines, {advice}"
         )
-    loaded = [one.report for one in training if one.report.has_loaded_state and one.report.data.is_divided]
-    if former := {report.former_machines for report in loaded} - {0, machines}:
-        return (
-            f"the scripts resume a training of {min(former)} machines with {machines}, so an epoch has another number "
-            "of steps. That is right only if the checkpoint is from the end of an epoch, and if the script counts its "
-            f"schedule and its end in epochs. Otherwise use {min(former)} machines"
-        )
+    divided = [one.report for one in training if one.report.data.is_divided]
+    known = {report.former_machines for report in divided} - {0}
+    risk = (
+        "an epoch has another number of steps. That is right only if the checkpoint is from the end of an epoch, and "
+        "if the script counts its schedule and its end in epochs"
+    )
+    if former := known - {machines}:  # (a resume is not seen if the script loads no state of an optimizer)
+        return f"the last training in this folder had {min(former)} machines. If the scripts resume it, {risk}"
+    if not known and any(report.has_loaded_state for report in divided):
+        return f"the scripts resume. If the checkpoint is not of a run with {machines} machines, {risk}"
     return None
 
 

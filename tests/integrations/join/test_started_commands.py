@@ -125,7 +125,6 @@ def said(monkeypatch):
         ("env -i python train.py", "", False),
         ("env -i PYTHONPATH=. python train.py", "", False),
         ("sh -c 'PYTHONPATH=.:$PYTHONPATH exec python train.py'", "", False),
-        ("sh -c 'STRETTO_NO_TRAINING=1 PYTHONPATH=. python train.py; true'", "", False),
         ("sh -c 'PYTHONPATH=. exec python train.py'", "PYTHONPATH was replaced", True),
         ("sh -c 'PYTHONPATH=. python train.py; true'", "PYTHONPATH was replaced", False),
         ("sh -c 'env -i python train.py; true'", "variables were cleared", False),
@@ -135,19 +134,19 @@ def said(monkeypatch):
         ("python -E -m train", "option -E", False),
     ],
 )
-def test_a_process_without_hooks_stops_the_command(start, said, monkeypatch, line, cause, is_at_once):
+def test_a_process_without_hooks_is_named_once_and_stopped_if_it_is_the_command(start, said, monkeypatch, line, cause, is_at_once):
     monkeypatch.setattr("stretto.joined.machine.script._SEARCH_SECONDS", 0)
     script = start(line, LOADING)
     wait_until_ready()
     script.wait(0)
     assert script.has_exited == is_at_once
     monkeypatch.setattr("stretto.joined.machine.escapes._GRACE_SECONDS", 0)
-    script.wait(0)
-    assert (script.state == "failed") == has_exited(int(Path("pid").read_text())) == bool(cause)
+    script.wait(0), script.wait(0)
+    assert (script.state == "failed") == has_exited(int(Path("pid").read_text())) == is_at_once
     assert [cause in text for text in said] == [True] * bool(cause)
 
 
-def test_a_process_with_hooks_may_take_long_to_exit(start, monkeypatch):
+def test_a_process_with_hooks_may_take_long_to_exit(start, said, monkeypatch):
     monkeypatch.setattr("stretto.joined.machine.script._SEARCH_SECONDS", 0)
     monkeypatch.setattr("stretto.joined.machine.escapes._GRACE_SECONDS", 0)
     exiting = """
@@ -161,7 +160,7 @@ time.sleep(600)"""
         wait_until_ready()
         script.wait(0)
         Path("ready").unlink()
-    assert not script.has_exited
+    assert not said
 
 
 def test_a_command_that_starts_a_container_is_refused_before_it_starts(start):

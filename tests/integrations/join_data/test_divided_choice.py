@@ -70,20 +70,38 @@ def test_a_lone_loader_in_order_trains_without_an_option(reads_first):
     assert_each_sample_once_per_epoch(run_all(script), DATA)
 
 
-def test_a_named_loader_that_never_trains_stops_the_run():
-    def evaluates(rank):
+def test_a_named_loader_that_only_evaluates_stops_the_run():
+    def script(rank):
         rank.train(LOADERS["shuffle"]())
         list(DataLoader(range(20), 4))
 
-    def has_other_data(rank):
-        DataLoader(DATA)
-        for _ in range(32):
-            rank.step()
+    with pytest.raises(UsageError, match=r"loader 2 .* without an optimizer step"):
+        run(script, choice="loader=1,2")
+    run(script, choice="loader=1,2", is_trusted=True)
 
-    for script, error in (evaluates, "loader 2 .* without an optimizer step"), (has_other_data, "names no loader"):
-        with pytest.raises(UsageError, match=error):
-            run(script, choice="loader=1,2")
-        run(script, choice="loader=1,2", is_trusted=True)
+
+def test_a_named_loader_may_train_late_after_a_warning():
+    def script(rank):
+        for _ in range(40):
+            rank.step()
+        assert "names no loader" in rank.said[-1]
+        return [rank.train(DataLoader(DATA, 4))]
+
+    assert_each_sample_once_per_epoch(run_all(script, choice="loader=1"), DATA)
+
+
+def test_a_frozen_model_gets_the_samples_in_order_while_its_head_waits_for_the_training():
+    def script(rank):
+        backbone, head = torch.nn.Linear(1, 1).requires_grad_(False).eval(), torch.nn.Linear(1, 1)
+        rank.division.on_module(backbone), rank.division.on_module(head)
+        return torch.cat(list(guessed_loader(rank, shuffle=False))).tolist()
+
+    assert run(script, 1).result == DATA
+
+
+def test_a_rank_of_ddp_gets_all_samples_of_a_guessed_loader_that_it_reads_alone(monkeypatch):
+    monkeypatch.setattr("stretto.hooks.data.loaders.has_process_group", lambda: True)
+    assert sorted(torch.cat(run(lambda rank: list(guessed_loader(rank, shuffle=False))).result).tolist()) == DATA
 
 
 def guessed_loader(rank, shuffle, **options):

@@ -120,6 +120,12 @@ def test_empty_replacements_train_the_rest_of_the_share_and_reach_their_end_with
     assert spot.tally == ((306, -(-repeated // 4), 0) if in_batches else spot.counted())
 
 
+def test_a_restart_without_a_checkpoint_says_once_what_short_epochs_do_to_a_schedule():
+    spot = Run()
+    starts = spot.start(training(), 0, lost_at=70), spot.start(training(), 0)
+    assert [sum("does not reach its end" in line for line in rank.said) for rank in starts] == [0, 1]
+
+
 @pytest.mark.parametrize("seed", range(12))
 def test_the_tally_of_drawn_failures_agrees_with_an_outside_one(seed):
     chance = random.Random(seed)
@@ -229,7 +235,7 @@ def test_trainer_ends_and_saves_when_its_share_is_trained(accelerate, resumes, t
 
 def check(script, loaded, former=2):
     data = Run().start(script, 0, lost_at=2, loaded=loaded).division.describe()
-    report = SimpleNamespace(data=data, has_loaded_state=True, former_machines=former)
+    report = SimpleNamespace(data=data, has_loaded_state=loaded > 0, former_machines=former)
     return check_resume([SimpleNamespace(machine=0, report=report)], 2)
 
 
@@ -238,6 +244,12 @@ def test_another_number_of_machines_is_refused_inside_an_epoch_and_named_between
     with pytest.raises(UsageError, match="Use 3 machines"):
         check(training(done=20), 20, former=3)
     assert "schedule" in check(training(first=1), 34, former=3)
+
+
+def test_a_resume_with_another_number_of_machines_is_named_without_an_optimizer_state_or_a_record():
+    assert "had 3 machines" in check(training(done=20), 0, former=3)
+    assert "not of a run with 2 machines" in check(training(first=1), 34, former=0)
+    assert check(training(), 0, former=0) is None
 
 
 def test_a_batch_sampler_that_skips_only_the_batches_of_its_machine_is_refused():
