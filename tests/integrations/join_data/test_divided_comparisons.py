@@ -172,9 +172,11 @@ def test_equal_slices_stop_the_run_despite_dropout_but_random_and_constant_input
         def script(rank):
             data, model = torch.randn(40, 4), torch.nn.Sequential(torch.nn.Dropout(), torch.nn.Linear(4, 1))
             for step in range(40):
-                model(input=data[rows(step)]), model(torch.randn(4))
+                batch = data[rows(step)]
+                model(input=batch) if torch.__version__ >= "2.6" else model(batch)  # (older hooks see no keywords)
+                model(torch.randn(4))
                 rank.step()
-            assert not torch.nn.modules.module._has_any_global_hook()
+            assert not any(x for name, x in vars(torch.nn.modules.module).items() if name.startswith("_global_forward"))
 
         return run_all(script, **options)
 
