@@ -55,14 +55,16 @@ class ThisHost:
     def find_speed(self) -> Speed:
         return self._speeds.find()
 
-    def keep_speed(self, share: int, measured: float) -> None:
-        self._speeds.keep(share, measured)
+    def keep_speed(self, machine: int, record: Record, measured: float) -> None:
+        self._speeds.keep(machine, record, measured)
 
     def start_script(self, machine: int, record: Record) -> RunningScript:
         if self.speaks_for_all:
             logger.info(f"this is machine {machine} of machines 0 to {record.machines - 1}")
         if not (record.stages or self.mark):
             self.mark = working_folder.put_mark()
+        if record.stages:
+            self._keep_run(machine, record)
         self.script = RunningScript(self._launch, record, machine, self._memory)
         return self.script
 
@@ -74,9 +76,13 @@ class ThisHost:
                 f"machines {machine} and {sharing[0]} share their working folder, and each script takes itself for "
                 "rank 0; if they write the same files, put {machine} into the output path"
             )
+        self._keep_run(machine, record)
+
+    def _keep_run(self, machine: int | None, record: Record) -> None:
+        """A later resume must know how the data of this folder's checkpoints was divided."""
         working_folder.save_machines(record.machines)
         if machine is not None:
-            self._speeds.keep(record.share_of(machine), 0.0)
+            self._speeds.keep(machine, record, 0.0)
 
     def remove_mark(self) -> None:
         working_folder.remove_mark(self.mark)

@@ -235,7 +235,7 @@ class Machine:
         if own.state in RUNNING:
             self._host.say(f"the command of machine {own.machine} is ended, because the training is over")
         if final is not None and own.machine is not None and (speed := self._rounds.speeds.get(own.machine)):
-            self._host.keep_speed(record.share_of(own.machine), speed)
+            self._host.keep_speed(own.machine, record, speed)
         if final is not None:
             self._close_script()
             with suppress(CutOff):

@@ -99,7 +99,8 @@ def plan_round(state: RunState, record: Record, training: Sequence[Training], ne
         elif one.machine not in current or state.of(one.machine).warm_up or (not state.round and weight < _WRONG_RATE):
             weight = 0.0
         if weight:
-            weights[one.machine] = weight * record.share_of(one.machine) * state.of(one.machine).speed
+            by_steps = max(record.shares, default=1) * state.of(one.machine).speed  # (a share follows the speed, too)
+            weights[one.machine] = weight * min(record.share_of(one.machine), by_steps)
     contributing = [one for one in training if one.machine in weights]
     leading = [one for one in ahead if one.machine in weights] or contributing
     steps = max((max(1, one.report.steps) for one in contributing), default=0)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Final
 
@@ -26,13 +27,16 @@ class Speed(Struct, frozen=True, kw_only=True):
     Attributes:
         given: the value of ``--share``.
         measured: passes over all data in a second, in the last finished run of this command.
-        former_share: in the last run of as many machines in this folder.
+        former_share, former_shares: its own and those of all, in the last run of as many machines in this folder.
+        has_other_gpus: whether it had another number of GPUs then.
         flops: of its GPUs.
     """
 
     given: float = 0.0
     measured: float = 0.0
     former_share: int = 0
+    former_shares: tuple[int, ...] = ()
+    has_other_gpus: bool = False
     flops: float = 0.0
     gpus: int = 0
 
@@ -61,9 +65,12 @@ def choose_shares(speeds: Sequence[Speed], *, may_guess: bool) -> tuple[tuple[in
         if max(given) > _MAX_SHARE * min(given):
             raise UsageError(f"--share: the largest value may be at most {_MAX_SHARE} times the smallest one")
         return to_whole_numbers(given), "--share"
+    is_unchanged = all(speed.former_share and not speed.has_other_gpus for speed in speeds)
+    if may_guess and is_unchanged and all(measured := [speed.measured for speed in speeds]):
+        return from_speeds(measured), "the speeds in the last run"
+    if may_guess and is_unchanged and (former := shares_of_checkpoints(speeds)) is not None:
+        return former, "the last run in this folder"
     guesses: dict[str, Sequence[float]] = {
-        "the speeds in the last run": [speed.measured for speed in speeds],
-        "the last run in this folder": [speed.former_share for speed in speeds],
         "the speeds of the GPUs": [speed.flops for speed in speeds],
         "the numbers of GPUs": [speed.gpus for speed in speeds],
     }
@@ -71,9 +78,19 @@ def choose_shares(speeds: Sequence[Speed], *, may_guess: bool) -> tuple[tuple[in
 
 
 def shares_of_checkpoints(speeds: Sequence[Speed]) -> tuple[int, ...] | None:
-    """Return the shares with which the checkpoints in the machines' folders were written, if all machines know."""
-    former = [speed.former_share for speed in speeds]
-    return None if not all(former) else tuple(former) if len(set(former)) > 1 else ()
+    """Return the shares with which the checkpoints in the machines' folders were written, if that is known.
+
+    New machines get the shares that are left.
+    """
+    if len(runs := {speed.former_shares for speed in speeds if len(speed.former_shares) == len(speeds)}) != 1:
+        return None
+    former, kept = runs.pop(), Counter(speed.former_share for speed in speeds if speed.former_share)
+    if kept <= Counter(former):  # (not so if machines share their record)
+        left = list(former)
+        for share in kept.elements():
+            left.remove(share)
+        former = tuple(speed.former_share or left.pop(0) for speed in speeds)
+    return former if len(set(former)) > 1 else ()
 
 
 def from_speeds(speeds: Sequence[float]) -> tuple[int, ...]:
@@ -103,7 +120,12 @@ def measure_speeds(record: Record, training: Sequence[Training]) -> Mapping[int,
 
 
 def set_paces(state: RunState, training: Sequence[Training]) -> RunState:
-    """Give each script that has just started the pace at which it ends a pass together with the others."""
+    """Give each script that has just started the pace at which it ends a pass together with the others.
+
+    One that restarts in an earlier phase, with another loader, keeps the pace that its machine had.
+    """
+    loaders = {_loader_of(one) for one in training if not one.report.is_first}
+    training = [one for one in training if not loaders or _loader_of(one) in loaders]
     lengths = {one.machine: steps for one in training if (steps := _steps_per_pass(one))}
     first = {one.machine for one in training if one.report.is_first}
     known = [steps / state.of(m).pace for m, steps in lengths.items() if m not in first]
@@ -123,6 +145,11 @@ def slow_down(state: RunState, record: Record, training: Sequence[Training]) -> 
         speed = max(fastest / seconds, 1 / MIN_INTERVAL) if is_slow and not has_data else 1.0
         machines[one.machine] = replace(machines[one.machine], speed=speed)
     return replace(state, machines=machines)
+
+
+def _loader_of(one: Training) -> str:
+    """Return the kind and the size of the dataset. The loader's number depends on those that the script made before."""
+    return reading.loader.partition("(")[2] if (reading := one.report.data.reading) else ""
 
 
 def _steps_per_pass(one: Training) -> int:

@@ -75,7 +75,9 @@ class Start:
             raise UsageError(
                 f"the scripts resume from checkpoints of a run whose shares were {_ratio(former)}; leave --share out"
             )
-        self._say(f"the scripts resume, so they start again with the former shares, which are {_ratio(former)}")
+        which = "equal shares. If their checkpoints are of a run with other shares, stop, and give those with --share"
+        which = which if former is None else f"the former shares, which are {_ratio(former)}"
+        self._say(f"the scripts resume, so they start again with {which}")
         self._weights.publish(replace(record, shares=former or ()))
         return False
 

@@ -58,7 +58,7 @@ class ToyHost:
         )
         return observer.commands[-1]
 
-    def keep_speed(self, share: int, measured: float) -> None:
+    def keep_speed(self, machine: int, record: Record, measured: float) -> None:
         """No later run reads it."""
 
     def check_memory(self, slots: Sequence[Slot]) -> None:

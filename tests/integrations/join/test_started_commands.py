@@ -134,7 +134,9 @@ def said(monkeypatch):
         ("python -E -m train", "option -E", False),
     ],
 )
-def test_a_process_without_hooks_is_named_once_and_stopped_if_it_is_the_command(start, said, monkeypatch, line, cause, is_at_once):
+def test_a_process_without_hooks_is_named_once_and_stopped_if_it_is_the_command(
+    start, said, monkeypatch, line, cause, is_at_once
+):
     monkeypatch.setattr("stretto.joined.machine.script._SEARCH_SECONDS", 0)
     script = start(line, LOADING)
     wait_until_ready()
