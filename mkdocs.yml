@@ -78,6 +78,7 @@ nav:
           - details/federated-learning.md
           - details/forecasts.md
           - details/joined-data.md
+          - details/joined-model.md
           - details/joined-runs.md
           - details/joined-machines.md
           - details/joined-simulation.md
