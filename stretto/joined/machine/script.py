@@ -244,8 +244,8 @@ class RunningScript:
         is_imitated, is_first_failure = self._launch.gpus is not None, not (self._restarts.deaths or self._is_given_up)
         if is_imitated and is_first_failure and not names_machine(self._launch.command):
             logger.warning(
-                f"the command of machine {self.machine} has failed. If it works alone, the likely cause is that all "
-                "imitated machines write the same files; put {machine} into its output path, as in out-{machine}"
+                f"the command of machine {self.machine} has failed. If it works alone, the likely cause is that with "
+                "--local, all machines write the same files; put {machine} into its output path, as in out-{machine}"
             )
 
     def restart_if_failed(self) -> None:

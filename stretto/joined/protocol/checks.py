@@ -61,7 +61,7 @@ def find_lack_of_memory(slots: Collection[Slot], free: int, machines: int) -> st
     needed = weights * _BYTES_PER_WEIGHT * machines
     if needed <= free:
         return None
-    who = f"{machines} imitated machines need" if machines > 1 else "this machine needs"
+    who = f"the {machines} machines of --local need" if machines > 1 else "this machine needs"
     return (
         f"{who} about {needed / 1e6:,.0f} MB of CPU memory to exchange {weights:,} weights, but only {free / 1e6:,.0f} "
         "MB are free, so the system may kill the training; give the machine or its container more memory, or train "

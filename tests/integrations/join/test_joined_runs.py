@@ -269,7 +269,7 @@ def test_a_script_that_catches_an_interrupt_inside_a_round_leaves_the_run_and_ca
 def test_a_lack_of_memory_is_named_before_the_first_round(join, monkeypatch):
     monkeypatch.setattr("stretto.joined.machine.host.free_memory", lambda: 100)
     ended = join("regression", EXACT)
-    assert ended.code == 0 and ended.said.index("2 imitated machines need") < ended.said.index("weights together")
+    assert ended.code == 0 and ended.said.index("2 machines of --local need") < ended.said.index("weights together")
 
 
 @pytest.mark.proof
