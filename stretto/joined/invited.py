@@ -306,8 +306,13 @@ def _run(place: _Place, claims: ExitStack) -> int:
         folder.write_note("identity", place.host.identity, lasts=True)
         folder.save(run)
         claims.callback(folder.start_supervisor(lock).poll)
-    if place.index == 0 and not run.has_begun:
+    if place.index == 0:
         others = "the other machine" if run.size == 2 else f"each of the other {run.size - 1} machines"
-        say(f"the training begins when this runs on {others}. The line contains the secret of the run:")
+        use = (
+            "other machines return or join with this"
+            if run.has_begun
+            else f"the training begins when this runs on {others}"
+        )
+        say(f"{use}. The line contains the secret of the run:")
         print_line(f"\n    {invitation_line(run)}\n", False)
     return terminal.follow()
