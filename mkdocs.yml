@@ -81,6 +81,7 @@ nav:
           - details/joined-model.md
           - details/joined-runs.md
           - details/joined-machines.md
+          - details/joined-programs.md
           - details/joined-simulation.md
           - details/frameworks.md
           - details/gpus.md

@@ -1,130 +1,43 @@
-"""Others' training programs with tiny models: their files, their commands, and how each loads what it has saved.
+"""Others' training programs: where each comes from, its command, and how it loads what it has saved."""
 
-TRL, Lightning and DeepSpeed come from this environment. The variable ``STRETTO_TEST_PROGRAMS`` names a folder with:
-
-* ``nanoGPT/``: a clone of that repository. It needs ``tiktoken`` in this environment.
-* ``train_unconditional.py``: the example of diffusers.
-* ``venv/``: an environment with Stretto, ``llamafactory``, ``diffusers``, ``torchvision`` and ``tensorboard``.
-"""
-
-import json
-import os
-import shutil
-import sys
 from collections.abc import Callable
 from dataclasses import dataclass
-from importlib.util import find_spec
 from pathlib import Path
 
-import numpy as np
-import pytest
+import program_inputs as inputs
+from program_inputs import EPOCHS
 
-HERE = Path(__file__).parent
-BIN = Path(sys.executable).parent
-OTHERS = Path(os.environ.get("STRETTO_TEST_PROGRAMS", "STRETTO_TEST_PROGRAMS"))
-SAMPLES, FIRST_SAMPLE, EPOCHS = 192, 16, 4
+
+@dataclass(frozen=True)
+class Source:
+    """Files of a repository on GitHub."""
+
+    repository: str
+    commit: str
+    files: str
 
 
 @dataclass(frozen=True)
 class Program:
-    needs: str | Path
-    write: Callable[[Path], None]
+    title: str
+    origin: str | Source
+    """The name of a package, if it is one."""
     train: str
-    load: str
+    load: str = "cat digest"
     """Prints ``weights`` and their digest."""
-    bin: Path = BIN
+    write: Callable[[Path], None] = lambda folder: None
+    tally: str = "tokens"
+    """Where the observer reads the samples."""
+    environment: str = "main"
+    refusal: str = ""
+    """Words of the error, if ``stretto join`` refuses the program as it is."""
+    warning: str = ""
+    """Words of the warning, if a machine evaluates only its share."""
     options: str = ""
-    """For ``stretto join``."""
+    """For ``stretto join``, if the program does not work as it is."""
     has_epochs: bool = True
-
-    def require(self):
-        for needed in self.needs, self.bin:
-            if not (needed.exists() if isinstance(needed, Path) else find_spec(needed)):
-                pytest.skip(f"needs {needed}: see tests/proofs/joined/programs.py")
-
-    def prepare(self, folder):
-        shutil.copytree(HERE / "scripts", folder, dirs_exist_ok=True)
-        self.write(folder)
-
-    @property
-    def environ(self):
-        return {
-            "PATH": f"{self.bin}:/usr/sbin:/usr/bin",
-            "PYTHONPATH": str(HERE / "observer"),
-            "OMP_NUM_THREADS": "1",
-            "HF_HUB_OFFLINE": "1",
-            "HF_HOME": "cache",
-            "TQDM_DISABLE": "1",
-            "DS_ACCELERATOR": "cpu",
-        }
-
-
-def write_nothing(folder):
-    pass
-
-
-def write_language_model(folder):
-    """Each text has one word of its own."""
-    import tokenizers
-    import torch
-    import transformers
-
-    words = ["<pad>", "<eos>", "<unk>", *"abcdefghijklm", *(f"w{index}" for index in range(SAMPLES))]
-    vocabulary = tokenizers.Tokenizer(tokenizers.models.WordLevel({w: i for i, w in enumerate(words)}, "<unk>"))
-    vocabulary.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
-    special = {"pad_token": "<pad>", "eos_token": "<eos>", "unk_token": "<unk>"}
-    transformers.PreTrainedTokenizerFast(tokenizer_object=vocabulary, **special).save_pretrained(folder / "model")
-    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
-    torch.manual_seed(0)
-    config = transformers.LlamaConfig(vocab_size=len(words), pad_token_id=0, eos_token_id=1, **sizes)
-    transformers.LlamaForCausalLM(config).save_pretrained(folder / "model")
-    (folder / "data").mkdir()
-    for name, count in (("train", SAMPLES), ("test", 8)):
-        rows = [{"text": f"w{index} a b c", "prompt_": f"w{index}", "answer": "a b c"} for index in range(count)]
-        (folder / "data" / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-
-
-def write_llama_factory(folder):
-    write_language_model(folder)
-    columns = {"prompt": "prompt_", "response": "answer", "query": None}
-    names = {name: {"file_name": f"{name}.jsonl", "columns": columns} for name in ("train", "test")}
-    (folder / "data" / "dataset_info.json").write_text(json.dumps(names))
-    common = {"model_name_or_path": "model", "template": "empty", "finetuning_type": "lora"}
-    training = {
-        **common, "stage": "sft", "do_train": True, "dataset": "train", "eval_dataset": "test", "output_dir": "out",
-        "per_device_train_batch_size": 2, "gradient_accumulation_steps": 2, "num_train_epochs": EPOCHS,
-        "learning_rate": 0.01, "save_steps": 10, "eval_strategy": "epoch", "report_to": "none", "use_cpu": True,
-        "disable_tqdm": True, "logging_steps": 50,
-    }  # fmt: skip
-    (folder / "train.yaml").write_text(json.dumps(training))
-    (folder / "export.yaml").write_text(json.dumps({**common, "adapter_name_or_path": "out", "export_dir": "merged"}))
-
-
-def write_diffusers(folder):
-    """Each image has one shade of its own."""
-    from PIL import Image
-
-    shutil.copy(OTHERS / "train_unconditional.py", folder)
-    (folder / "images").mkdir()
-    for shade in range(SAMPLES):
-        Image.new("RGB", (8, 8), (shade,) * 3).save(folder / "images" / f"{shade}.png")
-    unet = {"sample_size": 8, "block_out_channels": [8], "layers_per_block": 1, "norm_num_groups": 2}
-    unet |= {"down_block_types": ["DownBlock2D"], "up_block_types": ["UpBlock2D"]}
-    (folder / "unet.json").write_text(json.dumps(unet))
-
-
-def write_nanogpt(folder):
-    """The text counts upward, so the tokens of a batch tell where it was drawn."""
-    import pickle
-
-    for file in (OTHERS / "nanoGPT").glob("*.py"):
-        shutil.copy(file, folder)
-    (data := folder / "data" / "tiny").mkdir(parents=True)
-    for name in ("train", "val"):
-        (np.arange(SAMPLES, dtype=np.uint16) + FIRST_SAMPLE).tofile(data / f"{name}.bin")
-    letters = dict(enumerate(map(chr, range(256))))
-    meta = {"vocab_size": 256, "itos": letters, "stoi": {letter: index for index, letter in letters.items()}}
-    (data / "meta.pkl").write_bytes(pickle.dumps(meta))
+    saves_average: bool = False
+    """Each machine has its own moving average of the weights."""
 
 
 def showing(imports, weights):
@@ -135,51 +48,149 @@ def pretrained(folder):
     return showing("transformers", f"transformers.AutoModelForCausalLM.from_pretrained('{folder}').state_dict()")
 
 
+def saved(file, weights=""):
+    return showing("torch", f"torch.load('{file}', weights_only=False){weights}")
+
+
 def deepspeed(stage):
     load = showing("deepspeed.utils.zero_to_fp32 as zero", "zero.get_fp32_state_dict_from_zero_checkpoint('out')")
-    return Program("deepspeed", write_nothing, f"deepspeed --num_accelerators 2 with_deepspeed.py {stage}", load)
+    train = f"deepspeed --num_accelerators 2 with_deepspeed.py {stage}"
+    return Program(f"DeepSpeed ZeRO-{stage}, two ranks", "deepspeed", train, load)
 
 
+def example(files):
+    return Source("pytorch/examples", "77f55b912142e11fcfdf5b530231fb9c52f181e8", files)
+
+
+def language_model(title, arguments, refusal):
+    source = example(" ".join(f"word_language_model/{name}.py" for name in ("main", "model", "data")))
+    train = f"python main.py --data text --emsize 8 --nhid 8 --batch_size 1 --bptt 2 --epochs {EPOCHS} {arguments}"
+    return Program(title, source, train, saved("model.pt", ".state_dict()"), inputs.write_words, refusal=refusal)
+
+
+TRL = (
+    f"--model_name_or_path model --output_dir out --num_train_epochs {EPOCHS} --gradient_accumulation_steps 2 "
+    "--learning_rate 0.01 --use_cpu --bf16 false --report_to none --disable_tqdm true --logging_steps 50"
+)
 PROGRAMS = {
+    "yolo": Program(
+        "Ultralytics YOLO",
+        "ultralytics",
+        f"yolo detect train model=net.yaml data=boxes.yaml epochs={EPOCHS} close_mosaic=1 imgsz=32 batch=4 nbs=4 "
+        "device=cpu plots=False save_dir=out",
+        saved("out/weights/last.pt", "['model'].state_dict()"),
+        inputs.write_yolo,
+        "yolo",
+    ),
+    "timm": Program(
+        "timm's `train.py`, with its endless loader",
+        Source("huggingface/pytorch-image-models", "aa4b5850c1543fa488abf260f18390eda46cf85d", "train.py"),
+        f"python train.py --data-dir images --model test_resnet --img-size 32 -b 4 --epochs {EPOCHS} --warmup-epochs 1 "
+        "--sched-on-updates --smoothing 0 --device cpu -j 1 --use-multi-epochs-loader --output . --experiment out",
+        saved("out/last.pth.tar", "['state_dict']"),
+        inputs.write_classes,
+        "labels",
+    ),
+    "mnist": Program(
+        "PyTorch's MNIST example",
+        example("mnist/main.py"),
+        f"python main.py --batch-size 8 --test-batch-size 4 --epochs {EPOCHS} --save-model",
+        saved("mnist_cnn.pt"),
+        inputs.write_mnist,
+        "gray",
+    ),
+    "language-model": language_model("PyTorch's language-model example", "", "times without an optimizer step"),
+    "language-model-adamw": language_model(
+        "The same with `--use-optimizer`", "--use-optimizer --lr 0.01", "get the same batches"
+    ),
+    "nanogpt": Program(
+        "nanoGPT",
+        Source(
+            "karpathy/nanoGPT",
+            "3adf61e154c3fe3fca428ad6bc3818b27a3b8291",
+            "train.py model.py sample.py configurator.py",
+        ),
+        "python train.py --dataset=tiny --device=cpu --compile=False --n_layer=1 --n_head=2 --n_embd=16 --block_size=4 "
+        "--batch_size=1 --gradient_accumulation_steps=1 --max_iters=64 --warmup_iters=4 --lr_decay_iters=64 "
+        "--eval_interval=16 --eval_iters=2 --log_interval=50",
+        "python sample.py --device=cpu --num_samples=1 --max_new_tokens=4 && " + saved("out/ckpt.pt", "['model']"),
+        inputs.write_nanogpt,
+        has_epochs=False,
+    ),
     "trl": Program(
+        "`trl sft`",
         "trl",
-        write_language_model,
-        f"trl sft --model_name_or_path model --dataset_name data --output_dir out --num_train_epochs {EPOCHS} "
-        "--per_device_train_batch_size 2 --gradient_accumulation_steps 2 --learning_rate 0.01 --eval_strategy epoch "
-        "--use_cpu --bf16 false --report_to none --disable_tqdm true --logging_steps 50",
+        f"trl sft {TRL} --dataset_name data --per_device_train_batch_size 2 --eval_strategy epoch",
         pretrained("out"),
+        inputs.write_language_model,
+    ),
+    "grpo": Program(
+        "`trl grpo`",
+        "trl",
+        f"trl grpo {TRL} --dataset_name prompts --per_device_train_batch_size 8 --num_generations 2 "
+        "--max_completion_length 2 --reward_funcs tiny.reward",
+        pretrained("out"),
+        inputs.write_grpo,
+        "prompts",
+        refusal="repeats its batches",
     ),
     "llama-factory": Program(
-        OTHERS / "venv/bin/llamafactory-cli",
-        write_llama_factory,
+        "LLaMA-Factory with LoRA",
+        "llamafactory",
         "llamafactory-cli train train.yaml",
         f"llamafactory-cli export export.yaml && {pretrained('merged')}",
-        OTHERS / "venv/bin",
+        inputs.write_llama_factory,
+        environment="llama-factory",
     ),
-    "lightning": Program("lightning", write_nothing, "python with_lightning.py train", "python with_lightning.py load"),
     "diffusers": Program(
-        OTHERS / "train_unconditional.py",
-        write_diffusers,
+        "diffusers' `train_unconditional.py`",
+        Source(
+            "huggingface/diffusers",
+            "58eb52c0803ea9af3abec60841c2a093bdf1f951",
+            "examples/unconditional_image_generation/train_unconditional.py",
+        ),
         "accelerate launch train_unconditional.py --train_data_dir images --model_config_name_or_path unet.json "
         f"--resolution 8 --output_dir out --use_ema --train_batch_size 4 --num_epochs {EPOCHS} --lr_warmup_steps 4 "
         "--eval_batch_size 1 --ddpm_num_inference_steps 2 --checkpointing_steps 10 --resume_from_checkpoint latest",
         showing("diffusers", "diffusers.DDPMPipeline.from_pretrained('out').unet.state_dict()"),
-        OTHERS / "venv/bin",
+        inputs.write_diffusers,
+        "diffusers",
+        saves_average=True,
     ),
-    "nanogpt": Program(
-        OTHERS / "nanoGPT",
-        write_nanogpt,
-        "python train.py --dataset=tiny --device=cpu --compile=False --n_layer=1 --n_head=2 --n_embd=16 --block_size=4 "
-        "--batch_size=1 --gradient_accumulation_steps=1 --max_iters=64 --warmup_iters=4 --lr_decay_iters=64 "
-        "--eval_interval=16 --eval_iters=2 --log_interval=50",
-        "python sample.py --device=cpu --num_samples=1 --max_new_tokens=4 && "
-        + showing("torch", "torch.load('out/ckpt.pt')['model']"),
-        options="--steps 64",
-        has_epochs=False,
+    "open-clip": Program(
+        "OpenCLIP",
+        "open-clip-torch",
+        "python -m open_clip_train.main --model local-dir:model --train-data train.csv --val-data val.csv "
+        f"--dataset-type csv --batch-size 4 --epochs {EPOCHS} --warmup 4 --workers 1 --device cpu --precision fp32 "
+        "--image-mean 0 0 0 --image-std 1 1 1 --logs . --name out",
+        saved(f"out/checkpoints/epoch_{EPOCHS}.pt", "['state_dict']"),
+        inputs.write_open_clip,
+        "color",
+    ),
+    "lightning": Program(
+        "Lightning, two ranks", "lightning", "python with_lightning.py train", "python with_lightning.py load"
     ),
     "fsdp2": Program(
-        "torch", write_nothing, "torchrun --nproc-per-node 2 with_fsdp2.py train", "torchrun with_fsdp2.py load"
+        "FSDP2, two ranks", "torch", "torchrun --nproc-per-node 2 with_fsdp2.py train", "torchrun with_fsdp2.py load"
     ),
     "zero-2": deepspeed(2),
     "zero-3": deepspeed(3),
+    "sentence-transformers": Program(
+        "Sentence Transformers",
+        "sentence-transformers",
+        "python with_sentence_transformers.py",
+        write=inputs.write_language_model,
+    ),
+    "mmengine": Program("MMEngine", "mmengine", "python with_mmengine.py"),
+    "monai": Program("MONAI", "monai", "python with_monai.py", tally="labels"),
+    "geometric": Program("PyTorch Geometric", "torch-geometric", "python with_geometric.py"),
+    "skorch": Program("skorch", "skorch", "python with_skorch.py"),
+    "ignite": Program(
+        "Ignite", "pytorch-ignite", "python with_ignite.py", warning="put the loop inside torch.no_grad()"
+    ),
+    "darts": Program("Darts", "darts", "python with_darts.py", tally="targets"),
+    "tabnet": Program("TabNet", "pytorch-tabnet", "python with_tabnet.py"),
+    "opacus": Program("Opacus", "opacus", "python with_opacus.py", refusal="divided twice", has_epochs=False),
+    "keras": Program("Keras", "keras", "python with_keras.py", tally="keras"),
+    "fastai": Program("fastai", "fastai", "python with_fastai.py"),
 }

@@ -1,22 +1,63 @@
 """Watches a training from the outside, and knows nothing of Stretto.
 
-It appends the samples that reach the model to the file ``samples`` in the working folder. A sample is a token from
-FIRST_SAMPLE on, or the shade of an image. If the file ``hold`` exists, the training pauses when it has
-seen the number of samples in that file. It continues slowly when the file is removed.
+It appends each batch that reaches the model or its loss to the file ``trained`` or ``evaluated`` in the working folder.
+The variable ``TALLY`` names one of ``PLACES``. If the file ``hold`` exists, the training pauses when it has seen the
+number of samples in that file. It continues slowly when the file is removed.
 """
 
+import functools
 import importlib.util
+import json
 import os
 import sys
 import time
+from pathlib import Path
 
 FIRST_SAMPLE = 16
-delay = [0.0]
+delay, optimizers = [0.0], []
 
 
-def note(samples):
-    with open("samples", "a") as file:
-        file.write(f"{os.getpid()} {' '.join(map(str, samples))}\n")
+def tokens(layer, inputs):
+    return inputs[inputs >= FIRST_SAMPLE] - FIRST_SAMPLE
+
+
+def shades(channels, mean, deviation):
+    return lambda _, images: (images[:, 0, 0, 0] * deviation + mean) * 255 if images.shape[1] == channels else []
+
+
+PLACES = {  # a module, a method, and how its arguments tell the numbers of the samples
+    "tokens": ("torch.nn.modules.sparse", "Embedding.forward", tokens),
+    "prompts": (
+        "torch.nn.modules.sparse",
+        "Embedding.forward",
+        lambda _, x: tokens(_, x[:, 0]) if x.shape[1] > 2 else [],
+    ),
+    "labels": ("torch.nn.modules.loss", "CrossEntropyLoss.forward", lambda _, scores, labels: labels),
+    "targets": ("torch.nn.modules.loss", "MSELoss.forward", lambda _, values, targets: targets.flatten()),
+    "gray": ("torch.nn.modules.conv", "Conv2d.forward", shades(1, 0.1307, 0.3081)),
+    "color": ("torch.nn.modules.conv", "Conv2d.forward", shades(3, 0, 1)),
+    "keras": ("keras.src.layers.core.embedding", "Embedding.call", tokens),
+    "diffusers": (
+        "diffusers.schedulers.scheduling_ddpm",
+        "DDPMScheduler.add_noise",
+        lambda _, images, *rest: (images[:, 0, 0, 0] + 1) * 127.5,
+    ),
+    "yolo": (
+        "ultralytics.nn.tasks",
+        "BaseModel.loss",
+        lambda _, batch, *rest: [Path(f).stem for f in batch["im_file"]],
+    ),
+}
+
+
+def note(layer, samples):
+    if len(samples) == 0:
+        return
+    rate = float(optimizers[-1].param_groups[0].get("lr", 0)) if optimizers else 0
+    batch = {"process": os.getpid(), "rate": rate, "samples": [round(float(sample)) for sample in samples]}
+    trains = sys.modules["torch"].is_grad_enabled() and getattr(layer, "training", True)
+    with open("trained" if trains else "evaluated", "a") as file:
+        file.write(json.dumps(batch) + "\n")
     while is_held():
         delay[0] = 0.3
         time.sleep(0.1)
@@ -25,48 +66,41 @@ def note(samples):
 
 def is_held():
     try:
-        with open("hold") as hold, open("samples") as seen:
-            return sum(len(line.split()) - 1 for line in seen) >= int(hold.read() or 0)
+        with open("hold") as hold, open("trained") as seen:
+            return sum(len(json.loads(line)["samples"]) for line in seen) >= int(hold.read() or 0)
     except FileNotFoundError:
         return False
 
 
-def watch_tokens(torch):
-    forward = torch.nn.Embedding.forward
+class Watcher:
+    """Shows the arguments of a method to a function, from the import of its module on."""
 
-    def watched(self, tokens):
-        if self.training and torch.is_grad_enabled() and tokens.dim() == 2:
-            note((tokens[tokens >= FIRST_SAMPLE] - FIRST_SAMPLE).tolist())
-        return forward(self, tokens)
-
-    torch.nn.Embedding.forward = watched
-
-
-def watch_images(module):
-    add_noise = module.DDPMScheduler.add_noise
-
-    def watched(self, images, *args):
-        note(((images[:, 0, 0, 0] + 1) * 127.5).round().int().tolist())
-        return add_noise(self, images, *args)
-
-    module.DDPMScheduler.add_noise = watched
-
-
-class AfterImport:
-    def __init__(self, name, watch):
-        self.name, self.watch = name, watch
+    def __init__(self, module, method, see):
+        self.module, self.method, self.see = module, method, see
 
     def find_spec(self, name, path=None, target=None):
-        if name != self.name:
+        if name != self.module:
             return None
         sys.meta_path.remove(self)
         spec = importlib.util.find_spec(name)
         run = spec.loader.exec_module
-        spec.loader.exec_module = lambda module: (run(module), self.watch(sys.modules[name.removesuffix(".optim")]))
+        spec.loader.exec_module = lambda module: (run(module), self.patch(module))
         return spec
 
+    def patch(self, module):
+        owner, name = self.method.split(".")
+        method = getattr(getattr(module, owner), name)
 
+        @functools.wraps(method)
+        def watched(*args, **kwargs):
+            self.see(*args)
+            return method(*args, **kwargs)
+
+        setattr(getattr(module, owner), name, watched)
+
+
+*place, read = PLACES[os.environ["TALLY"]]
 sys.meta_path[:0] = [
-    AfterImport("torch.optim", watch_tokens),
-    AfterImport("diffusers.schedulers.scheduling_ddpm", watch_images),
+    Watcher(*place, lambda *args: note(args[0], read(*args))),
+    Watcher("torch.optim.optimizer", "Optimizer.__init__", lambda optimizer, *_: optimizers.append(optimizer)),
 ]

@@ -1,6 +1,7 @@
 """The model and the data of the scripts beside this file. Each script is an ordinary training for one machine."""
 
 import hashlib
+from pathlib import Path
 
 import torch
 from torch import nn
@@ -17,7 +18,13 @@ def make_data(count=SAMPLES):
     return torch.utils.data.TensorDataset(torch.stack([index + FIRST_SAMPLE, index % 4], 1), index % 4)
 
 
+def reward(completions, **_):
+    return [float(len(text)) for text in completions]
+
+
 def show(weights):
+    """Prints a digest, and writes it to a file."""
     values = torch.cat([weights[name].float().flatten() for name in sorted(weights)])
     assert values.isfinite().all()
-    print("weights", hashlib.sha1(values.detach().numpy().tobytes()).hexdigest())
+    print(line := f"weights {hashlib.sha1(values.detach().numpy().tobytes()).hexdigest()}")
+    Path("digest").write_text(line)

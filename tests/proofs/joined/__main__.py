@@ -1,0 +1,77 @@
+"""Installs public training programs, runs each alone and joined, and writes the table of joined-programs.md.
+
+Programs that are not named keep their earlier results.
+"""
+
+import argparse
+import json
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parents[2]))
+
+from program_installs import FOLDER, HERE, ROOT, Missing, version
+from program_runs import is_acceptable, run_alone, try_joined
+from programs import PROGRAMS
+
+RESULTS, PAGE = HERE / "results.json", ROOT / "docs/details/joined-programs.md"
+HEAD = "| program | name | version | result | batches of a machine | samples trained |\n|---|---|---|---|---|---|\n"
+
+
+def measure(name, alone):
+    program, folder = PROGRAMS[name], FOLDER / "runs" / name
+    shutil.rmtree(folder, ignore_errors=True)
+    commit = subprocess.check_output(["git", "-C", ROOT, "log", "-1", "--format=%h", "--", "stretto"], text=True)
+    alone = alone or run_alone(program, folder / "alone")
+    joined = try_joined(program, folder, alone)
+    return {"version": version(program), "stretto": commit.strip(), "alone": alone, "joined": joined}
+
+
+def row(name, result):
+    options, joined = list(result["joined"].items())[-1]
+    counts = [f"{result['alone'][count]} → {joined[count]}" for count in ("batches", "trained")]
+    if not is_acceptable(result["joined"]):
+        outcome = f"**fails**: {joined['verdict']}"
+    elif joined["verdict"] == "refused":
+        outcome, counts = f"is refused after {joined['batches']} of {result['alone']['batches']} batches", ["", ""]
+    else:
+        outcome = f"needs `{options}`; without it: {result['joined']['']['verdict']}" if options else "works as it is"
+        outcome += ", but evaluates a share, with a warning" if joined["verdict"] == "warned" else ""
+    return f"| {' | '.join([PROGRAMS[name].title, f'`{name}`', result['version'], outcome, *counts])} |\n"
+
+
+def record(name, result):
+    results = json.loads(RESULTS.read_text()) | {name: result}
+    names = [name for name in PROGRAMS if name in results]
+    RESULTS.write_text("{\n" + ",\n".join(f'"{name}": {json.dumps(results[name])}' for name in names) + "\n}\n")
+    table = HEAD + "".join(row(name, results[name]) for name in names)
+    PAGE.write_text(re.sub(r"(^\|.*\n)+", table, PAGE.read_text(), count=1, flags=re.MULTILINE))
+
+
+def main():
+    parser = argparse.ArgumentParser("python tests/proofs/joined", description=__doc__)
+    parser.add_argument("names", nargs="*", metavar="NAME", help=f"{', '.join(PROGRAMS)} [default: all]")
+    parser.add_argument("--joined-only", action="store_true", help="compare with the recorded runs on one machine")
+    options = parser.parse_args()
+    if unknown := set(options.names) - set(PROGRAMS):
+        parser.error(f"there is no program {', '.join(sorted(unknown))}; --help lists the names")
+    earlier, failed = json.loads(RESULTS.read_text()) if options.joined_only else {}, []
+    for name in options.names or PROGRAMS:
+        try:
+            result = measure(name, earlier.get(name, {}).get("alone"))
+        except (Missing, AssertionError) as error:
+            print(f"{name} has no new result: {str(error)[-1500:]}", flush=True)
+            failed.append(name)
+            continue
+        record(name, result)
+        print(row(name, result), end="", flush=True)
+        if not is_acceptable(result["joined"]):
+            failed.append(name)
+    return f"failed: {', '.join(failed)}. The logs are in {FOLDER / 'runs'}" if failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

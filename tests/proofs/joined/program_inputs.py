@@ -1,0 +1,136 @@
+"""Tiny datasets and models in the formats of the programs. Each sample carries its number, for the observer."""
+
+import json
+import struct
+
+import numpy as np
+
+SAMPLES, FIRST_SAMPLE, EPOCHS = 192, 16, 4
+PARTS = {"train": SAMPLES, "val": 16}
+
+
+def save_image(path, pixels):
+    from PIL import Image
+
+    path.parent.mkdir(parents=True, exist_ok=True)
+    Image.fromarray(pixels.astype(np.uint8)).save(path)
+
+
+def noise(seed):
+    return np.random.default_rng(seed).integers(128, size=(32, 32, 3))
+
+
+def write_language_model(folder):
+    """Each text has one word of its own."""
+    import tokenizers
+    import torch
+    import transformers
+
+    words = ["<pad>", "<eos>", "<unk>", *"abcdefghijklm", *(f"w{index}" for index in range(SAMPLES))]
+    vocabulary = tokenizers.Tokenizer(tokenizers.models.WordLevel({w: i for i, w in enumerate(words)}, "<unk>"))
+    vocabulary.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
+    special = {"pad_token": "<pad>", "eos_token": "<eos>", "unk_token": "<unk>"}
+    transformers.PreTrainedTokenizerFast(tokenizer_object=vocabulary, **special).save_pretrained(folder / "model")
+    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
+    torch.manual_seed(0)
+    config = transformers.LlamaConfig(vocab_size=len(words), pad_token_id=0, eos_token_id=1, **sizes)
+    transformers.LlamaForCausalLM(config).save_pretrained(folder / "model")
+    (folder / "data").mkdir()
+    for name, count in (("train", SAMPLES), ("test", 8)):
+        rows = [{"text": f"w{index} a b c", "prompt_": f"w{index}", "answer": "a b c"} for index in range(count)]
+        (folder / "data" / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+
+
+def write_llama_factory(folder):
+    write_language_model(folder)
+    columns = {"prompt": "prompt_", "response": "answer", "query": None}
+    names = {name: {"file_name": f"{name}.jsonl", "columns": columns} for name in ("train", "test")}
+    (folder / "data" / "dataset_info.json").write_text(json.dumps(names))
+    common = {"model_name_or_path": "model", "template": "empty", "finetuning_type": "lora"}
+    training = {
+        **common, "stage": "sft", "do_train": True, "dataset": "train", "eval_dataset": "test", "output_dir": "out",
+        "per_device_train_batch_size": 2, "gradient_accumulation_steps": 2, "num_train_epochs": EPOCHS,
+        "learning_rate": 0.01, "save_steps": 10, "eval_strategy": "epoch", "report_to": "none", "use_cpu": True,
+        "disable_tqdm": True, "logging_steps": 50,
+    }  # fmt: skip
+    (folder / "train.yaml").write_text(json.dumps(training))
+    (folder / "export.yaml").write_text(json.dumps({**common, "adapter_name_or_path": "out", "export_dir": "merged"}))
+
+
+def write_diffusers(folder):
+    """Each image has one shade of its own."""
+    for shade in range(SAMPLES):
+        save_image(folder / f"images/{shade}.png", np.full((8, 8, 3), shade))
+    unet = {"sample_size": 8, "block_out_channels": [8], "layers_per_block": 1, "norm_num_groups": 2}
+    unet |= {"down_block_types": ["DownBlock2D"], "up_block_types": ["UpBlock2D"]}
+    (folder / "unet.json").write_text(json.dumps(unet))
+
+
+def write_nanogpt(folder):
+    """The text counts upward, so the tokens of a batch tell where it was drawn."""
+    import pickle
+
+    (data := folder / "data" / "tiny").mkdir(parents=True)
+    for name in ("train", "val"):
+        (np.arange(SAMPLES, dtype=np.uint16) + FIRST_SAMPLE).tofile(data / f"{name}.bin")
+    letters = dict(enumerate(map(chr, range(256))))
+    meta = {"vocab_size": 256, "itos": letters, "stoi": {letter: index for index, letter in letters.items()}}
+    (data / "meta.pkl").write_bytes(pickle.dumps(meta))
+
+
+def write_grpo(folder):
+    write_language_model(folder)
+    (folder / "prompts").mkdir()
+    rows = [json.dumps({"prompt": f"w{index} a"}) for index in range(SAMPLES)]
+    (folder / "prompts/train.jsonl").write_text("\n".join(rows))
+
+
+def write_yolo(folder):
+    for part, count in PARTS.items():
+        (labels := folder / "boxes/labels" / part).mkdir(parents=True)
+        for index in range(count):
+            pixels = noise(index)
+            pixels[8:24, 8:24, index % 2] = 255
+            save_image(folder / f"boxes/images/{part}/{index}.png", pixels)
+            (labels / f"{index}.txt").write_text(f"{index % 2} 0.5 0.5 0.5 0.5")
+    (folder / "boxes.yaml").write_text("{path: boxes, train: images/train, val: images/val, names: [red, green]}")
+    backbone = [[-1, 1, "Conv", [8, 3, 2]]] * 3
+    (folder / "net.yaml").write_text(json.dumps({"nc": 2, "backbone": backbone, "head": [[[2], 1, "Detect", ["nc"]]]}))
+    (settings := folder / ".config/Ultralytics").mkdir(parents=True)
+    (settings / "Arial.ttf").touch()  # or it would be downloaded
+
+
+def write_classes(folder):
+    """Each image has a class of its own."""
+    for part, count in PARTS.items():
+        for index in range(count):
+            save_image(folder / f"images/{part}/{index:03}/image.png", noise(index))
+
+
+def write_mnist(folder):
+    (raw := folder.parent / "data/MNIST/raw").mkdir(parents=True, exist_ok=True)
+    for name, count in zip(("train", "t10k"), PARTS.values(), strict=True):
+        shades = np.arange(count, dtype=np.uint8)
+        (raw / f"{name}-images-idx3-ubyte").write_bytes(
+            struct.pack(">4i", 2051, count, 28, 28) + bytes(shades.repeat(784))
+        )
+        (raw / f"{name}-labels-idx1-ubyte").write_bytes(struct.pack(">2i", 2049, count) + bytes(shades // 20))
+
+
+def write_words(folder):
+    (folder / "text").mkdir()
+    for name in ("train", "valid", "test"):
+        (folder / f"text/{name}.txt").write_text(" ".join(f"w{index}" for index in range(FIRST_SAMPLE + SAMPLES)))
+
+
+def write_open_clip(folder):
+    for part, count in PARTS.items():
+        for shade in range(count):
+            save_image(folder / f"images/{shade}.png", np.full((8, 8, 3), shade))
+        rows = [f"images/{shade}.png\tshade {shade}\n" for shade in range(count)]
+        (folder / f"{part}.csv").write_text("filepath\ttitle\n" + "".join(rows))
+    vision = {"image_size": 8, "layers": 1, "width": 8, "head_width": 4, "patch_size": 4}
+    text = {"context_length": 8, "width": 4, "heads": 1, "layers": 1}
+    (folder / "model").mkdir()
+    config = {"model_cfg": {"embed_dim": 8, "vision_cfg": vision, "text_cfg": text}}
+    (folder / "model/open_clip_config.json").write_text(json.dumps(config))
