@@ -18,34 +18,47 @@ from stretto.errors import StrettoError, UnknownName
 
 INTERRUPTED = 130
 
-COMMANDS = {
-    "join": "Run your unchanged training on several machines.",
-    "invite": "Print an invitation for stretto join.",
-    "weights": "Write the weights of an unfinished run of stretto join.",
-    "demo": "Train a small CNN with four agents, as a demonstration.",
-    "train": "Train a built-in workload with several agents on this machine.",
-    "predict": "Write the predictions of a trained model for a file.",
-    "run": "Run your own training script with several agents.",
-    "torchrun": "Run a DDP script unchanged, with a strategy between machines.",
-    "status": "Show the state of a run on several hosts.",
-    "logs": "Print the output of a run on several hosts.",
-    "attach": "Reattach to a run on several hosts.",
-    "add": "Add machines to a run on several hosts.",
-    "remove": "Remove machines from a run on several hosts.",
-    "stop": "Stop a run on several hosts.",
-    "server": "Run a parameter server.",
-    "federate": "Run a federated learning server.",
-    "compare": "Train with several strategies and compare the results.",
-    "doctor": "Check this machine and its connections to the others.",
-    "plan": "Forecast the cost of each strategy on a given network.",
-    "watch": "Show the live state of a run.",
-    "report": "Write a report of a run, or export it to other tools.",
-    "bench": "Run the benchmarks.",
-    "codecs": "List the gradient compression codecs.",
-    "strategies": "List the synchronization strategies.",
-    "simulate": "Test strategies in simulated runs with random faults.",
-    "lab": "Emulate a network of hosts on this machine.",
+_GROUPS = {
+    "Train an unchanged script on several machines": {
+        "join": "Run your unchanged training on several machines.",
+        "invite": "Print an invitation for stretto join.",
+        "weights": "Write the weights of an unfinished run of stretto join.",
+    },
+    "Follow and control a run": {
+        "watch": "Show the live state of a run.",
+        "status": "Show the state of a run on several hosts.",
+        "logs": "Print the output of a run on several hosts.",
+        "report": "Write a report of a run, or export it to other tools.",
+        "attach": "Reattach to a run on several hosts.",
+        "add": "Add machines to a run on several hosts.",
+        "remove": "Remove machines from a run on several hosts.",
+        "stop": "Stop a run on several hosts.",
+    },
+    "Other ways to train": {
+        "run": "Run your own training script with several agents.",
+        "torchrun": "Run a DDP script unchanged, with a strategy between machines.",
+        "server": "Run a parameter server.",
+        "federate": "Run a federated learning server.",
+    },
+    "Built-in workloads": {
+        "demo": "Train a small CNN with four agents, as a demonstration.",
+        "train": "Train a built-in workload with several agents on this machine.",
+        "predict": "Write the predictions of a trained model for a file.",
+    },
+    "Choose a strategy": {
+        "strategies": "List the synchronization strategies.",
+        "codecs": "List the gradient compression codecs.",
+        "plan": "Forecast the cost of each strategy on a given network.",
+        "compare": "Train with several strategies and compare the results.",
+    },
+    "Check and measure": {
+        "doctor": "Check this machine and its connections to the others.",
+        "bench": "Run the benchmarks.",
+        "simulate": "Test strategies in simulated runs with random faults.",
+        "lab": "Emulate a network of hosts on this machine.",
+    },
 }
+COMMANDS = {name: about for group in _GROUPS.values() for name, about in group.items()}
 PORTABLE_COMMANDS = ("codecs", "predict", "strategies")
 """The commands that also work on macOS and Windows."""
 
@@ -63,8 +76,10 @@ class _Commands(click.Group):
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl(list(COMMANDS.items()))
+        width = max(map(len, COMMANDS))
+        for title, group in _GROUPS.items():
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(width), about) for name, about in group.items()])
 
 
 @click.group(cls=_Commands, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110})

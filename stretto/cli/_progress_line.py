@@ -95,8 +95,8 @@ def describe(progress: ProgressSnapshot, columns: int) -> str:
         "step": f"step {progress.step:,}",
         "epoch": progress.describe_epoch(),
         "loss": "" if progress.loss is None else f"loss {progress.loss:.4g}",
-        "speed": f"{progress.speed:,.0f} samples/s" if progress.speed >= 10 else f"{progress.speed:.2g} samples/s",
-        "agents": f"{progress.present} of {progress.agents} agents",
+        "speed": f"{progress.speed:{',.0f' if progress.speed >= 10 else '.2g'}} {progress.unit}/s",
+        "agents": f"{progress.present} of {progress.agents} {progress.members}",
         "left": progress.describe_time_left(),
     }
     for name in ("speed", "epoch", "left", "agents"):

@@ -35,6 +35,7 @@ from stretto.launch.hosts.script_files import changed_files
 from stretto.launch.local import LaunchOptions
 from stretto.launch.output import print_line
 from stretto.launch.state_folder import state_folder
+from stretto.launch.wording import without_echoes
 
 _MACHINES: Final = click.IntRange(2, invitations.MAX_MACHINES)
 
@@ -303,7 +304,7 @@ def _run_on_hosts(launch: Launch, given: dict[str, Any]) -> int:
     machines = sum(host.agents for host in hosts)
     if machines < 2 or any(host.agents > 1 for host in hosts):
         raise UsageError(
-            f"--hosts {given['hosts']}: name at least two hosts, each once and without a number of agents. The "
+            f"--hosts {given['hosts']}: name at least two hosts, each once and without a count. The "
             "command says how many processes a host runs"
         )
     options = dataclasses.replace(_launch_options(machines, given), ports=given["port"] and str(given["port"]))
@@ -340,6 +341,6 @@ def _follow(run: Run, given: dict[str, Any], *, is_new: bool) -> int:
         say(f"{run.name} is running; see stretto status, logs, attach and stop")
         return 0
     say(f"{run.name} is starting. Ctrl-C stops it; closing this terminal does not")
-    code = _runs_on_hosts.follow(run, print_line, given["ssh"], is_new=is_new)
+    code = _runs_on_hosts.follow(run, without_echoes(print_line), given["ssh"], is_new=is_new)
     on_hosts.fetch_output(run.name, given["ssh"])
     return code

@@ -74,7 +74,7 @@ def _write(snapshot: Snapshot, event_log: Path, kind: str, target: Path) -> None
         raise DataError(f"cannot write {target}: {e.strerror}") from e
     damaged = f"; skipped {snapshot.damaged} damaged lines" if snapshot.damaged else ""
     count = len(snapshot.spans)
+    strategies = f"{count} strateg{'y' if count == 1 else 'ies'}"
+    what = strategies if snapshot.joined is None else f"{snapshot.progress.agents} machines"
     written = "sent" if kind == "opentelemetry" else target
-    _output.console(None).print(
-        f"{written}: {snapshot.seconds:,.0f} s of training, {count} strateg{'y' if count == 1 else 'ies'}{damaged}"
-    )
+    _output.console(None).print(f"{written}: {snapshot.seconds:,.0f} s of training, {what}{damaged}")

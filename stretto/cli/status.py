@@ -9,15 +9,18 @@ from datetime import datetime
 from typing import Any, Final
 
 import click
+from rich.console import Console
 from rich.table import Table
 
 from stretto.cli import _options, _output, _runs_on_hosts
+from stretto.cli._machine_table import describe_training, show_machines
 from stretto.launch.hosts import launcher
 from stretto.launch.hosts.client import Contact, RunClient
 from stretto.launch.hosts.run import Run
 from stretto.launch.hosts.run_folder import Line, known_runs, may_be_running
-from stretto.monitoring.events import Pulse, parse_event
+from stretto.monitoring.events import Event, Pulse, Training, parse_event
 from stretto.monitoring.follow import read_event
+from stretto.monitoring.joined_run import JoinedRun, stop_machines
 
 _RECENT_BYTES: Final = 1 << 16
 _STALLED_SECONDS: Final = 30.0
@@ -37,13 +40,17 @@ def status(run: str | None, hosts: str | None, ssh: str | None, json: str | None
     _output.check_json(json)
     found = launcher.find_run(run, hosts, ssh)
     with RunClient(found, ssh, stream="events.jsonl", offset=-_RECENT_BYTES, waits_for_all=False) as client:
-        pulse = _latest_pulse([line for _, line in client.catch_up()])
+        events = _parse([line for _, line in client.catch_up()])
+    pulse = next((event for event in reversed(events) if isinstance(event, Pulse)), None)
     found, console = client.run, _output.console(json)
     state, description = _state(client)
     console.print(f"{found.name} {description}")
     if found.outcome is not None and found.outcome.cause:
         console.print(f"{found.outcome.cause[0].removeprefix('stretto: ')}; see stretto logs")
-    if pulse is not None:
+    step = pulse.step if pulse else None
+    if overviews := [event for event in events if isinstance(event, Training)]:
+        step = _show_training(console, overviews, has_ended=found.outcome is not None)
+    elif pulse is not None:
         loss = f", loss {pulse.loss:.4g}" if pulse.loss is not None else ""
         console.print(f"step {pulse.step:,}{loss}, at {time.strftime('%H:%M:%S', time.localtime(pulse.wall))}")
     rows = [_row(found, index, contact) for index, contact in client.contacts.items() if index not in found.removed]
@@ -58,7 +65,20 @@ def status(run: str | None, hosts: str | None, ssh: str | None, json: str | None
         console.print(line, soft_wrap=True)
     if others := [other.name for other in known_runs() if may_be_running(other) and other.name != found.name]:
         console.print(f"other runs that may be running: {', '.join(others)}")
-    _output.write_json(json, {"name": found.name, "state": state, "step": pulse.step if pulse else None, "hosts": rows})
+    _output.write_json(json, {"name": found.name, "state": state, "step": step, "hosts": rows})
+
+
+def _show_training(console: Console, events: list[Training], *, has_ended: bool) -> int:
+    """Prints the latest overview of a run of ``stretto join``, and returns its step."""
+    joined = JoinedRun()
+    for event in events:
+        joined.add(event, event.wall)
+    now = stop_machines(joined.latest) if has_ended else joined.latest
+    clock = time.strftime("%H:%M:%S", time.localtime(events[-1].wall))
+    console.print(f"{describe_training(now, joined.progress())}, at {clock}")
+    console.print(show_machines(now))
+    console.print()
+    return now.step
 
 
 def _state(client: RunClient) -> tuple[str, str]:
@@ -114,10 +134,10 @@ def _explain_waiting(run: Run, ssh: str | None, pulse: Pulse | None) -> list[str
     return [f"{stall}. The latest messages:", *messages]
 
 
-def _latest_pulse(lines: list[str]) -> Pulse | None:
-    pulses = []
+def _parse(lines: list[str]) -> list[Event]:
+    """Returns the known events, the earliest first."""
+    events = []
     for event in filter(None, (read_event(line.encode()) for line in lines)):
         with contextlib.suppress(ValueError):
-            if isinstance(parsed := parse_event(event), Pulse):
-                pulses.append(parsed)
-    return max(pulses, key=lambda pulse: pulse.wall, default=None)
+            events.append(parse_event(event))
+    return sorted(filter(None, events), key=lambda event: event.wall)

@@ -16,6 +16,7 @@ from rich.table import Table
 from rich.text import Text
 
 from stretto.cli import _output, _runs_on_hosts
+from stretto.cli._machine_table import describe_training, show_machines
 from stretto.core.redaction import redact
 from stretto.errors import DataError, NetworkError
 from stretto.monitoring import AgentSnapshot, Run, RunServer, Snapshot, Tail, serve
@@ -38,7 +39,7 @@ _NARROW: Final = 72
 @click.option("--port", default=0, help="Port to serve on. [default: any free port]")
 @_runs_on_hosts.finding_options
 def watch(run: str | None, web: bool, host: str, port: int, hosts: str | None, ssh: str | None) -> None:
-    """Show the live state of RUN: loss, strategy changes, each agent's speed, and stragglers.
+    """Show the live state of RUN: its progress and loss, the speed of each machine or agent, and failures.
 
     RUN is an event log, part of the name of a run, or the address of a page that `stretto watch --web`
     or `stretto run --web` serves. The default is the newest run. Ctrl-C stops watching; the run continues.
@@ -97,8 +98,10 @@ def _print_lines(console: Console, read: Callable[[], Snapshot]) -> None:
             console.print(f"{event.at:8.1f} s  {event.what}")
             last = event
         if snapshot.ended or snapshot.seconds - printed_at >= _LINE_INTERVAL:
-            printed_at = snapshot.seconds
+            is_first, printed_at = printed_at < 0, snapshot.seconds
             console.print(f"{snapshot.seconds:8.1f} s  {_summary(snapshot)}")
+            if snapshot.joined is not None and (is_first or snapshot.ended):
+                console.print(show_machines(snapshot.joined.now))
             if snapshot.slow:
                 console.print(f"{'':12}slowed down: {snapshot.slow}")
         if snapshot.ended:
@@ -107,6 +110,9 @@ def _print_lines(console: Console, read: Callable[[], Snapshot]) -> None:
 
 
 def _summary(snapshot: Snapshot) -> str:
+    if (joined := snapshot.joined) is not None:
+        silence = f"; no news for {joined.silent_seconds:,.0f} s, see stretto status" if joined.silent_seconds else ""
+        return describe_training(joined.now, snapshot.progress) + silence
     loss = f", loss {snapshot.loss[-1][2]:.4g}" if snapshot.loss else ""
     strategy = snapshot.strategy or "training has not started"
     if snapshot.returns:
@@ -125,7 +131,15 @@ def screen(snapshot: Snapshot, width: int) -> Group:
         f"  {snapshot.seconds:,.0f} s",
         "  failed" if snapshot.failed else "  ended" * snapshot.ended,
     )
-    parts: list[Text | Table] = [title, Text(_summary(snapshot))]
+    members = _show_agents(snapshot, width) if snapshot.joined is None else show_machines(snapshot.joined.now)
+    below = [Text(f"{event.at:7.1f} s  {event.what}", style="dim") for event in snapshot.happenings[-4:]]
+    if snapshot.damaged:
+        below.append(Text(f"skipped {snapshot.damaged} damaged lines of the event log", style="red"))
+    return Group(title, Text(_summary(snapshot)), members, *below)
+
+
+def _show_agents(snapshot: Snapshot, width: int) -> Group:
+    parts: list[Text | Table] = []
     if latest := [
         f"{m.name} {m.points[-1][2]:.4g}" for m in snapshot.metrics[:12] if m.points and m.name != OBSERVED_LOSS
     ]:
@@ -142,9 +156,6 @@ def screen(snapshot: Snapshot, width: int) -> Group:
     if snapshot.staleness:
         pushes, late = sum(snapshot.staleness.values()), sum(k * n for k, n in snapshot.staleness.items())
         parts.append(Text(f"staleness in pushes: mean {late / pushes:.1f}, maximum {max(snapshot.staleness)}"))
-    parts += [Text(f"{event.at:7.1f} s  {event.what}", style="dim") for event in snapshot.happenings[-4:]]
-    if snapshot.damaged:
-        parts.append(Text(f"skipped {snapshot.damaged} damaged lines of the event log", style="red"))
     return Group(*parts)
 
 

@@ -81,6 +81,7 @@ class Arrival(Message):
         ranks: the size of the script's world.
         position: the steps of the script so far, with those of a checkpoint that it has loaded.
         steps, seconds: since the last arrival.
+        waited_seconds: in all earlier meetings.
         is_last: whether the script may save its model next, so that all machines need the same weights.
         written: the tensors that it has written since the last arrival, unless it does so routinely.
         names: if there are new tensors, the name that each tensor has in its model, if it is in one.
@@ -88,6 +89,7 @@ class Arrival(Message):
         loss: the latest value that the script has called ``backward()`` on, without the factor of a ``GradScaler``.
         trained: the names of the tensors that were not frozen since the last arrival.
         rates: the script's own, whatever :class:`Resume` has put in their place.
+        used_rate: of the first parameter group that was trained since the last arrival, inside its latest step.
         frozen: in the first arrival, a JSON list with a ``FrozenTensor`` for each tensor that is not trained.
         has_loaded_state: whether the first optimizer had a state before its first step.
         is_elastic_restart: whether torchrun has restarted the ranks.
@@ -104,6 +106,8 @@ class Arrival(Message):
     names: dict[str, str] = field(default_factory=dict)
     followers: list[Follower] = field(default_factory=list)
     loss: float | None = None
+    used_rate: float | None = None
+    waited_seconds: float = 0.0
     trained: list[str] = field(default_factory=list)
     rates: Rates = field(default_factory=dict)
     data: DataState = field(default_factory=DataState)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import re
 import sys
 from collections.abc import Mapping
 from typing import Final
@@ -19,6 +18,7 @@ from stretto.launch.hosts.script_files import changed_files
 from stretto.launch.local import LaunchOptions, agent_environment
 from stretto.launch.output import print_line
 from stretto.launch.supervisor import Supervisor
+from stretto.launch.wording import speak_of_machines, without_echoes
 from stretto.membership.coordinator_process import CoordinatorOptions
 from stretto.membership.standing import expect_waiting
 from stretto.transport.secret import new_secret
@@ -37,15 +37,18 @@ def _machine_command(launch: Launch) -> list[str]:
 
 
 def _print_with_machines(line: str, is_error: bool) -> None:
-    """The supervisor's own lines call the machines agents."""
-    print_line(re.sub(r"\bagent(?=s? \d)", "machine", line) if line.startswith("stretto: ") else line, is_error)
+    print_line(speak_of_machines(line), is_error)
 
 
 def run_imitated(launch: Launch, machines: int, options: LaunchOptions, environ: Mapping[str, str]) -> int:
     """Run all machines here, and return the exit code."""
     secret = new_secret()
     with Supervisor(
-        _print_with_machines, piped=True, restarts=options.restarts, stop_notice=STOP_NOTICE, passes_signal=True
+        without_echoes(_print_with_machines),
+        piped=True,
+        restarts=options.restarts,
+        stop_notice=STOP_NOTICE,
+        passes_signal=True,
     ) as run:
         request = CoordinatorOptions(
             num_agents=machines,

@@ -12,6 +12,8 @@ from typing import Annotated, Any, Final, TypeAlias, get_args
 import msgspec
 from msgspec import Meta, Struct
 
+from stretto.monitoring.overview import Overview
+
 OBSERVED_LOSS: Final = "stretto/loss"
 """The name under which the loss of ``agent.observe()`` is logged."""
 
@@ -186,9 +188,15 @@ class Settings(Event, frozen=True, kw_only=True, tag="settings"):
     values: dict[_Text, _Text]
 
 
+class Training(Event, frozen=True, kw_only=True, tag="training"):
+    """What a machine of ``stretto join`` knows of its run."""
+
+    overview: Overview
+
+
 _Known: TypeAlias = (
     Host | HostLost | HostBack | End | Join | Leave | Prepare | Switch | Decide | View | Checkpoint | Resume
-) | (Recovered | Round | Loss | Return | Pulse | Log | Settings)
+) | (Recovered | Round | Loss | Return | Pulse | Log | Settings | Training)
 _NAMES: Final = frozenset(kind.__struct_config__.tag for kind in get_args(_Known))
 _decode_known: Final = msgspec.json.Decoder(_Known).decode
 decode_head: Final = msgspec.json.Decoder(Head).decode

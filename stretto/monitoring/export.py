@@ -187,6 +187,8 @@ def _lines(snapshot: Snapshot) -> Iterator[str]:
             name = metric.name.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")
             yield f'stretto_logged{{name="{name}"}} {metric.points[-1][2]!r}'
     yield from family("agent_up", "gauge", "1 where the agent trains.")
+    for row in snapshot.joined.now.machines if snapshot.joined else ():
+        yield f'stretto_agent_up{{agent="{row.number}"}} {int(row.state == "training")}'
     for agent in snapshot.agents:
         yield f'stretto_agent_up{{agent="{agent.label}"}} {int(agent.state == "trains")}'
     yield from family("agent_seconds_total", "counter", "Where the time of each agent went.")

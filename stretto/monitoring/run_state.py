@@ -35,10 +35,12 @@ from stretto.monitoring.events import (
     Round,
     Settings,
     Switch,
+    Training,
     View,
     decode_event,
     parse_event,
 )
+from stretto.monitoring.joined_run import JoinedRun
 from stretto.monitoring.metrics import SUMS, AgentMetrics, ClusterMetrics, LinkMetrics, LossTrend
 from stretto.monitoring.snapshot import AgentSnapshot, Event, Metric, ProgressSnapshot, Snapshot, Span, State
 
@@ -151,6 +153,8 @@ class Run:
         self._failed_at = -math.inf
         self._slowest: list[_Agent] = []
         self._views = self._pulses = 0
+        self._joined: JoinedRun | None = None
+        self._host_changes: deque[Event] = deque(maxlen=_MAX_CHANGES)
         self._handlers: Mapping[type, Callable[[Any, float], None]] = {
             Host: self._on_host,
             HostLost: self._on_host_lost,
@@ -171,6 +175,7 @@ class Run:
             Checkpoint: self._on_checkpoint,
             Resume: self._on_resume,
             Recovered: self._on_recovered,
+            Training: self._on_training,
         }
 
     def add_event(self, event: Mapping[str, Any]) -> bool:
@@ -211,7 +216,7 @@ class Run:
         seconds = max(self._now, now - self._start) if now is not None and not self._ended else self._now
         agents = [self._agents[label] for label in sorted(self._agents)]
         hosts = list(dict.fromkeys(name for _, name in sorted((self._host_names or self._machines).items())))
-        return Snapshot(
+        snapshot = Snapshot(
             name=self.name,
             began=self._start,
             seconds=seconds,
@@ -224,7 +229,7 @@ class Run:
             loss=self._loss.points,
             returns=self._returns.points,
             spans=self._spans(seconds),
-            happenings=sorted([*self._events, *self._changes], key=lambda event: event.at),
+            happenings=sorted([*self._events, *self._host_changes, *self._changes], key=lambda event: event.at),
             ways=[(a.label, to, *way) for a in agents for to, way in a.ways.items()],
             staleness=self._staleness,
             slow=self._bottleneck(agents),
@@ -235,9 +240,12 @@ class Run:
             progress=self.progress(),
             failed=self._failed_at >= self._step - 1,
         )
+        return snapshot if self._joined is None else self._joined.snapshot(snapshot, self._host_changes)
 
     def progress(self) -> ProgressSnapshot:
         """Return how far the run is. This is quicker than a snapshot."""
+        if self._joined is not None:
+            return self._joined.progress()
         training = [agent for agent in self._agents.values() if agent.state == "trains"]
         losses = [agent.pulses[-1][1].loss for agent in training if agent.pulses]
         known, pulse = [loss for loss in losses if loss is not None], self._paces[-1][1] if self._paces else None
@@ -331,18 +339,22 @@ class Run:
     def _on_host(self, event: Host, time: float) -> None:
         self._host_names |= dict.fromkeys(event.labels, event.host)
         if event.host in self._started_hosts:
-            self._add_happening(time, "came", f"host {event.host} was started again", (event.host, time))
+            self._host_changes.append(Event(time, "came", f"host {event.host} was started again"))
         self._started_hosts.add(event.host)
 
     def _on_host_lost(self, event: HostLost, time: float) -> None:
         if event.host not in self._lost_hosts:
             self._lost_hosts.add(event.host)
-            self._add_happening(time, "went", f"host {event.host} is lost", (event.host, time))
+            self._host_changes.append(Event(time, "went", f"host {event.host} is lost"))
 
     def _on_host_back(self, event: HostBack, time: float) -> None:
         if event.host in self._lost_hosts:
             self._lost_hosts.remove(event.host)
-            self._add_happening(time, "came", f"host {event.host} is back", (event.host, time))
+            self._host_changes.append(Event(time, "came", f"host {event.host} is back"))
+
+    def _on_training(self, event: Training, time: float) -> None:
+        self._joined = self._joined or JoinedRun()
+        self._joined.add(event, time)
 
     def _on_end(self, event: End, time: float) -> None:
         self._has_end = True

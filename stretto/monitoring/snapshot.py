@@ -7,6 +7,8 @@ from typing import Literal
 
 from msgspec import Struct
 
+from stretto.monitoring.overview import Overview
+
 State = Literal["trains", "silent", "gone", "left", "failed"]
 
 
@@ -75,6 +77,7 @@ class ProgressSnapshot(Struct, frozen=True, kw_only=True):
         speed: recent samples per second.
         present, agents: how many agents train now, and how many have taken part.
         seconds_left: until the end of the run, or of the epoch if ``is_end_known`` is false; None if unknown.
+        unit, members: the words for samples and for agents.
     """
 
     step: int = 0
@@ -86,6 +89,8 @@ class ProgressSnapshot(Struct, frozen=True, kw_only=True):
     agents: int = 0
     seconds_left: float | None = None
     is_end_known: bool = False
+    unit: str = "samples"
+    members: str = "agents"
 
     def describe_epoch(self) -> str:
         """Return a text such as ``epoch 2 of 5``; empty without epochs."""
@@ -99,6 +104,24 @@ class ProgressSnapshot(Struct, frozen=True, kw_only=True):
         minutes, seconds = divmod(round(self.seconds_left), 60)
         time = f"{minutes // 60}:{minutes % 60:02}:{seconds:02}" if minutes >= 60 else f"{minutes}:{seconds:02}"
         return f"{time} left" if self.is_end_known else f"{time} left in the epoch"
+
+
+class Period(Struct, frozen=True):
+    """The time, in seconds, in which a machine had one state, or was ``leading``."""
+
+    machine: int
+    state: str
+    begin: float
+    end: float
+
+
+class JoinedSnapshot(Struct, frozen=True, kw_only=True):
+    """The machines of ``stretto join``. ``silent_seconds``: the age of ``now`` if the next one is overdue, else 0."""
+
+    now: Overview
+    speedup: str
+    periods: list[Period]
+    silent_seconds: float
 
 
 class Snapshot(Struct, frozen=True, kw_only=True):
@@ -119,6 +142,7 @@ class Snapshot(Struct, frozen=True, kw_only=True):
         damaged: lines of the event log that could not be read.
         metrics: what the script logs. ``hidden_metrics``: how many more names it has.
         settings: the command, the model, the optimizer and so on, as text.
+        joined: the machines of a run of ``stretto join``, which has no ``agents``.
     """
 
     name: str
@@ -143,3 +167,4 @@ class Snapshot(Struct, frozen=True, kw_only=True):
     failed: bool = False
     settings: dict[str, str] = {}
     progress: ProgressSnapshot = ProgressSnapshot()
+    joined: JoinedSnapshot | None = None

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
+from support.joined_logs import TimedRun
 from support.written_logs import event as written
 from support.written_logs import large_run, pulse, run, write_log
 
@@ -59,6 +60,20 @@ def test_a_saved_report_shows_everything(browser: Any, tmp_path: Path, width: in
     assert tab.get_by_role("rowheader", name="3").is_visible()
     assert tab.get_by_role("img", name="waiting for agent 3").count() == 3
     assert tab.evaluate("document.documentElement.scrollWidth <= innerWidth"), "nothing is cut off at the side"
+    assert not [url for url in errors if not url.startswith("data:")]
+
+
+def test_the_page_of_joined_machines_shows_a_loss_and_a_return(browser: Any, tmp_path: Path) -> None:
+    a_run, path = Run("a run"), tmp_path / "run.html"
+    assert all(map(a_run.add_event, TimedRun().train(10).train(20, without=0).train(5).events))
+    path.write_text(page(a_run.snapshot()))
+    tab, errors = opened(browser, path.as_uri(), viewport={"width": 360, "height": 800})
+    assert tab.get_by_role("rowheader").all_inner_texts() == ["0 (<b>0)", "1 (<b>1)", "2 (<b>2)"]
+    for name in ("lost from 11 s to 31 s", "leading from 12 s", "Loss in backward() over time", "learning rate in use"):
+        assert tab.get_by_role("img", name=name).is_visible(), name
+    text = tab.inner_text("body")
+    assert "as the fastest machine alone" in text and "went to machines that were lost" in text and "agent" not in text
+    assert tab.evaluate("document.documentElement.scrollWidth <= innerWidth")
     assert not [url for url in errors if not url.startswith("data:")]
 
 
@@ -146,7 +161,7 @@ def test_the_page_follows_a_running_training(browser: Any, tmp_path: Path) -> No
 @pytest.mark.proof
 def test_a_large_run_is_drawn_within_a_frame(browser: Any, tmp_path: Path) -> None:
     """64 agents, 100,000 steps. (On a slow machine a frame may take longer, so much more is allowed here; what it
-    takes is in benchmarks/monitoring/results/costs.md.)"""
+    takes is measured by benchmarks/monitoring/costs.py.)"""
     path = tmp_path / "run.html"
     path.write_text(page(large_run().snapshot()))
     tab, _ = opened(browser, path.as_uri())

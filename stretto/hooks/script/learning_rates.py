@@ -50,6 +50,7 @@ class LearningRates:
         self._sets_rate = WeakKeyDictionary[Optimizer, dict[int, bool]]()
         """By the ``id`` of each group that has made a step. A factor would compound in a rate that the step sets."""
         self._has_warned = False
+        self._used: dict[str, Any] = {}
 
     def apply(self, optimizer: Optimizer, name: str, resume: Resume) -> list[Any]:
         """Set the rates of a step that begins, and return the script's own."""
@@ -62,8 +63,15 @@ class LearningRates:
                     used = self._choose(optimizer, group, given.get(number), resume)
                     changes.append(_Change(group, former, used, _count_writes(used)))
                     group["lr"] = used
+            if changes and optimizer not in self._wrappers:
+                self._used[name] = changes[0].used
         own = self._find_own()
         return [own.get(id(group)) for group in optimizer.param_groups]
+
+    def take_used(self) -> float | None:
+        """Return the latest rate of the first group of the first optimizer that has made a step since the last call."""
+        used, self._used = self._used, {}
+        return float(used[min(used)]) if used else None
 
     def _choose(self, optimizer: Optimizer, group: dict[str, Any], given: float | None, resume: Resume) -> Any:
         rate, sets_rate = group["lr"], self._sets_rate.setdefault(optimizer, {}).get(id(group))

@@ -65,7 +65,7 @@ class Rank:
         self._position = 0
         self._steps = 0
         """Since the last arrival."""
-        self._resumed_at = 0.0
+        self._resumed_at = self._waited_seconds = 0.0
         self._is_last = False
         self._rates: dict[str, list[Any]] = {}
         self._resume = Resume(1)
@@ -229,7 +229,9 @@ class Rank:
         self._steps += 1
 
     def _meet(self, model: Model) -> None:
-        resume = model.meet(self._describe(), list(self._optimizers))
+        arrival, arrived_at = self._describe(), time.monotonic()
+        resume = model.meet(arrival, list(self._optimizers))
+        self._waited_seconds += time.monotonic() - arrived_at
         self._has_ended_pass = self._is_last
         self._has_arrived, self._steps, self._resumed_at = True, 0, time.monotonic()
         if resume.steps is None:
@@ -240,6 +242,7 @@ class Rank:
 
     def _describe(self) -> Arrival:
         rates = {name: [None if lr is None else float(lr) for lr in found] for name, found in self._rates.items()}
+        loss = self.backward.loss  # (before the clock is read: what the device still computes belongs to the steps)
         return Arrival(
             rank=self._world[0],
             ranks=self._world[1],
@@ -247,7 +250,9 @@ class Rank:
             steps=self._steps,
             seconds=time.monotonic() - self._resumed_at,
             is_last=self._is_last,
-            loss=self.backward.loss,
+            loss=loss,
+            used_rate=self._learning_rates.take_used(),
+            waited_seconds=self._waited_seconds,
             rates=rates,
             data=self._division.describe(),
             has_loaded_state=self._has_loaded_state,

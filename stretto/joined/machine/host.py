@@ -7,6 +7,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from stretto.core.event_log import EventLog
 from stretto.core.linux import free_memory
 from stretto.core.logging import logger
 from stretto.joined.launch import Launch
@@ -20,6 +21,7 @@ from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import Record
 from stretto.joined.protocol.shares import Speed
 from stretto.joined.protocol.status import Status
+from stretto.monitoring.overview import Overview
 
 
 class ThisHost:
@@ -32,7 +34,8 @@ class ThisHost:
         script: the one that was started last.
     """
 
-    def __init__(self, launch: Launch, memory: SharedMemory, label: int, machines: int) -> None:
+    def __init__(self, launch: Launch, memory: SharedMemory, label: int, machines: int, events: EventLog) -> None:
+        self._events = events
         self._launch, self._memory, self._speeds = launch, memory, Speeds(launch, label, machines)
         self._sharing_memory = 1 if launch.gpus is None else machines
         self.name = socket.gethostname() if launch.gpus is None else ""
@@ -51,6 +54,9 @@ class ThisHost:
 
     def warn(self, text: str) -> None:
         logger.warning(text)
+
+    def show(self, overview: Overview) -> None:
+        self._events.write("training", {"overview": overview})
 
     def find_speed(self) -> Speed:
         return self._speeds.find()

@@ -24,7 +24,7 @@ from stretto.joined.protocol import frozen
 from stretto.joined.protocol.layout import Slot, find_slots, optimizer_of
 from stretto.joined.protocol.ports import Block
 from stretto.joined.protocol.run_state import Record
-from stretto.joined.protocol.status import Report, State
+from stretto.joined.protocol.status import Effort, Report, State
 from stretto.launch.agent_process import RestartPolicy
 
 _POLL_SECONDS: Final = 0.1
@@ -73,6 +73,7 @@ class RunningScript:
         self._search_at = self._started_at
         self._holders: dict[Slot, list[int]] = {}
         self._position = 0
+        self._effort = Effort()
         self._seen_steps, self._stepped_at = 0, self._started_at
         self.report: Report | None = None
         self.exit_code: int | None = None
@@ -167,9 +168,15 @@ class RunningScript:
             self._step_seconds.append(first.seconds / timed)
         distinct = arrivals if any(slot.part for slot in found) else [first]
         self._followers = RankFollowers(arrivals, find_replicas(self._holders) if first.is_last else [])
+        before = Effort() if is_first else self._effort
+        self._effort = Effort(before.steps + first.steps, before.working + first.seconds, first.waited_seconds)
+        losses = [arrival.loss for arrival in arrivals if arrival.loss is not None]
         return Report(
             steps=first.steps,
             step_seconds=statistics.median(self._step_seconds or [0.0]),
+            effort=self._effort,
+            loss=sum(losses) / len(losses) if losses else None,
+            used_rate=first.used_rate,
             is_first=is_first,
             is_last=first.is_last,
             written=frozenset(name for arrival in arrivals for name in arrival.written),

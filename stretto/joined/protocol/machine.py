@@ -14,13 +14,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from stretto.errors import Disagreement, NetworkError, UsageError
+from stretto.errors import Disagreement, NetworkError, StrettoError, UsageError
 from stretto.joined.protocol import agreement, attendance, checks, data_checks, equal_inputs, shares
 from stretto.joined.protocol.disk import Disk
 from stretto.joined.protocol.gathering import CutOff, gather
 from stretto.joined.protocol.meetings import Meetings
 from stretto.joined.protocol.notices import Notices
 from stretto.joined.protocol.ports import Group, Host, Script, Weights
+from stretto.joined.protocol.progress import Progress
 from stretto.joined.protocol.rounds import Rounds
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.start import Start, ended_early
@@ -46,6 +47,7 @@ class Machine:
         """The share of this machine, also while its command has yet to start."""
         self._host, self._group, self._weights = host, group, weights
         self._notices = Notices(self._say)
+        self._progress = Progress(host.now, host.show)
         self._start = Start(host, group, weights, self._say)
         self._rounds = Rounds(host, group, weights, self._notices)
         self._meetings: Meetings | None = None
@@ -90,6 +92,9 @@ class Machine:
                     self._train(statuses)
                 except CutOff:
                     self._join()
+        except StrettoError as e:
+            self._progress.fail([str(e)])
+            raise
         finally:
             self._host.remove_mark()
             self._close_script()
@@ -161,6 +166,7 @@ class Machine:
         late = attendance.find_late(statuses, self.state)
         self.state = attendance.check_leader(statuses, attendance.mark_late(self.state, late), self._weights.record)
         self._notices.on_statuses(statuses, late, self.state)
+        self._progress.on_statuses(statuses, self.state, self._weights.record)
         return statuses
 
     def _share_state(self, statuses: Sequence[Status]) -> list[Status]:
@@ -211,7 +217,9 @@ class Machine:
         if training:
             if self.script is not None:
                 self.script.restart_if_failed()
+            before = self.state
             self.state = self._disk.advance(lambda: self._rounds.run(self.state, statuses, training, self._meetings))
+            self._progress.on_round(statuses, before, self.state)
 
     def _fits(self, one: Training) -> bool:
         problem = checks.find_misfit(one, self._weights.slots, self._weights.record.frozen)
@@ -226,11 +234,14 @@ class Machine:
         record, state, final = self._weights.record, self.state, attendance.find_final(statuses, self.state)
         if final is not None:
             equal_inputs.check(state.inputs)
-        self._say(describe_data(statuses, state, record))
-        for line in describe_end(statuses, state, record):
+        lines = [describe_data(statuses, state, record), *describe_end(statuses, state, record)]
+        if final is None:
+            self._progress.fail(lines)
+        else:
+            included = replace(state, data=(final.state_of_script or state).data)
+            lines += self._progress.finish(statuses, included, record, lines, agreement.advise(state, record))
+        for line in lines:
             self._say(line)
-        if final is not None and (advice := agreement.advise(state, record)):
-            self._say(advice)
         own = next(status for status in statuses if status.label == self._group.label)
         if own.state in RUNNING:
             self._host.say(f"the command of machine {own.machine} is ended, because the training is over")

@@ -24,6 +24,7 @@ class Notices:
         self._next_notice = _FIRST_NOTICE_SECONDS
         self._slow_steps: dict[int, int] = {}
         self._said: set[object] = set()
+        self._said_interval = 0
         self._present: dict[int, Status] | None = None
 
     def on_statuses(self, statuses: Sequence[Status], late: Sequence[Status], state: RunState) -> None:
@@ -74,11 +75,13 @@ class Notices:
 
     def on_cadence(self, cadence: Cadence, costs: Costs) -> None:
         """Say it for the first cadence, and whenever the interval has doubled."""
+        if cadence.interval < 2 * self._said_interval:
+            return
+        self._said_interval = cadence.interval
         how = "while the scripts train on" if cadence.parts > 1 else "while the scripts wait"
-        self._say_once(
+        self._say(
             f"a step takes {costs.step:.2g} s and an exchange {costs.of_round(1):.2g} s, so the weights are exchanged "
-            f"every {cadence.interval} steps, {how}",
-            key=("cadence", cadence.interval.bit_length()),
+            f"every {cadence.interval} steps, {how}"
         )
 
     def on_round(self, before: RunState, plan: Plan, record: Record, speeds: Mapping[int, float]) -> None:

@@ -20,6 +20,14 @@ has made its steps for the next round; ``ending``: its ranks have ended, but not
 RUNNING: tuple[State, ...] = ("starting", "stepping", "waiting", "ending")
 
 
+class Effort(Struct, frozen=True, array_like=True):
+    """The steps of a script since its start, and its seconds outside and inside meetings."""
+
+    steps: int = 0
+    working: float = 0.0
+    waiting: float = 0.0
+
+
 class Report(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The arrivals of a machine's ranks, in one. See :class:`~stretto.hooks.messages.Arrival`.
 
@@ -35,6 +43,9 @@ class Report(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     steps: int
     step_seconds: float = 0.0
+    effort: Effort = Effort()
+    loss: float | None = None
+    used_rate: float | None = None
     is_first: bool = False
     is_last: bool = False
     written: frozenset[str] = frozenset()

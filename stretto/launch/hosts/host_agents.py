@@ -17,6 +17,7 @@ from stretto.launch.hosts.script_files import changed_files
 from stretto.launch.hosts.situation import Situation
 from stretto.launch.local import agent_environment
 from stretto.launch.supervisor import NobodyLeft, Supervisor
+from stretto.launch.wording import speak_of_machines
 from stretto.membership.coordinator_process import CoordinatorOptions
 from stretto.membership.leader import WAITS_FOR
 from stretto.membership.standing import expect_waiting, save_gateways, save_given_up
@@ -26,7 +27,6 @@ _REJOIN_SECONDS: Final = 30.0
 """Agents that were cut off may still wait for so long after their host is back."""
 _ABOUT_WAITING: Final = re.compile(r"stretto: .*(?: waits for | is slow: | cannot connect to )")
 _AGENTS: Final = re.compile(r"\bagents? (\d+(?:, \d+)*)")
-_AGENT_AS_WORD: Final = re.compile(r"(this |\d |--min-)agent")
 _STATES: Final[dict[str, AgentState]] = {
     "member": "training",
     "blocked": "blocked",
@@ -128,15 +128,13 @@ class HostAgents:
         return max(lines, key=len, default="")
 
     def _write_line(self, line: str, is_error: bool) -> None:
-        if self._run.job.command and "stretto: " in line:
-            line = _AGENT_AS_WORD.sub(r"\1machine", line)
         if not self._run.is_invited:
             self._write_line_of_host(line, is_error)
         elif not (is_error and f"stretto: {WAITS_FOR} " in line):  # (the supervisor says it, with other advice)
             line = line.removeprefix(f"{self._index}| ")
             if line.startswith("stretto: "):
                 line = _AGENTS.sub(self._name_machines, line)
-            self._folder.write_line("err" if is_error else "out", line)
+            self._folder.write_line("err" if is_error else "out", speak_of_machines(line))
 
     def _name_machines(self, found: re.Match[str]) -> str:
         labels = [int(number) for number in found[1].split(", ")]
@@ -147,6 +145,8 @@ class HostAgents:
             return  # The supervisor names the lost hosts. The advice of an agent, --min-agents, would split the run.
         if is_error and _ABOUT_WAITING.search(line):
             line += _name_hosts(line, self._run, self._index)
+        if self._run.job.command:
+            line = speak_of_machines(line)
         is_cause = is_error and self.supervisor.error is not None and not isinstance(self.supervisor.error, NobodyLeft)
         if is_cause:
             self._cause.append(line[:1000])

@@ -38,6 +38,7 @@ from stretto.launch.hosts.run_folder import RunFolder
 from stretto.launch.hosts.situation import Situation
 from stretto.launch.hosts.ssh import HostError, Session
 from stretto.launch.hosts.tunnels import Tunnels
+from stretto.launch.wording import speak_of_machines
 from stretto.membership.messages import COORDINATOR_LABEL
 
 _STEP_SECONDS: Final = 0.2
@@ -73,6 +74,7 @@ class HostSupervisor:
         self._refusing: set[int] = set()
         """Hosts that do not let this one log in."""
         run = peers.situation().run
+        self._is_joined = bool(run.job.command)
         self._identity, self._notices = run.hosts[index].identity, Notices(run, self._print)
         self._has_failed = self._has_named_missing = False
 
@@ -322,7 +324,8 @@ class HostSupervisor:
         self._peers.update(replace(run, outcome=outcome))
 
     def _print(self, text: str) -> None:
-        self._folder.write_line("err", f"stretto: {text}")
+        line = f"stretto: {text}"
+        self._folder.write_line("err", speak_of_machines(line) if self._is_joined else line)
 
     def _report_hosts(self, situation: Situation) -> None:
         """Say which hosts are lost or back. The first host in contact speaks for all."""

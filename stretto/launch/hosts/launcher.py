@@ -32,6 +32,7 @@ from stretto.launch.hosts.run_folder import (
 from stretto.launch.hosts.ssh import address_of, run_script
 from stretto.launch.process_poller import LineHandler
 from stretto.launch.supervisor import SAME_SIGNAL_SECONDS
+from stretto.launch.wording import speak_of_machines
 from stretto.transport import addresses
 from stretto.transport.secret import new_secret
 
@@ -175,8 +176,8 @@ def describe_tie(run: Run, *, is_attached: bool) -> str | None:
         return "if the two hosts lose each other, both train alone; when they meet again, the work of one is dropped"
     unless = " unless this command is attached" if is_attached and is_further_machine(run) else ""
     return (
-        f"if {first.name} is lost, {second.name} waits for it{unless}; a third machine breaks the tie, even without "
-        f"agents: --hosts {first.name}:{first.agents},{second.name}:{second.agents},OTHER:0"
+        f"if {first.name} is lost, {second.name} waits for it{unless}; a third machine breaks the tie, even if it "
+        f"does not train: --hosts {first.name}:{first.agents},{second.name}:{second.agents},OTHER:0"
     )
 
 
@@ -204,7 +205,9 @@ def find_run(name: str | None, hosts: str | None = None, ssh: str | None = None,
         return (running if is_only and running else found)[0]
     problem = f"{hosts or 'this machine'} knows no run on hosts{f' named {name!r}' if name else ''}"
     known = f"; known: {', '.join(run.name for run in runs[:5])}" if runs else ""
-    raise DataError(f"{problem}{known}; start one with stretto run --hosts, or ask one of its hosts with --hosts HOST")
+    raise DataError(
+        f"{problem}{known}; start one with stretto join or run --hosts, or ask one of its hosts with --hosts HOST"
+    )
 
 
 def start_detached(run: Run, ssh: str | None = None) -> None:
@@ -391,7 +394,7 @@ def _check_removal(client: RunClient, removed: set[int], ssh: str) -> None:
     run, contacts = client.run, client.contacts
     staying = contacts.keys() - run.removed - removed
     if not any(run.hosts[index].agents for index in staying):
-        raise UsageError(f"{run.name} would have no agents left; use stretto stop, or stretto add first")
+        raise UsageError(f"{run.name} would have no machine left that trains; use stretto stop, or stretto add first")
     if not any(contacts[index].is_current for index in staying):
         raise NetworkError(f"nothing was removed. {'. '.join(map(str, client.errors.values()))}")
     running = {index for index, contact in contacts.items() if contact.is_running}
@@ -471,7 +474,7 @@ def _exit_code(client: RunClient, show: LineHandler) -> int:
         show(f"stretto: {_describe_uninformed(client)}", True)
     if outcome.kind == "failed":
         if run.job.command:  # (the code is that of the user's command)
-            show(f"stretto: {outcome.reason}", True)
+            show(speak_of_machines(f"stretto: {outcome.reason}"), True)
             return outcome.exit_code
         raise {kind.exit_code: kind for kind in (UsageError, NetworkError)}.get(outcome.exit_code, ScriptFailed)(
             outcome.reason

@@ -8,7 +8,20 @@ from statistics import fmean
 from typing import Final, NamedTuple
 
 from stretto.monitoring.curves import window_end
-from stretto.monitoring.events import Checkpoint, Decide, Event, Leave, Log, Pulse, Resume, Settings, Switch, View
+from stretto.monitoring.events import (
+    Checkpoint,
+    Decide,
+    Event,
+    Leave,
+    Log,
+    Pulse,
+    Resume,
+    Settings,
+    Switch,
+    Training,
+    View,
+)
+from stretto.monitoring.joined_run import JoinedRun
 
 _SILENT_SECONDS: Final = 15.0
 _SILENT_INTERVALS: Final = 4
@@ -62,10 +75,25 @@ class Points:
         self._view = self._step = self._new_pulses = 0
         self._left: dict[int, int] = {}
         self._pending_views: list[View] = []
+        self._joined: JoinedRun | None = None
 
     def add(self, event: Event) -> list[Point]:
         """Add an event, and return the points that are complete now."""
         self._now = max(self._now, event.wall)
+        if isinstance(event, Training):
+            return self._on_training(event)
+        return self._on_event_of_agent(event) if self._joined is None else []
+
+    def _on_training(self, event: Training) -> list[Point]:
+        self._joined, now = self._joined or JoinedRun(), event.overview
+        if not self._joined.add(event, event.wall):
+            return []
+        self.has_failed = now.outcome == "failed"
+        values = {"loss": now.loss, "learning_rate": now.rate, f"{now.unit}_per_second": now.speed, "epoch": now.epoch}
+        points = [Point(now.step, f"stretto/{name}", x, event.wall) for name, x in values.items() if x is not None]
+        return self._without_repeats(points)
+
+    def _on_event_of_agent(self, event: Event) -> list[Point]:
         match event:
             case Log():
                 self._on_log(event)

@@ -10,6 +10,7 @@ from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import Record
 from stretto.joined.protocol.shares import Speed
 from stretto.joined.protocol.status import Status
+from stretto.monitoring.overview import Overview
 from stretto.simulation.joined.command import ToyCommand
 from stretto.simulation.joined.observer import Observer
 from stretto.simulation.joined.script import ToyScript
@@ -43,6 +44,9 @@ class ToyHost:
 
     def warn(self, text: str) -> None:
         self.say(text)
+
+    def show(self, overview: Overview) -> None:
+        """Nobody watches."""
 
     def find_speed(self) -> Speed:
         return Speed(given=self._observer.training.shares[self._process.label])

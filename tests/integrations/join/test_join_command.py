@@ -41,7 +41,7 @@ STRETTO = [sys.executable, "-m", "stretto"]
         ("--local 2 --strategy delayed_nesterov -- sh", "needs a mean of all machines"),
         ("--local 2 --share 2 -- sh", "give 2 numbers above 0"),
         ("--machines 2 --share nan -- sh", "give one number above 0"),
-        ("--hosts a:2,b -- sh", "without a number of agents"),
+        ("--hosts a:2,b -- sh", "without a count"),
         (f"{INVITATION.text} --steps 5 -- sh", "the first machine chooses --steps"),
         (f"{INVITATION.text} --machines 2 -- sh", "is for 3 machines"),
         ("--machines 2 --resume -- sh", "no saved run"),

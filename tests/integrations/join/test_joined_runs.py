@@ -14,6 +14,7 @@ from support import forked, processes
 from stretto.cli import main
 from stretto.joined.launcher import MACHINE_MODULE
 from stretto.joined.machine import command
+from stretto.monitoring import Run
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]
 SCRIPTS = str(Path(__file__).with_name("joined_scripts.py"))
@@ -93,6 +94,16 @@ def test_all_machines_save_one_model_after_the_named_last_step(join, strategy):
     ended = join("regression", f"--strategy={strategy}", "--steps=43", steps=43)
     assert ended.code == 0 and ended.has_one_model()
     assert "all machines have the final model, after 43 steps" in ended.said
+
+
+def test_the_event_log_has_the_training_of_the_scripts(join, monkeypatch, tmp_path):
+    monkeypatch.setenv("STRETTO_TRACE", str(log := tmp_path / "events.jsonl"))
+    assert join("tally", EXACT, "--lr-factor=2").said.count("Dividing loader 1") == 1
+    run = Run("")
+    assert all(map(run.add_line, log.read_bytes().splitlines()))
+    now = run.snapshot().joined.now
+    assert (now.step, now.epoch, now.trained, now.rate, now.outcome) == (24, 2, 192, 2, "finished")
+    assert now.loss < 0 and [(row.state, row.waiting > 0) for row in now.machines] == [("finished", True)] * 2
 
 
 def test_the_summary_says_what_the_furthest_model_lacks_if_machines_end_at_different_steps(join):

@@ -1,0 +1,43 @@
+"""Finds the one change that would save the most time."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from statistics import fmean
+from typing import Final
+
+from stretto.joined.protocol import shares
+from stretto.monitoring.overview import MachineRow
+
+_WORTH_SAYING: Final = 0.15
+
+
+def advise(rows: Sequence[MachineRow], *, away: float, pausing: float, is_divided: bool) -> str:
+    """Return advice against the largest waste; empty if all are small.
+
+    Args:
+        away: the part of the machines' time in which they were lost, or their scripts did not run.
+        pausing: the part that scripts have spent beyond their usual steps.
+    """
+    timed = [row for row in rows if row.waiting is not None]
+    waiting = [row.waiting or 0.0 for row in timed] or [0.0]
+    wastes = [
+        (away, "machines that were lost or restarting", "A further machine waits as a spare, and takes over"),
+        (pausing, "pauses of the scripts, as for evaluating or saving", "Every machine repeats these, so make fewer"),
+        (min(waiting), "exchanges", "They need a faster network, or more free CPU cores"),
+    ]
+    if timed:
+        slowest = timed[waiting.index(min(waiting))]
+        remedy = _suggest_shares(rows) if is_divided else "Give it smaller batches"
+        wastes.append((fmean(waiting) - min(waiting), f"waiting for machine {slowest.name}", remedy))
+    part, cause, remedy = max(wastes)
+    return f"{part:.0%} of the time went to {cause}. {remedy}" if part >= _WORTH_SAYING else ""
+
+
+def _suggest_shares(rows: Sequence[MachineRow]) -> str:
+    speeds = [row.speed or 0.0 for row in rows]
+    if all(speeds):
+        sizes = shares.from_speeds(speeds) or (1,) * len(rows)
+        if any(abs(size / sum(sizes) / row.share - 1) > 0.05 for size, row in zip(sizes, rows, strict=True)):
+            return f"Next time use --share {','.join(map(str, sizes))}, or with an invitation each machine's own number"
+    return "Check what else runs there"

@@ -1,0 +1,84 @@
+"""A run of ``stretto join`` at one moment, as one of its machines sees it."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal, TypeAlias
+
+from msgspec import Meta, Struct
+
+_Count: TypeAlias = Annotated[int, Meta(ge=0, le=1 << 53)]
+_Number: TypeAlias = Annotated[float, Meta(ge=-1e300, le=1e300)]
+
+MachineState: TypeAlias = Literal[
+    "absent", "starting", "training", "stalled", "ending", "finished", "stopped", "failed", "lost"
+]
+"""``absent``: the observer has never seen it; ``stalled``: the others no longer wait for its script."""
+
+
+class MachineRow(Struct, frozen=True, kw_only=True):
+    """One share of the data, and the machine that has it or had it last.
+
+    Attributes:
+        label: its number as an agent.
+        share: its part of the data, from 0 to 1.
+        speed: units per second while its script makes steps.
+        waiting: the part of its time that its script has spent in exchanges, or waiting for them.
+    """
+
+    number: _Count
+    state: MachineState = "absent"
+    label: int | None = None
+    host: str = ""
+    share: _Number = 0.0
+    step: _Count = 0
+    speed: _Number | None = None
+    waiting: _Number | None = None
+
+    @property
+    def name(self) -> str:
+        return f"{self.number} ({self.host})" if self.host else str(self.number)
+
+
+class Overview(Struct, frozen=True, kw_only=True):
+    """All machines, and how far they are. What is not known is None.
+
+    Attributes:
+        epoch: the epochs that are trained, with the part of the present one.
+        unit: ``samples`` or ``batches`` of the divided loader; ``steps`` if there is none.
+        trained, speed: in that unit, by all machines; in all, and per second lately.
+        seconds_left: until ``last_step``, or else until the end of the epoch.
+        speedup: the estimated time of the fastest machine alone, divided by the time that the observer has measured.
+        loss: the mean of the values that scripts have reported since the last overview.
+        has_nonfinite_loss: whether one of them was not finite. The mean leaves it out.
+        rate: the learning rate with which the leader has last updated its first parameter group.
+        pause: the seconds for which no further overview is due.
+        last_lines: what the run has said of its ``outcome``.
+    """
+
+    machines: list[MachineRow] = []
+    spares: _Count = 0
+    leader: int | None = None
+    is_imitated: bool = False
+    round: _Count = 0
+    step: _Count = 0
+    last_step: _Count | None = None
+    epoch: _Number | None = None
+    unit: str = "samples"
+    trained: _Count | None = None
+    speed: _Number = 0.0
+    seconds_left: _Number | None = None
+    speedup: _Number | None = None
+    loss: _Number | None = None
+    has_nonfinite_loss: bool = False
+    rate: _Number | None = None
+    strategy: str = ""
+    advice: str = ""
+    pause: _Number = 0.0
+    outcome: Literal["", "finished", "failed"] = ""
+    last_lines: list[str] = []
+
+    def describe_speedup(self) -> str:
+        if self.speedup is None:
+            return ""
+        fastest = "one of the machines that share this computer" if self.is_imitated else "the fastest machine alone"
+        return f"about {self.speedup:.1f} times as fast as {fastest}"

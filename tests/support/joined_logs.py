@@ -1,0 +1,68 @@
+"""Event logs of ``stretto join``, measured on a training whose times are given."""
+
+import msgspec
+from msgspec.structs import replace
+
+from stretto.hooks.data_messages import DataState, Reading
+from stretto.hooks.settings import Options
+from stretto.joined.protocol.plan import commit, plan_round
+from stretto.joined.protocol.progress import Progress
+from stretto.joined.protocol.run_state import Record, RunState
+from stretto.joined.protocol.status import Effort, Report, Status, find_training
+
+
+class TimedRun:
+    """A round has 10 steps of 8 samples, and an epoch 20 rounds. Each machine writes to ``events``."""
+
+    def __init__(self, step_seconds=(0.1, 0.1, 0.1), *, exchange=0.0, pause=0.0, is_divided=True, last_step=None):
+        self.step_seconds, self.pause, self.is_divided = step_seconds, pause, is_divided
+        self.round_seconds = 10 * max(step_seconds) + pause + exchange
+        self.record = Record(options=Options(last_step=last_step), machines=len(step_seconds))
+        self.state, self.time, self.events = RunState(), 0.0, []
+        self.rounds = [0] * len(step_seconds)
+        self.observers = [self._start(machine) for machine in range(len(step_seconds))]
+
+    def _start(self, machine):
+        self.write("join", machine, hosts=[])
+        return Progress(lambda: self.time, lambda overview: self.write("training", machine, overview=overview))
+
+    def write(self, name, machine, **fields):
+        event = {"event": name, "agent": machine, "wall": 1000 + self.time, **fields}
+        self.events.append(msgspec.json.decode(msgspec.json.encode(event)))
+
+    def _arrive(self, machine, loss):
+        rounds = self.rounds[machine] = self.rounds[machine] + 1
+        working = 10 * self.step_seconds[machine] + self.pause
+        epoch, before = divmod(rounds - 1, 20)
+        reading = Reading(epoch=epoch, position=80 * (before + 1), size=1600, trained=80 * rounds)
+        report = Report(
+            steps=10,
+            step_seconds=self.step_seconds[machine],
+            effort=Effort(10 * rounds, working * rounds, (self.round_seconds - working) * rounds),
+            is_first=rounds == 1,
+            loss=loss + machine,
+            used_rate=0.003,
+            data=DataState(reading=reading if self.is_divided else None),
+        )
+        host = f"<b>{machine}"
+        return Status(label=machine, machine=machine, state="waiting", host=host, position=10 * rounds, report=report)
+
+    def train(self, rounds, *, without=None, loss=1.0):
+        present = [machine for machine in range(self.record.machines) if machine != without]
+        for _ in range(rounds):
+            self.time += self.round_seconds
+            self.statuses = [self._arrive(machine, loss) for machine in present]
+            before = self.state if self.state.leader in present else replace(self.state, leader=None)
+            plan = plan_round(before, self.record, find_training(self.statuses, before), {})
+            self.state = commit(plan, range(1), 1, present)
+            for machine in present:
+                self.observers[machine].on_statuses(self.statuses, before, self.record)
+                self.observers[machine].on_round(self.statuses, before, self.state)
+        return self
+
+    def finish(self):
+        """Return the last lines."""
+        for status in self.statuses:
+            lines = self.observers[status.label].finish(self.statuses, self.state, self.record, ["the result"], None)
+        self.write("end", -1)
+        return lines
