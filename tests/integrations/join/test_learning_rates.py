@@ -6,27 +6,33 @@ import torch
 from stretto.hooks.messages import Resume
 from stretto.hooks.script.learning_rates import LearningRates
 from stretto.hooks.settings import Options
-from stretto.joined.protocol.rate_factor import RateFactor
+from stretto.joined.protocol.rates import default_factor, has_default_factor
+from stretto.joined.protocol.run_state import RunState
 
 
-def test_the_factor_ramps_up_to_the_root_of_the_machines_that_contribute_and_is_named_once():
-    said = []
-    factor = RateFactor(said.append)
-    rounds = (2, 4), (14, 4), (16, 4), (16, 1), (16, 64)
-    found = [factor.after_round(Options(), steps, count, is_divided=True) for steps, count in rounds]
-    assert 1 < found[0] < found[1] < found[2] and found[2:] == [2, 1, 8**0.5] and len(said) == 1
+def test_the_factor_ramps_up_to_the_root_of_the_machines_that_contribute():
+    rounds = (2, [1] * 4), (16, [1] * 4), (32, [1] * 4), (48, [1]), (64, [1] * 64), (64, [4, 1])
+    found = [default_factor(RunState(steps=steps), shares) for steps, shares in rounds]
+    assert 1 < found[0] < found[1] < found[2] and found[2:] == [2, 1, 8**0.5, 1.25**0.5]
 
 
 @pytest.mark.parametrize(
     ("options", "is_divided"), [(Options(strategy="diloco"), True), (Options(last_step=9), True), (Options(), False)]
 )
 def test_an_explicit_strategy_and_a_fixed_number_of_steps_get_no_factor(options, is_divided):
-    assert RateFactor(print).after_round(options, 64, 4, is_divided=is_divided) == 1
+    assert not has_default_factor(options, is_divided=is_divided)
 
 
 @pytest.mark.parametrize(
     ("kind", "extra", "option", "expected"),
-    [("AdamW", {}, None, 2), ("Adam", {"d": 1}, None, 1), ("SGD", {}, None, 1), ("SGD", {}, 3, 3), ("Adam", {}, 1, 1)],
+    [
+        ("AdamW", {}, None, 2),
+        ("Adadelta", {}, None, 2),
+        ("Adam", {"d": 1}, None, 1),
+        ("SGD", {}, None, 1),
+        ("SGD", {}, 3, 3),
+        ("Adam", {}, 1, 1),
+    ],
 )
 def test_a_rate_is_multiplied_only_inside_the_step_and_keeps_its_type(kind, extra, option, expected):
     own, rates = torch.tensor(1.0), LearningRates(option)
