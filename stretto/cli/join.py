@@ -62,7 +62,7 @@ class _CommandAfterDashes(click.Command):
     "--machines", type=_MACHINES, metavar="N", help="Begin a run of N machines here, and print the line for the others."
 )
 @click.option("--hosts", metavar="A,B,C", help="Run the command on these hosts over ssh.")
-@click.option("--local", type=_MACHINES, metavar="N", help="Imitate N machines on this one, to try the command.")
+@click.option("--local", type=_MACHINES, metavar="N", help="Run N copies of the command on this machine, to try it.")
 @click.option(
     "--strategy",
     metavar="TEXT",
@@ -112,7 +112,7 @@ class _CommandAfterDashes(click.Command):
     "--min-machines",
     type=click.IntRange(1),
     metavar="N",
-    help="Begin and keep training with N machines, even if they are no majority. [default: all invited machines "
+    help="Begin and keep training with N machines, even without a majority. [default: all invited machines "
     "begin, and a majority goes on]",
 )
 @click.option(
