@@ -52,13 +52,10 @@ def test_every_page_names_a_command_that_exists() -> None:
     written = [*ROOT.glob("benchmarks/*/results/*.md")]
     assert written
     for path in written:
-        if path.stem != "ddp-scripts":
-            command = re.search(
-                r"^Written by `(?:python -m (benchmarks\S*?)|stretto [^`]+)[ `]", path.read_text(), re.M
-            )
-            assert command is not None, f"{path.name} does not name the command that writes it"
-            assert command[1] is None or command[1] in PROGRAMS, f"{path.name}: there is no {command[1]}"
-            assert command[1] is None or command[1].split(".")[1] == path.parents[1].name, f"{path} is misplaced"
+        command = re.search(r"^Written by `(?:python -m (benchmarks\S*?)|stretto [^`]+)[ `]", path.read_text(), re.M)
+        assert command is not None, f"{path.name} does not name the command that writes it"
+        assert command[1] is None or command[1] in PROGRAMS, f"{path.name}: there is no {command[1]}"
+        assert command[1] is None or command[1].split(".")[1] == path.parents[1].name, f"{path} is misplaced"
 
 
 def test_a_quick_run_does_not_overwrite_the_published_page(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
