@@ -17,27 +17,35 @@ theme:
       toggle: { icon: material/weather-sunny, name: Light }
 nav:
   - Home: index.md
-  - tutorial.md
-  - How-to guides:
+  - Joined machines (stretto join):
+      - tutorial.md
       - how-to/join-machines.md
+      - how-to/train-on-rented-machines.md
+      - how-to/watch-machines.md
+      - how-to/troubleshoot.md
+      - details/joined-machines.md
+  - More on joined machines:
+      - details/joined-data.md
+      - details/joined-model.md
+      - details/joined-runs.md
+      - details/joined-programs.md
+      - details/joined-simulation.md
+  - Scripts that call Stretto:
       - how-to/write-a-script.md
-      - how-to/choose-a-strategy.md
-      - how-to/run-a-ddp-script.md
-      - how-to/port-a-ddp-script.md
       - how-to/use-a-training-framework.md
-      - how-to/use-gpus.md
+      - how-to/choose-a-strategy.md
+      - how-to/compare-strategies.md
       - how-to/load-data.md
       - how-to/validate-a-model.md
       - how-to/adapt-a-training-loop.md
+      - how-to/use-gpus.md
       - how-to/save-and-resume.md
       - how-to/handle-failures.md
       - how-to/run-over-ssh.md
-      - how-to/train-on-rented-machines.md
       - how-to/run-on-a-cluster.md
       - how-to/monitor-a-run.md
-      - how-to/troubleshoot.md
-      - how-to/compare-strategies.md
-      - how-to/emulate-a-network.md
+  - Other ways to train:
+      - how-to/run-a-ddp-script.md
       - how-to/split-a-large-model.md
       - how-to/use-parameter-servers.md
       - how-to/train-on-a-stream.md
@@ -46,12 +54,12 @@ nav:
       - how-to/run-federated-learning.md
   - Explanation:
       - explanation/how-strategies-exchange.md
-      - explanation/what-happens-at-a-failure.md
       - explanation/how-auto-chooses.md
       - explanation/how-compression-works.md
-      - explanation/how-parameter-servers-work.md
       - explanation/privacy-in-federated-learning.md
       - explanation/guarantees.md
+      - details/transports.md
+      - details/forecasts.md
   - Reference:
       - reference/index.md
       - reference/training.md
@@ -69,32 +77,6 @@ nav:
       - reference/core.md
       - reference/kept-names.md
       - details/glossary.md
-      - Rules and limits:
-          - details/checkpoints.md
-          - details/data-loading.md
-          - details/ddp-scripts.md
-          - details/emulated-networks.md
-          - details/failures.md
-          - details/federated-learning.md
-          - details/forecasts.md
-          - details/joined-data.md
-          - details/joined-model.md
-          - details/joined-runs.md
-          - details/joined-machines.md
-          - details/joined-programs.md
-          - details/joined-simulation.md
-          - details/frameworks.md
-          - details/gpus.md
-          - details/launchers.md
-          - details/metrics-and-events.md
-          - details/parameter-servers.md
-          - details/reinforcement-learning.md
-          - details/split-models.md
-          - details/strategy-changes.md
-          - details/streams.md
-          - details/training-loops.md
-          - details/transports.md
-          - details/workloads.md
   - Project:
       - benchmarks.md
       - versions.md
