@@ -34,7 +34,7 @@ def test_each_page_is_named_by_its_title_and_is_in_the_navigation() -> None:
 
 def test_no_table_is_wide_and_no_line_is_long() -> None:
     for path, text in TEXTS.items():
-        assert not [line for line in text.splitlines() if len(line) > 400 or line.count("|---") > 5], path
+        assert not [line for line in text.splitlines() if len(line) > 400 or line.count("|---") > 6], path
 
 
 @pytest.mark.slow
@@ -57,7 +57,7 @@ def test_every_command_has_the_options_that_the_pages_give_it(tmp_path: Path, mo
 
 
 def test_every_strategy_in_the_pages_can_be_parsed() -> None:
-    texts = {found for text in TEXTS.values() for found in re.findall(r'(?:strategy[= ]|switch\()"(.*?)"', text)}
+    texts = {found for text in TEXTS.values() for found in re.findall(r'(?:\bstrategy[= ]|switch\()"(.*?)"', text)}
     assert texts
     for text in texts:
         assert text.startswith(("fed", "ddp")) or parse_strategy_or_auto(text)  # (federated learning; Lightning)

@@ -18,7 +18,10 @@ TUTORIAL, WITH_CALLS = (
 PATIENCE = 300
 QUERIES = ("stretto status", "stretto logs")
 """The reader repeats these commands until they show the output."""
-_MEASURED = re.compile(r"\d\d:\d\d:\d\d|(?<=step )\d+|(?<=in epoch )\d+|\d+(?= steps)|(?<![\d.])\d+\.\d+(?![\d.])")
+_MEASURED = re.compile(
+    r"^\d(?=\| stretto)|(?<=, epoch )\d+|"
+    r"\d\d:\d\d:\d\d|(?<=step )\d+|(?<=in epoch )\d+|\d+(?= steps)|(?<![\d.])\d+\.\d+(?![\d.])"
+)
 
 
 def commands(page: str) -> list[tuple[str, list[str]]]:
@@ -28,7 +31,7 @@ def commands(page: str) -> list[tuple[str, list[str]]]:
 
 
 def shows(output: str, lines: list[str]) -> bool:
-    """Whether the output has these lines, except for times, steps and measured values."""
+    """Whether the output has these lines, except for times, steps, measured values, and who says a message."""
     return all(re.search(r"[\d.:]+".join(map(re.escape, _MEASURED.split(line))), output) for line in lines)
 
 
