@@ -31,7 +31,7 @@ def show_machines(now: Overview) -> Group:
     for name in ("share", "step", f"{now.unit}/s", "waiting"):
         table.add_column(Text(name), justify="right")
     for row in now.machines:
-        is_well = row.state not in ("absent", "lost", "failed", "stalled")
+        is_well = row.state not in ("absent", "lost", "failed", "stalled", "unknown")
         state = Text(row.state + ", leads" * (is_well and row.number == now.leader), style="" if is_well else "red")
         waiting = "" if row.waiting is None else f"{row.waiting:.0%}"
         table.add_row(Text(row.name), state, f"{row.share:.0%}", f"{row.step:,}", _speed(row.speed), waiting)

@@ -20,7 +20,7 @@ from stretto.launch.hosts.run import Run
 from stretto.launch.hosts.run_folder import Line, known_runs, may_be_running
 from stretto.monitoring.events import Event, Pulse, Training, parse_event
 from stretto.monitoring.follow import read_event
-from stretto.monitoring.joined_run import JoinedRun, stop_machines
+from stretto.monitoring.joined_run import JoinedRun, end_machines
 
 _RECENT_BYTES: Final = 1 << 16
 _STALLED_SECONDS: Final = 30.0
@@ -73,7 +73,7 @@ def _show_training(console: Console, events: list[Training], *, has_ended: bool)
     joined = JoinedRun()
     for event in events:
         joined.add(event, event.wall)
-    now = stop_machines(joined.latest) if has_ended else joined.latest
+    now = end_machines(joined.latest, "stopped") if has_ended else joined.latest
     clock = time.strftime("%H:%M:%S", time.localtime(events[-1].wall))
     console.print(f"{describe_training(now, joined.progress())}, at {clock}")
     console.print(show_machines(now))

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from stretto.monitoring.curves import Curve
 from stretto.monitoring.events import OBSERVED_LOSS, Training
-from stretto.monitoring.overview import MachineRow, Overview
+from stretto.monitoring.overview import MachineRow, MachineState, Overview
 from stretto.monitoring.snapshot import Event, JoinedSnapshot, Metric, Period, ProgressSnapshot, Snapshot
 
 _SILENT_SECONDS: Final = 30.0
@@ -114,7 +114,7 @@ class JoinedRun:
             Metric("learning rate in use", self._rate.points),
         ]
         joined = JoinedSnapshot(
-            now=stop_machines(now) if of_agents.ended else now,
+            now=end_machines(now, "stopped" if now.outcome else "unknown") if of_agents.ended else now,
             speedup=now.describe_speedup(),
             periods=[*self._periods, *(replace(period, end=end) for period in self._open.values())],
             silent_seconds=of_agents.seconds - end if not (of_agents.ended or now.outcome) else 0.0,
@@ -139,9 +139,9 @@ class JoinedRun:
         )
 
 
-def stop_machines(last: Overview) -> Overview:
-    """Return the last overview of a run that has ended."""
-    rows = [replace(row, state="stopped") if row.state in _RUNNING else row for row in last.machines]
+def end_machines(last: Overview, state: MachineState) -> Overview:
+    """Return the last overview of a log, with this state for the machines that were still running."""
+    rows = [replace(row, state=state) if row.state in _RUNNING else row for row in last.machines]
     return replace(last, machines=rows, seconds_left=None)
 
 
@@ -150,7 +150,7 @@ def _describe_change(before: MachineRow, now: MachineRow) -> tuple[str, str] | N
     script = f"the script of machine {now.name}"
     if (before.state in _AWAY) != (now.state in _AWAY):
         if now.state in _AWAY:
-            return "went", f"machine {before.name} has left or is lost, after its step {before.step:,}"
+            return "went", f"machine {before.name} has left or is lost, after its step {now.step or before.step:,}"
         is_back = before.state == "lost" and before.host == now.host
         return "came", f"machine {now.name} {'is back' if is_back else 'has joined'}"
     if before.state == now.state:

@@ -10,7 +10,7 @@ _Count: TypeAlias = Annotated[int, Meta(ge=0, le=1 << 53)]
 _Number: TypeAlias = Annotated[float, Meta(ge=-1e300, le=1e300)]
 
 MachineState: TypeAlias = Literal[
-    "absent", "starting", "training", "stalled", "ending", "finished", "stopped", "failed", "lost"
+    "absent", "starting", "training", "stalled", "ending", "finished", "stopped", "failed", "lost", "unknown"
 ]
 """``absent``: the observer has never seen it; ``stalled``: the others no longer wait for its script."""
 

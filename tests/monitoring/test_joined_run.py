@@ -65,6 +65,12 @@ def test_the_terminal_has_a_row_for_each_machine():
     assert "0 (<b>0) lost 33% 50 80 50% 1 (<b>1) training, leads 33% 100 80 50%" in text
 
 
+def test_a_machine_that_has_left_does_not_say_what_the_others_do():
+    timed = TimedRun().train(5)
+    timed.write("leave", 1, failed=False)
+    assert {row.state for row in seen(timed, (1,)).joined.now.machines} == {"unknown"}
+
+
 def test_a_silent_run_promises_no_end():
     snapshot = seen(TimedRun().train(10), now=1100)
     assert snapshot.joined.silent_seconds == 90 and snapshot.progress.seconds_left is None
