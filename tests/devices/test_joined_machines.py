@@ -19,10 +19,7 @@ def make_model_and_data():
     return nn.Sequential(nn.Linear(5, 7), nn.Tanh(), nn.Linear(7, 3)), torch.randn(STEPS, 2, 2, 2, 5)
 
 
-def train(kind, machine):
-    from torch.distributed.device_mesh import DeviceMesh
-    from torch.distributed.fsdp import fully_shard
-
+def start_rank():
     if not IS_REAL:
         from support import standin_collectives
 
@@ -30,6 +27,14 @@ def train(kind, machine):
     rank = int(os.environ["RANK"])
     torch.accelerator.set_device_index(rank)
     dist.init_process_group(None if IS_REAL else "cpu:gloo,standin:gloo")
+    return rank
+
+
+def train(kind, machine):
+    from torch.distributed.device_mesh import DeviceMesh
+    from torch.distributed.fsdp import fully_shard
+
+    rank = start_rank()
     model, data = make_model_and_data()
     model.to(DEVICE)
     if kind == "fsdp":
@@ -71,6 +76,65 @@ def test_machines_with_two_devices_each_train_what_local_sgd_trains_in_one_proce
         first, second = (torch.load(tmp_path / f"{machine}-{rank}.pt") for rank in (0, 1))
         whole = [torch.cat(pair) for pair in zip(first, second, strict=True)] if kind == "fsdp" else second
         torch.testing.assert_close(whole, torch.load(tmp_path / "reference.pt"), rtol=0, atol=1e-4)
+
+
+def train_overlapped(kind, machine):
+    """Each machine adds 1 to its own column in each step, so the mean tells whether a step was lost."""
+    from torch.distributed.device_mesh import DeviceMesh
+    from torch.distributed.fsdp import fully_shard
+
+    rank = start_rank()
+    model = nn.Sequential(*(nn.Linear(2, 4, bias=False) for _ in range(8)))
+    model.forward = lambda x: sum(layer(x).sum() for layer in model)
+    for p in model.parameters():
+        nn.init.zeros_(p)
+    wrapped = model.to(DEVICE, torch.bfloat16 if kind == "masters" else torch.float32)
+    if kind == "fsdp":
+        fully_shard(model, mesh=DeviceMesh.from_group(dist.group.WORLD, DEVICE))
+    elif kind == "ddp":
+        wrapped = nn.parallel.DistributedDataParallel(model)
+    optimizer = (WithMasters if kind == "masters" else torch.optim.SGD)(model.parameters(), 1.0)
+    for _ in range(60):
+        wrapped(-torch.eye(2)[machine].to(DEVICE, model[0].weight.dtype)).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    weights = [p.to_local() if kind == "fsdp" else p for p in model.parameters()]
+    weights += [state["master"] for state in optimizer.state.values() if "master" in state]
+    torch.save(torch.cat([x.detach().cpu().float() for x in weights]), f"{machine}-{rank}.pt")
+    dist.destroy_process_group()
+
+
+class WithMasters(torch.optim.Optimizer):
+    def __init__(self, parameters, lr):
+        super().__init__(parameters, {"lr": lr})
+
+    @torch.no_grad()
+    def step(self):
+        for p in self.param_groups[0]["params"]:
+            p.copy_(self.state[p].setdefault("master", p.float()).sub_(p.grad.float()))
+
+
+OVERLAPPED_PLAIN_MEAN = """
+import sys
+if "stretto.joined.machine" in sys.orig_argv:
+    from stretto.joined.machine import model
+    from stretto.joined.protocol import cadence
+    model.default_strategy = lambda *_, **__: "streaming_diloco(16, 8, 0, outer_lr=1, outer_momentum=0)"
+    cadence.choose = lambda *_, **__: cadence.Cadence(16, 8)
+"""
+
+
+@pytest.mark.proof
+@pytest.mark.skipif(IS_REAL and torch.accelerator.device_count() < 4, reason="it needs four GPUs")
+@pytest.mark.parametrize("kind", ["ddp", "fsdp", "masters"])
+def test_overlapped_rounds_end_with_one_model_that_has_all_steps(tmp_path, kind):
+    (tmp_path / "sitecustomize.py").write_text(OVERLAPPED_PLAIN_MEAN)
+    paths = os.pathsep.join(map(str, [tmp_path, *Path(__file__).parents[1:3]]))
+    join = [sys.executable, "-m", "stretto", "join", "--local=2", "--steps=60", "--", sys.executable]
+    ranks = ["-m", "torch.distributed.run", "--nproc-per-node=2", __file__, kind, "{machine}", "overlapped"]
+    environ = os.environ | {"PYTHONPATH": paths, "GLOO_SOCKET_IFNAME": "lo"}
+    subprocess.run([*join, *ranks], cwd=tmp_path, env=environ, check=True)
+    assert [torch.load(path).unique().tolist() for path in tmp_path.glob("?-?.pt")] == [[30.0]] * 4
 
 
 WIDE_SCRIPT = """
@@ -119,6 +183,6 @@ def test_the_machine_process_computes_exchanges_on_the_gpu_that_it_is_given(tmp_
 
 if __name__ == "__main__":
     if sys.argv[1:]:
-        train(sys.argv[1], int(sys.argv[2]))
+        (train_overlapped if sys.argv[3:] else train)(sys.argv[1], int(sys.argv[2]))
     else:
         train_reference()
