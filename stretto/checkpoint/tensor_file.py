@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import os
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -24,9 +24,16 @@ _MAX_HEADER_BYTES: Final = 100_000_000
 
 
 def write_tensors(
-    path: Path, tensors: Mapping[str, Tensor], metadata: Mapping[str, str], *, lasts: bool = False
+    path: Path,
+    tensors: Mapping[str, Tensor],
+    metadata: Mapping[str, str],
+    *,
+    before_sync: Callable[[], None] | None = None,
 ) -> None:
-    """Writes a file, which appears when it is complete. ``lasts``: that holds after a power cut too.
+    """Writes a file, which appears when it is complete.
+
+    Args:
+        before_sync: if given, that holds after a power cut too. It is called when the tensors are no longer needed.
 
     Raises:
         OSError: it cannot be written.
@@ -46,8 +53,9 @@ def write_tensors(
             file.write(len(text).to_bytes(8, "little") + text)
             for _, x in ordered:
                 file.write(as_bytes(x))
-            if lasts:
+            if before_sync is not None:
                 file.flush()
+                before_sync()
                 os.fsync(file.fileno())
         os.replace(temporary, path)
     except BaseException:

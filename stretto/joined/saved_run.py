@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -85,15 +86,15 @@ def _put_together(parts: dict[str, Tensor]) -> dict[str, Tensor]:
     return {part and f"@{part}": x for part, x in parts.items()}
 
 
-def write_run(path: Path, saved: SavedRun) -> None:
-    """Replace the file, so that a power cut leaves the old or the new one.
+def write_run(path: Path, saved: SavedRun, on_read: Callable[[], None] = lambda: None) -> None:
+    """Replace the file, so that a power cut leaves the old or the new one. After ``on_read``, the tensors may change.
 
     Raises:
         OSError: it cannot be written.
     """
     header = msgspec.json.encode(saved.header)
     metadata = {"joined_run": str(FORMAT), "header": header.decode(), "checksum": checksum(header, saved.tensors)}
-    write_tensors(path, {str(index): x for index, x in enumerate(saved.tensors)}, metadata, lasts=True)
+    write_tensors(path, {str(index): x for index, x in enumerate(saved.tensors)}, metadata, before_sync=on_read)
 
 
 def read_run(path: Path) -> SavedRun:

@@ -10,7 +10,6 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
-from stretto.core.linux import free_memory
 from stretto.core.logging import logger
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.saved_run import SavedRun, write_run
@@ -19,7 +18,7 @@ _POLL_SECONDS: Final = 0.25
 _MIN_SECONDS, _MAX_SECONDS = 1.0, 600.0
 _AT_RISK: Final = 0.01
 """Between these limits, this part of the time so far lies between two saves."""
-_BUSY: Final = 0.05
+_BUSY: Final = 0.02
 """The part of the time that regular saves may take."""
 _BLOCKED_SECONDS, _BLOCKED_ROUNDS = 5.0, 3
 """The run counts as blocked when it has made no round for the longer of these."""
@@ -77,19 +76,16 @@ class Saver:
             if not self._state.round or self._state is self._saved:
                 return
             begun, saved, self._blocked_at = time.monotonic(), self._snapshot(self._state), math.inf
-            if 2 * sum(x.nbytes for x in saved.tensors) < free_memory():  # (else the next round waits for the disk)
-                saved = SavedRun(saved.header, [x.clone() for x in saved.tensors])
-                reading.close()
-            self._write(saved)
+            self._write(saved, reading.close)  # (rounds wait for the copy into the page cache, not for the disk)
             now = time.monotonic()
             pause = min(_MAX_SECONDS, max(_MIN_SECONDS, _AT_RISK * (now - self._begun)))
             self._due_at = now + max(pause, (now - begun) / _BUSY)
 
-    def _write(self, saved: SavedRun) -> None:
+    def _write(self, saved: SavedRun, on_read: Callable[[], None]) -> None:
         try:
             for unfinished in self._path.parent.glob(f".{self._path.name}.*"):
                 unfinished.unlink()
-            write_run(self._path, saved)
+            write_run(self._path, saved, on_read)
             if self.former not in (None, self._path):
                 self.former.unlink(missing_ok=True)
             self._saved, self._has_failed = saved.header.state, False

@@ -91,7 +91,8 @@ class Progress:
 
     def _add_moment(self, state: RunState, work: int, pause: float) -> None:
         now, moments, rows = self._now(), self._moments, self._rows.values()
-        if moments and moments[-1].round != state.round - 1:  # (this machine was cut off)
+        # Scripts train on while the first round is set up. A gap means that this machine was cut off.
+        if moments and (moments[-1].round == 1 or moments[-1].round != state.round - 1):
             moments.clear()
         if moments and (fastest := max(row.speed or 0.0 for row in rows)):
             seconds = now - moments[-1].time
