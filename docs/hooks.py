@@ -34,7 +34,7 @@ def on_page_markdown(markdown: str, page: Any, **_: Any) -> str:
     """Lead to these, and let the search show pages that answer questions before those with figures and sources."""
     folder = page.file.src_uri.partition("/")[0]
     page.meta.setdefault("search", {"boost": _SEARCH_BOOSTS.get(folder, 1)} | {"exclude": folder == "source"})
-    return markdown if page.file.src_uri == "index.md" else _inward(markdown, (DOCS / page.file.src_uri).parent)
+    return markdown if page.file.src_uri == "index.md" else _inward(markdown, Path(page.file.abs_src_path).parent)
 
 
 def _address(path: Path) -> str:
