@@ -23,9 +23,8 @@ def on_files(files: Files, config: Any) -> Files:
         for file in files.documentation_pages()
         if (DOCS / file.src_uri).exists()
     }
-    for path in {
-        path for page, text in {**pages, ROOT / "README.md": readme}.items() for path in _outside(text, page.parent)
-    }:
+    pages[ROOT / "README.md"] = readme
+    for path in {ROOT / "LICENSE", *(path for page, text in pages.items() for path in _outside(text, page.parent))}:
         files.append(File.generated(config, _address(path), abs_src_path=str(path)))
     return files
 
@@ -53,6 +52,8 @@ def _inward(text: str, folder: Path) -> str:
         path = (folder / match[1]).resolve()
         if not path.exists():
             return match[0]
+        if path == ROOT / "README.md":
+            return "](/index.md"
         return f"](/{path.relative_to(DOCS)}" if path.is_relative_to(DOCS) else f"](/{_address(path)}"
 
     return LINK.sub(lead, text)
