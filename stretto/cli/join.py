@@ -26,12 +26,12 @@ from stretto.joined import invitation as invitations
 from stretto.joined import invited, on_hosts
 from stretto.joined.invitation import read_invitation
 from stretto.joined.launch import Launch
-from stretto.joined.launcher import check_options, check_unchanged, make_job, resuming, run_imitated
+from stretto.joined.launcher import check_options, check_unchanged, make_job, mention_unfinished, resuming, run_imitated
 from stretto.launch.cluster_file import DEFAULT_PORT
 from stretto.launch.hosts import launcher
 from stretto.launch.hosts.installing import install_where_missing
 from stretto.launch.hosts.run import Job, Run
-from stretto.launch.hosts.script_files import changed_files
+from stretto.launch.hosts.script_files import changed_files, checksums_of_command
 from stretto.launch.local import LaunchOptions
 from stretto.launch.output import print_line
 from stretto.launch.state_folder import state_folder
@@ -138,6 +138,7 @@ class _CommandAfterDashes(click.Command):
     help="The folder that the command writes. A replacement gets a copy of it, and at the end so does this machine.",
 )
 @click.option("--resume", is_flag=True, help="Continue the run that was stopped last in this working folder.")
+@click.option("--resume-from", metavar="RUN", help="Continue an earlier run. RUN is part of its name.")
 @click.option("--ssh", help="The ssh command for --hosts, with its options. [default: ssh]")
 @_options.host_setup
 @click.option(
@@ -163,7 +164,8 @@ def join(invitation: str | None, **given: Any) -> None:
     In COMMAND, {machine} and {machines} are replaced by the number of the machine, from 0, and by their count.
     """
     given["invitation"] = invitation
-    if not any(given[name] for name in ("invitation", "hosts", "local")):
+    given["resume"] |= given["resume_from"] is not None
+    if not any(given[name] for name in _OPTIONS_OF_WAY):
         given["invitation"] = os.environ.get(invitations.VARIABLE)
     way = _find_way(given)
     launch = _make_launch(click.get_current_context().meta["command"], given)
@@ -267,7 +269,7 @@ def _run_invited(launch: Launch, given: dict[str, Any]) -> int:
     if given["machines"] not in (None, machines):
         raise UsageError(
             f"--machines {given['machines']}: the invitation is for {machines} machines; give that number, or leave "
-            f"out the invitation and {invitations.VARIABLE}"
+            "out the invitation"
         )
     if index is not None and index >= machines:
         raise UsageError(f"--machine {index}: the machines of this run have the numbers 0 to {machines - 1}")
@@ -280,6 +282,8 @@ def _run_invited(launch: Launch, given: dict[str, Any]) -> int:
         port=given["port"],
         outer=invitations.check_addresses(given["address"]),
         resumes=given["resume"],
+        run_name=given["resume_from"] or "",
+        chooses_options=bool(given["machines"]),
     )
     _find_writable_state_folder()
     return invited.take_part(request)
@@ -309,27 +313,33 @@ def _run_on_hosts(launch: Launch, given: dict[str, Any]) -> int:
         )
     options = dataclasses.replace(_launch_options(machines, given), ports=given["port"] and str(given["port"]))
     launch = replace(launch, machines=machines, shares=_parse_shares(given["share"], machines))
-    former = on_hosts.find_former_run(launch, hosts, given["ssh"], resumes=given["resume"])
+    former = on_hosts.find_former_run(
+        launch, hosts, given["ssh"], resumes=given["resume"], name=given["resume_from"] or ""
+    )
     if former is not None and former.outcome is None:
         return _return_to(former, launch, given)
     if given["resume"]:
-        if former is None or (former.outcome is not None and former.outcome.first_host is not None):
-            raise UsageError("--resume: this machine knows no unfinished run on these hosts; leave the option out")
+        if former is None or not on_hosts.is_unfinished(former):
+            raise UsageError("--resume: this machine knows no such unfinished run on these hosts; leave the option out")
         launch = resuming(former, launch)
+        if changed := changed_files(former.launcher_files):
+            say(f"changed since that run began: {', '.join(changed)}")
+    elif former is not None and former.outcome is not None and former.outcome.kind == "stopped":
+        mention_unfinished(former)
     job = make_job(launch, options)
     if given["install"]:
         hosts = install_where_missing(hosts, given["ssh"] or "ssh", needs_gpu=launch.exchange_gpu is not None, say=say)
     planned = launcher.plan_run(job, hosts, given["ssh"] or "ssh", copies=given["copy"], say=say)
     if (tie := launcher.describe_tie(planned, is_attached=not given["detach"])) is not None:
         say(tie)
-    return _follow(planned, given, is_new=True)
+    return _follow(replace(planned, launcher_files=checksums_of_command(launch.command)), given, is_new=True)
 
 
 def _return_to(run: Run, launch: Launch, given: dict[str, Any]) -> int:
     check_options(run, launch)
     if not given["resume"]:
         check_unchanged(run, launch.command)
-    elif launch.command != run.job.command or changed_files(run.files):
+    elif launch.command != run.job.command or changed_files(run.files | run.launcher_files):
         raise UsageError(f"the hosts of {run.name} have another script or command; first run: stretto stop {run.name}")
     say(f"{run.name} has not ended, so this command returns to it. To start anew, stop it first")
     return _follow(run, given, is_new=False)

@@ -14,6 +14,7 @@ import signal
 import socket
 import sys
 import time
+from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from typing import Final
@@ -23,16 +24,28 @@ from msgspec.structs import replace
 from stretto.errors import NetworkError, Refused, ScriptFailed, UsageError
 from stretto.joined.invitation import Invitation
 from stretto.joined.launch import Launch
-from stretto.joined.launcher import check_options, check_unchanged, is_same_training, launch_of, make_job, resuming, say
+from stretto.joined.launcher import (
+    check_options,
+    check_unambiguous,
+    check_unchanged,
+    is_same_training,
+    launch_of,
+    make_job,
+    mention_other_command,
+    mention_unfinished,
+    resuming,
+    say,
+)
 from stretto.joined.terminal import Terminal
 from stretto.launch.agent_process import RestartPolicy
 from stretto.launch.cluster_file import DEFAULT_PORT
 from stretto.launch.hosts import peers
 from stretto.launch.hosts.admission import Admission, Application, vacant_place
 from stretto.launch.hosts.launcher import RECENT_BYTES, new_name
-from stretto.launch.hosts.remote import PORTS, checksums
+from stretto.launch.hosts.remote import PORTS
 from stretto.launch.hosts.run import NOT_BEGUN, Attempt, Host, Run
 from stretto.launch.hosts.run_folder import RunFolder, host_folders, known_runs, remove_old_runs
+from stretto.launch.hosts.script_files import checksums_of_command
 from stretto.launch.local import LaunchOptions
 from stretto.launch.output import print_line
 from stretto.transport import addresses
@@ -55,6 +68,8 @@ class Request:
         index: the place that this machine asks for. 0 begins the run, unless it has begun.
         port: where this machine listens; None for the default.
         outer: where the others reach that port, as ``HOST`` or ``HOST:PORT``; by default at this machine's addresses.
+        run_name: a part of the name of the run to resume; empty for the last one.
+        chooses_options: whether the line has the options of the run, as it does with ``--machines``.
     """
 
     launch: Launch
@@ -64,6 +79,8 @@ class Request:
     port: int | None
     outer: tuple[str, ...]
     resumes: bool
+    run_name: str
+    chooses_options: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +133,7 @@ def take_part(request: Request) -> int:
                 return Terminal(former.folder, -RECENT_BYTES).follow()
             place = _choose_place(request, former)
             try:
-                return _run(place, claims)
+                return _run(place, claims, invites=request.invitation is None)
             except ScriptFailed:
                 if _has_place(place.folder.load() or place.run, place):
                     raise
@@ -138,16 +155,25 @@ def _has_place(run: Run, place: _Place) -> bool:
 
 def _claim_former_place(request: Request, claims: ExitStack) -> _Place | None:
     """Return the latest place of this command in this working folder that no other terminal has."""
+    places = list(_former_places(request))
+    for at, place in enumerate(places):
+        if claims.enter_context(place.folder.lock("terminal")):
+            if request.resumes:
+                earlier = [one.run for one in places[at + 1 :] if one.folder.has_saved_state]
+                check_unambiguous([place.run, *earlier], request.launch.command)
+            return place
+    return None
+
+
+def _former_places(request: Request) -> Iterator[_Place]:
     for run in known_runs():
-        folders = host_folders(run.name) if run.is_invited else {}
+        folders = host_folders(run.name) if run.is_invited and request.run_name in run.name else {}
         for index, folder in sorted(folders.items(), reverse=True):
             if (own := folder.load()) is None or not _is_meant(place := _Place(own, index), request):
                 continue
             is_renamed = len(folders) == 1 and not folder.is_running  # (as a container with a lasting disk)
-            is_here = place.host.machine == socket.gethostname() or is_renamed
-            if is_here and claims.enter_context(folder.lock("terminal")):
-                return place
-    return None
+            if place.host.machine == socket.gethostname() or is_renamed:
+                yield place
 
 
 def _is_meant(place: _Place, request: Request) -> bool:
@@ -176,7 +202,12 @@ def _choose_place(request: Request, former: _Place | None) -> _Place:
             check_unchanged(former.run, request.launch.command)
         return _return_to(request, former)
     if request.resumes and (former is None or not former.folder.has_saved_state):
-        raise UsageError("--resume: this machine has no saved run for this working folder; leave the option out")
+        named = request.run_name and f" named {request.run_name!r}"
+        raise UsageError(
+            f"--resume: this machine has no saved run{named} for this working folder; leave the option out"
+        )
+    if not request.resumes and former is not None and former.folder.has_saved_state:
+        mention_unfinished(former.run)
     return _begin(request, former.run if former is not None and request.resumes else None)
 
 
@@ -219,7 +250,7 @@ def _begin(request: Request, resumed: Run | None) -> _Place:
         invitation=given.secret if given else resumed.invitation if resumed else new_secret(),
         ssh="",
         job=job,
-        files=resumed.files if resumed else checksums(job) or {},
+        files=resumed.files if resumed else checksums_of_command(job.command),
         hosts=(host, *map(vacant_place, range(1, launch.machines))),
         attempt=Attempt(first=NOT_BEGUN, founders=(), size=0, restarts=RestartPolicy(launch.restarts)),
     )
@@ -228,6 +259,10 @@ def _begin(request: Request, resumed: Run | None) -> _Place:
 
 def _enter(request: Request, former: _Place | None, address: str, answer: Admission) -> _Place:
     run, index, route = answer.run, request.index, {answer.sender: address}
+    if not any(request.run_name in name for name in (run.name, *run.job.resumes)):
+        raise UsageError(f"--resume-from: the machines of this invitation train {run.name}; stop that run first")
+    if request.chooses_options:
+        check_options(run, request.launch)
     if request.launch.output and not launch_of(run).output:
         raise UsageError("--output: the first machine has named no output folder; leave the option out here")
     if former is not None and former.run.name == run.name and _has_place(run, former):
@@ -243,12 +278,12 @@ def _enter(request: Request, former: _Place | None, address: str, answer: Admiss
     is_home = former is not None and former.run.name == run.name and launch_of(former.run).is_home
     run = _with_own_job(answer.run, request, is_home=is_home)
     say(f"this machine has joined {run.name}")
-    return _Place(replace(run, files=checksums(run.job) or {}, routes=route), index)
+    return _Place(replace(run, files=checksums_of_command(run.job.command), routes=route), index)
 
 
 def _return_to(request: Request, former: _Place) -> _Place:
     before, launch = former.host, launch_of(former.run)
-    if request.invitation is None:
+    if request.chooses_options:
         check_options(former.run, request.launch)
     if former.folder.is_running and former.folder.read_note("relays"):
         former.folder.signal_supervisor(signal.SIGKILL)
@@ -257,6 +292,7 @@ def _return_to(request: Request, former: _Place) -> _Place:
     host = replace(now, name=before.name, identity=before.identity, is_hub=before.is_hub, revision=revision)
     hint = "" if request.invitation or request.resumes else ". To start anew, press Ctrl-C and repeat the command"
     say(f"this machine returns to {former.run.name}{hint}")
+    mention_other_command(former.run, request.launch.command)
     run = _with_own_job(former.run.with_host(former.index, host), request, is_home=launch.is_home)
     return _Place(run, former.index)
 
@@ -295,9 +331,9 @@ def _free_port(wanted: int | None) -> int:
     raise UsageError(f"port {wanted} is in use; stretto status shows whether a run has it. Choose another with --port")
 
 
-def _run(place: _Place, claims: ExitStack) -> int:
+def _run(place: _Place, claims: ExitStack, *, invites: bool) -> int:
     run, folder = place.run, place.folder
-    remove_old_runs(but=(run.name, *launch_of(run).resumes))
+    remove_old_runs(but=(run.name, *run.job.resumes))
     folder.create()
     claims.enter_context(folder.lock("terminal"))
     terminal = Terminal(folder, folder.read("output.log", -1)[1])
@@ -306,7 +342,9 @@ def _run(place: _Place, claims: ExitStack) -> int:
         folder.write_note("identity", place.host.identity, lasts=True)
         folder.save(run)
         claims.callback(folder.start_supervisor(lock).poll)
-    if place.index == 0:
+    if place.index == 0 and not invites:  # (the user has the secret, and a scheduler may keep this output)
+        say(f"this is the first machine of {run.name}; stretto invite prints the line for the others")
+    elif place.index == 0:
         others = "the other machine" if run.size == 2 else f"each of the other {run.size - 1} machines"
         use = (
             "other machines return or join with this"

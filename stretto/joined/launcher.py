@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -81,7 +81,13 @@ def make_job(launch: Launch, options: LaunchOptions) -> Job:
     """Return what a host supervisor runs."""
     arguments = (encode(launch),)
     return Job(
-        script=MACHINE_MODULE, is_module=True, arguments=arguments, command=launch.command, link="tcp", options=options
+        script=MACHINE_MODULE,
+        is_module=True,
+        arguments=arguments,
+        command=launch.command,
+        resumes=launch.resumes,
+        link="tcp",
+        options=options,
     )
 
 
@@ -102,22 +108,43 @@ def check_options(run: Run, launch: Launch) -> None:
     """Refuse to continue a run with other options than its own."""
     if not _has_same_options(before := launch_of(run), launch):
         raise UsageError(
-            f"--resume: {run.name} continues only with its {before.machines} machines and its options for the data, "
-            "the steps, the output, the strategy and the learning rate. With --min-machines, fewer machines may begin"
+            f"{run.name} continues only with its {before.machines} machines and its options for the data, "
+            "the steps, the output, the strategy and the learning rate. With --min-machines, fewer machines may begin. "
+            f"To start anew, leave --resume out, and first run: stretto stop {run.name}"
         )
 
 
 def check_unchanged(run: Run, command: tuple[str, ...]) -> None:
     """Refuse to return to an interrupted run with another script, unasked."""
-    if changed := changed_files(run.files) + ["the command"] * (command != run.job.command):
+    if changed := changed_files(run.files | run.launcher_files) + ["the command"] * (command != run.job.command):
         raise UsageError(
             f"{run.name} was interrupted, and this has changed since it began: {', '.join(changed)}. Add --resume to "
             f"continue it anyway. To start anew, first run: stretto stop {run.name}"
         )
 
 
+def check_unambiguous(unfinished: Sequence[Run], command: tuple[str, ...]) -> None:
+    """Refuse to resume the newest of these runs, which is the first, with the command of another one."""
+    same = next((run for run in unfinished if run.job.command == command), None)
+    if same is not None and same.name != unfinished[0].name:
+        raise UsageError(
+            f"--resume: the last run is {unfinished[0].name}, but this is the command of {same.name}; name one of them "
+            "with --resume-from"
+        )
+
+
+def mention_other_command(run: Run, command: tuple[str, ...]) -> None:
+    if command != run.job.command:
+        say(f"{run.name} had another command. This one gets its weights and its place in the data")
+
+
+def mention_unfinished(run: Run) -> None:
+    say(f"a new run begins. To continue the last one instead, press Ctrl-C and add --resume-from {run.name}")
+
+
 def resuming(run: Run, launch: Launch) -> Launch:
     """Return the launch of a new run that begins with the saved state of one that has ended."""
     check_options(run, launch)
     say(f"this run continues {run.name}")
+    mention_other_command(run, launch.command)
     return replace(launch, options=launch_of(run).options, resumes=(run.name, *launch_of(run).resumes))

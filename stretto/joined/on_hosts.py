@@ -11,7 +11,7 @@ from typing import Final
 from stretto.errors import DataError
 from stretto.joined import output_folder
 from stretto.joined.launch import Launch
-from stretto.joined.launcher import is_same_training, launch_of, say
+from stretto.joined.launcher import check_unambiguous, is_same_training, launch_of, say
 from stretto.joined.machine.command import fill_in
 from stretto.launch.hosts import ssh
 from stretto.launch.hosts.client import RunClient
@@ -21,20 +21,36 @@ from stretto.launch.hosts.run_folder import known_runs
 _KEEP_ALIVE: Final = " -o ServerAliveInterval=15"
 
 
-def find_former_run(launch: Launch, hosts: Sequence[Host], command: str | None, *, resumes: bool) -> Run | None:
+def find_former_run(
+    launch: Launch, hosts: Sequence[Host], command: str | None, *, resumes: bool, name: str
+) -> Run | None:
     """Return the latest run of this training on these hosts, as they know it.
 
     Args:
         command: the ssh command.
         resumes: whether the run may have had another command, and only one of the hosts.
+        name: a part of its name.
     """
     places = [(host.name, host.folder) for host in hosts]
-    for run in (run for run in known_runs() if run.job.command and not run.is_invited):
+
+    def is_meant(run: Run) -> bool:
         own = [(host.name, host.folder) for host in run.hosts]
-        is_same = own[: len(places)] == places and is_same_training(launch_of(run), launch)
-        if is_same or (resumes and set(own) & set(places)):
-            return run if run.outcome is not None else _ask_hosts(run, command)
-    return None
+        if resumes:
+            return name in run.name and not set(own).isdisjoint(places)
+        return own[: len(places)] == places and is_same_training(launch_of(run), launch)
+
+    runs = [run for run in known_runs() if run.job.command and not run.is_invited and is_meant(run)]
+    if not runs:
+        return None
+    continued = {former for run in runs for former in run.job.resumes}
+    earlier = [run for run in runs[1:] if is_unfinished(run) and run.name not in continued]
+    check_unambiguous([runs[0], *earlier], launch.command)
+    return runs[0] if runs[0].outcome is not None else _ask_hosts(runs[0], command)
+
+
+def is_unfinished(run: Run) -> bool:
+    """Return whether a run has no final model."""
+    return run.outcome is None or run.outcome.first_host is None
 
 
 def _ask_hosts(run: Run, command: str | None) -> Run | None:

@@ -150,7 +150,7 @@ def plan_run(job: Job, hosts: Sequence[Host], ssh: str, *, copies: bool, say: Ca
     if not job.is_module and Path(job.script).is_absolute() and Path(job.script).is_relative_to(Path.cwd()):
         job = replace(job, script=os.path.relpath(job.script))  # the folder may differ by host
     checked, tunnels, files = check_hosts(hosts, job, ssh, copies=copies, warn=say)
-    remove_old_runs()
+    remove_old_runs(but=job.resumes)
     return Run(
         name=new_name(job),
         secret=new_secret(),

@@ -242,7 +242,7 @@ def _make_room(new: Run) -> None:
         with folder.lock() as lock:
             if lock is not None and run.name != new.name:
                 folder.save(replace(run, outcome=outcome))
-    remove_old_runs()
+    remove_old_runs(but=new.job.resumes)
 
 
 if __name__ == "__main__":

@@ -79,6 +79,7 @@ class Job(Struct, frozen=True, kw_only=True):
 
     ``launcher``: arguments of Python before the script, if each host's only agent starts the ranks of a DDP script.
     ``command``: under ``stretto join``, the command of the user, which the script runs.
+    ``resumes``: the runs whose saved states it needs.
     """
 
     script: str
@@ -88,6 +89,7 @@ class Job(Struct, frozen=True, kw_only=True):
     options: LaunchOptions = LaunchOptions()
     launcher: tuple[str, ...] = ()
     command: tuple[str, ...] = ()
+    resumes: tuple[str, ...] = ()
 
     @property
     def title(self) -> str:
@@ -165,6 +167,7 @@ class Run(Struct, frozen=True, kw_only=True):
         invitation: the secret by which machines apply, if they are not started over ssh. Each copy then has the
             ``job``, the ``files`` and the ``routes`` of its own host.
         routes: the addresses at which this host has reached others.
+        launcher_files: under ``stretto join --hosts``, checksums of the command's files where the user has typed it.
     """
 
     name: str
@@ -184,6 +187,7 @@ class Run(Struct, frozen=True, kw_only=True):
     succeeded: frozenset[int] = frozenset()
     invitation: str = ""
     routes: dict[int, str] = {}
+    launcher_files: dict[str, str] = {}
 
     @property
     def is_invited(self) -> bool:

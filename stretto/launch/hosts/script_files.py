@@ -6,10 +6,16 @@ import ast
 import hashlib
 import importlib.util
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
+from typing import Final
 
 from stretto.launch.hosts.run import Job
+
+_SETTINGS: Final = (".sh", ".yaml", ".yml", ".toml", ".json")
+_MAX_SETTINGS_BYTES: Final = 1 << 20
 
 
 def checksums(job: Job) -> dict[str, str] | None:
@@ -33,6 +39,21 @@ def checksums(job: Job) -> dict[str, str] | None:
             source = path.read_bytes()
             found[name] = _checksum(source)
             pending += _imported_files(Path(name), source, root)
+    return found
+
+
+def checksums_of_command(command: Sequence[str]) -> dict[str, str]:
+    """Return checksums of the scripts, modules and configuration files that a command names. Hosts may differ here."""
+    found: dict[str, str] = {}
+    for before, word in pairwise(("", *command)):
+        path = Path(word.rpartition("=")[2])
+        with suppress(OSError):  # (a word may be too long for a name)
+            if before == "-m" and any(_files_of(Path(), word)):
+                found |= checksums(Job(script=word, is_module=True)) or {}
+            elif path.suffix == ".py":
+                found |= checksums(Job(script=str(path))) or {}
+            elif path.suffix in _SETTINGS and path.is_file() and path.stat().st_size <= _MAX_SETTINGS_BYTES:
+                found[str(path)] = _checksum(path.read_bytes())
     return found
 
 

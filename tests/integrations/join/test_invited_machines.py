@@ -63,7 +63,7 @@ def ask(capfd):
 
 def test_machines_meet_by_an_invitation_in_advance_and_outlive_their_terminals(join, ask, tmp_path):
     invitation = ask("invite", "--machines=3", f"--address=127.0.0.1:{free_port()}")
-    first, said = join(invitation, "--machine=0", until=invitation)
+    first, said = join(invitation, "--machine=0", until="the first machine")
     assert "does not accept this invitation" in ask("join", invitation[:-3], *COMMAND)
     second, _ = join(invitation, until="has joined")
     wait_until(lambda: "has arrived (2 of 3 machines)" in said.read_text())
@@ -75,7 +75,7 @@ def test_machines_meet_by_an_invitation_in_advance_and_outlive_their_terminals(j
     wait_until(lambda: ask("invite").count("127.0.0.1:") == 2)
     ask("stop")
     assert second.wait(60) == 143 and not any(folder.is_running for folder in folders())
-    files = [path for path in (tmp_path / "state").rglob("*") if path.is_file()]
+    files = [path for path in tmp_path.rglob("*") if path.is_file()]
     with_secret = {(x.name, x.stat().st_mode & 0o777) for x in files if invitation[-32:].encode() in x.read_bytes()}
     assert with_secret == {("run.json", 0o600)}
 
