@@ -37,7 +37,7 @@ class Edits:
         living = {name: local_tensor(p) for name, p in self._tensors.living.items()}
         self._names, self._count = [name for name, x in living.items() if not inner_tensors(x)], len(self._tensors)
         watched = [proxy(living[name]) for name in self._names]
-        self._detector = ManualEdits(watched, rotates=False, ignores_rounding=True)
+        self._detector = ManualEdits(watched, rotates=False, ignores_rounding=True, needs_rhythm=True)
         self._detector.record()
 
     def compare(self) -> None:

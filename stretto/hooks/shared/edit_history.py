@@ -54,6 +54,11 @@ class EditHistory:
         """Return how usual this edit after this step is."""
         return max(_classify(self._remembered(key, step), edit.size, step) for key in self._keys(index, edit))
 
+    def is_irregular_load(self, edits: Mapping[int, Edit], step: int) -> bool:
+        """Return whether these edits replace a large parameter, and not at equal distances."""
+        replaced = (index for index, edit in edits.items() if self._keys(index, edit) == (index,))
+        return any(len(set(_distances(self._remembered(index, step), step))) > 1 for index in replaced)
+
     def add(self, edits: Mapping[int, Edit], step: int) -> None:
         """The script has trained on these edits."""
         sizes: dict[int, float] = {}
@@ -81,12 +86,16 @@ class EditHistory:
         return (index,) if edit.fraction >= _REPLACED else (_ADJUSTMENT, index)
 
 
+def _distances(earlier: Sequence[tuple[int, float]], step: int) -> list[int]:
+    return [after - before for before, after in pairwise([*(made for made, _ in earlier), step])]
+
+
 def _classify(earlier: Sequence[tuple[int, float]], size: float, step: int) -> Habit:
     if len(earlier) < 2:
         return Habit.ONE_TIME
     if size > _FAR_LARGER * max(other for _, other in earlier):
         return Habit.OUTSIZED
-    distances = [after - before for before, after in pairwise([*(made for made, _ in earlier), step])]
+    distances = _distances(earlier, step)
     span = distances[0] if len(set(distances)) == 1 else sum(distances)
     if len(earlier) == _KEPT_EDITS and span <= _RECENT_STEPS:
         return Habit.ROUTINE

@@ -31,6 +31,7 @@ class ManualEdits:
         rotates: whether other elements of large parameters are compared after each step. That shows after some steps
             that a few elements are clamped. Without it, all agents compare the same elements, also after a resume.
         ignores_rounding: whether weights that the script computes back after an evaluation count as unchanged.
+        needs_rhythm: whether loads are routine only at equal distances. Set it if routine edits get an outer step.
 
     Attributes:
         parameters: ``trained``, then ``frozen``. Other methods name parameters by their index in this list.
@@ -44,9 +45,10 @@ class ManualEdits:
         *,
         rotates: bool = True,
         ignores_rounding: bool = False,
+        needs_rhythm: bool = False,
     ) -> None:
         self.parameters, self._num_trained, self._rotates = [*trained, *frozen], len(trained), rotates
-        self._ignores_rounding = ignores_rounding
+        self._ignores_rounding, self._needs_rhythm = ignores_rounding, needs_rhythm
         self._samples: list[WeightSample] = []
         self._history = EditHistory([p.numel() for p in self.parameters])
         self._steps = 0
@@ -147,9 +149,11 @@ class ManualEdits:
         unread, self._unread = self._unread, []
         for (step, known, _), sampled in zip(unread, _to_edits([measured for *_, measured in unread]), strict=True):
             edits = sampled | known
+            is_load = self._needs_rhythm and self._history.is_irregular_load(edits, step)
             for index, edit in edits.items():
                 self._has_changed |= index < self._num_trained
-                if index < self._num_trained and self._history.classify(index, edit, step) is not Habit.ROUTINE:
+                is_unusual = is_load or self._history.classify(index, edit, step) is not Habit.ROUTINE
+                if index < self._num_trained and is_unusual:
                     self._unusual.append((index, edit.signature))
             self._history.add({index: edit for index, edit in edits.items() if edit != _MARKED}, step)
 

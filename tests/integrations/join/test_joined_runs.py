@@ -126,7 +126,7 @@ def test_several_optimizers_and_layers_that_train_for_a_while_end_equal(join, ch
 
 
 @pytest.mark.sampled(1)
-@pytest.mark.parametrize(("interval", "at"), [(4, (3, 10, 13, 22)), (1, (13,))], ids=str)
+@pytest.mark.parametrize(("interval", "at"), [(4, (5, 10, 13, 17, 22)), (1, (13,))], ids=str)
 def test_weights_that_the_script_loads_and_trains_on_from_pass_through_no_codec_and_no_momentum(join, interval, at):
     ended = join("rolling_back", f"--strategy=diloco({interval}, codec=int4)", "--steps=24", at=at)
     assert ended.code == 0 and ended.has_one_model()
