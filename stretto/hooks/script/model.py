@@ -19,7 +19,7 @@ from .final_model import FinalModel
 from .followers import Followers
 from .frozen import FrozenWeights
 from .modules import Modules
-from .optimizer_states import OptimizerStates
+from .optimizer_states import OptimizerStates, WeightKeys
 from .tensors import TrainedTensors
 
 _WRAPPERS: Final = ("_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module")
@@ -36,7 +36,7 @@ class Model:
         self.edits = Edits(self.tensors)
         self._followers = Followers(modules, self.tensors)
         self._final = FinalModel(modules, self.tensors, connection.publish_checksum)
-        self._masters = MasterWeights([])
+        self._masters, self._weight_keys = MasterWeights([]), WeightKeys()
 
     def meet(self, arrival: Arrival, optimizers: Sequence[Optimizer]) -> Resume:
         """Complete the arrival, and follow the orders of the machine process."""
@@ -45,6 +45,7 @@ class Model:
             if arrival.new:
                 self._masters = MasterWeights(list(self.tensors.living.values()))
             self._masters.find(optimizers)
+            self._weight_keys.find(optimizers)
             resume = self._connection.meet(arrival, partial(self._obey, optimizers, set(arrival.written)))
             self._masters.check()
         self._followers.release()
@@ -88,7 +89,7 @@ class Model:
                 states = OptimizerStates(optimizers, self._masters)
                 self.tensors.read(memory, order, states)
                 if order.repairs:
-                    states.restart()
+                    states.restart(self._weight_keys)
                     self._followers.heal(optimizers)
             case WriteFollowers():
                 self._followers.write(memory, order.offsets)

@@ -23,6 +23,7 @@ from .iterations import Iterations, Part
 from .learning_rates import LearningRates
 from .model import Model
 from .modules import Modules
+from .optimizer_states import count_steps
 from .refusals import InnerOptimizers, UpdatesByHand
 
 T = TypeVar("T")
@@ -128,9 +129,7 @@ class Rank:
             self._empty_steps += 1
 
     def _begin(self, optimizer: Optimizer) -> None:
-        states = [*optimizer.state.values(), *optimizer.param_groups]
-        counted = max((int(state.get("step", 0)) for state in states if isinstance(state, dict)), default=0)
-        own = self._position + self._empty_steps
+        counted, own = count_steps(optimizer), self._position + self._empty_steps
         self._has_loaded_state = counted > own or (own == 0 and any(optimizer.state.values()))
         if counted > own:
             self._position = counted

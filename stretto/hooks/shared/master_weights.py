@@ -99,7 +99,7 @@ class _Masters:
         if hasattr(optimizer, _NAME):
             self.places, self._rivals, self._looks_left = _find_named(optimizer, halves), [], 0
             return
-        samples = {id(p): _sample(values.get(id(p), p)) for p in halves}
+        samples = {id(p): sample(values.get(id(p), p)) for p in halves}
         fits = {one: fit for one in _list_places(optimizer, halves) if (fit := _measure(one, optimizer, samples))}
         self._choose(optimizer, fits)
         is_certain = not self._rivals and all(fits[one].has_low_bits for one in self.places)
@@ -115,7 +115,7 @@ class _Masters:
                 (self._rivals if fit in others else self.places).append(place)
 
     def check(self, optimizer: Optimizer) -> None:
-        if not all(_is_rounded(_sample(p), _sample(x)) for one in self._rivals for p, x in one.pairs(optimizer)):
+        if not all(_is_rounded(sample(p), sample(x)) for one in self._rivals for p, x in one.pairs(optimizer)):
             raise UsageError(
                 f"{type(optimizer).__name__} has copies of its half-precision weights in "
                 f"{' and '.join(repr(one.name) for one in self._rivals)}, and it is unclear which are the master "
@@ -208,8 +208,8 @@ def _measure(place: _Place, optimizer: Optimizer, samples: Mapping[int, Tensor])
     """
     count = sum(id(p) in samples for p, _ in place.pairs(optimizer))
     if isinstance(place, _Attribute):
-        place.match(lambda p, x: _is_rounded(samples[id(p)], _sample(x)))
-    pairs = [(samples[id(p)], _sample(x)) for p, x in place.pairs(optimizer) if id(p) in samples]
+        place.match(lambda p, x: _is_rounded(samples[id(p)], sample(x)))
+    pairs = [(samples[id(p)], sample(x)) for p, x in place.pairs(optimizer) if id(p) in samples]
     pairs = [pair for pair in pairs if _is_rounded(*pair)]
     nonzero = [(p, x) for p, x in pairs if p.any()]  # (a moment may be 0, too)
     has_low_bits = any((x.to(p.dtype) != x).any() for p, x in nonzero)
@@ -233,7 +233,8 @@ def _could_be_master(x: Any, p: Any) -> TypeGuard[Tensor]:
     return p.dtype in HALF_PRECISION and x.dtype in (torch.float32, p.dtype) and x.shape == p.shape
 
 
-def _sample(x: Tensor) -> Tensor:
+def sample(x: Tensor) -> Tensor:
+    """Return some evenly spaced elements, in CPU memory."""
     flat = local_tensor(x).detach().reshape(-1)
     return flat[:: len(flat) // _COMPARED_NUMEL | 1].cpu()
 

@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 from stretto.hooks.messages import Add, Read, Write
-from stretto.hooks.script.optimizer_states import OptimizerStates
+from stretto.hooks.script.optimizer_states import OptimizerStates, WeightKeys, count_steps
 from stretto.hooks.script.tensors import TrainedTensors
 from stretto.hooks.shared.master_weights import MasterWeights
 
@@ -39,8 +39,34 @@ def test_a_repaired_optimizer_steps_like_a_new_one(kind, gradient):
     optimizer.step()
     tensors, states = follow(optimizer)
     tensors.read(torch.ones(3).view(torch.uint8), Read({NAME: 0}), states)
-    states.restart()
+    states.restart(WeightKeys())
     p.grad = fresh.grad = torch.ones(3)
     optimizer.step()
     kind([fresh]).step()
     assert p.equal(fresh)
+
+
+def test_a_repair_gives_slow_weights_the_shared_ones_and_a_checkpoint_still_tells_all_steps():
+    p, keys = nn.Parameter(torch.ones(3)), WeightKeys()
+    optimizer, resumed, p.grad = torch.optim.Adam([p]), torch.optim.Adam([p]), torch.ones(3)
+    optimizer.step()
+    state = optimizer.state[p]
+    state["slow"] = torch.ones(3)
+    for _ in range(2):
+        keys.find([optimizer])
+        state["slow"].fill_(torch.nan)
+        follow(optimizer)[1].restart(keys)
+        assert state["slow"].equal(p) and not state["exp_avg"].any()
+        optimizer.step()
+    resumed.load_state_dict(optimizer.state_dict())
+    assert count_steps(resumed) == 3
+
+
+def test_slow_weights_that_once_looked_like_masters_undo_no_step():
+    p = nn.Parameter(torch.ones(1, dtype=torch.bfloat16))
+    optimizer = torch.optim.SGD([p])
+    optimizer.state[p] = {"slow": p.detach().clone()}
+    _, states = follow(optimizer)
+    p.data += 2
+    states.add(p, ..., torch.tensor([0.5]))
+    assert p.item() == 3.5
