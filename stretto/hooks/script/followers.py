@@ -27,7 +27,8 @@ class _Found(NamedTuple):
 class Followers:
     """A follower is named by the class of its module, its key, its form, and its number among those that are alike.
 
-    So a wrapper such as DDP, which only one machine may have, changes no name.
+    So a wrapper such as DDP, which only one machine may have, changes no name. Trained tensors are counted too, since a
+    script that lags may not train all of them yet.
     """
 
     def __init__(self, modules: Modules, tensors: TrainedTensors) -> None:
@@ -73,22 +74,25 @@ class Followers:
         names = {id(p): name for name, p in self._tensors.living.items()}
         kept = {names[id(p)]: _Found(x, True, True) for p, x in kept_weights(optimizers) if id(p) in names}
         self._found, counts = {}, Counter[str]()
-        for label, one in (*kept.items(), *self._in_modules()):
+        exchanged = self._find_exchanged(list(self._modules))
+        for label, one in (*kept.items(), *self._in_modules(exchanged)):
             for name, x in plain_parts(label, local_part(one.tensor)):
                 form = f"{name} {x.dtype} {list(x.shape)}"
                 counts[form] += 1
                 is_averaged = one.is_averaged and name == label and x.itemsize > 1  # (not if it is quantized)
-                self._found[f"{form} {counts[form]}"] = _Found(x, one.has_changed, is_averaged)
+                if id(one.tensor) not in exchanged:
+                    self._found[f"{form} {counts[form]}"] = _Found(x, one.has_changed, is_averaged)
 
-    def _in_modules(self) -> Iterator[tuple[str, _Found]]:
+    def _in_modules(self, exchanged: set[int]) -> Iterator[tuple[str, _Found]]:
         """Weights and the statistics of norms have a mean. The rows of a codebook or a queue may be in any order."""
-        seen = self._find_exchanged(list(self._modules))
+        seen = set()
         for one in self._modules:
             for tensors, is_averaged in ((one.parameters, True), (one.buffers, one.is_norm)):
                 for key, x in tensors.items():
                     if id(x) not in seen:
                         seen.add(id(x))
-                        yield f"{one.kind}.{key}", _Found(x, one.has_changed(key, x), is_averaged)
+                        has_changed = id(x) not in exchanged and one.has_changed(key, x)
+                        yield f"{one.kind}.{key}", _Found(x, has_changed, is_averaged)
 
     def _find_exchanged(self, modules: Sequence[Contents]) -> set[int]:
         """Return the ``id`` of each trained tensor. If most are in no module, they are the modules' master weights."""

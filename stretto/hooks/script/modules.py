@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
-from weakref import WeakValueDictionary, finalize
+from weakref import WeakValueDictionary, finalize, ref
 
 from torch import Tensor, nn
 
@@ -25,14 +25,14 @@ class Contents:
 
     def __init__(self, module: nn.Module) -> None:
         self.kind, self.is_norm = type(module).__name__, isinstance(module, NormBase)
-        self._parameters, self._buffers = own_parameters(module), own_buffers(module)
+        self._parameters, self._buffers = _follow_parameters(module), own_buffers(module)
         self._unsaved = unsaved_buffer_names(module)
         self._at_start = {key: _fingerprint(x) for key, x in self.buffers.items()}
         self._has_parameters = self.is_of_set_up = False
 
     @property
     def parameters(self) -> dict[str, Tensor]:
-        return {key: p for key, p in self._parameters.items() if p is not None}
+        return {key: p for key, p in self._parameters().items() if p is not None}
 
     @property
     def buffers(self) -> dict[str, Tensor]:
@@ -92,12 +92,21 @@ class Modules:
         self.on_death(self._contents.pop(key))
 
 
+def _follow_parameters(module: nn.Module) -> Callable[[], Mapping[str, Tensor | None]]:
+    """Frozen weights that name their module, as those of bitsandbytes do, are not kept. It could never die."""
+    parameters, living = own_parameters(module), ref(module)
+    present = [p for p in parameters.values() if p is not None]
+    if any(p.requires_grad for p in present) or not any(x is module for p in present for x in vars(p).values()):
+        return lambda: parameters
+    return lambda: {} if (found := living()) is None else own_parameters(found)
+
+
 def _fingerprint(x: Tensor) -> list[int]:
     """Return checksums of evenly spaced elements, so that a large frozen model costs little; none if unreadable."""
     try:
         parts = [part.reshape(-1) for _, part in plain_parts("", local_part(x))]
         return [checksum(part[:: len(part) // _SAMPLE_NUMEL | 1]) for part in parts]
-    except Exception:  # (a lazy parameter or a subclass of Tensor may raise anything)
+    except Exception:  # (a subclass of Tensor may raise anything)
         return []
 
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import torch
 from torch import Tensor
+from torch.nn.parameter import is_lazy
 
 from ..shared.checksum import inner_tensors
 from ..shared.torch_internals import has_storage, local_tensor
@@ -13,7 +14,7 @@ from ..shared.torch_internals import has_storage, local_tensor
 
 def local_part(p: Tensor) -> Tensor:
     """Return the real numbers that this rank holds of a parameter. Autograd does not see writes to the result."""
-    x = local_tensor(p).data
+    x = torch.empty(0) if is_lazy(p) else local_tensor(p).data
     return torch.view_as_real(x) if x.is_complex() else x
 
 

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from stretto.hooks.messages import Follower
+from stretto.joined.protocol.run_state import Contribution
 
 _PARCEL_BYTES: Final = 16 << 20
 
@@ -21,8 +22,13 @@ class Parcel(NamedTuple):
         return sum(x.nbytes for x in self.followers)
 
 
-def plan_parcels(offers: Mapping[int, Sequence[Follower]]) -> list[Parcel]:
-    """``offers``: by label, what each script at the end of a pass offers, the leader first. Equal values stay."""
+def plan_parcels(offers: Mapping[int, Sequence[Follower]], scripts: Mapping[int, Contribution]) -> list[Parcel]:
+    """``offers``: by label, what each script at the end of a pass offers, the leader first. Equal values stay.
+
+    Only those ``scripts`` are sources that have lost the fewest steps. One that has restarted, begun from other weights
+    or diverged was given the run's weights, but its moving average remembers its own for thousands of steps.
+    """
+    lost = {label: (one.missed, one.dropped) for label, one in scripts.items()}
     by_name: dict[str, dict[int, Follower]] = {}
     for label, followers in offers.items():
         for x in followers:
@@ -31,7 +37,9 @@ def plan_parcels(offers: Mapping[int, Sequence[Follower]]) -> list[Parcel]:
     for versions in by_name.values():
         first, are_equal = next(iter(versions.values())), len({x.checksum for x in versions.values()}) == 1
         if not are_equal or len(versions) < len(offers):
-            sources = tuple(versions)[: None if first.is_averaged and not are_equal else 1]
+            least = min(lost[label] for label in versions)
+            sound = tuple(label for label in versions if lost[label] == least)
+            sources = sound[: None if first.is_averaged and not are_equal else 1]
             alike = parcels.setdefault((sources, first.dtype), [])
             if not alike or alike[-1].nbytes >= _PARCEL_BYTES:
                 alike.append(Parcel(sources, []))

@@ -143,8 +143,9 @@ class Rounds:
         script = own.script if own is not None and own.script.machine in ended else None
         weight = plan.weights.get(script.machine, 0.0) if script is not None else 0.0
         offers = gather(self._group, script.followers if script is not None and weight else [], list[Follower])
-        labels = [s.label for s in sorted(statuses, key=lambda s: s.machine != plan.state.leader) if s.machine in ended]
-        for parcel in plan_parcels({label: offers[label] for label in labels if label in offers}):
+        ordered = sorted(statuses, key=lambda s: s.machine != plan.state.leader)
+        scripts = {s.label: plan.state.of(s.machine) for s in ordered if s.machine in ended}
+        for parcel in plan_parcels({label: offers[label] for label in scripts if label in offers}, scripts):
             self._weights.share(parcel, script, weight)
 
     def _only_compares(self, state: RunState, plan: Plan, statuses: Sequence[Status]) -> bool:

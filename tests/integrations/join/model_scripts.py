@@ -48,6 +48,17 @@ def with_followers(ranks=None):
     return join_ranks() if ranks else None
 
 
+def averaging_from_other_weights():
+    model = make_model()
+    model[2].bias.data += 100 * MACHINE
+    average, optimizer = copy.deepcopy(model), torch.optim.Adam(model.parameters())
+    for _ in batches(24):
+        step(optimizer, loss_of(model))
+        for mean, p in zip(average.parameters(), model.parameters(), strict=True):
+            mean.data.lerp_(p.data, 0.01)
+    save(weights=average.state_dict())
+
+
 def ending(how):
     model = make_model()
     optimizer = torch.optim.SGD(model.parameters(), 0.1)

@@ -29,6 +29,11 @@ def test_all_that_training_changes_is_equal_after_a_pass_and_constants_stay(join
     assert (saved["weights"]["0.codes"][0], saved["weights"]["0.queue"][0], saved["constant"]) == (15, 10, 1)
 
 
+def test_a_moving_average_has_nothing_of_initial_weights_that_the_run_has_replaced(join):
+    ended = join("averaging_from_other_weights")
+    assert ended.has_one_model() and abs(ended.saved(0)["weights"]["2.bias"]) < 1
+
+
 @pytest.mark.sampled(1, among="best")
 @pytest.mark.parametrize(("how", "reason"), [("with the best", "another model"), ("abruptly", "not compared")])
 def test_models_are_called_equal_only_if_they_were_at_the_exit(join, how, reason):

@@ -1,0 +1,62 @@
+"""Which buffers and moving averages a rank offers, and whose are taken."""
+
+import gc
+import weakref
+
+import pytest
+import torch
+from torch import nn
+
+from stretto.hooks.messages import Follower
+from stretto.hooks.script.followers import Followers
+from stretto.hooks.script.modules import Modules
+from stretto.hooks.script.tensors import TrainedTensors
+from stretto.joined.protocol.followers import plan_parcels
+from stretto.joined.protocol.run_state import Contribution
+
+
+def follow(*layers, trained=()):
+    modules, tensors = Modules(), TrainedTensors()
+    for layer in layers:
+        modules.add(layer)
+    modules.survey(begins_training=False)
+    tensors.before_step("0.0", [{"params": list(trained)}])
+    return Followers(modules, tensors)
+
+
+@pytest.mark.parametrize("other", [Contribution(missed=30), Contribution(dropped=2)], ids=["missed", "dropped"])
+def test_the_average_of_a_script_that_has_had_other_weights_is_in_no_mean(other):
+    offers = {label: [Follower("average", "torch.float32", 4, label, is_averaged=True)] for label in range(3)}
+    [parcel] = plan_parcels(offers, {0: Contribution(), 1: other, 2: Contribution()})
+    assert parcel.sources == (0, 2)
+
+
+def test_names_do_not_depend_on_which_layers_are_trained_so_far():
+    layer, average = nn.Linear(2, 2), nn.Linear(2, 2)
+    ahead, behind = follow(layer, average, trained=layer.parameters()), follow(layer, average)
+    average.weight.data += 1
+    assert ahead.describe([]) == behind.describe([]) != []
+
+
+def test_a_lazy_layer_may_stay_unused():
+    layer = nn.LazyBatchNorm1d()
+    assert follow(layer).describe([]) == []
+
+
+def test_healed_statistics_are_neutral_and_are_not_offered():
+    norm = nn.BatchNorm1d(1)
+    followers = follow(norm)
+    norm(torch.full((2, 1), torch.nan))
+    followers.heal([])
+    assert (norm.running_mean, norm.running_var) == (0, 1)
+    norm(torch.ones(2, 1))
+    assert [x.dtype for x in followers.describe([])] == ["torch.int64"]
+
+
+def test_a_quantized_layer_whose_weight_names_it_can_be_dropped():
+    layer = nn.Linear(2, 2).requires_grad_(False)
+    layer.weight.module = layer
+    followers, living = follow(layer), weakref.ref(layer)
+    del layer
+    gc.collect()
+    assert living() is None and followers.describe([]) == []
