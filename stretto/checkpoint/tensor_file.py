@@ -33,7 +33,7 @@ def write_tensors(
     """Writes a file, which appears when it is complete.
 
     Args:
-        before_sync: if given, that holds after a power cut too. It is called when the tensors are no longer needed.
+        before_sync: if given, that holds after a power cut too. It is called once the tensors are read.
 
     Raises:
         OSError: it cannot be written.
