@@ -117,6 +117,14 @@ class Arrival(Message):
 
 
 @dataclass(frozen=True)
+class Proposal(Message):
+    """A rank guesses that this position is the last. It gets the message back if all ranks do, and else a refusal."""
+
+    ranks: int
+    position: int
+
+
+@dataclass(frozen=True)
 class Write(Message):
     """Write these tensors to these offsets of the shared memory.
 

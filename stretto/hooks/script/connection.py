@@ -7,7 +7,7 @@ import os
 import socket
 from collections.abc import Callable
 from multiprocessing.connection import Connection
-from typing import Final
+from typing import Any, Final
 
 import torch
 from torch import Tensor
@@ -20,6 +20,7 @@ from ..messages import (
     STEPS,
     Arrival,
     Order,
+    Proposal,
     Refuse,
     Resume,
 )
@@ -75,14 +76,25 @@ class MachineConnection:
             self._connection.close()
             raise
 
+    def propose(self, proposal: Proposal) -> bool:
+        """Return whether all ranks make this proposal. If only some came to a meeting, the others would hang."""
+        try:
+            return not self._connection.closed and isinstance(self._ask(encode(proposal)), Proposal)
+        except BaseException:
+            self._connection.close()
+            raise
+
+    def _ask(self, message: bytes) -> Any:
+        try:
+            self._connection.send_bytes(message)
+            return decode(self._connection.recv_bytes())
+        except (OSError, EOFError):
+            raise SystemExit(_GONE) from None
+
     def _follow_orders(self, arrival: Arrival, obey: Callable[[Order, Tensor], None]) -> Resume:
         message = encode(arrival)
         while True:
-            try:
-                self._connection.send_bytes(message)
-                order: Order = decode(self._connection.recv_bytes())
-            except (OSError, EOFError):
-                raise SystemExit(_GONE) from None
+            order: Order = self._ask(message)
             match order:
                 case Refuse():
                     raise UsageError(order.reason)

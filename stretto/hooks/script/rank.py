@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 from torch.utils.data import get_worker_info
 
 from ..data import Division
-from ..messages import Arrival, Resume
+from ..messages import Arrival, Proposal, Resume
 from ..settings import Settings
 from ..shared.devices import check_not_captured
 from .backward import BackwardPasses
@@ -196,11 +196,12 @@ class Rank:
             self._model.edits.record()
 
     def _attempts_last_step(self) -> bool:
-        """Return whether ``--steps`` has just been reached, if skipped steps count."""
-        if (last := self._settings.options.last_step) is None:
+        """Return whether ``--steps`` has just been reached through skipped steps, by the count of each rank."""
+        if (last := self._settings.options.last_step) is None or self._connection is None or not self._is_linked:
             return False
         before, self._attempts = self._attempts, self._position + self.backward.skipped_steps
-        return before < last == self._attempts
+        is_reached = max(before, self._position) < last == self._attempts
+        return is_reached and self._connection.propose(Proposal(self._world[1], self._position))
 
     def step_with_scaler(self, optimizer: Optimizer, step: Callable[[], T]) -> T:
         """Return ``step()``, of a ``GradScaler``. A step that it skips counts too, as it does for the script."""

@@ -16,10 +16,12 @@ from typing import Final
 
 from stretto.errors import UsageError
 from stretto.hooks.encoding import decode, encode
-from stretto.hooks.messages import Arrival, Order, Refuse, Resume
+from stretto.hooks.messages import Arrival, Order, Proposal, Refuse, Resume
 
 _PATIENCE: Final = 600.0
 """Seconds that the first rank at a meeting waits for the last one. They have just averaged their gradients."""
+_PROPOSAL_SECONDS: Final = 10.0
+"""After this time, the other ranks are taken to have gone on."""
 _CREDENTIALS: Final = struct.Struct("3i")
 _SECOND_TRAINING: Final = (
     "a second training has begun in this command, and stretto join links only one; start each training with its own "
@@ -52,6 +54,8 @@ class Ranks:
         """A pipe to each rank. The kernel kills the rank when its pipe is closed."""
         self._arrivals: dict[int, Arrival] = {}
         self._first_arrived_at = 0.0
+        self._proposals: dict[Connection, Proposal] = {}
+        self._proposed_at = 0.0
         self._accepted = deque[Connection]()
         self._acceptor = threading.Thread(target=self._accept_all, name="stretto ranks", daemon=True)
         self._acceptor.start()
@@ -73,6 +77,7 @@ class Ranks:
         for ready in wait([*self._connections, *self._former], seconds):
             assert isinstance(ready, Connection)
             self._receive(ready)
+        self._answer_proposals()
         if self._arrivals and self.arrivals is None and time.monotonic() - self._first_arrived_at > _PATIENCE:
             first = next(iter(self._arrivals.values()))
             missing = min(set(range(first.ranks)) - set(self._arrivals))
@@ -80,6 +85,14 @@ class Ranks:
                 f"rank {first.rank} has waited for {_PATIENCE:g} s in optimizer step {first.position:,}, which rank "
                 f"{missing} has not reached; stretto join needs all ranks to call optimizer.step() equally often"
             )
+
+    def _answer_proposals(self) -> None:
+        found = list(self._proposals.values())
+        is_agreed = bool(found) and found.count(found[0]) == found[0].ranks
+        if is_agreed or time.monotonic() - self._proposed_at > _PROPOSAL_SECONDS:
+            while self._proposals:
+                connection, proposal = self._proposals.popitem()
+                _send(connection, proposal if is_agreed else Refuse("other ranks have skipped other steps"))
 
     def _accept_all(self) -> None:
         """Runs in a thread. A rank that connects during an exchange would keep the other ranks in a collective."""
@@ -101,12 +114,14 @@ class Ranks:
         if connection.closed:
             return
         try:
-            arrival: Arrival = decode(connection.recv_bytes())
+            arrival: Arrival | Proposal = decode(connection.recv_bytes())
         except (OSError, EOFError):
             self._drop(connection)
             return
         if connection in self._former:
             _send(connection, Resume(None))
+        elif isinstance(arrival, Proposal):
+            self._proposals[connection], self._proposed_at = arrival, time.monotonic()
         elif self._connections[connection] is None and not self._admits(arrival):
             _send(connection, Refuse(_SECOND_TRAINING))
         else:
@@ -170,6 +185,6 @@ class Ranks:
             os.close(self._lifelines.pop())
 
 
-def _send(connection: Connection, order: Order) -> None:
+def _send(connection: Connection, order: Order | Proposal) -> None:
     with suppress(OSError):  # (the rank has ended, which the next read shows)
         connection.send_bytes(encode(order))

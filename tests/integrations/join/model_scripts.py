@@ -88,6 +88,18 @@ def irregular(kind, has_loader):
     save(weights=nn.ModuleList([model, other]).state_dict())
 
 
+def with_passes_without_a_step(ranks):
+    """These of two ranks make a backward pass without a step. If both do, that is one of the 12 iterations."""
+    rank, model = fork_ranks(2), make_model()
+    wrapped, optimizer = nn.parallel.DistributedDataParallel(model), torch.optim.SGD(model.parameters(), 0.1)
+    for number in range(13 - len(ranks)):
+        step(optimizer, loss_of(wrapped))
+        if number == 5 and rank in ranks:
+            torch.ones((), requires_grad=True).backward()
+    save(weights=model.state_dict())
+    join_ranks()
+
+
 def pruning(dtype):
     """Prunes after the first epoch, and goes on with a new optimizer."""
     model, loader = make_model().to(getattr(torch, dtype)), batches(40)

@@ -50,6 +50,15 @@ def test_the_last_iteration_exchanges(join, kind, has_loader):
     assert ended.code == 0 and ended.has_one_model() and EQUAL in ended.said
 
 
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("ranks", [(0,), (0, 1)], ids=str)
+def test_a_step_counts_as_skipped_only_if_all_ranks_have_skipped_it(join, monkeypatch, ranks):
+    monkeypatch.setattr("stretto.joined.machine.ranks._PROPOSAL_SECONDS", 60 * (len(ranks) - 1))
+    monkeypatch.setattr("stretto.joined.machine.ranks._PATIENCE", 20)
+    ended = join("with_passes_without_a_step", "--steps=12", ranks=ranks)
+    assert ended.code == 0 and ended.has_one_model()
+
+
 @pytest.mark.proof
 def test_an_option_that_was_given_is_not_advised(join):
     said = join("irregular", "--steps=13", kind="critic", has_loader=False).said
