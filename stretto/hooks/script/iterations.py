@@ -32,6 +32,8 @@ class Iterations:
         self._seen: set[Part] = set()
         self._regular: set[Part] = set()
         """Those that were updated in each step since their first one."""
+        self._occasional: set[Part] = set()
+        """Those that were updated again after a pause."""
         self.begins_step = False
 
     @property
@@ -39,12 +41,19 @@ class Iterations:
         """Whether the latest call may have been the last one of its step."""
         return self._present >= self._regular
 
+    @property
+    def may_go_on(self) -> bool:
+        """Whether a part that is updated now and then is missing from this step so far."""
+        return not self._present >= self._occasional
+
     def on_call(self, part: Part) -> None:
         self.begins_step = part in self._present or not self._present
         if self.begins_step:
             self._regular = self._present - (self._seen - self._regular)
             self._seen |= self._present
             self._previous, self._present = self._present, set()
+        if part in self._seen and part not in self._previous:
+            self._occasional.add(part)
         self._present.add(part)
 
     def can_exchange(self, *, is_last: bool) -> bool:

@@ -44,7 +44,7 @@ class Rank:
         self._in_backward: dict[Part, None] = {}
         """What the backward pass in progress has updated. Its hooks may call ``step()`` for each parameter."""
         self._has_ended_pass = False
-        """Whether no optimizer was called since an arrival with ``is_last``."""
+        """Whether the end of the loader needs no further meeting."""
         self._attempts = 0
         """The position, with the steps that a library has skipped."""
         self._optimizers = WeakKeyDictionary[Optimizer, int]()
@@ -232,7 +232,9 @@ class Rank:
         arrival, arrived_at = self._describe(), time.monotonic()
         resume = model.meet(arrival, list(self._optimizers))
         self._waited_seconds += time.monotonic() - arrived_at
-        self._has_ended_pass = self._is_last
+        # A machine with one batch more or less may call a further optimizer, and meet again. Then this one must, too.
+        meets_again = self._iterations.may_go_on and self._settings.options.strategy is None
+        self._has_ended_pass = self._is_last and not meets_again
         self._has_arrived, self._steps, self._resumed_at = True, 0, time.monotonic()
         if resume.steps is None:
             self._is_linked = False

@@ -100,6 +100,20 @@ def with_passes_without_a_step(ranks):
     join_ranks()
 
 
+def with_clamped_critic():
+    """Only the machine with 21 batches trains its generator with the last one."""
+    generator, critic, loader = make_model(), make_model(), DataLoader(range(43), shuffle=True)
+    first, second = torch.optim.RMSprop(critic.parameters(), 1e-3), torch.optim.Adam(generator.parameters())
+    for _ in range(2):
+        for number, _ in enumerate(loader):
+            step(first, loss_of(critic))
+            for p in critic.parameters():
+                p.data.clamp_(-0.1, 0.1)
+            if number % 5 == 0:
+                step(second, loss_of(generator))
+    save(weights=nn.ModuleList([generator, critic]).state_dict())
+
+
 def pruning(dtype):
     """Prunes after the first epoch, and goes on with a new optimizer."""
     model, loader = make_model().to(getattr(torch, dtype)), batches(40)

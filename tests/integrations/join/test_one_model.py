@@ -59,6 +59,11 @@ def test_a_step_counts_as_skipped_only_if_all_ranks_have_skipped_it(join, monkey
     assert ended.code == 0 and ended.has_one_model()
 
 
+def test_machines_end_a_pass_together_although_only_one_trains_its_generator_last(join):
+    ended = join("with_clamped_critic")
+    assert ended.has_one_model() and EQUAL in ended.said and "lacks" not in ended.said
+
+
 @pytest.mark.proof
 def test_an_option_that_was_given_is_not_advised(join):
     said = join("irregular", "--steps=13", kind="critic", has_loader=False).said
