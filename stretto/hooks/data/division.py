@@ -403,7 +403,7 @@ class Division:
         machines, part = self._seat.machines, self._seat.turns.part
         self._say_once(
             f"Dividing {source} among {machines} machines: an epoch takes {part} of the steps, and a fixed "
-            f"number of steps trains {machines} times the data. len(dataset) does not change: where the script "
+            f"number of steps trains that much more data. len(dataset) does not change: where the script "
             f"computes a schedule or an epoch's mean loss from it, use len(loader) or count the samples."
         )
         if source.is_in_order:

@@ -171,7 +171,9 @@ def _to_cpu(vectors: Sequence[Tensor]) -> list[Tensor]:
     found = list(vectors)
     for device in {x.device for x in vectors if not x.is_cpu}:
         own = {index: x for index, x in enumerate(vectors) if x.device == device}
-        joined = torch.cat([x.view(torch.uint8) for x in own.values()]).cpu()
+        joined = torch.cat([x.view(torch.uint8) for x in own.values()]).to("cpu", non_blocking=True)  # (pinned)
+        module = torch.get_device_module(device)
+        (module.current_stream(device) if hasattr(module, "current_stream") else module).synchronize()
         for (index, x), piece in zip(own.items(), joined.split([x.nbytes for x in own.values()]), strict=True):
             found[index] = piece.clone().view(x.dtype)
     return found

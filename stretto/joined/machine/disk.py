@@ -129,8 +129,11 @@ class ThisDisk(Disk):
             self._folder.write_note("result", str(source.absolute()) if final.label == self._group.label else "")
         if self._output is None:
             return
-        if final.label == self._group.label and not source.is_dir():
-            logger.warning(f"the command has written no folder {source}; --output must name the folder that it writes")
+        if not gather(self._group, source.is_dir(), bool).get(final.label, True):
+            raise DataError(
+                f"the command of machine {final.name} has written no folder {source}, so --output has copied nothing; "
+                f"look for the final model in {final.folder} on that machine"
+            )
         self._say(f"the files of the final model are in {source} on machine {final.name}")
         is_home = self._launch.is_home or (self._launch.gpus is not None and self._group.label == 0)
         try:

@@ -35,7 +35,7 @@ class Notices:
         for machine in before.keys() - self._present.keys():
             self._say(
                 f"machine {before[machine].name} has left the run or is lost. Its share of the data is not trained "
-                "until it returns, or until another machine joins"
+                "until it returns, or until another machine joins by stretto add or with the invitation"
             )
         for machine in self._present.keys() - before.keys():
             self._say(f"machine {self._present[machine].name} has joined the run")
