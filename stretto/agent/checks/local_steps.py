@@ -9,6 +9,7 @@ from torch.utils.hooks import RemovableHandle
 
 from stretto.agent.fingerprint import fingerprint
 from stretto.errors import UsageError
+from stretto.training.clock import Clock
 from stretto.training.position import Position
 from stretto.training.state import TrainingState
 
@@ -28,8 +29,9 @@ class UpdatesByHand:
         self._seen: list[int] = []
 
     def watch(self) -> None:
-        """``prepare()`` has ended."""
-        if self._state.synchronizer.trains_locally and self._position.size > 1:
+        """``prepare()`` has ended. With a ``Clock``, no gradient would ever come to remove the hook."""
+        has_clock = any(isinstance(optimizer, Clock) for optimizer in self._state.optimizers)
+        if self._state.synchronizer.trains_locally and self._position.size > 1 and not has_clock:
             parameters = [*self._state.prepared[0].models.exchanged.values()]
             self._hooks = [p.register_post_accumulate_grad_hook(self._on_gradient) for p in parameters[-1:]]
 
