@@ -143,7 +143,7 @@ class Session:
         code, host = self._process.wait(), self._host
         self._errors.seek(0)
         errors = self._errors.read().decode(errors="replace")
-        other_python = f"name another Python with --python {host.name}=PATH; stretto join --install installs it"
+        other_python = f"name another Python with --python {host.name}=PATH, or use stretto join --install"
         if code == _NO_FOLDER:
             remedy = f"create it with --copy, or name another one with --folder {host.name}=PATH"
             return HostError(host.name, f"there is no directory {host.folder}", remedy)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 import zlib
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Final
@@ -20,7 +19,8 @@ from stretto.launch.agent_process import RestartPolicy
 from stretto.simulation.joined.command import ToyCommand
 from stretto.simulation.joined.timer import Timer
 
-KILLED: Final = 128 + signal.SIGKILL
+KILLED: Final = 137
+"""The exit code after SIGKILL, which ``signal`` lacks on Windows."""
 
 
 class ToyScript:

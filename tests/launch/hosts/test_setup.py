@@ -63,8 +63,9 @@ def test_all_hosts_that_cannot_run_stretto_are_named_with_the_remedy(tmp_path: P
         "locked: me@locked: Permission denied (publickey); "
         "ssh locked must work without a password prompt; see ssh-copy-id",
         "a: there is no directory /no/it's; create it with --copy, or name another one with --folder a=PATH",
-        "b: there is no /no/python; name another Python with --python b=PATH",
-        f"c: {tmp_path}/bare has no Stretto; install it there, or name another Python with --python c=PATH",
+        "b: there is no /no/python; name another Python with --python b=PATH, or use stretto join --install",
+        f"c: {tmp_path}/bare has no Stretto; install it there, or name another Python with --python c=PATH, "
+        "or use stretto join --install",
     ]
 
 
