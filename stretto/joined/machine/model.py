@@ -134,7 +134,7 @@ class Model:
         self._agent.loop.catch_up()
 
     def _fetch_record(self) -> None:
-        """Ask the other machines for their record, and wait until they train.
+        """Ask the other machines for their record, and wait until they train more than this machine has.
 
         Raises:
             TurnedAway: they do not answer.
@@ -142,19 +142,20 @@ class Model:
         deadline = self._host.now() + _RECORD_SECONDS
         while self._host.now() < deadline:
             if data := self._agent.loop.fetch_record():
-                deadline = self._host.now() + _RECORD_SECONDS
-                if (record := msgspec.msgpack.decode(zlib.decompress(data), type=Record)).stages:
+                record = msgspec.msgpack.decode(zlib.decompress(data), type=Record)
+                if len(record.stages) > self._stages:  # (another newcomer may answer with an old record)
                     self.publish(record)
                     return
+                if not record.stages:
+                    deadline = self._host.now() + _RECORD_SECONDS
             self._host.sleep(0.5)
         raise TurnedAway("this machine cannot join, because the other machines do not answer; they may have finished")
 
     def _add_next_stage(self) -> None:
         if self._stages == len(self.record.stages):
             self._fetch_record()
-        if self._stages < len(self.record.stages):
-            self._allocate(self.record.stages[self._stages])
-            self._add_to_module()
+        self._allocate(self.record.stages[self._stages])
+        self._add_to_module()
 
     # The saved run
 

@@ -6,6 +6,7 @@ A full round is needed at the end of a pass, for new or loaded weights, and for 
 
 from __future__ import annotations
 
+import dataclasses
 import math
 import statistics
 from collections import deque
@@ -115,6 +116,9 @@ class Rounds:
             own.discard()
         if new:
             self._add_slots(state, statuses, plan, new, own)
+        lacks_fastest = plan.weights and all(state.of(machine).pace < 1 for machine in plan.weights)
+        if lacks_fastest and state.round and not (weights.record.is_default or plan.is_last):
+            plan = dataclasses.replace(plan, steps=weights.steps_to_exchange)  # (their fewer steps are the interval)
         fragments, written, changed = self._find_extent(state, plan, statuses)
         if written:
             plan = judge_updates(plan, self._take_updates(plan, written, new, own))

@@ -52,6 +52,7 @@ def describe(ledger: Ledger, parts: Sequence[int], finished: Collection[int], *,
     trained, repeated, missed = count(ledger, parts, finished)
     how = "equally" if len(set(parts)) == 1 else ":".join(map(str, parts))
     is_exact = ledger.is_exact and (ledger.is_regular or not (repeated or missed))
+    is_exact &= len(ledger.shares) == len(parts)  # (else the size of a share is extrapolated)
     return (
         f"{ledger.first.loader} was divided {how}; up to the last exchange, {trained:,} {ledger.first.unit} were "
         f"trained, {repeated:,} repeated and {missed:,} missed{'' if is_exact else ', by a rough estimate'}"

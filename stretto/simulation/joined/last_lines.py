@@ -77,6 +77,7 @@ def _check_tally(text: str, observer: Observer, final: ToyCommand, *, is_calm: b
     said, repeated, missed = map(int, line.groups())
     trained = len({observer.steps[cell] for cell in np.flatnonzero((final.weights[:COUNTING] > ROUNDING).any(0))})
     total = observer.training.epochs * sum(observer.training.batches)
-    is_too_good = max(said, total - missed) > trained + FIRST_STEPS * len(observer.training.shares)
+    claimed = said if f"{line[0]}, by a rough estimate" in text else max(said, total - missed)
+    is_too_good = claimed > trained + FIRST_STEPS * len(observer.training.shares)
     if is_too_good or (is_calm and (said, repeated, missed) != (total, 0, 0)):
         raise InvariantError(f"'{line[0]}', but the final model has {trained} of {total}")
