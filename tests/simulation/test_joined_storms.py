@@ -21,6 +21,11 @@ def test_the_command_runs_storms_that_violate_no_guarantee():
     assert "12 runs" in result.output
 
 
+@pytest.mark.parametrize("seed", [895, 1060, 1078], ids=["old record", "fastest machine lost", "share never seen"])
+def test_rare_storms_violate_no_guarantee(seed):
+    assert not run_seeds(range(seed, seed + 1), JOINED, SimulationOptions("storm", 1, 5)).breaks
+
+
 @pytest.mark.proof
 @pytest.mark.parametrize(("machines", "seeds"), [((2, 5), 500), ((6, 16), 20), ((64, 64), 1)])
 def test_more_storms_violate_no_guarantee(machines, seeds):
