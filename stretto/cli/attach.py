@@ -10,6 +10,7 @@ from stretto.cli import _runs_on_hosts
 from stretto.joined import invited, on_hosts
 from stretto.launch.hosts import launcher
 from stretto.launch.output import print_line
+from stretto.launch.wording import without_echoes
 
 
 @click.command()
@@ -24,6 +25,6 @@ def attach(run: str | None, hosts: str | None, ssh: str | None) -> None:
     found = launcher.find_run(run, hosts, ssh)
     if found.is_invited:
         sys.exit(invited.attach(found))
-    code = _runs_on_hosts.follow(found, print_line, ssh)
+    code = _runs_on_hosts.follow(found, without_echoes(print_line) if found.job.command else print_line, ssh)
     on_hosts.fetch_output(found.name, ssh)
     sys.exit(code)

@@ -51,7 +51,8 @@ def report(run: str | None, out: Path | None, kind: str, track: str | None, host
                 state.add_line(line)
         if not state.has_agents:
             raise DataError(
-                f"{name} has no events of any agent; start the run with stretto run, or with STRETTO_TRACE=run.jsonl"
+                f"{name} has no events of any agent or machine; start the run with stretto join, stretto run, or "
+                "STRETTO_TRACE=run.jsonl"
             )
         if not track:
             _write(state.snapshot(damaged=tail.damaged), path, kind, out or Path(name + FORMATS[kind]))

@@ -1,4 +1,7 @@
-"""Puts the messages of the lower layers into the words of ``stretto join``, where each agent is a machine."""
+"""Puts the messages of the lower layers into the words of ``stretto join``, where each agent is a machine.
+
+A message may contain the user's paths, hosts and commands. So only whole phrases of Stretto change, never a word alone.
+"""
 
 from __future__ import annotations
 
@@ -8,15 +11,40 @@ from typing import Final
 from stretto.launch.process_poller import LineHandler
 
 _MESSAGE: Final = re.compile(r"(\S+ *\| )?stretto: (.*)")
-_WORDS: Final = (
-    (r"\. To end together, take the batches from agent\.shard\(\).*", ""),
-    (r"fewer samples, as with agent\.shard\(.*?\)", "a smaller --share"),
-    (r"(has joined the run) after step [\d,]+", r"\1"),  # (the agent's steps are not those of a script)
-    (r"the same STRETTO_SECRET", "the same invitation"),
-    (r"--min-agents\b", "--min-machines"),
-    (r"\ban agent\b", "a machine"),
-    (r"(?<=[ (])agent(?=s?(?:[ ,;:)?]|\. |$))", "machine"),
+_NAMED_AFTER: Final = (
+    ": ",
+    "; ",
+    r" \(",
+    " for ",
+    " to ",
+    " of ",
+    " from ",
+    " because ",
+    " while ",
+    " or ",
+    " rejected ",
 )
+AGENTS: Final = re.compile(
+    f"(?:{'|'.join(f'(?<={words})' for words in _NAMED_AFTER)})" + r"agents? (\d+(?:, \d+)*)(?=[,;:.)]?(?: |$))"
+)
+"""Numbered agents in a sentence. The group has their numbers."""
+_PHRASES: Final = re.compile(
+    r"\b(?:(?:all|expects|one of|continues with) \d+|(?:the|no|all) other|no remaining|the number of|(?:all|of) its"
+    r"|if most) agents?(?=[,;]?(?: |$))|(?:the|this) agent (?:has joined|ends,)|(?<=[:;] )an agent(?= |$)"
+    r"|every agent (?:the same|its own)|there is an agent \d|is it a Stretto agent\?|all agents that had the model"
+    r"|starts its agents again|the agents must reach"
+)
+_ADVICE: Final = {
+    ". To end together, take the batches from agent.shard(), and use agent.mean() of the loss for early stopping": "",
+    "fewer samples, as with agent.shard(..., balance=True)": "a smaller --share",
+    "the same STRETTO_SECRET": "the same invitation",
+    "as --min-agents allows": "as --min-machines allows",
+    "or use --min-agents": "or use --min-machines",
+    "start all with --min-agents": "start all with --min-machines",
+}
+_OWN_STEP: Final = re.compile(r"(?<=this agent has joined the run) after step [\d,]+")
+"""The steps of an agent are not those of its script."""
+_REMEMBERED: Final = 1000
 _OF_ONE_MACHINE: Final = re.compile(r"\bthis (?:machine|script)\b|^(?:the script of )?machine \d")
 
 
@@ -26,9 +54,16 @@ def speak_of_machines(line: str) -> str:
     >>> speak_of_machines("1| stretto: agent 0 waits for agents 1, 2 in /home/agent")
     '1| stretto: machine 0 waits for machines 1, 2 in /home/agent'
     """
-    for pattern, words in _WORDS if _MESSAGE.match(line) else ():
-        line = re.sub(pattern, words, line)
-    return line
+    if not _MESSAGE.match(line):
+        return line
+    line = _OWN_STEP.sub("", line)
+    for advice, own in _ADVICE.items():
+        line = line.replace(advice, own)
+    return AGENTS.sub(_rename, _PHRASES.sub(_rename, line))
+
+
+def _rename(found: re.Match[str]) -> str:
+    return found[0].replace("an agent", "a machine").replace("agent", "machine")
 
 
 def without_echoes(show: LineHandler) -> LineHandler:
@@ -43,5 +78,7 @@ def without_echoes(show: LineHandler) -> LineHandler:
             or speakers.setdefault(found[2], found[1]) == found[1]
         ):
             show(line, is_error)
+        if len(speakers) > _REMEMBERED:
+            del speakers[next(iter(speakers))]
 
     return show_new

@@ -39,5 +39,10 @@ def _suggest_shares(rows: Sequence[MachineRow]) -> str:
     if all(speeds):
         sizes = shares.from_speeds(speeds) or (1,) * len(rows)
         if any(abs(size / sum(sizes) / row.share - 1) > 0.05 for size, row in zip(sizes, rows, strict=True)):
-            return f"Next time use --share {','.join(map(str, sizes))}, or with an invitation each machine's own number"
+            return advise_shares(speeds)
     return "Check what else runs there"
+
+
+def advise_shares(speeds: Sequence[float]) -> str:
+    sizes = ",".join(map(str, shares.from_speeds(speeds) or [1] * len(speeds)))
+    return f"Next time use --share {sizes}; with an invitation, give each machine its own value"

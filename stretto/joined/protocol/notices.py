@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
-from stretto.joined.protocol import attendance, rates, shares
+from stretto.joined.protocol import attendance, rates
+from stretto.joined.protocol.advice import advise_shares
 from stretto.joined.protocol.cadence import Costs
 from stretto.joined.protocol.plan import Plan
 from stretto.joined.protocol.run_state import MIN_INTERVAL, Cadence, Record, RunState
@@ -24,7 +25,6 @@ class Notices:
         self._next_notice = _FIRST_NOTICE_SECONDS
         self._slow_steps: dict[int, int] = {}
         self._said: set[object] = set()
-        self._said_interval = 0
         self._present: dict[int, Status] | None = None
 
     def on_statuses(self, statuses: Sequence[Status], late: Sequence[Status], state: RunState) -> None:
@@ -45,7 +45,7 @@ class Notices:
                 f"go on without it. It may return until {attendance.LAST_PATIENCE_SECONDS:g} s after their end"
             )
         for status in (s for s in statuses if s.state == "finished" and s.machine != state.leader):
-            if 0 < state.of(status.machine).round < state.of(state.leader).round:
+            if 0 < state.of(status.machine).round < state.of(state.leader).round and not _is_trained(status, state):
                 self._say_once(
                     f"the script of machine {status.name} has ended early, after step {status.position:,}. The others "
                     "go on without its share of the data"
@@ -74,19 +74,16 @@ class Notices:
         )
 
     def on_cadence(self, cadence: Cadence, costs: Costs) -> None:
-        """Say it for the first cadence, and whenever the interval has doubled."""
-        if cadence.interval < 2 * self._said_interval:
-            return
-        self._said_interval = cadence.interval
         how = "while the scripts train on" if cadence.parts > 1 else "while the scripts wait"
-        self._say(
+        self._say_once(
             f"a step takes {costs.step:.2g} s and an exchange {costs.of_round(1):.2g} s, so the weights are exchanged "
-            f"every {cadence.interval} steps, {how}"
+            f"every {cadence.interval} steps for now, {how}",
+            key="cadence",
         )
 
     def on_round(self, before: RunState, plan: Plan, record: Record, speeds: Mapping[int, float]) -> None:
         self._next_notice, state = _FIRST_NOTICE_SECONDS, plan.state
-        if text := rates.describe_factor(record.options, is_divided=plan.training[0].report.data.is_divided):
+        if text := rates.describe_factor(record, is_divided=plan.training[0].report.data.is_divided):
             self._say_once(text)
         if before.round and before.leader != state.leader:
             self._say(f"machine {state.leader} leads from now on, so its files are the result")
@@ -100,9 +97,10 @@ class Notices:
                     "trains with the learning rates of the furthest machine"
                 )
             elif not before.round and own.pace == 1 and (pair := rates.differ(one.report.rates, state.rates)):
-                self._say(
+                self._say_once(
                     f"machine {one.machine} begins with the learning rate {pair[0]:g}, and machine {state.leader} with "
-                    f"{pair[1]:g}; " + ("all use the latter" if own.follows_rates else "check their scripts")
+                    f"{pair[1]:g}; " + ("all use the latter" if own.follows_rates else "check their scripts"),
+                    key=pair,
                 )
         self._name_rejected(plan)
         self._find_slow_machines(plan, speeds)
@@ -135,9 +133,7 @@ class Notices:
             if plan.state.of(machine).speed < 1:
                 self._say_once(f"{fact}, so it makes fewer", key=("slow", machine))
             elif speeds:
-                sizes = ",".join(map(str, shares.from_speeds([*speeds.values()]) or [1] * len(speeds)))
-                advice = f"Next time use --share {sizes}, or with an invitation each machine's own number"
-                self._say_once(f"{fact}, which waits for it. {advice}", key="shares")
+                self._say_once(f"{fact}, which waits for it. {advise_shares([*speeds.values()])}", key="shares")
             elif not plan.training[0].report.data.is_divided:
                 self._say_once(f"{fact}, which waits for it. Give it smaller batches", key=("slow", machine))
 
@@ -154,3 +150,11 @@ class Notices:
         if (key or text) not in self._said:
             self._said.add(key or text)
             self._say(text)
+
+
+def _is_trained(status: Status, state: RunState) -> bool:
+    """Return whether the share of a machine is trained to the end of the leader's epoch."""
+    own, leading = (None if m is None else state.data.shares.get(m) for m in (status.machine, state.leader))
+    return bool(
+        own and own.mark and own.size and leading and leading.mark and own.mark >= (leading.mark.epoch, own.size)
+    )

@@ -11,7 +11,7 @@ from typing import Final
 
 from stretto.hooks.messages import Rates
 from stretto.hooks.settings import Options
-from stretto.joined.protocol.run_state import RunState
+from stretto.joined.protocol.run_state import Record, RunState
 from stretto.joined.protocol.status import Training
 
 _RAMP_STEPS: Final = 32
@@ -53,7 +53,8 @@ def default_factor(state: RunState, shares: Collection[int]) -> float:
     return math.pow(min(machines, _MAX_MACHINES), ramp / 2)
 
 
-def describe_factor(options: Options, *, is_divided: bool) -> str | None:
+def describe_factor(record: Record, *, is_divided: bool) -> str | None:
+    options = record.options
     if options.lr_factor is not None:
         return f"inside optimizer steps, all learning rates are multiplied by {options.lr_factor:g}"
     if options.strategy is not None:
@@ -64,7 +65,8 @@ def describe_factor(options: Options, *, is_divided: bool) -> str | None:
             f"the learning rate stays as it is, since {reason}. If N machines make 1/N of the steps with Adam, "
             "set --lr-factor to the square root of N"
         )
+    factor = default_factor(RunState(steps=_RAMP_STEPS), [*map(record.share_of, range(record.machines))])
     return (
-        "to make up for fewer steps, Adam and its relatives get the learning rate times the square root of the "
-        f"number of machines (at most {math.sqrt(_MAX_MACHINES):.1f}); --lr-factor 1 turns that off"
+        f"to make up for fewer steps, Adam and its relatives get {factor:.3g} times the script's learning rate while "
+        "all machines train; SGD and other optimizers keep theirs. --lr-factor 1 turns that off"
     )

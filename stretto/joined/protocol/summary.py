@@ -47,6 +47,12 @@ def describe_end(statuses: Sequence[Status], state: RunState, record: Record) ->
         lines.append(_explain(final, others, record.options.last_step))
     if reach(final, state) < state.position and final.machine != state.leader:
         lines.append(f"a script that failed had come further, to step {state.position:,}")
+    share = (final.state_of_script or state).data.shares.get(final.machine)
+    if share is not None and share.mark is not None and share.reader.mark < share.mark:
+        lines.append(
+            "the training may be incomplete: the restarted script has ended before it came to new data, as by early "
+            "stopping. To avoid that, let it save checkpoints and resume from them"
+        )
     if len(holders) == machines:
         where = "each" if all(status.position == final.position for status in holders) else f"machine {final.machine}"
         return [f"all machines have the final model, after {_steps(final.position)} on {where}", *lines]

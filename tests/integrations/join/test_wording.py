@@ -8,6 +8,9 @@ import pytest
 
 import stretto
 from stretto.cli.join import join
+from stretto.hooks.settings import Options
+from stretto.joined.protocol.rates import describe_factor
+from stretto.joined.protocol.run_state import Record
 from stretto.launch.wording import speak_of_machines, without_echoes
 
 ROOT = Path(stretto.__file__).parent
@@ -36,9 +39,19 @@ def test_messages_name_only_what_stretto_join_has(pattern):
     assert not re.findall(r".*(?:\bagents?\b|(?<!\.)prepare\(\)|STRETTO_SECRET).*", said)
 
 
-@pytest.mark.parametrize("line", ["0| agent 3 won", "stretto: changed since the run began: agent.py, agents/a.py"])
-def test_the_words_of_the_user_stay(line):
-    assert speak_of_machines(line) == line
+@pytest.mark.parametrize(
+    "text",
+    ["agent.py, agents/a.py", "agent", "(agent)", "/my agent 2", "train --model agent --min-agents 2", "agent 1.py"],
+)
+def test_the_words_of_the_user_stay(text):
+    assert speak_of_machines(f"stretto: agent 1 failed: {text}") == f"stretto: machine 1 failed: {text}"
+    assert speak_of_machines(f"0| result: agent 3 won {text}") == f"0| result: agent 3 won {text}"
+
+
+@pytest.mark.parametrize(("shares", "factor"), [((1, 1, 1), "1.73"), ((3, 1), "1.15"), ((1,) * 9, "2.83")])
+def test_the_factor_of_the_learning_rate_is_stated(shares, factor):
+    record = Record(options=Options(), machines=len(shares), shares=shares)
+    assert f"get {factor} times" in describe_factor(record, is_divided=True)
 
 
 def test_what_every_machine_says_is_shown_once():
