@@ -7,17 +7,19 @@ from rich.table import Table
 from rich.text import Text
 
 from stretto.monitoring.overview import Overview
-from stretto.monitoring.snapshot import ProgressSnapshot
+from stretto.monitoring.snapshot import ProgressSnapshot, format_duration
 
 
 def describe_training(now: Overview, progress: ProgressSnapshot) -> str:
     if not now.round:
         return "the training has not begun"
+    left = "" if now.seconds_left is None else progress.describe_time_left()
     parts = [
         f"step {now.step:,}" + (f" of {now.last_step:,}" if now.last_step else ""),
         progress.describe_epoch(),
         "" if now.trained is None else f"{now.trained:,} {now.unit}",
-        "" if now.seconds_left is None else progress.describe_time_left(),
+        left,
+        f"{format_duration(now.epoch_seconds)} for each further one" if left and now.epoch_seconds else "",
         "" if now.loss is None else f"loss in backward() {now.loss:.4g}",
         "a loss is not finite" * now.has_nonfinite_loss,
         "" if now.rate is None else f"learning rate {now.rate:.3g}",

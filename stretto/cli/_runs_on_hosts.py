@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import tempfile
 import threading
 import time
@@ -22,6 +23,7 @@ from stretto.launch.process_poller import LineHandler
 
 _Command = Callable[..., Any]
 _LAST_EVENTS_SECONDS = 2.0
+_SILENT_HOST_SECONDS = 3.0
 
 
 def say(line: str) -> None:
@@ -100,9 +102,9 @@ def gathered_events(
         )  # without a name, so that no signal leaves it
         client = stack.enter_context(RunClient(run, ssh, stream="events.jsonl"))
         if not is_new:
-            while not client.is_current:
-                _write(file, client.receive())
-            for error in client.errors.values():
+            for lines in catch_up(client):
+                _write(file, lines)
+            for error in () if _has_whole_run(client) else client.errors.values():
                 say(f"some events are missing. {error}")
 
         def gather() -> None:
@@ -117,6 +119,22 @@ def gathered_events(
         stack.callback(thread.join)
         stack.callback(stop.set)
         yield Path(f"/proc/self/fd/{file.fileno()}")
+
+
+def catch_up(client: RunClient) -> Iterator[list[tuple[int, str]]]:
+    """Yields the lines that the hosts have so far. A dead host is not awaited if another one knows the whole run."""
+    deadline = math.inf
+    while not client.is_current and time.monotonic() < deadline:
+        yield client.receive()
+        if _has_whole_run(client):
+            deadline = min(deadline, time.monotonic() + _SILENT_HOST_SECONDS)
+
+
+def _has_whole_run(client: RunClient) -> bool:
+    """Under ``stretto join``, each machine that takes part has the events of all."""
+    run = client.run
+    members = [one for index, one in client.awaited.items() if index in run.present and run.hosts[index].agents]
+    return bool(run.job.command) and any(one.is_current and (one.is_running or one.knows_outcome) for one in members)
 
 
 def _write(file: IO[bytes], lines: list[tuple[int, str]]) -> None:

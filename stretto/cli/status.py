@@ -23,6 +23,9 @@ from stretto.monitoring.follow import read_event
 from stretto.monitoring.joined_run import JoinedRun, end_machines
 
 _RECENT_BYTES: Final = 1 << 16
+_TIMELINE_BYTES: Final = 1 << 22
+"""About an hour of a joined run, or more."""
+_SHOWN_CHANGES: Final = 10
 _STALLED_SECONDS: Final = 30.0
 """After so long without a step, the status has the latest messages of the hosts."""
 _MESSAGES_PER_HOST: Final = 2
@@ -39,20 +42,21 @@ def status(run: str | None, hosts: str | None, ssh: str | None, json: str | None
     """
     _output.check_json(json)
     found = launcher.find_run(run, hosts, ssh)
-    with RunClient(found, ssh, stream="events.jsonl", offset=-_RECENT_BYTES, waits_for_all=False) as client:
-        events = _parse([line for _, line in client.catch_up()])
+    size = _TIMELINE_BYTES if found.job.command else _RECENT_BYTES
+    with RunClient(found, ssh, stream="events.jsonl", offset=-size, waits_for_all=False) as client:
+        events = _parse([line for lines in _runs_on_hosts.catch_up(client) for _, line in lines])
     pulse = next((event for event in reversed(events) if isinstance(event, Pulse)), None)
     found, console = client.run, _output.console(json)
     state, description = _state(client)
     console.print(f"{found.name} {description}")
     if found.outcome is not None and found.outcome.cause:
         console.print(f"{found.outcome.cause[0].removeprefix('stretto: ')}; see stretto logs")
-    step = pulse.step if pulse else None
+    step, stepped_at = (pulse.step, pulse.wall) if pulse else (None, 0.0)
     if overviews := [event for event in events if isinstance(event, Training)]:
-        step = _show_training(console, overviews, has_ended=found.outcome is not None)
+        step, stepped_at = _show_training(console, overviews, state)
     elif pulse is not None:
         loss = f", loss {pulse.loss:.4g}" if pulse.loss is not None else ""
-        console.print(f"step {pulse.step:,}{loss}, at {time.strftime('%H:%M:%S', time.localtime(pulse.wall))}")
+        console.print(f"step {pulse.step:,}{loss}, at {_clock(pulse.wall)}")
     rows = [_row(found, index, contact) for index, contact in client.contacts.items() if index not in found.removed]
     table = Table("host", "state", box=None, pad_edge=False)
     for row in rows:
@@ -61,24 +65,35 @@ def status(run: str | None, hosts: str | None, ssh: str | None, json: str | None
         )
         table.add_row(row["name"], agents or row["state"])
     console.print(table)
-    for line in _explain_waiting(found, ssh, pulse) if state == "running" and found.has_begun else ():
+    for line in _explain_waiting(found, ssh, stepped_at) if state == "running" and found.has_begun else ():
         console.print(line, soft_wrap=True)
     if others := [other.name for other in known_runs() if may_be_running(other) and other.name != found.name]:
         console.print(f"other runs that may be running: {', '.join(others)}")
     _output.write_json(json, {"name": found.name, "state": state, "step": step, "hosts": rows})
 
 
-def _show_training(console: Console, events: list[Training], *, has_ended: bool) -> int:
-    """Prints the latest overview of a run of ``stretto join``, and returns its step."""
-    joined = JoinedRun()
+def _show_training(console: Console, events: list[Training], state: str) -> tuple[int, float]:
+    """Prints a run of ``stretto join``. Returns its step, and until when its scripts may have made steps."""
+    joined, stepped_at = JoinedRun(), 0.0
     for event in events:
-        joined.add(event, event.wall)
-    now = end_machines(joined.latest, "stopped") if has_ended else joined.latest
-    clock = time.strftime("%H:%M:%S", time.localtime(events[-1].wall))
-    console.print(f"{describe_training(now, joined.progress())}, at {clock}")
+        before = sum(row.step for row in joined.latest.machines)
+        if joined.add(event, event.wall) and before != sum(row.step for row in joined.latest.machines):
+            stepped_at = event.wall - (event.overview.age or 0.0) + event.overview.pause
+    now = joined.latest
+    if state != "running":
+        now = end_machines(now, "unknown" if state in ("interrupted", "unknown") else "stopped")
+    console.print(f"{describe_training(now, joined.progress())}, at {_clock(events[-1].wall)}")
     console.print(show_machines(now))
+    if joined.changes:
+        console.print("\nthe latest events (stretto report has all):")
+    for change in [*joined.changes][-_SHOWN_CHANGES:]:
+        console.print(f"{_clock(change.at)}  {change.what}")
     console.print()
-    return now.step
+    return now.step, stepped_at
+
+
+def _clock(wall: float) -> str:
+    return time.strftime("%H:%M:%S", time.localtime(wall))
 
 
 def _state(client: RunClient) -> tuple[str, str]:
@@ -109,25 +124,26 @@ def _row(run: Run, index: int, contact: Contact) -> dict[str, Any]:
         state = f"cannot be reached ({contact.error.reason})"
     elif contact.is_running:
         state = "waits for the other hosts" if run.hosts[index].agents else "votes"
+    elif not contact.is_current:
+        state = "has not answered yet"
     else:
         state = "ended" if run.outcome is not None else "has no supervisor; stretto attach starts one"
     agents = {agent.label: agent.state for agent in contact.status.agents} if contact.status is not None else {}
     return {"name": run.hosts[index].name, "state": "has agents" if agents else state, "agents": agents}
 
 
-def _explain_waiting(run: Run, ssh: str | None, pulse: Pulse | None) -> list[str]:
+def _explain_waiting(run: Run, ssh: str | None, since: float) -> list[str]:
     """Returns what the hosts have said since the last step, if that was a while ago."""
-    since = pulse.wall if pulse is not None else 0.0
     if time.time() - since < _STALLED_SECONDS:
         return []
     with RunClient(run, ssh, stream="output.log", offset=-_RECENT_BYTES, waits_for_all=False) as client:
-        lines = [(index, Line.parse(text)) for index, text in client.catch_up()]
+        lines = [(index, Line.parse(text)) for found in _runs_on_hosts.catch_up(client) for index, text in found]
     said: dict[int, list[str]] = {}
     for index, line in lines:
         found = re.match(r"(?:\S+\| )?stretto: (.*)", line.text)
         if found and line.time and datetime.fromisoformat(line.time).timestamp() > since:
             said[index] = [*(text for text in said.get(index, ()) if text != found[1]), found[1]][-_MESSAGES_PER_HOST:]
-    stall = f"no step has finished for {time.time() - since:.0f} s" if pulse is not None else "no step has finished yet"
+    stall = f"no step has finished for {time.time() - since:.0f} s" if since else "no step has finished yet"
     if not said:
         return [f"{stall}. No host reports a problem, so the script may be busy; see stretto logs"]
     messages = [f"  {run.hosts[index].name}: {text}" for index in sorted(said) for text in said[index]]

@@ -78,6 +78,7 @@ def _show(console: Console, read: Callable[[], Snapshot]) -> None:
     if not console.is_terminal or console.is_dumb_terminal:
         _print_lines(console, read)
         return
+    console.soft_wrap = False  # (a live view cuts the lines that it does not wrap itself)
     snapshot = read()
     with Live(console=console, auto_refresh=False, vertical_overflow="crop") as live:
         while True:

@@ -5,6 +5,7 @@ Each machine writes overviews of all machines. If a log has those of several, on
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Iterable
 from typing import Final
@@ -24,26 +25,27 @@ _RUNNING: Final = ("starting", "training", "stalled", "ending")
 
 
 class JoinedRun:
-    """Times are seconds since the beginning of the log."""
+    """Times are seconds since the beginning of the log. ``changes``: losses, returns and new leaders."""
 
     def __init__(self) -> None:
         self.latest = Overview()
         self._writer: int | None = None
-        self._time = 0.0
+        self._time = -math.inf
         self._loss, self._loss_by_step, self._rate = Curve(), Curve(1, by_count=True), Curve(1, by_count=True)
         self._nonfinite_step: int | None = None
-        self._changes = deque[Event](maxlen=_MAX_CHANGES)
+        self.changes = deque[Event](maxlen=_MAX_CHANGES)
         self._periods = deque[Period](maxlen=_MAX_CHANGES)
         self._open: dict[int, Period] = {}
 
     def add(self, event: Training, time: float) -> bool:
         """Return whether the event is one of the machine that is followed."""
         now, before = event.overview, self.latest
+        time -= now.age or 0.0
         if not (now.machines or now.outcome) or not self._follows(event, time):
             return False
-        if self._is_silent(time):
+        if self._is_silent(time) and now.age is None:
             self._close_periods()
-            self._changes.append(Event(time, "came", f"the machines report again, after {time - self._time:,.0f} s"))
+            self.changes.append(Event(time, "came", f"the machines report again, after {time - self._time:,.0f} s"))
         self._writer, self._time = event.agent, max(self._time, time)
         self._add_changes(before, now)
         self._add_points(now)
@@ -53,6 +55,8 @@ class JoinedRun:
         return True
 
     def _follows(self, event: Training, time: float) -> bool:
+        if event.overview.age is not None:  # (it fills a gap, unless the log has this time from another machine)
+            return time >= self._time and event.overview.round >= self.latest.round
         present = {row.label for row in event.overview.machines if row.state not in _AWAY}
         takes_over = self._writer not in present and event.overview.round >= self.latest.round
         return event.agent == self._writer or takes_over or self._is_silent(time)
@@ -64,15 +68,15 @@ class JoinedRun:
         time, former = self._time, {row.number: row for row in before.machines}
         for row in now.machines:
             if row.number in former and (change := _describe_change(former[row.number], row)):
-                self._changes.append(Event(time, *change))
+                self.changes.append(Event(time, *change))
             if row.number == now.leader and before.leader not in (None, now.leader):
-                self._changes.append(Event(time, "decided", f"machine {row.name} leads from now on"))
+                self.changes.append(Event(time, "decided", f"machine {row.name} leads from now on"))
             state = "leading" if row.number == now.leader and row.state == "training" else row.state
             if (period := self._open.get(row.number)) is None or period.state != state:
                 self._periods += [replace(period, end=time)] if period else []
                 self._open[row.number] = Period(row.number, state, time, time)
         if now.round < before.round:
-            self._changes.append(Event(time, "came", f"the run continues from its saved state of step {now.step:,}"))
+            self.changes.append(Event(time, "came", f"the run continues from its saved state of step {now.step:,}"))
             self._loss_by_step.cut_after(now.step)
             self._rate.cut_after(now.step)
 
@@ -130,7 +134,7 @@ class JoinedRun:
             progress=replace(progress, seconds_left=None) if of_agents.ended or is_silent else progress,
             loss=self._loss.points,
             metrics=[metric for metric in metrics if metric.points or metric.nonfinite_step is not None],
-            happenings=sorted([*self._changes, *of_hosts], key=lambda event: event.at),
+            happenings=sorted([*self.changes, *of_hosts], key=lambda event: event.at),
             ways=[(numbers[w[0]], numbers[w[1]], *w[2:]) for w in of_agents.ways if numbers.keys() >= {w[0], w[1]}],
             settings={"exchanges": now.strategy} if now.strategy else {},
             agents=[],
@@ -142,7 +146,7 @@ class JoinedRun:
 def end_machines(last: Overview, state: MachineState) -> Overview:
     """Return the last overview of a log, with this state for the machines that were still running."""
     rows = [replace(row, state=state) if row.state in _RUNNING else row for row in last.machines]
-    return replace(last, machines=rows, seconds_left=None)
+    return replace(last, machines=rows, seconds_left=None, epoch_seconds=None)
 
 
 def _describe_change(before: MachineRow, now: MachineRow) -> tuple[str, str] | None:

@@ -47,11 +47,13 @@ class Overview(Struct, frozen=True, kw_only=True):
         unit: ``samples`` or ``batches`` of the divided loader; ``steps`` if there is none.
         trained, speed: in that unit, by all machines; in all, and per second lately.
         seconds_left: until ``last_step``, or else until the end of the epoch.
-        speedup: the estimated time of the fastest machine alone, divided by the time that the observer has measured.
+        epoch_seconds: what a whole epoch takes at the recent speed.
+        speedup: the estimated time of the fastest machine alone, divided by the time since the first round.
         loss: the mean of the values that scripts have reported since the last overview.
         has_nonfinite_loss: whether one of them was not finite. The mean leaves it out.
         rate: the learning rate with which the leader has last updated its first parameter group.
         pause: the seconds for which no further overview is due.
+        age: if another machine has passed it on, the seconds since it was made.
         last_lines: what the run has said of its ``outcome``.
     """
 
@@ -67,6 +69,7 @@ class Overview(Struct, frozen=True, kw_only=True):
     trained: _Count | None = None
     speed: _Number = 0.0
     seconds_left: _Number | None = None
+    epoch_seconds: _Number | None = None
     speedup: _Number | None = None
     loss: _Number | None = None
     has_nonfinite_loss: bool = False
@@ -74,8 +77,14 @@ class Overview(Struct, frozen=True, kw_only=True):
     strategy: str = ""
     advice: str = ""
     pause: _Number = 0.0
+    age: Annotated[float, Meta(ge=0, le=1e9)] | None = None
     outcome: Literal["", "finished", "failed"] = ""
     last_lines: list[str] = []
+
+    @property
+    def roles(self) -> tuple[int | None, list[MachineState]]:
+        """What the timeline shows."""
+        return self.leader, [row.state for row in self.machines]
 
     def describe_speedup(self) -> str:
         if self.speedup is None:

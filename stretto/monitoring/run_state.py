@@ -193,6 +193,8 @@ class Run:
         try:
             if (event := parse(given)) is not None:
                 start = min(self._start or event.wall, event.wall) if type(event) is Join else self._start or event.wall
+                if type(event) is Training and event.overview.age and not self.progress().agents:
+                    start = self._begin_earlier(start, event.wall - event.overview.age)
                 time = max(0.0, event.wall - start)
                 self._handlers[type(event)](event, time)
                 self._start, self._now = start, max(self._now, time)
@@ -200,6 +202,12 @@ class Run:
             self._invalid_events += 1
             return False
         return True
+
+    def _begin_earlier(self, start: float, wall: float) -> float:
+        """Return the start of the run, of which a machine that has joined late is told."""
+        shift = max(0.0, start - wall)
+        self._host_changes = deque((Event(e.at + shift, e.kind, e.what) for e in self._host_changes), _MAX_CHANGES)
+        return start - shift
 
     @property
     def has_agents(self) -> bool:

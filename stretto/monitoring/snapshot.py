@@ -101,9 +101,13 @@ class ProgressSnapshot(Struct, frozen=True, kw_only=True):
         """Return a text such as ``1:05:30 left``; empty if the time is not known."""
         if self.seconds_left is None:
             return ""
-        minutes, seconds = divmod(round(self.seconds_left), 60)
-        time = f"{minutes // 60}:{minutes % 60:02}:{seconds:02}" if minutes >= 60 else f"{minutes}:{seconds:02}"
+        time = format_duration(self.seconds_left)
         return f"{time} left" if self.is_end_known else f"{time} left in the epoch"
+
+
+def format_duration(duration: float) -> str:
+    minutes, seconds = divmod(round(duration), 60)
+    return f"{minutes // 60}:{minutes % 60:02}:{seconds:02}" if minutes >= 60 else f"{minutes}:{seconds:02}"
 
 
 class Period(Struct, frozen=True):

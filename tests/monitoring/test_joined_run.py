@@ -1,13 +1,18 @@
 """What is shown of a run of ``stretto join``."""
 
 import io
+import itertools
 import math
+from types import SimpleNamespace
 
 import pytest
 from rich.console import Console
 from support.joined_logs import TimedRun
 
-from stretto.cli.watch import screen
+from stretto.cli import _output, _runs_on_hosts
+from stretto.cli.status import _show_training
+from stretto.cli.watch import _show, screen
+from stretto.launch.hosts.client import Contact
 from stretto.monitoring import Run
 from stretto.monitoring.events import parse_event
 from stretto.monitoring.trackers.points import Points
@@ -63,6 +68,59 @@ def test_the_terminal_has_a_row_for_each_machine():
     text = " ".join(console.file.getvalue().split())
     assert "loss in backward() 2.5, learning rate 0.003" in text and "agent" not in text
     assert "0 (<b>0) lost 33% 50 80 50% 1 (<b>1) training, leads 33% 100 80 50%" in text
+
+
+@pytest.mark.parametrize("has_old_log", [True, False], ids=["returned", "replacement"])
+def test_a_machine_shows_what_happened_while_it_was_away(has_old_log):
+    timed = TimedRun().train(10).train(500, without=0)
+    timed.events = [event for event in timed.events if has_old_log or event["agent"] != 0]
+    timed.restart(0, sender=1).train(10).finish()
+    own, other, merged = seen(timed, (0,)), seen(timed, (1,)), seen(timed)
+    assert [e.what for e in own.happenings] == [e.what for e in other.happenings] == [e.what for e in merged.happenings]
+    assert [own.began + event.at for event in own.happenings] == [1011, 1012, 1511]
+    assert own.joined.now.speedup == pytest.approx(other.joined.now.speedup)
+    assert max(b[0] - a[0] for a, b in itertools.pairwise(own.loss)) < 10
+    assert len(timed.observers[1].recall().overviews) == 200
+
+
+def test_a_slow_first_round_lowers_the_speedup():
+    assert "about 2.0 times" in TimedRun().train(1, delay=10).train(20).finish()[0]
+
+
+def test_the_wait_for_a_lost_machine_is_put_down_to_its_loss():
+    advice = TimedRun().train(27).train(1, delay=10).train(3, without=0).finish()[1]
+    assert advice.startswith(("27%", "28%")) and "machines that were lost" in advice, "11 of 40 seconds"
+
+
+def test_the_last_loss_is_a_mean_without_the_last_batch_of_a_pass():
+    timed = TimedRun().train(37, loss=2.0).train(2, loss=1.0).train(1, loss=90.0)
+    assert timed.finish()[0].endswith("from step 360 on, the loss in backward() was about 2.5")
+    assert max(loss for *_, loss in seen(timed).loss) == 3
+
+
+def test_a_narrow_terminal_loses_no_words(monkeypatch, capsys):
+    for name, value in {"FORCE_COLOR": "1", "TERM": "xterm", "COLUMNS": "60"}.items():
+        monkeypatch.setenv(name, value)
+    timed = TimedRun(exchange=1.0).train(10)
+    timed.finish()
+    _show(_output.console(None), lambda: seen(timed))
+    assert "or more free CPU cores" in " ".join(capsys.readouterr().out.split())
+
+
+def test_the_status_has_the_losses_and_the_time_of_an_epoch(capsys):
+    events = [parse_event(e) for e in TimedRun().train(5).train(5, without=0).events if e["event"] == "training"]
+    assert _show_training(_output.console(None), events, "running") == (90, 1011)
+    text = capsys.readouterr().out
+    assert "0:11 left in the epoch, 0:20 for each further one" in text and "0 (<b>0) has left or is lost" in text
+
+
+@pytest.mark.parametrize(("command", "seconds"), [(["python"], 4), ([], 60)])
+def test_a_silent_host_is_awaited_only_if_no_other_one_has_its_events(monkeypatch, command, seconds):
+    run = SimpleNamespace(job=SimpleNamespace(command=command), present={0, 1}, hosts=[SimpleNamespace(agents=1)] * 2)
+    contacts, waits = {0: Contact(), 1: Contact(is_running=True, is_current=True)}, []
+    client = SimpleNamespace(run=run, awaited=contacts, is_current=False, receive=lambda: waits.append(1))
+    monkeypatch.setattr(_runs_on_hosts, "time", SimpleNamespace(monotonic=lambda: len(waits)))
+    assert len([*itertools.islice(_runs_on_hosts.catch_up(client), 60)]) == seconds
 
 
 def test_a_machine_that_has_left_does_not_say_what_the_others_do():

@@ -26,6 +26,12 @@ class TimedRun:
         self.write("join", machine, hosts=[])
         return Progress(lambda: self.time, lambda overview: self.write("training", machine, overview=overview))
 
+    def restart(self, machine, *, sender):
+        self.observers[machine] = self._start(machine)
+        self.write("training", machine, overview={})
+        self.observers[machine].adopt(self.observers[sender].recall())
+        return self
+
     def write(self, name, machine, **fields):
         event = {"event": name, "agent": machine, "wall": 1000 + self.time, **fields}
         self.events.append(msgspec.json.decode(msgspec.json.encode(event)))
@@ -40,6 +46,7 @@ class TimedRun:
             step_seconds=self.step_seconds[machine],
             effort=Effort(10 * rounds, working * rounds, (self.round_seconds - working) * rounds),
             is_first=rounds == 1,
+            is_last=rounds % 20 == 0,
             loss=loss + machine,
             used_rate=0.003,
             data=DataState(reading=reading if self.is_divided else None),
@@ -47,7 +54,7 @@ class TimedRun:
         host = f"<b>{machine}"
         return Status(label=machine, machine=machine, state="waiting", host=host, position=10 * rounds, report=report)
 
-    def train(self, rounds, *, without=None, loss=1.0):
+    def train(self, rounds, *, without=None, loss=1.0, delay=0.0):
         present = [machine for machine in range(self.record.machines) if machine != without]
         for _ in range(rounds):
             self.time += self.round_seconds
@@ -57,6 +64,8 @@ class TimedRun:
             self.state = commit(plan, range(1), 1, present)
             for machine in present:
                 self.observers[machine].on_statuses(self.statuses, before, self.record)
+            self.time += delay
+            for machine in present:
                 self.observers[machine].on_round(self.statuses, before, self.state)
         return self
 

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from stretto.joined.protocol.advice import advise
+from stretto.joined.protocol.history import History
 from stretto.joined.protocol.plan import is_current
 from stretto.joined.protocol.run_state import Record, RunState
 from stretto.joined.protocol.status import Effort, Report, Status
@@ -22,6 +23,8 @@ _MEASURED_SECONDS: Final = 5.0
 _OVERVIEWS: Final = 2000
 """This many come a second apart. Later ones are rarer, as are those of more than ``_MANY_MACHINES``."""
 _MANY_MACHINES: Final = 8
+_LAST_ROUNDS, _LAST_PART = 32, 0.1
+"""The last loss is the mean of at most so many rounds, in this part of the steps."""
 _STATES: Final[Mapping[str, MachineState]] = {
     "starting": "starting",
     "ending": "ending",
@@ -34,7 +37,6 @@ class _Moment(NamedTuple):
     """The end of a round. ``work``: the units that all machines have trained while this one has watched."""
 
     time: float
-    round: int
     step: int
     epoch: float | None
     work: int
@@ -51,19 +53,33 @@ class Progress:
         self._moments = deque[_Moment]()
         self._losses: list[float] = []
         self._rate: float | None = None
-        self._last_loss: float | None = None
-        self._seconds = self._away = self._pausing = self._stepping_alone = 0.0
-        """The measured time, two of its parts, and the time of the fastest machine for all steps in it."""
+        self._has_ended_pass = True
+        self._gathered_at = 0.0
+        self._idle = deque[float](maxlen=2)
+        """The seconds without steps in the last rounds. In one of them, the machines wait for one that is lost."""
+        self._history = History()
+
+    def recall(self) -> History:
+        """Return the history, with 0 as the present time."""
+        return self._history.shifted(-self._now())
+
+    def adopt(self, recalled: History) -> None:
+        """This machine has joined or returned. Show what it has missed."""
+        self._history, self._efforts = recalled.shifted(self._now()), {}
+        self._moments.clear()
+        for time, overview in recalled.overviews:
+            self._rows, self._rate = {row.number: row for row in overview.machines}, overview.rate
+            self._show(replace(overview, age=-time))
 
     def on_statuses(self, statuses: Sequence[Status], state: RunState, record: Record) -> None:
+        self._gathered_at = self._now()
         present = {status.machine: status for status in statuses}
         total = sum(map(record.share_of, range(record.machines)))
         for number in range(record.machines):
             row = replace(self._rows.get(number, MachineRow(number=number)), share=record.share_of(number) / total)
             self._rows[number] = _update(row, present.get(number), state)
-        shown = self._overview
-        has_changed = [row.state for row in self._rows.values()] != [row.state for row in shown.machines]
-        if has_changed or state.leader != shown.leader or self._now() >= self._shown_at + shown.pause:
+        shown, roles = self._overview, (state.leader, [row.state for row in self._rows.values()])
+        if roles != shown.roles or self._now() >= self._shown_at + shown.pause:
             self._publish(self._describe(statuses, state, record))
 
     def on_round(self, statuses: Sequence[Status], before: RunState, state: RunState) -> None:
@@ -71,13 +87,22 @@ class Progress:
             return
         reports = {s.machine: s.report for s in statuses if s.machine is not None and s.report}
         current = [one for m, one in reports.items() if is_current(before, m, one) and not before.of(m).warm_up]
-        counted = current if before.round else reports.values()
-        self._losses += [report.loss for report in counted if report.loss is not None]
+        self._add_losses(current if before.round else [*reports.values()], state.position)
         if state.leader is not None and state.leader in reports:
             self._rate = reports[state.leader].used_rate
         trained = _count_trained(state)
         work = sum(one.steps for one in current) if trained is None else trained - (_count_trained(before) or 0)
-        self._add_moment(state, work, self._measure_pause(reports))
+        self._add_times(work, reports)
+        self._add_moment(state, work)
+
+    def _add_losses(self, reports: Sequence[Report], step: int) -> None:
+        """The last batch of a pass may be tiny, so it counts only if the pass had no other round."""
+        losses = [one.loss for one in reports if one.loss is not None and (self._has_ended_pass or not one.is_last)]
+        self._has_ended_pass = any(one.is_last for one in reports)
+        self._losses += losses
+        if losses:
+            recent = [one for one in self._history.losses if one[0] >= (1 - _LAST_PART) * step]
+            self._history.losses = [*recent, (step, sum(losses) / len(losses))][-_LAST_ROUNDS:]
 
     def _measure_pause(self, reports: Mapping[int, Report]) -> float:
         """Return the seconds that a script has spent beyond its usual steps. It would spend them alone too."""
@@ -89,19 +114,27 @@ class Progress:
         self._efforts = {machine: report.effort for machine, report in reports.items()}
         return fmean(pauses or [0.0])
 
-    def _add_moment(self, state: RunState, work: int, pause: float) -> None:
-        now, moments, rows = self._now(), self._moments, self._rows.values()
-        # Scripts train on while the first round is set up. A gap means that this machine was cut off.
-        if moments and (moments[-1].round == 1 or moments[-1].round != state.round - 1):
-            moments.clear()
-        if moments and (fastest := max(row.speed or 0.0 for row in rows)):
-            seconds = now - moments[-1].time
-            self._seconds += seconds
-            self._away += seconds * sum(row.share for row in rows if row.state not in ("training", "finished"))
-            self._pausing += pause
-            self._stepping_alone += work / fastest
+    def _add_times(self, work: int, reports: Mapping[int, Report]) -> None:
+        """The time counts from the beginning of the first round, so the steps before that round do not count."""
+        now, history, rows = self._now(), self._history, self._rows.values()
+        has_lost_one, pause = bool(self._efforts.keys() - reports.keys()), self._measure_pause(reports)
+        seconds = now - (self._gathered_at if history.measured_at is None else history.measured_at)
+        if history.measured_at is not None and (fastest := max(row.speed or 0.0 for row in rows)):
+            history.alone += work / fastest + pause
+            history.pausing += pause
+        away = sum(row.share for row in rows if row.state not in ("training", "finished"))
+        stepping = max(report.steps * report.step_seconds for report in reports.values())
+        self._idle.append((1 - away) * max(0.0, seconds - stepping - pause))
+        history.away += away * seconds + (sum(self._idle) if has_lost_one else 0.0)
+        history.seconds += seconds
+        history.measured_at = now
+
+    def _add_moment(self, state: RunState, work: int) -> None:
+        if state.round == 1:  # (scripts train on while it is set up, so the next round would seem too quick)
+            return
+        now, moments = self._now(), self._moments
         work += moments[-1].work if moments else 0
-        moments.append(_Moment(now, state.round, state.position, _find_epoch(state), work))
+        moments.append(_Moment(now, state.position, _find_epoch(state), work))
         while len(moments) > 2 and moments[1].time < now - _RECENT_SECONDS:
             moments.popleft()
 
@@ -122,7 +155,7 @@ class Progress:
             has_nonfinite_loss=len(finite) < len(self._losses),
             rate=self._rate,
             strategy=f"every {state.cadence.interval} steps" if record.is_default else record.strategy,
-            pause=max(1.0, self._seconds / _OVERVIEWS) * max(1.0, len(rows) / _MANY_MACHINES),
+            pause=max(1.0, self._history.seconds / _OVERVIEWS) * max(1.0, len(rows) / _MANY_MACHINES),
         )
         return self._with_estimates(self._with_pace(overview))
 
@@ -134,18 +167,20 @@ class Progress:
             left, done = overview.last_step - last.step, last.step - first.step
         elif first.epoch is not None and last.epoch is not None:
             left, done = math.ceil(last.epoch) - last.epoch, last.epoch - first.epoch
+            overview = replace(overview, epoch_seconds=seconds / done if done > 0 else None)
         seconds_left = left * seconds / done if left > 0 and done > 0 else None
         return replace(overview, speed=(last.work - first.work) / seconds, seconds_left=seconds_left)
 
     def _with_estimates(self, overview: Overview) -> Overview:
-        if self._seconds < _MEASURED_SECONDS:
+        history = self._history
+        if history.seconds < _MEASURED_SECONDS:
             return overview
-        away, pausing = self._away / self._seconds, self._pausing / self._seconds
+        away, pausing = history.away / history.seconds, history.pausing / history.seconds
         advice = advise(overview.machines, away=away, pausing=pausing, is_divided=overview.trained is not None)
-        return replace(overview, speedup=max(0.0, self._stepping_alone / self._seconds + pausing), advice=advice)
+        return replace(overview, speedup=history.alone / history.seconds if history.alone > 0 else None, advice=advice)
 
     def _publish(self, overview: Overview) -> None:
-        self._last_loss = overview.loss if self._losses else self._last_loss
+        self._history.add(self._now(), overview)
         self._overview, self._shown_at, self._losses = overview, self._now(), []
         self._show(overview)
 
@@ -165,8 +200,11 @@ class Progress:
         if last.speedup is None:
             return ""
         waiting = fmean([row.waiting for row in last.machines if row.waiting is not None] or [0.0])
-        loss = "" if self._last_loss is None else f"; the last loss in backward() was {self._last_loss:.4g}"
-        return f"the data was trained {last.describe_speedup()}; the scripts waited {waiting:.0%} of their time{loss}"
+        text = f"the data was trained {last.describe_speedup()}; the scripts waited {waiting:.0%} of their time"
+        if not (losses := self._history.losses):
+            return text
+        mean = sum(loss for _, loss in losses) / len(losses)
+        return f"{text}; from step {losses[0][0]:,} on, the loss in backward() was about {mean:.3g}"
 
 
 def _update(row: MachineRow, status: Status | None, state: RunState) -> MachineRow:

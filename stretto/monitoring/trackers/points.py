@@ -90,7 +90,8 @@ class Points:
             return []
         self.has_failed = now.outcome == "failed"
         values = {"loss": now.loss, "learning_rate": now.rate, f"{now.unit}_per_second": now.speed, "epoch": now.epoch}
-        points = [Point(now.step, f"stretto/{name}", x, event.wall) for name, x in values.items() if x is not None]
+        wall = event.wall - (now.age or 0.0)
+        points = [Point(now.step, f"stretto/{name}", x, wall) for name, x in values.items() if x is not None]
         return self._without_repeats(points)
 
     def _on_event_of_agent(self, event: Event) -> list[Point]:

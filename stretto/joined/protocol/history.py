@@ -1,0 +1,50 @@
+"""What a machine tells one that joins or returns, so that both show the whole run."""
+
+from __future__ import annotations
+
+import math
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from stretto.monitoring.overview import Overview
+
+_KEPT_ROWS, _MIN_OVERVIEWS = 600, 16
+
+
+class History(Struct, kw_only=True):
+    """The measurements of a run. Times are those of one machine's clock.
+
+    Attributes:
+        overviews: a limited number, each with its time.
+        measured_at: the end of the last round.
+        seconds: from the first round until then.
+        away, pausing: two parts of these; see :func:`~stretto.joined.protocol.advice.advise`.
+        alone: what the fastest machine would have needed for the same data.
+        losses: the step and the mean loss of the last rounds.
+    """
+
+    overviews: list[tuple[float, Overview]] = []
+    measured_at: float | None = None
+    seconds: float = 0.0
+    away: float = 0.0
+    pausing: float = 0.0
+    alone: float = 0.0
+    losses: list[tuple[int, float]] = []
+
+    def add(self, time: float, overview: Overview) -> None:
+        """Keep the changes of the machines, and other overviews at about equal distances."""
+        kept = self.overviews
+        kept.append((time, overview))
+
+        def worth(i: int) -> float:
+            return math.inf if kept[i][1].roles != kept[i - 1][1].roles else kept[i + 1][0] - kept[i - 1][0]
+
+        if len(kept) > max(_MIN_OVERVIEWS, _KEPT_ROWS // len(overview.machines)):
+            del kept[min(range(1, len(kept) - 1), key=worth)]
+
+    def shifted(self, seconds: float) -> History:
+        """Return a copy for a clock that is ahead by these seconds."""
+        overviews = [(time + seconds, overview) for time, overview in self.overviews]
+        measured_at = None if self.measured_at is None else self.measured_at + seconds
+        return replace(self, overviews=overviews, measured_at=measured_at)
