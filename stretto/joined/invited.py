@@ -36,6 +36,7 @@ from stretto.joined.launcher import (
     resuming,
     say,
 )
+from stretto.joined.on_hosts import is_unfinished
 from stretto.joined.terminal import Terminal
 from stretto.launch.agent_process import RestartPolicy
 from stretto.launch.cluster_file import DEFAULT_PORT
@@ -45,7 +46,7 @@ from stretto.launch.hosts.launcher import RECENT_BYTES, new_name
 from stretto.launch.hosts.remote import PORTS
 from stretto.launch.hosts.run import NOT_BEGUN, Attempt, Host, Run
 from stretto.launch.hosts.run_folder import RunFolder, host_folders, known_runs, remove_old_runs
-from stretto.launch.hosts.script_files import checksums_of_command
+from stretto.launch.hosts.script_files import changed_files, checksums_of_command
 from stretto.launch.local import LaunchOptions
 from stretto.launch.output import print_line
 from stretto.transport import addresses
@@ -131,11 +132,14 @@ def take_part(request: Request) -> int:
             if former is not None and former.folder.is_running and not former.folder.read_note("exit"):
                 say(f"{former.run.name} is running on this machine already; this is its output")
                 return Terminal(former.folder, -RECENT_BYTES).follow()
+            if former is not None and _is_done(request, former.run):
+                say(f"{former.run.name} has finished this command. To train again, make a new invitation")
+                return 0
             place = _choose_place(request, former)
             try:
                 return _run(place, claims, invites=request.invitation is None)
             except ScriptFailed:
-                if _has_place(place.folder.load() or place.run, place):
+                if _has_place(place.folder.load() or place.run, place) and not place.folder.read_note("successor"):
                     raise
         if request.invitation is None:
             raise UsageError("the run went on without this machine; stretto invite on a member prints a line to join")
@@ -147,6 +151,18 @@ def attach(run: Run) -> int:
         if run.hosts[index].machine == socket.gethostname() and (run.outcome is not None or folder.is_running):
             return Terminal(folder, -RECENT_BYTES).follow()
     raise UsageError(f"{run.name} is not running on this machine; repeat its stretto join command with --resume")
+
+
+def _is_done(request: Request, former: Run) -> bool:
+    """Return whether this line would begin a finished training again, as in a container that is restarted."""
+    if request.invitation is None or request.index != 0 or is_unfinished(former) or changed_files(former.files):
+        return False
+    before = launch_of(former)
+    return (
+        is_same_training(before, request.launch)
+        if request.chooses_options
+        else before.command == request.launch.command
+    )
 
 
 def _has_place(run: Run, place: _Place) -> bool:
@@ -191,6 +207,7 @@ def _choose_place(request: Request, former: _Place | None) -> _Place:
         former is not None
         and former.run.outcome is None
         and _has_place(former.run, former)
+        and not former.folder.read_note("successor")
         and (request.resumes or not former.folder.was_ended)
     )
     if request.invitation is not None:
@@ -276,8 +293,10 @@ def _enter(request: Request, former: _Place | None, address: str, answer: Admiss
     if (index := answer.run.index_of(host.identity)) is None:
         raise UsageError(answer.refusal)
     is_home = former is not None and former.run.name == run.name and launch_of(former.run).is_home
-    run = _with_own_job(answer.run, request, is_home=is_home)
+    run = _with_own_job(answer.run, request, is_home=is_home or request.index == 0)
     say(f"this machine has joined {run.name}")
+    if former is not None and former.folder.has_saved_state and former.run.name not in (run.name, *run.job.resumes):
+        say(f"that run does not continue {former.run.name}, whose weights stretto weights can still write here")
     return _Place(replace(run, files=checksums_of_command(run.job.command), routes=route), index)
 
 

@@ -48,7 +48,7 @@ def run_imitated(launch: Launch, machines: int, options: LaunchOptions, environ:
         piped=True,
         restarts=options.restarts,
         stop_notice=STOP_NOTICE,
-        passes_signal=True,
+        runs_commands=True,
     ) as run:
         request = CoordinatorOptions(
             num_agents=machines,

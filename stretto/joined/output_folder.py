@@ -126,7 +126,7 @@ def receive(folder: Path, reader: _Stream, writer: _Stream) -> str:
         (incoming / _staged_name(file)).rename(folder / _inner_path(file))
     shutil.rmtree(incoming)
     size = sum(file.size for file in files) / 1e6
-    moved = f"; former files with the same names are in {aside}" if aside.exists() else ""
+    moved = f"; former files with the same names are in {aside}, until you delete them" if aside.exists() else ""
     return f"{folder} on this machine has a copy ({size:,.1f} MB){moved}"
 
 

@@ -86,7 +86,8 @@ class Supervisor:
         servers_elsewhere: whether other launchers run servers of it.
         restarts: how often an agent may be restarted; None for no limit.
         stop_notice: what to tell the user when a signal stops the run.
-        passes_signal: whether agents get the signal that has stopped the run. Otherwise they get SIGTERM.
+        runs_commands: whether the agents are joined machines. They get the signal that has stopped the run instead of
+            SIGTERM, and their exit codes say nothing about checkpoints.
 
     Attributes:
         signal: the signal that has stopped the run, if one has.
@@ -103,13 +104,13 @@ class Supervisor:
         servers_elsewhere: bool = False,
         restarts: int | None = None,
         stop_notice: str = "",
-        passes_signal: bool = False,
+        runs_commands: bool = False,
     ) -> None:
         self._show, self._poller = show, ProcessPoller(self._on_line, self._on_signal)
         self.is_model_lost = False
         self.signal: int | None = None
         self._signaled_at = 0.0
-        self._stop_notice, self._passes_signal = stop_notice, passes_signal
+        self._stop_notice, self._runs_commands = stop_notice, runs_commands
         self._waiting_notices: list[tuple[float, int, str]] = []
         self.unsaved: AgentProcess | None = None
         self._last_death: AgentProcess | None = None
@@ -227,7 +228,7 @@ class Supervisor:
         self._is_saving = True
         for agent in self._training_agents:
             if agent.is_running:
-                os.kill(agent.run.group.pgid, number if self._passes_signal else signal.SIGTERM)
+                os.kill(agent.run.group.pgid, number if self._runs_commands else signal.SIGTERM)
 
     def terminate(self) -> None:
         """End all processes within a moment, without showing their errors."""
@@ -326,9 +327,9 @@ class Supervisor:
         return max((standing.view for agent in self._agents if (standing := agent.standing) is not None), default=0)
 
     def _on_exit_while_saving(self, run: ProcessRun) -> None:
-        if run.outcome is Outcome.FAILED or self._passes_signal:  # (what follows a KeyboardInterrupt is held too)
+        if run.outcome is Outcome.FAILED or self._runs_commands:  # (what follows a KeyboardInterrupt is held too)
             self._poller.show_traceback(run)
-        if run.exit_code == DataError.exit_code:
+        if run.exit_code == DataError.exit_code and not self._runs_commands:
             self.unsaved = next((agent for agent in self._training_agents if agent.run is run), self.unsaved)
 
     def _on_exit(self, run: ProcessRun) -> None:
@@ -347,7 +348,7 @@ class Supervisor:
             case Outcome.FAILED if agent.is_server and run.exit_code == NetworkError.exit_code:
                 self._disconnected.append(agent)
             case Outcome.FAILED if run.exit_code == DataError.exit_code and agent.has_left:
-                self.unsaved = agent  # the others may still save the model
+                self._on_data_error(agent)
             case Outcome.FAILED if agent.is_latecomer and run.exit_code == TurnedAway.exit_code:
                 self._poller.show_traceback(run)
                 self._give_up(agent)
@@ -364,6 +365,12 @@ class Supervisor:
                 self._handle_death(agent)
             case Outcome.FAILED:
                 self._end_with_failure(agent)
+
+    def _on_data_error(self, agent: AgentProcess) -> None:
+        if self._runs_commands:
+            self._end_with_failure(agent)
+        else:
+            self.unsaved = agent  # the others may still save the model
 
     def _on_coordinator_exit(self, run: ProcessRun) -> None:
         self._poller.show_traceback(run)

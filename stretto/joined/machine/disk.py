@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import threading
 import time
 from collections.abc import Callable
@@ -56,15 +57,23 @@ class ThisDisk(Disk):
     def advance(self, change: Callable[[], RunState]) -> RunState:
         return change() if self._saver is None else self._saver.advance(change)
 
-    def _snapshot(self, state: RunState) -> SavedRun:
+    def _snapshot(self, state: RunState) -> SavedRun | None:
+        if self._model.is_growing:
+            return None
         saved, script = self._model.snapshot(state), self._host.script
         names = self._names | (script.names if script is not None else {})
         return SavedRun(replace(saved.header, machine=self._machine, names=names), saved.tensors)
 
     def restore(self) -> tuple[RunState, int | None] | None:
-        own = self._read_own()
+        paths = self._find_saved()
+        own = self._read_first(paths)
         header = self._model.restore(self._group, own)
         if header is None:
+            if any(gather(self._group, bool(paths), bool).values()):
+                raise DataError(
+                    "no machine can read its saved state of this run. If an absent machine has one, start all machines "
+                    "with --resume. To start anew, or from the script's own checkpoint, repeat the command without it"
+                )
             if self._launch.resumes:
                 raise UsageError(f"no machine has a saved state of {self._launch.resumes[0]}; leave --resume out")
             return None
@@ -72,13 +81,17 @@ class ThisDisk(Disk):
         self._say(f"the run continues from its saved state, after step {header.state.position:,}")
         return self.advance(lambda: header.state), self._machine
 
-    def _read_own(self) -> SavedRun | None:
-        if self._folder is None or self._saver is None:
-            return None
+    def _find_saved(self) -> list[Path]:
+        if self._folder is None:
+            return []
         folders = [self._folder]
         for name in self._launch.resumes:
             folders += [RunFolder(name, self._group.label), *reversed(host_folders(name).values())]
-        for path in dict.fromkeys(folder.saved_state for folder in folders if folder.has_saved_state):
+        return list(dict.fromkeys(folder.saved_state for folder in folders if folder.has_saved_state))
+
+    def _read_first(self, paths: list[Path]) -> SavedRun | None:
+        for path in paths:
+            assert self._saver is not None
             try:
                 saved, self._saver.former = read_run(path), path
                 return saved
@@ -108,7 +121,7 @@ class ThisDisk(Disk):
             if self._output is None or leader is None:
                 return True
             if record.share_of(machine) != record.share_of(leader.machine or 0):
-                logger.warning(f"machine {machine} gets no files of the leader, whose checkpoints are of another share")
+                logger.warning(f"machine {machine} gets no files, since all checkpoints are of other shares")
                 return True
             logger.info(f"machine {machine} fetches the files of machine {leader.name} before its command starts")
             self._fetching = threading.Thread(target=self._fetch, args=(self._output, machine), daemon=True)
@@ -136,6 +149,11 @@ class ThisDisk(Disk):
             )
         self._say(f"the files of the final model are in {source} on machine {final.name}")
         is_home = self._launch.is_home or (self._launch.gpus is not None and self._group.label == 0)
+        if self._launch.is_invited and not any(gather(self._group, is_home, bool).values()):
+            remote = shlex.quote(f"{final.host}:{final.folder / source}")
+            logger.warning(
+                f"the first machine is gone, so it gets no copy. Fetch the files, as with: scp -r {remote} ."
+            )
         try:
             if is_home and final.label != self._group.label:
                 if self._fetching is not None:

@@ -159,6 +159,11 @@ class Model:
 
     # The saved run
 
+    @property
+    def is_growing(self) -> bool:
+        """Whether some slots have no shared weights yet."""
+        return len(self._blocks) != len(self.shared_tensors())
+
     def snapshot(self, state: RunState) -> SavedRun:
         """Return the run between two rounds. Its tensors are not copied."""
         shared, outer = self.shared_tensors(), flatten(self._agent.loop.local_steps.pseudo_gradients.shared_state())

@@ -6,10 +6,12 @@ import math
 import threading
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
+from stretto.checkpoint import checksum
 from stretto.core.logging import logger
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.saved_run import SavedRun, write_run
@@ -26,17 +28,26 @@ _ROUND_SECONDS: Final = 2.0
 """How long a save waits for the round in progress."""
 
 
+class _Changed(Exception):
+    """A round has gone on while its weights were saved."""
+
+
+def _check_unchanged(saved: SavedRun, before: str) -> None:
+    if checksum(b"", saved.tensors) != before:
+        raise _Changed
+
+
 class Saver:
     """Writes one file again and again, in a thread of its own.
 
     Args:
-        snapshot: returns the run with this state, on the memory of the agent.
+        snapshot: returns the run with this state, on the memory of the agent; None while a round adds tensors.
 
     Attributes:
         former: a file that is removed once this one is written.
     """
 
-    def __init__(self, path: Path, snapshot: Callable[[RunState], SavedRun]) -> None:
+    def __init__(self, path: Path, snapshot: Callable[[RunState], SavedRun | None]) -> None:
         self._path, self._snapshot = path, snapshot
         self.former: Path | None = None
         self._weights, self._file, self._closed = threading.Lock(), threading.Lock(), threading.Event()
@@ -47,10 +58,13 @@ class Saver:
         self._thread.start()
 
     def advance(self, change: Callable[[], RunState]) -> RunState:
-        """Return ``change()``. Nothing is read while it runs, or after it has failed."""
+        """Return ``change()``. While it runs, only a blocked run is saved. After it has failed, nothing is."""
         with self._weights:
-            self._state = RunState()
-            self._state = state = change()
+            state = RunState()
+            try:
+                state = change()
+            finally:
+                self._state = state
         now = time.monotonic()
         self._blocked_at = now + max(_BLOCKED_SECONDS, _BLOCKED_ROUNDS * (now - self._changed_at))
         self._changed_at = now
@@ -69,14 +83,20 @@ class Saver:
                 self._save()
 
     def _save(self) -> None:
-        with self._file, ExitStack() as reading:
-            if not self._weights.acquire(timeout=_ROUND_SECONDS):
+        """Inside a round, that is the state before it. Some of the weights may have the round's update already."""
+        with self._file, ExitStack() as reading, suppress(_Changed):
+            if is_between_rounds := self._weights.acquire(timeout=_ROUND_SECONDS):
+                reading.callback(self._weights.release)
+            elif time.monotonic() < self._blocked_at and not self._closed.is_set():
                 return
-            reading.callback(self._weights.release)
-            if not self._state.round or self._state is self._saved:
+            begun, state = time.monotonic(), self._state
+            if not state.round or state is self._saved or (saved := self._snapshot(state)) is None:
                 return
-            begun, saved, self._blocked_at = time.monotonic(), self._snapshot(self._state), math.inf
-            self._write(saved, reading.close)  # (rounds wait for the copy into the page cache, not for the disk)
+            self._blocked_at = math.inf
+            if is_between_rounds:
+                self._write(saved, reading.close)  # (rounds wait for the copy into the page cache, not for the disk)
+            else:
+                self._write(saved, partial(_check_unchanged, saved, checksum(b"", saved.tensors)))
             now = time.monotonic()
             pause = min(_MAX_SECONDS, max(_MIN_SECONDS, _AT_RISK * (now - self._begun)))
             self._due_at = now + max(pause, (now - begun) / _BUSY)

@@ -16,6 +16,10 @@ PATIENCE_SECONDS, _PATIENCE_STEPS = 60.0, 20
 """The others wait this long for a script that makes no step, or as long as this number of their steps takes."""
 LAST_PATIENCE_SECONDS: Final = 600.0
 """How long such a script may still evaluate or save when all others have ended."""
+LONG_PATIENCE_SECONDS: Final = 3600.0
+"""How much longer than the others a script may prepare its data at the start, or evaluate and save at the end."""
+_RESULT_PATIENCE_SECONDS: Final = 24 * 3600.0
+"""The same at the end, if its files would be the result."""
 _TRAINED: Final = ("stepping", "ending", "finished")
 
 
@@ -29,10 +33,10 @@ def find_awaited(statuses: Sequence[Status], state: RunState) -> list[Status]:
 def find_late(statuses: Sequence[Status], state: RunState) -> list[Status]:
     """Return the machines for which the others have waited long enough."""
     waiting = [(s.quiet_seconds, s.report.step_seconds) for s in statuses if s.report]
-    if not waiting or not state.round:
+    if not waiting:
         return []
     waited, step_seconds = map(max, zip(*waiting, strict=True))
-    patience = max(PATIENCE_SECONDS, _PATIENCE_STEPS * step_seconds)
+    patience = max(PATIENCE_SECONDS if state.round else LONG_PATIENCE_SECONDS, _PATIENCE_STEPS * step_seconds)
     return [s for s in find_awaited(statuses, state) if min(waited, s.quiet_seconds) > patience]
 
 
@@ -49,6 +53,18 @@ def check_leader(statuses: Sequence[Status], state: RunState, record: Record) ->
         return replace(state, leader=None)
     has_less_data = record.options.data == "own" and bool(find_overrunning(statuses, state))
     return replace(state, leader=None) if has_less_data else state
+
+
+def find_source(machine: int, statuses: Sequence[Status], state: RunState, record: Record) -> Status | None:
+    """Return whose files a starting script gets. Checkpoints count steps, so an equal share goes before the leader."""
+
+    def precedence(status: Status) -> tuple[int, ...]:
+        is_alike = record.share_of(status.machine or 0) == record.share_of(machine)
+        return is_alike, status.machine == state.leader, status.position
+
+    others = [status for status in statuses if status.machine not in (None, machine) and state.round]
+    sources = [s for s in others if s.machine == state.leader or s.state in ("stepping", "waiting")]
+    return max(sources, key=precedence, default=None)
 
 
 def find_overrunning(statuses: Sequence[Status], state: RunState) -> list[Status]:
@@ -115,8 +131,13 @@ def is_over(statuses: Sequence[Status], state: RunState) -> bool:
 
 def _is_given_up(status: Status, statuses: Sequence[Status], state: RunState) -> bool:
     ended = [other.quiet_seconds for other in statuses if other.state in ("finished", "failed")]
-    is_late = state.of(status.machine).is_late and bool(ended)
-    return is_late and min(status.quiet_seconds, *ended) > LAST_PATIENCE_SECONDS
+    if not ended or status.report:
+        return False
+    waited = min(status.quiet_seconds, *ended)
+    if state.of(status.machine).is_late:
+        return waited > LAST_PATIENCE_SECONDS
+    is_needed = status.machine == state.leader or find_final(statuses, state) is None
+    return waited > (_RESULT_PATIENCE_SECONDS if is_needed else LONG_PATIENCE_SECONDS)
 
 
 def reach(status: Status, state: RunState) -> int:

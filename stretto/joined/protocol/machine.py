@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from stretto.errors import Disagreement, NetworkError, StrettoError, UsageError
+from stretto.errors import Disagreement, NetworkError, ScriptFailed, StrettoError, UsageError
 from stretto.joined.protocol import agreement, attendance, checks, data_checks, equal_inputs, shares
 from stretto.joined.protocol.disk import Disk
 from stretto.joined.protocol.gathering import CutOff, gather
@@ -190,10 +190,8 @@ class Machine:
             self._host.warn(f"another machine has taken the place of machine {script.machine} while it was away")
             self._close_script()
         if self._meetings is None and machine is not None and not self.is_stopping:
-            others = [s for s in statuses if s.machine not in (None, machine)]
-            leading = [s for s in others if s.machine == self.state.leader]
-            training = [s for s in others if s.state in ("stepping", "waiting") and self.state.round]
-            if self._disk.has_output(machine, max(leading or training, key=lambda s: s.position, default=None)):
+            source = attendance.find_source(machine, statuses, self.state, record)
+            if self._disk.has_output(machine, source):
                 self._meetings = Meetings(self._host.start_script(machine, record), self._weights)
         return statuses
 
@@ -251,6 +249,8 @@ class Machine:
             self._close_script()
             with suppress(CutOff):
                 self._disk.deliver(final, own.machine)
+        elif own.state in RUNNING:
+            return ScriptFailed.exit_code
         is_outlived = final is not None and attendance.reach(final, state) > attendance.reach(own, state)
         return own.exit_code if own.state == "failed" and not is_outlived else 0
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import secrets
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from msgspec.structs import replace
@@ -38,6 +38,7 @@ def check_hosts(
     copies: bool,
     warn: Callable[[str], None],
     run: Run | None = None,
+    absent: Iterable[int] = (),
 ) -> tuple[tuple[Host, ...], frozenset[Tunnel], dict[str, str]]:
     """Return the hosts with their addresses and ports, the tunnels that they need, and the checksums of the script.
 
@@ -45,6 +46,7 @@ def check_hosts(
         command: the ssh command.
         copies: whether to copy the working folder to the hosts first.
         run: the run that the hosts are added to, if it has begun.
+        absent: its hosts that have just failed to answer.
 
     Raises:
         UsageError: some hosts cannot take part. The message has the cause and the remedy for each.
@@ -61,7 +63,7 @@ def check_hosts(
             warn(f"the hosts have different versions of PyTorch ({versions}), which may round differently")
         before = run.hosts if run is not None else ()
         new = dict(enumerate(checked, len(before)))
-        sessions = _sessions_of_run(run, command, stack) if run is not None else {}
+        sessions = _sessions_of_run(run, command, stack, absent) if run is not None else {}
         routes = Routes((*before, *hosts), sessions | {i: one.session for i, one in new.items()}, job, command, run)
         return *routes.find([Candidate(index, one.host, one.targets) for index, one in new.items()], warn), files
 
@@ -135,7 +137,9 @@ def _compare(checked: _Checked, job: Job, source: str, files: Mapping[str, str])
         raise HostError(host.name, reason, "copy the project with --copy")
 
 
-def _sessions_of_run(run: Run, command: str, stack: contextlib.ExitStack) -> dict[int, Session]:
+def _sessions_of_run(
+    run: Run, command: str, stack: contextlib.ExitStack, absent: Iterable[int] = ()
+) -> dict[int, Session]:
     """Return connections to the present hosts of a run that answer, by index."""
 
     def connect(index: int) -> dict[int, Session]:
@@ -145,4 +149,5 @@ def _sessions_of_run(run: Run, command: str, stack: contextlib.ExitStack) -> dic
             return {index: session}
         return {}
 
-    return {index: session for found in for_all(connect, sorted(run.present)) for index, session in found.items()}
+    asked = sorted(run.present.difference(absent))
+    return {index: session for found in for_all(connect, asked) for index, session in found.items()}

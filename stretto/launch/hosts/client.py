@@ -6,6 +6,7 @@ import contextlib
 import queue
 import socket
 import threading
+import time
 from dataclasses import dataclass
 from typing import Final, Self
 
@@ -16,6 +17,8 @@ from stretto.launch.hosts.run_folder import RunFolder, Stream
 from stretto.launch.hosts.ssh import HostError, Session, check_command, is_here
 
 _POLL_SECONDS: Final = 0.25
+_SILENT_SECONDS: Final = 3.0
+"""Supervisors hear each other once a second."""
 _RETRY_SECONDS: Final = 3.0
 _RETRY_REFUSED_SECONDS: Final = 300.0
 """Frequent logins that fail could get this machine banned."""
@@ -53,6 +56,7 @@ class RunClient:
         supervises: whether to start supervisors that are not running, and to tell them which hosts cannot be reached.
         is_new: whether the hosts do not know the run yet.
         waits_for_all: whether to wait for hosts that are away or removed, too.
+        skips_silent: whether :attr:`silent` hosts count as away.
 
     Attributes:
         run: what is known about the run.
@@ -70,7 +74,9 @@ class RunClient:
         supervises: bool = False,
         is_new: bool = False,
         waits_for_all: bool = True,
+        skips_silent: bool = False,
     ) -> None:
+        self._skips_silent = skips_silent
         self.run, self.recalls, self._waits_for_all = run, False, waits_for_all
         self.contacts: dict[int, Contact] = {}
         self._ssh, self._stream, self._offset = ssh, stream, offset
@@ -81,6 +87,8 @@ class RunClient:
         self._sessions: dict[int, Session] = {}
         self._threads: list[threading.Thread] = []
         self._heard_of: set[int] = set()
+        self._beats: dict[int, tuple[tuple[int, int], float]] = {}
+        """The latest beat of each host that a supervisor has told of, and when that was new."""
 
     def __enter__(self) -> Self:
         if not self.run.is_invited:
@@ -110,7 +118,8 @@ class RunClient:
                 for index, one in self.contacts.items()
                 if self._waits_for_all or index not in self.run.removed
             }
-        return {index: one for index, one in self.contacts.items() if index in self.run.present or one.is_running}
+        present = self.run.present - self.silent if self._skips_silent else self.run.present
+        return {index: one for index, one in self.contacts.items() if index in present or one.is_running}
 
     @property
     def uninformed(self) -> list[int]:
@@ -122,6 +131,12 @@ class RunClient:
     def is_current(self) -> bool:
         """Whether every host has sent all its lines so far, or cannot be reached."""
         return all(contact.is_current or contact.error for contact in self.awaited.values())
+
+    @property
+    def silent(self) -> set[int]:
+        """The hosts that have not answered, and that the others do not hear either. ssh takes longer to give up."""
+        unheard = {index for index, (_, at) in self._beats.items() if time.monotonic() - at > _SILENT_SECONDS}
+        return {index for index in unheard if self.contacts[index] == Contact()}
 
     @property
     def is_over(self) -> bool:
@@ -171,6 +186,10 @@ class RunClient:
         return [] if isinstance(news, HostError) else [(index, line) for line in news.lines]
 
     def _hear_of_others(self, message: Message) -> None:
+        for index in self.contacts if message.statuses else ():
+            beat = message.statuses.get(index, HostStatus()).beat
+            if index not in self._beats or beat > self._beats[index][0]:
+                self._beats[index] = beat, time.monotonic()
         for index in self._heard_of:
             status = message.statuses.get(index)
             is_running = status is not None and not status.has_left

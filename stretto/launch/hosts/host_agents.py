@@ -62,7 +62,7 @@ class HostAgents:
             piped=True,
             agents_elsewhere=run.size > 1,
             restarts=run.job.options.restarts,
-            passes_signal=bool(run.job.command),
+            runs_commands=bool(run.job.command),
         )
 
     def __enter__(self) -> Self:
@@ -121,6 +121,10 @@ class HostAgents:
             if self.supervisor.has_given_up(agent) and (code := agent.run.exit_code):
                 return code if code > 0 else 128 - code
         return None
+
+    @property
+    def has_process(self) -> bool:
+        return not all(agent.is_over for agent in self.supervisor.agents)
 
     @property
     def unfinished_line(self) -> str:

@@ -9,6 +9,7 @@
   happens if the user removes the host.
 * In a run with an invitation there is no ssh. The first host begins when the machines have arrived, each supervisor
   speaks to a terminal of its own, and a failure ends only its own host.
+* Under ``stretto join``, it does not stay without a process or a training to serve, whatever it is waiting for.
 """
 
 from __future__ import annotations
@@ -29,9 +30,10 @@ from stretto.core.event_log import EventLog
 from stretto.core.redaction import redact
 from stretto.errors import NetworkError, ScriptFailed, StrettoError, TurnedAway
 from stretto.launch.endings import UNSAVED
+from stretto.launch.hosts.admission import Application
 from stretto.launch.hosts.host_agents import HostAgents
 from stretto.launch.hosts.notices import Notices, describe_minority, removal_command
-from stretto.launch.hosts.peers import LOST_SECONDS, PeerSupervisors
+from stretto.launch.hosts.peers import LOST_SECONDS, PeerSupervisors, apply
 from stretto.launch.hosts.requests import Follow, Update
 from stretto.launch.hosts.run import AgentStatus, HostStatus, Message, Outcome, Run, plan_attempt
 from stretto.launch.hosts.run_folder import RunFolder
@@ -53,6 +55,8 @@ _FINISH_ALONE_SECONDS: Final = 60.0
 """How long hosts that have finished wait if they are a minority. The others may still be training."""
 _ALONE_SECONDS: Final = 24 * 3600.0
 """How long a minority that cannot train waits for the other hosts."""
+_UNWATCHED_SECONDS: Final = 3600.0
+"""How long an invited machine stays idle if no terminal shows what it waits for."""
 _ARRIVAL_SECONDS: Final = 20.0
 """How long enough invited machines wait for the next one, before they begin without the rest."""
 _REVIVE_INTERVAL: Final = 10.0
@@ -77,6 +81,8 @@ class HostSupervisor:
         self._is_joined = bool(run.job.command)
         self._identity, self._notices = run.hosts[index].identity, Notices(run, self._print)
         self._has_failed = self._has_named_missing = False
+        self._successor = ""
+        """Another run that a lost host has begun with the same invitation."""
 
     def run(self) -> None:
         """Return when the run has ended, or when this host has left it."""
@@ -102,8 +108,8 @@ class HostSupervisor:
                 self._poll(agents)
                 run, situation = self._save(), self._peers.situation()
                 self._tunnels.follow(run, situation.lost)
-                if run.hosts[self._index].identity != self._identity:
-                    self._print("another machine has taken the place of this one")
+                if reason := self._find_reason_to_go(situation, has_process=agents.has_process):
+                    self._print(reason)
                     return False
                 if self._is_leaving(agents, run):
                     if self._leave(agents, run):
@@ -119,6 +125,24 @@ class HostSupervisor:
                     self._act(agents, situation)
                 else:
                     self._await_arrivals(situation)
+
+    def _find_reason_to_go(self, situation: Situation, *, has_process: bool) -> str:
+        """Return why this supervisor ends although the run has not; empty if it stays."""
+        run = situation.run
+        if run.hosts[self._index].identity != self._identity:
+            return "another machine has taken the place of this one"
+        is_idle = self._is_joined and not has_process and not situation.is_training
+        if is_idle and self._successor and not situation.has_quorum:
+            self._folder.write_note("successor", self._successor)
+            return (
+                f"the other machines have begun {self._successor} with this invitation, so this one leaves {run.name}"
+            )
+        if self._has_lasted("idle", is_idle, _ALONE_SECONDS):
+            self._fail(run, "no machine has trained for a day; start the run again", NetworkError.exit_code)
+            return f"{run.name} ends. With --resume, the same command continues what it has saved"
+        if self._has_lasted("idle", is_idle, _UNWATCHED_SECONDS) and run.is_invited and not self._folder.has_terminal:
+            return "this machine has waited for an hour, and has no terminal; the same command returns to the run"
+        return ""
 
     def _await_arrivals(self, situation: Situation) -> None:
         run, count = situation.run, len(situation.statuses)
@@ -136,7 +160,7 @@ class HostSupervisor:
         """Let the agents save and exit while the run goes on. Return whether they have."""
         agents.supervisor.stop()
         self._folder.has_left = True
-        if not all(agent.is_over for agent in agents.supervisor.agents):
+        if agents.has_process:
             return False
         name = run.hosts[self._index].name
         if run.is_invited:
@@ -220,7 +244,7 @@ class HostSupervisor:
             supervisor.terminate()
         serves = supervisor.has_coordinator or run.hosts[self._index].is_hub
         is_needed = is_saving and serves and others & {"training", "leaving"}
-        return all(agent.is_over for agent in supervisor.agents) and not is_needed
+        return not agents.has_process and not is_needed
 
     def _act(self, agents: HostAgents, situation: Situation) -> None:
         run = situation.run
@@ -237,7 +261,7 @@ class HostSupervisor:
         self._update_present(situation)
         if run.job.command:
             self._notices.on_situation(situation)
-        if not run.is_invited:
+        if not (run.is_invited and situation.has_quorum):
             self._revive_hosts(situation)
         self._decide(situation)
 
@@ -365,10 +389,20 @@ class HostSupervisor:
         return f"{waits}, because training may be continuing there. If a host is gone for good, use {removal}"
 
     def _revive_hosts(self, situation: Situation) -> None:
+        target = self._look_for_successor if situation.run.is_invited else self._revive
         for index in (situation.missing_hubs or situation.lost) - situation.run.removed - self._refusing:
             if index not in self._revivers or not self._revivers[index].is_alive():
-                self._revivers[index] = threading.Thread(target=self._revive, args=(situation, index), daemon=True)
+                self._revivers[index] = threading.Thread(target=target, args=(situation, index), daemon=True)
                 self._revivers[index].start()
+
+    def _look_for_successor(self, situation: Situation, index: int) -> None:
+        run = situation.run
+        if address := run.address_of(index, self._index):
+            with contextlib.suppress(NetworkError):
+                other = apply(address, run.invitation, Application()).run
+                if other.name != run.name and other.outcome is None:
+                    self._successor = other.name
+        time.sleep(_REVIVE_INTERVAL)
 
     def _revive(self, situation: Situation, index: int) -> None:
         """Start the supervisor of a lost host, or learn from its files that the run has ended."""

@@ -77,14 +77,13 @@ def parse_hosts(
         found = re.fullmatch(r"([^\s:=-][^\s:=]*)((?::[0-9]{1,5}){0,2})", part.strip())
         if found is None:
             raise UsageError(
-                f"--hosts {text}: separate hosts with commas, each with its number of agents, such as a:2,b:2. With "
-                "the port of its sshd, a host is USER@HOST:PORT:AGENTS"
+                f"--hosts {text}: separate hosts with commas, such as a,b. A host is [USER@]HOST[:SSH_PORT][:COUNT]"
             )
         name, numbers = found[1], [int(number) for number in found[2].split(":")[1:]]
         if len(numbers) == 2 or (numbers and numbers[0] >= _LOWEST_PORT):
             name += f":{numbers.pop(0)}"
         elif numbers and (numbers[0] == 22 or numbers[0] > 200):
-            say(f"{found[0]} means {numbers[0]} agents. If that is the port of its sshd, write {found[0]}:1 instead")
+            say(f"{found[0]} means {numbers[0]} processes. If that is the port of its sshd, write {found[0]}:1 instead")
         counts[name] = counts.get(name, 0) + (numbers[0] if numbers else 1)
     python = _by_host("--python", pythons, list(counts), sys.executable)
     folder = _by_host("--folder", folders, list(counts), os.getcwd())
@@ -325,8 +324,8 @@ def add_hosts(run: Run, hosts: Sequence[Host], ssh: str | None, *, copies: bool,
     Raises:
         UsageError: the run has ended, or some hosts cannot take part.
     """
-    client = _ask_hosts(run, ssh)
-    run = client.run
+    client = _ask_hosts(run, ssh, skips_silent=True)
+    run, absent = client.run, client.silent | client.errors.keys()
     if not any(contact.is_running for contact in client.contacts.values()):
         raise UsageError(f"no host that can be reached runs {run.name}; start it again with stretto attach")
     if run.size == 1:
@@ -336,7 +335,7 @@ def add_hosts(run: Run, hosts: Sequence[Host], ssh: str | None, *, copies: bool,
     if twice := {index for index in former & run.present if client.contacts[index].is_running}:
         raise UsageError(f"the run has {run.names(twice)} already")
     run = replace(run, removed=run.removed | former)
-    checked, tunnels, _ = check_hosts(hosts, run.job, ssh or run.ssh, copies=copies, warn=say, run=run)
+    checked, tunnels, _ = check_hosts(hosts, run.job, ssh or run.ssh, copies=copies, warn=say, run=run, absent=absent)
     run = replace(run.with_hosts(checked), tunnels=run.tunnels | tunnels)
     with RunClient(run, ssh, supervises=True, is_new=True, waits_for_all=False) as client:
         added = range(len(run.hosts) - len(checked), len(run.hosts))
@@ -379,9 +378,9 @@ def remove_hosts(run: Run, names: Sequence[str], ssh: str | None) -> Run:
     return client.run
 
 
-def _ask_hosts(run: Run, ssh: str | None) -> RunClient:
+def _ask_hosts(run: Run, ssh: str | None, *, skips_silent: bool = False) -> RunClient:
     """Return what the hosts know now, before the list of hosts is changed."""
-    with RunClient(run, ssh, waits_for_all=False) as client:
+    with RunClient(run, ssh, waits_for_all=False, skips_silent=skips_silent) as client:
         client.catch_up()
     if client.run.outcome is not None:
         raise UsageError(f"{run.name} {describe_outcome(client.run)}; start a new run with the hosts that you want")

@@ -50,10 +50,11 @@ _BLOCK_BYTES: Final = 1 << 20
 _LINE: Final = re.compile(r"([0-9-]{10}T[0-9:.]{12}\+00:00) (out|err|cause) (.*)", re.DOTALL)
 
 Stream: TypeAlias = Literal["output.log", "events.jsonl"]
-Note: TypeAlias = Literal["pid", "identity", "bar", "exit", "relays", "result"]
+Note: TypeAlias = Literal["pid", "identity", "bar", "exit", "relays", "successor", "result"]
 """``pid``: of the supervisor. On an invited machine, ``identity``: that of its host; ``bar``: the unfinished line of
-its command; ``exit``: the code with which it has left the run; ``relays``: its supervisor stays for the others. Under
-``stretto join``, ``result``: the output folder, if this host has the final model.
+its command; ``exit``: the code with which it has left the run; ``relays``: its supervisor stays for the others;
+``successor``: the run that has taken over its invitation. Under ``stretto join``, ``result``: the output folder, if
+this host has the final model.
 """
 
 
@@ -107,13 +108,20 @@ class RunFolder:
 
     @property
     def is_running(self) -> bool:
-        with contextlib.suppress(OSError), self.lock() as lock:
+        return self._is_locked("lock")
+
+    @property
+    def has_terminal(self) -> bool:
+        return self._is_locked("terminal")
+
+    def _is_locked(self, name: str) -> bool:
+        with contextlib.suppress(OSError), self.lock(name) as lock:
             return lock is None
         return False
 
     def start_supervisor(self, lock: IO[bytes]) -> subprocess.Popen[bytes]:
         """Start the supervisor without a terminal, and pass the lock on to it."""
-        for note in ("pid", "bar", "exit", "relays", "result", "left"):
+        for note in ("pid", "bar", "exit", "relays", "successor", "result", "left"):
             (self.path / note).unlink(missing_ok=True)
         lock.write(f"{time.time():.0f}\n".encode())
         os.fsync(lock.fileno())

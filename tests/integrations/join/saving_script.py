@@ -42,8 +42,26 @@ def train(fails_at=None, width=8, unfreezes=False, loses=None):
     torch.save(seen[-1], out / "model.pt")
 
 
+def epoch(fails_at=None):
+    """Notes the samples of each step, and the model after the second one."""
+    torch.manual_seed(0)
+    x, model, seen = torch.randn(512, 4) + 9, nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 1)), []
+    optimizer = torch.optim.SGD(model.parameters(), 0.02)
+    for step, numbers in enumerate(torch.utils.data.DataLoader(range(len(x)), 4, shuffle=True)):
+        if step == fails_at:
+            sys.exit(1)
+        (model(x[numbers]) - x[numbers, :1]).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        seen += numbers.tolist()
+        torch.save(seen, f"seen-{MACHINE}.pt")
+        if step == 1:
+            torch.save(model.state_dict(), f"{MACHINE}.pt")
+
+
 if __name__ == "__main__":
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     install()
     MACHINE = int(sys.argv[2])
-    train(**{name: ast.literal_eval(value) for name, value in (option.split("=") for option in sys.argv[3:])})
+    options = (option.split("=") for option in sys.argv[3:])
+    globals()[sys.argv[1]](**{name: ast.literal_eval(value) for name, value in options})

@@ -120,3 +120,11 @@ def test_new_options_are_not_ignored_with_an_invitation_in_advance(join, invitat
 def test_a_first_machine_ignores_the_variable_of_an_earlier_run(join, invitation, monkeypatch):
     monkeypatch.setenv(VARIABLE, invitation.text)
     assert "stretto://" in join("--machines=2 -- sh") and known_runs()[0].invitation != invitation.secret
+
+
+def test_a_restarted_first_machine_does_not_train_a_finished_command_again(join, invitation):
+    join(line := f"{invitation.text} --machine=0 -- sh")
+    finished = Outcome(kind="finished", exit_code=0, wall=0, first_host=0)
+    RunFolder("run-0", 0).save(replace(known_runs()[0], outcome=finished))
+    assert "run-0 has finished" in join(line) and len(known_runs()) == 1
+    assert "first machine of run-1" in join(f"{line} --other")

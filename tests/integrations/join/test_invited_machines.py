@@ -1,11 +1,13 @@
 """Real supervisors of a run whose last machine never arrives, so that no training begins."""
 
 import json
+import shutil
 import signal
 import subprocess
 import sys
 
 import pytest
+from msgspec.structs import replace
 from support.launched_scripts import wait_until
 from support.ports import free_port
 
@@ -94,3 +96,19 @@ def test_the_same_command_returns_after_a_crash_and_starts_anew_after_ctrl_c(joi
     returned.send_signal(signal.SIGINT)
     assert returned.wait(60) == 130 and not RunFolder(run.name, 0).is_running
     assert run.invitation not in join(*options, until="stretto://")[1].read_text()
+
+
+@pytest.mark.proof
+def test_a_machine_that_waits_for_an_interrupted_run_follows_its_invitation_to_a_new_one(join, ask):
+    invitation = ask("invite", "--machines=3", f"--address=127.0.0.1:{free_port()}")
+    started = join(invitation, "--machine=0", until="the first machine"), join(invitation, until="has joined")
+    wait_until(lambda: sum(bool(folder.read_note("pid")) for folder in folders()) == 2)
+    cut_power()
+    assert all(process.wait(60) for process, _ in started)
+    first, second = folders()
+    shutil.rmtree(first.path)
+    second.save(replace(run := second.load(), attempt=replace(run.attempt, first=0)))
+    _, said = join(invitation, until="returns to")
+    join(invitation, "--machine=0", until="the first machine")
+    wait_until(lambda: sum(bool(one.read_note("pid")) for one in folders() if run.name not in str(one.path)) == 2)
+    assert f"this one leaves {run.name}" in said.read_text()

@@ -2,6 +2,7 @@
 
 import errno
 import shutil
+import threading
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ from torch.distributed.tensor import Shard
 from stretto.checkpoint.tensor_file import read_tensors
 from stretto.cli import main
 from stretto.errors import DataError, UsageError
+from stretto.joined.machine import saving
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.saved_run import SavedRun, read_run
 from stretto.launch.hosts.run_folder import RUN_VARIABLE, RunFolder
@@ -20,6 +22,8 @@ from stretto.launch.hosts.run_folder import RUN_VARIABLE, RunFolder
 pytestmark = [pytest.mark.network, pytest.mark.slow]
 FORMAT_1 = Path(__file__).with_name("format-1.safetensors")
 """Saved by ``train(fails_at=40)``. Every later release must continue it, so it is never written again."""
+FORMAT_1_DATA = FORMAT_1.with_name("format-1-data.safetensors")
+"""The same for ``epoch(fails_at=40)``, which has trained 156 samples of each share."""
 
 
 @pytest.fixture(autouse=True)
@@ -101,3 +105,42 @@ def test_shards_are_put_together_and_equal_names_are_kept_apart():
     header = replace(header, record=record, blocks=[*range(5)], names={"a": "w", "b": "bias", "c": "bias"})
     named = SavedRun(header, list(torch.arange(5).split(1))).named_weights()
     assert {name: x.tolist() for name, x in named.items()} == {"w": [1, 0], "bias@b": [2], "bias@c": [3], "@d@0/2": [4]}
+
+
+def test_a_run_of_the_first_format_continues_at_its_position_in_the_data(join, files):
+    shutil.copy(FORMAT_1_DATA, files[0])
+    ended = join("epoch")
+    assert ended.code == 0 and "rough estimate" not in ended.said
+    assert [len(torch.load(f"seen-{machine}.pt")) for machine in range(2)] == [2 * 4 + 256 - 156] * 2
+
+
+def test_a_run_whose_states_are_all_damaged_does_not_start_anew(join, files):
+    files[1].write_bytes(b"damaged")
+    ended = join("train")
+    assert ended.code == DataError.exit_code and "no machine can read" in ended.said and not Path("out-0").exists()
+    assert "last checkpoint" not in ended.said
+
+
+@pytest.mark.parametrize("goes_on", [False, True])
+def test_a_machine_that_is_blocked_inside_a_round_saves_unless_the_round_goes_on(files, monkeypatch, goes_on):
+    saved, tried, write = read_run(FORMAT_1), threading.Event(), saving.write_run
+
+    def write_run(*arguments):
+        saved.tensors[0].add_(goes_on)
+        try:
+            write(*arguments)
+        finally:
+            tried.set()
+
+    def block():
+        saver._blocked_at = 0.0
+        assert tried.wait(60)
+        saver.close(saves=False)
+
+    monkeypatch.setattr(saving, "write_run", write_run)
+    monkeypatch.setattr(saving, "_ROUND_SECONDS", 0.01)
+    saver = saving.Saver(files[0], lambda _: saved)
+    saver._due_at = float("inf")
+    saver.advance(lambda: saved.header.state)
+    saver.advance(block)
+    assert [read_run(path).header for path in files[0].parent.iterdir()] == [saved.header] * (not goes_on)

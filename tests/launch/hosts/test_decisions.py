@@ -233,3 +233,21 @@ def test_a_minority_never_resumes_and_gives_up_after_a_day_unless_it_trains(cloc
     seconds, after = decide(situation(run, "joining", None, None), clock)
     assert seconds > 24 * 3600 and after.attempt == run.attempt and "b, c did not come back" in after.outcome.reason
     assert decide(situation(run, "training", None, None), clock)[1] == run
+
+
+@pytest.mark.parametrize(
+    ("other", "has_process", "has_terminal", "hours"),
+    [("", False, False, 1), (None, False, True, 24), ("training", False, False, None), (None, True, False, None)],
+)
+def test_an_invited_supervisor_that_serves_nobody_ends(clock, other, has_process, has_terminal, hours) -> None:
+    run, folder = planned(1, 1), RunFolder("run", 0)
+    run = replace(run, invitation="i", job=replace(run.job, command=("sh",)))
+    supervisor = HostSupervisor(folder, 0, PeerSupervisors(run, 0, 1), EventLog(None, -1))
+
+    def goes(hour: int) -> bool:
+        clock.now = 3600 * hour
+        return bool(supervisor._find_reason_to_go(situation(run, "", other), has_process=has_process))
+
+    folder.create()
+    with folder.lock("terminal" if has_terminal else "lock"):
+        assert next(filter(goes, range(50)), None) == hours

@@ -16,8 +16,9 @@ from stretto.errors import UsageError
 from stretto.launch import torchrun
 from stretto.launch.cluster_file import read_cluster
 from stretto.launch.hosts import host_supervisor, launcher, ssh
+from stretto.launch.hosts.client import Contact, RunClient
 from stretto.launch.hosts.peers import PeerSupervisors
-from stretto.launch.hosts.run import AgentStatus, HostStatus, Outcome, Run, Tunnel, plan_attempt
+from stretto.launch.hosts.run import AgentStatus, HostStatus, Message, Outcome, Run, Tunnel, plan_attempt
 from stretto.launch.hosts.run_folder import RunFolder
 from stretto.launch.hosts.situation import Situation
 from stretto.transport import addresses
@@ -119,7 +120,7 @@ def test_hosts_whose_only_hub_is_lost_name_it_and_stop_without_waiting_for_a_che
     for _ in range(2):
         supervisor._report_hosts(seen(run, 1, state="blocked"))
     stopped = seen(replace(run, outcome=Outcome(kind="stopped", exit_code=143, wall=0.0)), 1, state="blocked")
-    agents = Mock(supervisor=Mock(agents=[]))
+    agents = Mock(has_process=False)
     assert supervisor._end(agents, stopped) and agents.supervisor.terminate.called and not agents.supervisor.stop.called
     waiting, ending = folder.read("output.log", 0)[0]
     assert "b waits for a (no answer through a:29400), which relays" in waiting and "b cannot save" in ending
@@ -168,7 +169,7 @@ def test_reachable_hosts_at_the_end_of_a_long_cluster_file_are_among_the_first_g
 def test_a_number_of_agents_that_looks_like_a_port_gets_a_hint() -> None:
     said: list[str] = []
     assert [host.agents for host in launcher.parse_hosts("a:22,b:22:1,c:8,d:2222", say=said.append)] == [22, 1, 8, 1]
-    assert said == ["a:22 means 22 agents. If that is the port of its sshd, write a:22:1 instead"]
+    assert said == ["a:22 means 22 processes. If that is the port of its sshd, write a:22:1 instead"]
 
 
 @pytest.mark.parametrize(
@@ -189,3 +190,13 @@ def test_torchrun_does_not_use_the_loopback_interface_to_which_its_name_leads(
     parsed = torchrun.parse_arguments([*options, "-m", "train"])
     assert torchrun.choose_interface(parsed, {"NCCL_SOCKET_IFNAME": "ib"}) == expected
     assert torchrun.choose_interface(parsed, {}).get("NCCL_SOCKET_IFNAME") == ("=eth0" if expected else None)
+
+
+def test_an_added_host_waits_for_one_with_a_slow_login_but_not_for_a_dead_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    run = planned(1, 1, 1)
+    client = RunClient(run, waits_for_all=False, skips_silent=True)
+    client.contacts = {0: Contact(is_running=True), 1: Contact(), 2: Contact()}
+    for second in range(5):
+        monkeypatch.setattr("stretto.launch.hosts.client.time", Mock(monotonic=Mock(return_value=second)))
+        client._hear_of_others(Message(run, {1: HostStatus(beat=(1, second)), 2: HostStatus(beat=(1, 0))}))
+        assert list(client.awaited) == ([0, 1] if second == 4 else [0, 1, 2])
