@@ -73,6 +73,15 @@ class Follower(Message):
     is_averaged: bool
 
 
+@dataclass(frozen=True)
+class Buffer(Message):
+    """A small tensor. ``data`` has its bytes in Base64."""
+
+    dtype: str
+    shape: list[int]
+    data: str
+
+
 @dataclass(frozen=True, kw_only=True)
 class Arrival(Message):
     """A rank has made the steps that it was told to make, or has reached the end of a pass over the data.
@@ -86,6 +95,7 @@ class Arrival(Message):
         written: the tensors that it has written since the last arrival, unless it does so routinely.
         names: if there are new tensors, the name that each tensor has in its model, if it is in one.
         followers: if it ``is_last``.
+        buffers: from rank 0 now and then, for the saved state.
         loss: the latest value that the script has called ``backward()`` on, without the factor of a ``GradScaler``.
         trained: the names of the tensors that were not frozen since the last arrival.
         rates: the script's own, whatever :class:`Resume` has put in their place.
@@ -105,6 +115,7 @@ class Arrival(Message):
     written: list[str] = field(default_factory=list)
     names: dict[str, str] = field(default_factory=dict)
     followers: list[Follower] = field(default_factory=list)
+    buffers: dict[str, Buffer] = field(default_factory=dict)
     loss: float | None = None
     used_rate: float | None = None
     waited_seconds: float = 0.0
@@ -173,6 +184,13 @@ class ReadFollowers(Message):
 
 
 @dataclass(frozen=True)
+class RestoreStatistics(Message):
+    """Overwrite those of these buffers that are the statistics of a norm."""
+
+    buffers: dict[str, Buffer]
+
+
+@dataclass(frozen=True)
 class Resume(Message):
     """Go on training.
 
@@ -200,4 +218,4 @@ class Refuse(Message):
     reason: str
 
 
-Order: TypeAlias = Write | Add | Read | WriteFollowers | ReadFollowers | Resume | Refuse
+Order: TypeAlias = Write | Add | Read | WriteFollowers | ReadFollowers | RestoreStatistics | Resume | Refuse

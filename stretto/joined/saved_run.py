@@ -17,6 +17,8 @@ from torch import Tensor
 from stretto.checkpoint import checksum, unflatten
 from stretto.checkpoint.tensor_file import read_tensors, write_tensors
 from stretto.errors import DataError, UsageError
+from stretto.hooks.messages import Buffer
+from stretto.hooks.script.buffers import to_tensor
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import Record, RunState
 
@@ -35,6 +37,7 @@ class Header(Struct, frozen=True, kw_only=True):
         outer: describes these states, which have the remaining tensors; see :func:`stretto.checkpoint.flatten`.
         machine: the share of the machine that has saved it.
         names: of the parameters, by their places in the optimizers.
+        buffers: of that machine's script, by name.
     """
 
     record: Record
@@ -45,6 +48,7 @@ class Header(Struct, frozen=True, kw_only=True):
     outer: str
     machine: int | None = None
     names: dict[str, str] = {}
+    buffers: dict[str, Buffer] = {}
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +69,7 @@ class SavedRun:
         return {slot: torch.cat(rows) if len(rows) > 1 else rows[0] for slot, rows in blocks.items()}
 
     def named_weights(self) -> dict[str, Tensor]:
-        """Return the weights by the names of their parameters.
+        """Return the weights by the names of their parameters, and the buffers.
 
         A name that is unknown or occurs twice gets the place in the optimizers after ``@``. Shards are put together if
         they are ranges of one dimension, and else get their part after ``@``.
@@ -76,7 +80,8 @@ class SavedRun:
         names = {place: self.header.names.get(place, "") for place in parts}
         counts = Counter(names.values())
         unique = {place: name if name and counts[name] == 1 else f"{name}@{place}" for place, name in names.items()}
-        return {unique[place] + end: x for place in parts for end, x in _put_together(parts[place]).items()}
+        named = {unique[place] + end: x for place in parts for end, x in _put_together(parts[place]).items()}
+        return {name: to_tensor(x) for name, x in self.header.buffers.items()} | named
 
 
 def _put_together(parts: dict[str, Tensor]) -> dict[str, Tensor]:

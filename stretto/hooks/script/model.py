@@ -5,24 +5,22 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Final
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from ..messages import Add, Arrival, Order, Read, ReadFollowers, Resume, Write, WriteFollowers
+from ..messages import Add, Arrival, Order, Read, ReadFollowers, RestoreStatistics, Resume, Write, WriteFollowers
 from ..shared.master_weights import MasterWeights
+from .buffers import Buffers
 from .connection import MachineConnection
 from .edits import Edits
 from .final_model import FinalModel
 from .followers import Followers
 from .frozen import FrozenWeights
-from .modules import Modules
+from .modules import Modules, unwrapped
 from .optimizer_states import OptimizerStates, WeightKeys
 from .tensors import TrainedTensors
-
-_WRAPPERS: Final = ("_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module")
 
 
 class Model:
@@ -35,6 +33,7 @@ class Model:
         self.tensors = TrainedTensors()
         self.edits = Edits(self.tensors)
         self._followers = Followers(modules, self.tensors)
+        self._buffers = Buffers(modules, self.tensors)
         self._final = FinalModel(modules, self.tensors, connection.publish_checksum)
         self._masters, self._weight_keys = MasterWeights([]), WeightKeys()
 
@@ -64,6 +63,7 @@ class Model:
             trained=self.tensors.trained,
             written=written,
             followers=self._followers.describe(optimizers) if arrival.is_last else [],
+            buffers=self._buffers.copy_if_due() if arrival.rank == 0 and not new else {},
             frozen=self._pop_frozen(),
         )
 
@@ -76,7 +76,7 @@ class Model:
 
     def _find_names(self) -> dict[str, str]:
         paths = {id(p): path for path, p in self._modules.name_parameters()}
-        return {name: _unwrapped(paths[id(p)]) for name, p in self.tensors.living.items() if id(p) in paths}
+        return {name: unwrapped(paths[id(p)]) for name, p in self.tensors.living.items() if id(p) in paths}
 
     def _obey(self, optimizers: Sequence[Optimizer], written: set[str], order: Order, memory: Tensor) -> None:
         match order:
@@ -93,10 +93,7 @@ class Model:
                     self._followers.heal(optimizers)
             case WriteFollowers():
                 self._followers.write(memory, order.offsets)
+            case RestoreStatistics():
+                self._buffers.restore_statistics(order.buffers)
             case ReadFollowers():
                 self._followers.read(memory, order.offsets)
-
-
-def _unwrapped(path: str) -> str:
-    """Return a parameter's name without the class of its outermost module, and without DDP and other wrappers."""
-    return ".".join(word for word in path.split(".")[1:] if word not in _WRAPPERS).removeprefix("module.")

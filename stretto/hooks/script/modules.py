@@ -14,6 +14,7 @@ from ..shared.torch_internals import NormBase, own_buffers, own_children, own_pa
 from .parts import local_part, plain_parts
 
 _SAMPLE_NUMEL: Final = 1 << 16
+_WRAPPERS: Final = ("_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module")
 
 
 class Contents:
@@ -84,6 +85,12 @@ class Modules:
     def name_parameters(self) -> list[tuple[str, Tensor]]:
         return name_parameters(self._list())
 
+    def of_models_with(self, ids: set[int]) -> list[tuple[str, Contents]]:
+        """Return the paths and contents of all modules in the models that have one of these parameters."""
+        paths = list(_find_paths(self._list()))
+        tops = {id(top) for _, module, top in paths if not ids.isdisjoint(map(id, own_parameters(module).values()))}
+        return [(path, self._contents[id(m)]) for path, m, top in paths if id(top) in tops and id(m) in self._contents]
+
     def _list(self) -> list[nn.Module]:
         """Other threads may create modules meanwhile."""
         return [module for one in self._modules.valuerefs() if (module := one()) is not None]
@@ -112,15 +119,26 @@ def _fingerprint(x: Tensor) -> list[int]:
 
 def name_parameters(modules: Sequence[nn.Module]) -> list[tuple[str, Tensor]]:
     """Return each parameter once, with its path from the class of its outermost module."""
-    parents = {id(child): (module, name) for module in modules for name, child in own_children(module).items()}
     found: dict[int, tuple[str, Tensor]] = {}
+    for path, module, _ in _find_paths(modules):
+        for name, p in own_parameters(module).items():
+            if p is not None:
+                found.setdefault(id(p), (f"{path}.{name}", p))
+    return list(found.values())
+
+
+def _find_paths(modules: Sequence[nn.Module]) -> Iterator[tuple[str, nn.Module, nn.Module]]:
+    """Yield the path of each module, the module, and its outermost one."""
+    parents = {id(child): (module, name) for module in modules for name, child in own_children(module).items()}
     for module in modules:
         top, path, seen = module, "", set()
         while id(top) in parents and id(top) not in seen:
             seen.add(id(top))
             top, name = parents[id(top)]
             path = f".{name}{path}"
-        for name, p in own_parameters(module).items():
-            if p is not None:
-                found.setdefault(id(p), (f"{type(top).__name__}{path}.{name}", p))
-    return list(found.values())
+        yield f"{type(top).__name__}{path}", module, top
+
+
+def unwrapped(path: str) -> str:
+    """Return a tensor's name without the class of its outermost module, and without DDP and other wrappers."""
+    return ".".join(word for word in path.split(".")[1:] if word not in _WRAPPERS).removeprefix("module.")

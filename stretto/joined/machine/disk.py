@@ -62,7 +62,8 @@ class ThisDisk(Disk):
             return None
         saved, script = self._model.snapshot(state), self._host.script
         names = self._names | (script.names if script is not None else {})
-        return SavedRun(replace(saved.header, machine=self._machine, names=names), saved.tensors)
+        header = replace(saved.header, machine=self._machine, names=names, buffers=self._host.buffers)
+        return SavedRun(header, saved.tensors)
 
     def restore(self) -> tuple[RunState, int | None] | None:
         paths = self._find_saved()
@@ -78,6 +79,7 @@ class ThisDisk(Disk):
                 raise UsageError(f"no machine has a saved state of {self._launch.resumes[0]}; leave --resume out")
             return None
         self._names, self._machine = header.names, own.header.machine if own is not None else None
+        self._host.saved_buffers = header.buffers
         self._say(f"the run continues from its saved state, after step {header.state.position:,}")
         return self.advance(lambda: header.state), self._machine
 

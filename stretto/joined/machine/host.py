@@ -10,6 +10,7 @@ from pathlib import Path
 from stretto.core.event_log import EventLog
 from stretto.core.linux import free_memory
 from stretto.core.logging import logger
+from stretto.hooks.messages import Buffer
 from stretto.joined.launch import Launch
 from stretto.joined.machine import working_folder
 from stretto.joined.machine.command import names_machine
@@ -32,6 +33,7 @@ class ThisHost:
         mark: until the training begins, a file by which other machines notice that they share the working folder.
         speaks_for_all: whether the user sees only the output of this machine.
         script: the one that was started last.
+        saved_buffers: those of the saved state from which the run has continued.
     """
 
     def __init__(self, launch: Launch, memory: SharedMemory, label: int, machines: int, events: EventLog) -> None:
@@ -41,6 +43,7 @@ class ThisHost:
         self.name = socket.gethostname() if launch.gpus is None else ""
         self.mark = ""
         self.script: RunningScript | None = None
+        self.saved_buffers: dict[str, Buffer] = {}
         self.speaks_for_all = launch.is_invited
 
     def now(self) -> float:
@@ -71,8 +74,13 @@ class ThisHost:
             self.mark = working_folder.put_mark()
         if record.stages:
             self._keep_run(machine, record)
-        self.script = RunningScript(self._launch, record, machine, self._memory)
-        return self.script
+        script = RunningScript(self._launch, record, machine, self._memory)
+        script.buffers, self.script = self.buffers, script
+        return script
+
+    @property
+    def buffers(self) -> dict[str, Buffer]:
+        return self.saved_buffers if self.script is None else self.script.buffers
 
     def on_training_begun(self, machine: int | None, statuses: Sequence[Status], record: Record) -> None:
         sharing = [s.machine for s in statuses if s.mark not in ("", self.mark) and Path(s.mark).exists()]

@@ -12,7 +12,7 @@ from typing import Final
 
 from stretto.core.logging import logger
 from stretto.errors import UsageError
-from stretto.hooks.messages import Add, Arrival, Follower, Order, Read, Resume, Write
+from stretto.hooks.messages import Add, Arrival, Buffer, Follower, Order, Read, RestoreStatistics, Resume, Write
 from stretto.hooks.settings import Settings
 from stretto.joined.launch import Launch
 from stretto.joined.machine import working_folder
@@ -42,6 +42,7 @@ class RunningScript:
     Attributes:
         report: what its ranks have sent, while they wait in an optimizer step.
         exit_code: of the command, if it has ended.
+        buffers: the latest copies, which each start of the command gets back.
     """
 
     def __init__(self, launch: Launch, record: Record, machine: int, memory: SharedMemory) -> None:
@@ -53,6 +54,7 @@ class RunningScript:
         self._is_given_up = False
         self._failed_at = -1
         self.names: dict[str, str] = {}
+        self.buffers: dict[str, Buffer] = {}
         self._step_seconds = deque[float](maxlen=_MEASURED_ROUNDS)
         self._start()
 
@@ -163,6 +165,7 @@ class RunningScript:
         self._holders |= {slot: ranks for slot, (_, ranks) in found.items()}
         self._position = max(arrival.position for arrival in arrivals)
         self.names = self.names | {place: name for arrival in arrivals for place, name in arrival.names.items()}
+        self.buffers = self.buffers | first.buffers
         trained = {name for arrival in arrivals for name in arrival.trained}
         if (timed := first.steps - is_first) > 0:
             self._step_seconds.append(first.seconds / timed)
@@ -210,6 +213,8 @@ class RunningScript:
             for rank in self._holders[slot]:
                 orders.setdefault(rank, Read({}, repairs=repairs)).offsets[slot.tensor] = self._memory.offsets[slot]
         self._order(orders)
+        if self.buffers and self.report is not None and self.report.is_first:
+            self._order(dict.fromkeys(find_replicas(self._holders)[0], RestoreStatistics(self.buffers)))
 
     def add(self, offsets: Mapping[Block, int]) -> None:
         """Let the ranks add the values at these offsets. The blocks of a slot lie side by side."""

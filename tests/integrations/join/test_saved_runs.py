@@ -144,3 +144,13 @@ def test_a_machine_that_is_blocked_inside_a_round_saves_unless_the_round_goes_on
     saver.advance(lambda: saved.header.state)
     saver.advance(block)
     assert [read_run(path).header for path in files[0].parent.iterdir()] == [saved.header] * (not goes_on)
+
+
+def test_the_statistics_of_batch_norm_are_exported_and_continued(join, files):
+    assert join("epoch", "--restarts=0", fails_at=40).code == 1
+    files[1].unlink()
+    with pytest.raises(SystemExit, match="0"):
+        main(["weights", "exported"])
+    exported = read_tensors(Path("exported"))[0]
+    assert exported["0.running_mean"].min() > 6
+    torch.testing.assert_close(join("epoch", "--restarts=0", fails_at=3).saved(1), exported, rtol=0, atol=0)
