@@ -1,5 +1,6 @@
 """Others' programs train unchanged under ``stretto join``. docs/details/joined-programs.md says what they need."""
 
+import json
 import os
 import re
 import shlex
@@ -9,7 +10,8 @@ import time
 import psutil
 import pytest
 from program_inputs import EPOCHS, SAMPLES
-from program_runs import PATIENCE, Machine, is_acceptable, joining, run_alone, try_joined
+from program_installs import HERE
+from program_runs import PATIENCE, Machine, is_acceptable, joining, run_alone, tally, try_joined
 from programs import PROGRAMS
 from support.ssh_hosts import SshHosts, why_unavailable
 
@@ -45,6 +47,41 @@ def wait_until(condition, machines):
 def test_two_imitated_machines_train_what_one_trains_or_refuse_the_program(program, tmp_path):
     results = try_joined(program, tmp_path, run_alone(program, tmp_path / "alone"))
     assert is_acceptable(results), f"{results}; the logs are in {tmp_path}"
+
+
+def edit(file, old, new):
+    assert old in file.read_text()
+    file.write_text(file.read_text().replace(old, new))
+
+
+def keep_own_lines(file, machine):
+    file.write_text("\n".join(file.read_text().splitlines()[machine::2]))
+
+
+WAYS_OUT = {
+    "language-model-adamw": (
+        "--data own --steps 192",
+        lambda at, m: edit(at / "main.py", "batchify(corpus.train,", f"batchify(corpus.train.chunk(2)[{m}],"),
+    ),
+    "grpo": ("--data own", lambda at, m: keep_own_lines(at / "prompts/train.jsonl", m)),
+    "opacus": (
+        "--data own",
+        lambda at, m: edit(at / "with_opacus.py", "tiny.make_data()", f"list(tiny.make_data())[{m}::2]"),
+    ),
+    "ignite": ("", lambda at, m: edit(at / "with_ignite.py", "evaluator.run(d)", "torch.no_grad()(evaluator.run)(d)")),
+}
+
+
+@pytest.mark.parametrize("name", WAYS_OUT)
+def test_the_way_out_of_a_refusal_or_a_warning_gives_one_model_in_half_the_batches(name, tmp_path):
+    program, (options, change) = PROGRAMS[name], WAYS_OUT[name]
+    a, b = machines = [Machine(program, tmp_path / str(number)) for number in range(2)]
+    change(a.folder, 0), change(b.folder, 1)
+    code, output = a.run(joining(f"--local 2 {options}", f"env -C ../{{machine}} {program.train}"), "train.log")
+    assert code == 0 and (program.refusal or program.warning) not in output, output
+    alone, joined = json.loads((HERE / "results.json").read_text())[name]["alone"], tally(machines)
+    assert (2 * joined["batches"], joined["evaluated"]) == (alone["batches"], alone["evaluated"])
+    assert a.load() == b.load() and not set(a.epoch(0)) & set(b.epoch(0))
 
 
 @pytest.mark.parametrize(
