@@ -48,6 +48,7 @@ class Reading(Message):
         resumes_first_epoch: whether all steps of the script's checkpoint lie in this epoch.
         is_regular: whether the script trains one whole pass after another, and nothing else.
         is_shortened: whether this pass leaves out what the run had trained.
+        has_backlog: whether this pass begins with samples that stayed untrained in the epoch before.
     """
 
     loader: str = ""
@@ -61,6 +62,7 @@ class Reading(Message):
     resumes_first_epoch: bool = False
     is_regular: bool = True
     is_shortened: bool = False
+    has_backlog: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -102,3 +104,17 @@ class DataOrder(Message):
     epoch: int
     position: int = 0
     seed: int | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class Shortfall(Message):
+    """What stays untrained in an epoch, which has the script's own number.
+
+    Attributes:
+        gaps: each is a machine, with a start and a stop in its share. None is the end of the share.
+        vacant: the shares that no machine will train in the next epoch.
+    """
+
+    epoch: int
+    gaps: tuple[tuple[int, int, int | None], ...]
+    vacant: frozenset[int] = frozenset()

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeAlias
 
-from .data_messages import DataOrder, DataState
+from .data_messages import DataOrder, DataState, Shortfall
 from .encoding import Message
 
 HEADER_BYTES: Final = 4096
@@ -201,6 +201,7 @@ class Resume(Message):
         rates_are_limits: use them only where the script's own are higher.
         factor: the default factor on the learning rates.
         data: how far the run has trained this machine's share.
+        shortfall: of the script's present epoch.
     """
 
     steps: int | None
@@ -209,6 +210,7 @@ class Resume(Message):
     rates_are_limits: bool = False
     factor: float = 1.0
     data: DataOrder | None = None
+    shortfall: Shortfall | None = None
 
 
 @dataclass(frozen=True)

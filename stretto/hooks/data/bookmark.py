@@ -9,8 +9,10 @@ from threading import get_ident
 from typing import Final
 from weakref import WeakKeyDictionary
 
-from ..data_messages import DataOrder, Reading
+from ..data_messages import DataOrder, Reading, Shortfall
+from .backlog import find_backlog
 from .passes import DataProgress, Pass
+from .turns import Turns
 
 _READ_AHEAD: Final = 3
 """A script may draw this many batches before it needs them. If it draws more for its first step, it skips them."""
@@ -22,13 +24,14 @@ class Bookmark:
     Attributes:
         passed_over: the batches that the script has drawn before those of its first step.
         loaded_steps: those of its checkpoint; None if it has loaded no optimizer.
+        left_out_steps: those that the batches would have made which the script did not get.
     """
 
-    def __init__(self, progress: DataProgress) -> None:
-        self._progress = progress
+    def __init__(self, progress: DataProgress, turns: Turns) -> None:
+        self._progress, self._turns = progress, turns
         self._pass: Pass | None = None
         self._counted = WeakKeyDictionary[Pass, int]()
-        self._passes = self._epoch = self._position = self._trained = self.passed_over = 0
+        self._passes = self._epoch = self._position = self._trained = self.passed_over = self.left_out_steps = 0
         self._is_regular = True
         self._order: DataOrder | None = None
         self.loaded_steps: int | None = None
@@ -46,6 +49,8 @@ class Bookmark:
     def _begin(self, current: Pass) -> None:
         if (former := self._pass) is not None and not former.drew_last:
             self._is_regular &= former.remaining is not None and former.remaining < self._progress.batches_per_step
+        if former is not None:
+            former.source.backlog, former.order.backlog, former.order.indices = None, None, []
         self._pass, self._epoch = current, self._progress.epoch
         self._passes += 1
 
@@ -66,6 +71,15 @@ class Bookmark:
         self._order = order
         self._shorten()
 
+    def hand_on(self, shortfall: Shortfall | None) -> None:
+        """In the last step of an epoch, give the next pass its backlog. All ranks get the same one."""
+        current = self._pass
+        if current is None or shortfall is None or shortfall.epoch != self._epoch or not self._progress.ends_pass:
+            return
+        if current.may_be_shortened and self._is_regular:
+            backlog = find_backlog(current.order.indices, current.order.backlog, shortfall, self._turns.owners)
+            current.source.backlog = backlog if backlog.waits else None
+
     def _shorten(self) -> None:
         """Leave out whole steps, and never the last one, which exchanges weights. All ranks leave out the same."""
         current, order, step = self._pass, self._order, self._progress.batches_per_step
@@ -77,6 +91,7 @@ class Bookmark:
         count = (min(ends, default=0) - first) // step * step
         if count > 0 and current.may_be_shortened and current.thread == get_ident():
             current.left_out, current.order.cursor.to_skip = range(first, first + count), count
+            self.left_out_steps += count // step * self._progress.steps_per_batch
 
     @property
     def reading(self) -> Reading | None:
@@ -95,6 +110,7 @@ class Bookmark:
             resumes_first_epoch=self._passes == 1 and 0 < loaded <= current.skipped + self.passed_over,
             is_regular=self._is_regular and not self._progress.has_other_data,
             is_shortened=bool(current.left_out),
+            has_backlog=current.order.backlog is not None,
         )
 
 

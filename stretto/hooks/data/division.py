@@ -11,7 +11,7 @@ from typing import Any, Final
 from torch import nn
 from torch.utils.data import DataLoader
 
-from ..data_messages import DataOrder, DataState, Probe
+from ..data_messages import DataOrder, DataState, Probe, Shortfall
 from ..settings import Settings
 from ..shared.errors import UsageError
 from ..shared.seeds import derive_seed
@@ -67,7 +67,7 @@ class Division:
         self._seat = Seat(machine, machines, RandomStreams(machine), Turns(machine, shares or [1] * machines))
         self._sources = Sources(self._choice, self._seat.streams)
         self._progress = DataProgress()
-        self._bookmark = Bookmark(self._progress)
+        self._bookmark = Bookmark(self._progress, self._seat.turns)
         self.on_pass_end: Callable[[], None] = lambda: None
         """Called on all ranks when the script asks the training pass for a batch after its last one."""
         self._said: set[str] = set()
@@ -156,10 +156,11 @@ class Division:
         trained = (self._bookmark.loaded_steps or 0) * self._progress.batches_per_step % count(whole)
         return current.unknown_sampler if count(whole - trained) == current.length else ""
 
-    def on_meeting(self, order: DataOrder | None) -> None:
+    def on_meeting(self, order: DataOrder | None, shortfall: Shortfall | None = None) -> None:
         """Note that the machines have compared their data, and follow what the run says about this share."""
         self._meetings_since_probe += 1
         self._probes = {subject: one for subject, one in self._probes.items() if not one.may_differ}  # (one warning)
+        self._bookmark.hand_on(shortfall)
         if order is not None and order.seed is None:
             self._bookmark.follow(order)
         elif order is not None and order.epoch == self._progress.epoch:
@@ -211,6 +212,11 @@ class Division:
     @property
     def place(self) -> Place:
         return self._progress.place
+
+    @property
+    def left_out_steps(self) -> int:
+        """The steps that the script has not made, because the run had trained their batches."""
+        return self._bookmark.left_out_steps
 
     @property
     def samples(self) -> str:
@@ -348,16 +354,16 @@ class Division:
             return
         self._say_once(
             "This script leaves out the batches that the run has trained, so it makes fewer steps than it plans. Its "
-            "early stopping counts the short epochs, and if all scripts have restarted, a schedule in steps does not "
-            "reach its end. To avoid both, let the script save checkpoints and resume from them."
+            "early stopping counts the short epochs. If all scripts have restarted, a schedule in steps does not reach "
+            "its end, unless it is from torch.optim. To avoid both, let the script resume from checkpoints."
         )
 
     def _check_named(self) -> None:
-        is_due = self._sources.named and self._progress.steps == _STEPS_FOR_NAMED
+        is_due = self._sources.named and self._progress.steps == _STEPS_FOR_NAMED and not self._is_trusted
         if is_due and not any(source.divided and source.trains for source in self._sources.all):
-            self._say(
+            raise UsageError(
                 f"--data {self._choice} names no loader that has fed one of the first {_STEPS_FOR_NAMED} steps, so "
-                f"nothing is divided so far. {self._how_to_choose()}"
+                f"nothing is divided. If that loader trains later, add --trust-data. {self._how_to_choose()}"
             )
 
     def _check_undivided(self, used: list[Pass]) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+from .backlog import Backlog
 from .random_streams import RandomStreams, common_seed
 
 
@@ -78,6 +79,14 @@ class Order:
     """Of that batch."""
     is_epoch: bool = False
     cursor: Cursor = field(default_factory=Cursor)
+    backlog: Backlog | None = None
+    indices: list[Any] = field(default_factory=list)
+    """The samples of all machines, if they are kept for the backlog of the next epoch."""
+
+    def arrange(self, indices: list[Any]) -> list[Any]:
+        """Return the sampler's indices with the backlog first, and keep them."""
+        self.indices = indices if self.backlog is None else self.backlog.arrange(indices)
+        return self.indices
 
     def peek_seed(self) -> int:
         return self.seeds.peek() if self.seeds else self.seed or 0

@@ -94,7 +94,7 @@ class DataProgress:
         self.resumed_inside_epoch = False
         self.samples = ""
         self._used: dict[Pass, None] = {}
-        self._steps_per_batch = self.batches_per_step = 1
+        self.steps_per_batch = self.batches_per_step = 1
         self.has_other_data = False
         """Whether a step was made outside the divided passes. Its data may be drawn between them, as rollouts are."""
 
@@ -152,7 +152,7 @@ class DataProgress:
             return
         leading = max(reversed(training), key=self._priority)
         if leading is self.leading:
-            self._steps_per_batch = self.steps - leading.last_step
+            self.steps_per_batch = self.steps - leading.last_step
             if not leading.drew_last and leading.thread == get_ident():
                 self.batches_per_step = max(1, leading.drawn - leading.drawn_at_last_step)
         else:
@@ -171,7 +171,7 @@ class DataProgress:
         if last is None or not last.drew_last or not _is_reliable(last):
             return False
         ahead = (last.drawn_at_first_step - 1) // self.batches_per_step
-        return self.steps - last.last_step in (self._steps_per_batch - 1, ahead)
+        return self.steps - last.last_step in (self.steps_per_batch - 1, ahead)
 
     def has_ended(self, current: Pass) -> bool:
         """Whether this is the leading pass, and all ranks have just got all its batches in the thread that steps."""
@@ -187,8 +187,8 @@ class DataProgress:
         if (current := self.leading) is None or not current.length:
             return 0
         if current.drew_last and not (current.skipped or current.left_out) and _is_reliable(current):
-            return current.steps * self._steps_per_batch
-        return -(-current.length // self.batches_per_step) * self._steps_per_batch
+            return current.steps * self.steps_per_batch
+        return -(-current.length // self.batches_per_step) * self.steps_per_batch
 
     @property
     def place(self) -> Place:

@@ -9,11 +9,13 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, islice, repeat
+from numbers import Integral
 from typing import Any, Final
 
 from torch.utils.data import BatchSampler, DistributedSampler, Sampler
 
 from ..shared.errors import UsageError
+from .backlog import MAX_SAMPLES
 from .digests import HEAD, digest, length_of, summarize
 from .orders import Cursor, Order
 from .random_streams import CommonState, RandomStreams, is_main_thread
@@ -52,7 +54,7 @@ def divide(sampler: Any, seat: Seat, order: Order, *, is_padded: bool = False) -
     if type(sampler) is DistributedSampler:
         if order.digest is None:  # len() also comes here, perhaps after set_epoch() for the next pass
             order.digest = digest(length_of(sampler.dataset), sampler.shuffle and sampler.seed + sampler.epoch)
-        return _RankShare(_copy_with(sampler), seat.turns)
+        return _RankShare(_copy_with(sampler), seat.turns, order)
     return (_SampleShare if _is_plain_sampler(sampler) else _BatchShare)(sampler, seat, order)
 
 
@@ -80,6 +82,10 @@ def _is_plain_batch_sampler(sampler: object) -> bool:
 def _is_plain_sampler(sampler: object) -> bool:
     modules = (Sampler.__module__, DistributedSampler.__module__, "accelerate.data_loader")
     return type(sampler).__module__ in modules and not hasattr(sampler, "batch_size")
+
+
+def _is_permutation(sampler: object, head: list[Any]) -> bool:
+    return not getattr(sampler, "replacement", False) and all(isinstance(index, (Integral, str)) for index in head)
 
 
 def _ends_with_one(batches: Any) -> bool:
@@ -126,6 +132,7 @@ class _RankShare:
 
     sampler: Any
     turns: Turns
+    order: Order
 
     def __len__(self) -> int:
         """As with more ranks, the last step is filled or dropped. Equal shares thus have equal lengths."""
@@ -136,6 +143,7 @@ class _RankShare:
     def __iter__(self) -> Iterator[int]:
         own, size = self.sampler, len(self.sampler.dataset)
         order = list(_copy_with(own, num_replicas=1, rank=0, num_samples=size, total_size=size))
+        order = self.order.arrange(order) if size <= MAX_SAMPLES else order
         turns = range(own.rank, len(self) * own.num_replicas, own.num_replicas)
         return iter([order[self.turns.position(turn) % size] for turn in turns])
 
@@ -156,6 +164,9 @@ class _SampleShare:
             indices = iter(self.sampler)
             head = list(islice(indices, HEAD))
         self.order.digest = digest(len(self.sampler), summarize(head))
+        if len(self.sampler) <= MAX_SAMPLES and _is_permutation(self.sampler, head):
+            # (RandomSampler draws again when it is asked for one index more, which must not happen any earlier)
+            head = self.order.arrange([*head, *islice(indices, len(self.sampler) - len(head))])
         yield from self.seat.turns.select(chain(head, indices))
 
 

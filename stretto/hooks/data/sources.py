@@ -11,6 +11,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Sa
 
 from ..data_messages import Probe
 from ..shared.torch_internals import own_parameters
+from .backlog import Backlog
 from .choice import named_loaders
 from .digests import length_of
 from .orders import Order, Seeds
@@ -56,6 +57,8 @@ class Source:
     """Of the latest pass, once that has yielded a batch."""
     rest: list[list[Any]] | None = None
     """The other machines' samples, while an iterator over them is made."""
+    backlog: Backlog | None = None
+    """From the last step of an epoch until the first step of the next one."""
 
     @property
     def is_in_order(self) -> bool:
@@ -74,7 +77,7 @@ class Source:
         """Return the order of a new pass. If the script has dropped the last pass, that may have been a preview."""
         if self.order.seeds and self.is_dropped:
             self.order.seeds.forget_preview()
-        self.order, self.iterator = Order(self.order.seeds), None
+        self.order, self.iterator = Order(self.order.seeds, backlog=self.backlog), None
         self.order.cursor.kept = [] if self.is_guess else None
         return self.order
 

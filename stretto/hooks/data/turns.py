@@ -21,12 +21,14 @@ class Turns:
     Attributes:
         part: this machine's part of the data.
         period: the length of the cycle.
+        owners: the machine of each position in the cycle.
     """
 
     def __init__(self, machine: int, shares: Sequence[int]) -> None:
         counts = [share // math.gcd(*shares) for share in shares]
         due = sorted(((2 * turn + 1) / count, owner) for owner, count in enumerate(counts) for turn in range(count))
-        self._is_own = [owner == machine for _, owner in due]
+        self.owners = [owner for _, owner in due]
+        self._is_own = [owner == machine for owner in self.owners]
         self._own = list(compress(range(len(due)), self._is_own))
         self.part, self.period = Fraction(len(self._own), len(due)), len(due)
         self.are_equal = len(due) == len(shares)

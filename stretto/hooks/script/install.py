@@ -16,6 +16,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler, SequentialLR
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from ..data import Division
@@ -56,6 +57,8 @@ def install() -> None:
     _call_after(Optimizer, lambda _: division.on_optimizer(), ["__init__"])  # not by load_state_dict()
     _call_after(nn.Module, modules.add)
     _call_after(nn.Module, division.on_module)
+    for scheduler in (LRScheduler, SequentialLR):  # (the latter does not call the constructor of the former)
+        _call_after(scheduler, rank.schedules.add, ["__init__"])
     _follow_backward(rank)
     _follow_scalers(rank)
     Adapters(rank.step_with_scaler).install()

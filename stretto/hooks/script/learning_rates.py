@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -52,12 +53,15 @@ class LearningRates:
         self._has_warned = False
         self._used: dict[str, Any] = {}
 
-    def apply(self, optimizer: Optimizer, name: str, resume: Resume) -> list[Any]:
-        """Set the rates of a step that begins, and return the script's own."""
+    def apply(self, optimizer: Optimizer, name: str, resume: Resume, limits: Sequence[float] = ()) -> list[Any]:
+        """Set the rates of a step that begins, and return the script's own, lowered to the ``limits``."""
         if optimizer not in self._changes:  # (else it calls the step of its base class)
             self._wrappers.update(self._changes)
             changes = self._changes[optimizer] = []
             given = dict(enumerate(resume.rates.get(name, ())))
+            for number, limit in enumerate(limits):
+                if (rate := given.get(number)) is None or resume.rates_are_limits:
+                    given[number] = min(optimizer.param_groups[number]["lr"], limit, limit if rate is None else rate)
             for number, group in enumerate(optimizer.param_groups):
                 if (former := group.get("lr")) is not None:
                     used = self._choose(optimizer, group, given.get(number), resume)
@@ -66,7 +70,8 @@ class LearningRates:
             if changes and optimizer not in self._wrappers:
                 self._used[name] = changes[0].used
         own = self._find_own()
-        return [own.get(id(group)) for group in optimizer.param_groups]
+        rates: list[Any] = [own.get(id(group)) for group in optimizer.param_groups]
+        return [*map(min, rates, limits), *rates[len(limits) :]]
 
     def take_used(self) -> float | None:
         """Return the latest rate of the first group of the first optimizer that has made a step since the last call."""

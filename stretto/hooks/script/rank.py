@@ -25,6 +25,7 @@ from .model import Model
 from .modules import Modules
 from .optimizer_states import count_steps
 from .refusals import InnerOptimizers, UpdatesByHand
+from .schedules import Schedules
 
 T = TypeVar("T")
 
@@ -71,6 +72,7 @@ class Rank:
         self._rates: dict[str, list[Any]] = {}
         self._resume = Resume(1)
         self._learning_rates = LearningRates(settings.options.lr_factor)
+        self.schedules = Schedules()
 
     def add_optimizer(self, optimizer: Optimizer) -> None:
         """Number the optimizers in the order of their creation. The order of their steps may differ by machine."""
@@ -108,7 +110,8 @@ class Rank:
         name, known = str(part), len(self._model.tensors)
         self._model.tensors.before_step(name, groups)
         self._inner_optimizers.check(part, has_new_tensors=len(self._model.tensors) > known)
-        self._rates[name] = self._learning_rates.apply(optimizer, name, self._resume)
+        limits = self.schedules.find_limits(optimizer)
+        self._rates[name] = self._learning_rates.apply(optimizer, name, self._resume, limits)
 
     def _find_part(self, optimizer: Optimizer) -> Part:
         number = self._optimizers[optimizer]
@@ -216,6 +219,7 @@ class Rank:
         self._position += 1
         self.backward.count_step()
         self._division.on_step()
+        self.schedules.on_step(self._division.place.epoch, self._division.left_out_steps)
         if self._model is None:
             return
         self._model.edits.count_step()
@@ -240,7 +244,7 @@ class Rank:
             self._is_linked = False
         else:
             self._resume, self._position = resume, resume.position
-            self._division.on_meeting(resume.data)
+            self._division.on_meeting(resume.data, resume.shortfall)
 
     def _describe(self) -> Arrival:
         rates = {name: [None if lr is None else float(lr) for lr in found] for name, found in self._rates.items()}

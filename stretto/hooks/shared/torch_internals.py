@@ -44,6 +44,10 @@ def own_children(module: nn.Module) -> Mapping[str, nn.Module | None]:
     return module._modules
 
 
+INNER_SCHEDULERS = "_schedulers"
+"""The attribute in which ``SequentialLR`` and ``ChainedScheduler`` keep their schedulers."""
+
+
 def has_process_group() -> bool:
     """Return whether this process uses ``torch.distributed``. Some builds of PyTorch lack it."""
     return torch.distributed.is_available() and torch.distributed.is_initialized()

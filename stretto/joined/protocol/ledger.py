@@ -14,9 +14,10 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from stretto.hooks.data_messages import DataOrder, Reading
+from stretto.hooks.data_messages import DataOrder, Reading, Shortfall
 
 _KEPT_EPOCHS: Final = 16
+_KEPT_GAPS: Final = 16
 
 
 class Mark(NamedTuple):
@@ -60,6 +61,7 @@ class Share(Struct, frozen=True, kw_only=True, array_like=True):
         size: in the latest epoch; 0 if that is not known.
         trained, missed: the positions before the mark that the shared weights have, and lack.
         repeated: how often a position before the mark was trained.
+        gaps: the start and the stop of the latest missed positions.
     """
 
     mark: Mark | None = None
@@ -68,6 +70,7 @@ class Share(Struct, frozen=True, kw_only=True, array_like=True):
     repeated: int = 0
     missed: int = 0
     reader: Reader = Reader()
+    gaps: tuple[tuple[Mark, Mark], ...] = ()
 
 
 class Ledger(Struct, frozen=True, kw_only=True):
@@ -79,6 +82,8 @@ class Ledger(Struct, frozen=True, kw_only=True):
         orders: the digest and the seed of the order, for the last epochs.
         is_regular: see :class:`Reading`.
         is_exact: whether all scripts had the run's orders and units, at certain places.
+        vacant: the shares without a running script.
+        rearranged: the latest epoch that began with a backlog. A script that starts in it cannot know its order.
     """
 
     shares: dict[int, Share] = {}
@@ -87,6 +92,8 @@ class Ledger(Struct, frozen=True, kw_only=True):
     orders: dict[int, tuple[str, int | None]] = {}
     is_regular: bool = True
     is_exact: bool = True
+    vacant: frozenset[int] = frozenset()
+    rearranged: int = -1
 
     def beginning(self, size: int) -> Mark:
         """Return where the run began in a share of this size."""
@@ -115,6 +122,7 @@ def commit(
         if reading is not None:
             if share.reader.offset is None:
                 share = _begin(share, reading) if is_beginning else _place(ledger, share, reading)
+                ledger = replace(ledger, is_exact=ledger.is_exact and (share.mark or Mark()).epoch > ledger.rearranged)
             share = _advance(share, reading, is_counted=machine in counted)
             ledger = _note(ledger, share.reader, reading)
         ledger = replace(ledger, shares=ledger.shares | {machine: share})
@@ -133,6 +141,25 @@ def order_for(ledger: Ledger, machine: int) -> DataOrder | None:
     if reader.mark >= share.mark or not reader.may_skip:
         return None
     return DataOrder(epoch=share.mark.epoch - reader.offset, position=share.mark.position)
+
+
+def shortfall_for(ledger: Ledger, machine: int) -> Shortfall | None:
+    """Return what stays untrained in the epoch of a machine's script. A script that lags will train its rest itself."""
+    own = ledger.shares.get(machine, Share())
+    if own.reader.offset is None or own.reader.is_guessed or not ledger.is_regular:
+        return None
+    epoch, gaps, vacant = own.reader.mark.epoch, list[tuple[int, int, int | None]](), set[int]()
+    for number in sorted(ledger.shares.keys() | ledger.vacant):
+        share = ledger.shares.get(number, Share())
+        mark = share.mark or ledger.beginning(own.size)
+        if number in ledger.vacant and number != machine and mark.epoch <= epoch:
+            vacant.add(number)
+        for start, stop in (*share.gaps, (mark, Mark(epoch + 1) if number in vacant else share.reader.mark)):
+            if (first := max(start, Mark(epoch))) < min(stop, Mark(epoch + 1)):
+                gaps.append((number, first.position, stop.position if stop.epoch == epoch else None))
+    if not gaps or (own.mark or Mark()).epoch > epoch:  # (an earlier script has begun the next epoch)
+        return None
+    return Shortfall(epoch=epoch - own.reader.offset, gaps=tuple(gaps), vacant=frozenset(vacant))
 
 
 def _origin(checksums: list[int]) -> int:
@@ -181,6 +208,7 @@ def _advance(share: Share, reading: Reading, *, is_counted: bool) -> Share:
         trained=share.trained + new,
         repeated=share.repeated + count - new,
         missed=share.missed + max(0, covered - new),
+        gaps=(*share.gaps, (mark, before.mark))[-_KEPT_GAPS:] if before.mark > mark else share.gaps,
     )
 
 
@@ -197,4 +225,5 @@ def _note(ledger: Ledger, reader: Reader, reading: Reading) -> Ledger:
         orders=dict(sorted(orders.items())[-_KEPT_EPOCHS:]),
         is_regular=ledger.is_regular and reading.is_regular,
         is_exact=ledger.is_exact and has_order and not reader.is_guessed and reading.unit == first.unit,
+        rearranged=max(ledger.rearranged, epoch) if reading.has_backlog else ledger.rearranged,
     )

@@ -8,7 +8,7 @@ from typing import Final
 from stretto.joined.protocol import attendance, rates
 from stretto.joined.protocol.advice import advise_shares
 from stretto.joined.protocol.cadence import Costs
-from stretto.joined.protocol.plan import Plan
+from stretto.joined.protocol.plan import Plan, is_current
 from stretto.joined.protocol.run_state import MIN_INTERVAL, Cadence, Record, RunState
 from stretto.joined.protocol.status import Status, Training
 
@@ -91,7 +91,7 @@ class Notices:
             self._say_once("a script has loaded or edited weights; after each such edit, they travel uncompressed once")
         for one in plan.training:
             own = state.of(one.machine)
-            if own.warm_up > before.of(one.machine).warm_up:
+            if own.missed and one.machine not in plan.weights and not is_current(before, one.machine, one.report):
                 self._say(
                     f"machine {one.machine} has the current weights. Its script is {own.missed:,} steps behind, so it "
                     "trains with the learning rates of the furthest machine"

@@ -132,7 +132,7 @@ def _find_lag(state: RunState, before: Contribution, one: Training, behind: int,
     missed = before.missed if was_present and before.speed == 1 else behind
     if not state.round and missed <= max(_SKIPPED_STEPS, (one.position + behind) // _STEPS_PER_SKIPPED):
         missed = 0
-    is_cold = not has_update and missed > 0
+    is_cold = not has_update and missed > 0 and one.report.is_first and not one.report.has_loaded_state
     return structs.replace(
         before,
         round=state.round + 1,

@@ -34,7 +34,7 @@ from stretto.joined.protocol.plan import (
 )
 from stretto.joined.protocol.ports import Block, Exchange, Group, Host, Weights
 from stretto.joined.protocol.run_state import MIN_INTERVAL, RunState
-from stretto.joined.protocol.status import Status, Training
+from stretto.joined.protocol.status import RUNNING, Status, Training
 
 _MEASURED_ROUNDS: Final = 7
 _MEASURED_SECONDS: Final = 5.0
@@ -73,7 +73,8 @@ class Rounds:
         training = sorted(training, key=lambda one: (-state.of(one.machine).in_run(one.position), one.machine))
         data_checks.check_data(training, state)
         inputs = equal_inputs.compare(state.inputs, {one.machine: one.report.data for one in training})
-        state = replace(state, inputs=inputs)
+        vacant = frozenset(range(record.machines)) - {status.machine for status in statuses if status.state in RUNNING}
+        state = replace(state, inputs=inputs, data=replace(state.data, vacant=vacant))
         new = find_new_slots(training, self._weights.slots)
         plan = plan_round(state, record, training, new)
         offers = [status for status in statuses if status.machine in {one.machine for one in training}]

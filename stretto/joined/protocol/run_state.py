@@ -55,7 +55,7 @@ class Contribution(Struct, frozen=True, kw_only=True):
         reached: the last step of its script that is in all fragments of the model.
         sent: by fragment, the later step that is in this fragment.
         dropped: the steps before ``reached`` that did not get into the model.
-        warm_up: the rounds for which its optimizer still gets used to the weights that the script was given.
+        warm_up: the rounds for which its optimizer, which began without a checkpoint, still gets used to the weights.
         follows_rates: whether its script trains with the run's learning rates instead of its own.
         is_spoiled: whether its last update was rejected, and its script has yet to get the shared weights.
         is_late: whether the others have stopped waiting for its script.

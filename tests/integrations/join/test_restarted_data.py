@@ -41,12 +41,13 @@ def train_across_a_stop(machine):
     """All scripts fail once in the second epoch, and have no checkpoint. The learning rate decays."""
     weights = torch.nn.Parameter(torch.zeros(EPOCHS, SAMPLES))
     optimizer, loader = torch.optim.SGD([weights], 1.0), DataLoader(range(SAMPLES), 4, shuffle=True)
+    scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / (EPOCHS * len(loader)))
     for step, (epoch, batch) in enumerate((epoch, batch) for epoch in range(EPOCHS) for batch in loader):
         if step == 102 and not Path("again").exists():
             sys.exit(1)
-        optimizer.param_groups[0]["lr"] = 1 - step / (EPOCHS * len(loader))
         weights[epoch, batch].sum().backward()
         optimizer.step()
+        scheduler.step()
         optimizer.zero_grad()
     torch.save({"rates": -2 * weights.detach(), "steps": step + 1}, f"{machine}.pt")
 
@@ -65,7 +66,29 @@ def test_a_saved_run_continues_in_its_data_and_with_its_learning_rate(join, monk
     final = ended.saved(0)
     assert ended.code == 0 and final["steps"] < 90 and torch.equal(final["rates"], ended.saved(1)["rates"])
     assert "1,440 samples were trained" in ended.said and final["rates"].min() > 0
-    assert final["rates"][-1].max() < 0.5
+    assert final["rates"][-1].sort().values[::8].tolist() == pytest.approx([n / 180 for n in range(1, 61)], abs=1e-4)
+
+
+def train_without_machine_2(machine):
+    weights = torch.nn.Parameter(torch.zeros(EPOCHS, SAMPLES))
+    loader, optimizer = DataLoader(range(SAMPLES), 4), torch.optim.SGD([weights], 1.0)
+    for step, (epoch, batch) in enumerate((epoch, batch) for epoch in range(EPOCHS) for batch in loader):
+        if (machine, step) == (2, 10):
+            sys.exit(1)
+        weights[epoch, batch].sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    torch.save({"missed": weights == 0}, f"{machine}.pt")
+
+
+@pytest.mark.network
+@pytest.mark.slow
+def test_no_sample_of_a_lost_share_is_missed_in_two_epochs_in_a_row(join, monkeypatch):
+    monkeypatch.setattr("test_joined_runs.SCRIPTS", __file__)
+    ended = join("train_without_machine_2", "--strategy=local_sgd(4)", "--restarts=0", machines=3)
+    missed = ended.saved(0)["missed"]
+    assert ended.code == 0 and f"0 repeated and {missed.sum()} missed\n" in ended.said
+    assert missed[-1].sum() == SAMPLES // 3 and not (missed[1:] & missed[:-1]).any()
 
 
 @pytest.mark.network

@@ -80,14 +80,15 @@ def test_a_named_loader_that_only_evaluates_stops_the_run():
     run(script, choice="loader=1,2", is_trusted=True)
 
 
-def test_a_named_loader_may_train_late_after_a_warning():
+def test_a_named_loader_that_feeds_none_of_the_first_steps_stops_the_run_unless_it_is_trusted():
     def script(rank):
         for _ in range(40):
             rank.step()
-        assert "names no loader" in rank.said[-1]
         return [rank.train(DataLoader(DATA, 4))]
 
-    assert_each_sample_once_per_epoch(run_all(script, choice="loader=1"), DATA)
+    with pytest.raises(UsageError, match=r"names no loader.*--trust-data"):
+        run(script, choice="loader=1")
+    assert_each_sample_once_per_epoch(run_all(script, choice="loader=1", is_trusted=True), DATA)
 
 
 def test_a_frozen_model_gets_the_samples_in_order_while_its_head_waits_for_the_training():

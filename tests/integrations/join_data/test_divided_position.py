@@ -11,6 +11,7 @@ import pytest
 import torch
 from support.divided_data import (
     SizedStream,
+    flat,
     run,
 )
 from torch.utils.data import (
@@ -60,7 +61,8 @@ class Run:
                 self.ledger = msgspec.msgpack.decode(msgspec.msgpack.encode(after), type=ledger.Ledger)
                 self.seen.update([] if steps in uncounted else unsent)
                 unsent.clear()
-                rank.division.on_meeting(ledger.order_for(self.ledger, machine))
+                shortfall = ledger.shortfall_for(self.ledger, machine)
+                rank.division.on_meeting(ledger.order_for(self.ledger, machine), shortfall)
 
         def command(rank):
             rank.division.on_optimizer()
@@ -69,6 +71,12 @@ class Run:
                 self.finished.add(machine)
 
         return run(command, machine, len(self.shares), shares=self.shares)
+
+    def vacate(self, *machines):
+        self.ledger = msgspec.structs.replace(self.ledger, vacant=frozenset(machines))
+
+    def untrained(self, epoch, size=407):
+        return {sample for sample in range(size) if not self.seen[epoch, sample]}
 
     @property
     def tally(self):
@@ -136,7 +144,8 @@ def test_the_tally_of_drawn_failures_agrees_with_an_outside_one(seed):
             size = chance.choice([2, 4, 5])
             script = training(lambda size=size: DataLoader(SAMPLES, size, shuffle=True))
             spot.start(script, machine, lost_at=chance.randint(3, 40), uncounted=[chance.choice([0, 8, 10])])
-    assert spot.tally == pytest.approx(spot.counted(), abs=1)  # a last batch of one gets a second sample
+    # A last batch of one gets a second sample. An estimate may be off by the samples of one dropped update.
+    assert spot.tally == pytest.approx(spot.counted(), abs=10 if "estimate" in spot.line else 1)
 
 
 @pytest.mark.parametrize(("first", "done", "missed"), [(0, 20, 0), (1, 0, 0), (1, 10, 0), (1, 40, 40)])
@@ -228,6 +237,77 @@ def test_trainer_ends_and_saves_when_its_share_is_trained(accelerate, resumes, t
     last = spot.start(lambda step: script(step, "last", checkpoint), 1, loaded=10 * resumes)
     assert spot.tally == spot.counted(800) and not spot.tally.missed
     assert last.ends[-1] == len(last.batches) <= 16 and (tmp_path / "last/model.safetensors").exists()
+
+
+@pytest.mark.slow
+def test_lightning_ends_and_saves_when_its_share_is_trained(tmp_path):
+    lightning = pytest.importorskip("lightning")
+
+    def script(step, folder="first"):
+        class Model(lightning.LightningModule):
+            def configure_optimizers(self):
+                return torch.optim.SGD([weight])
+
+            def training_step(self, batch):
+                step(self.current_epoch, batch)
+                return weight.sum()
+
+        weight, quiet = torch.ones(1, requires_grad=True), {"logger": False, "enable_progress_bar": False}
+        lightning.Trainer(max_epochs=3, default_root_dir=tmp_path / folder, **quiet).fit(Model(), KINDS["shuffle"]())
+
+    spot = Run()
+    spot.start(script, 0), spot.start(script, 1, lost_at=140)
+    last = spot.start(lambda step: script(step, "last"), 1)
+    assert spot.tally == spot.counted() and not spot.tally.missed and len(last.batches) <= 20
+    assert list(tmp_path.glob("last/checkpoints/epoch=2-*"))
+
+
+# Samples that stay untrained
+
+
+@pytest.mark.parametrize("shares", [(1, 1, 1), (3, 2, 2)], ids=str)
+@pytest.mark.parametrize("kind", ["shuffle", "generator", "workers", "in order"])
+def test_the_untrained_samples_of_a_lost_machine_come_first_in_the_next_epoch(kind, shares):
+    spot, script = Run(shares), training(KINDS[kind])
+    spot.start(script, 2, lost_at=10), spot.vacate(2)
+    ranks = [spot.start(script, machine) for machine in (0, 1)]
+    for epoch in 0, 1:
+        missed = spot.untrained(epoch)
+        assert missed and not missed & spot.untrained(epoch + 1)
+        for rank in ranks:
+            is_missed = [sample in missed for sample in flat(rank.batches[rank.ends[epoch] : rank.ends[epoch + 1]])]
+            assert is_missed == sorted(is_missed, reverse=True)
+    assert spot.tally == spot.counted() and not spot.tally.repeated
+
+
+def test_the_last_of_three_machines_trains_each_sample_of_a_loader_in_order_once_in_three_epochs():
+    spot = Run((1, 1, 1))
+    spot.vacate(1, 2)
+    assert sorted(flat(spot.start(training(lambda: DataLoader(range(300), 4)), 0).batches)) == list(range(300))
+
+
+def test_the_ranks_of_a_machine_divide_the_untrained_samples_among_them():
+    spot = Run()
+    spot.start(training(with_epochs), 1, lost_at=30), spot.vacate(1)
+    before = spot.ledger
+    for index in 0, 1:
+        spot.ledger = before
+        spot.start(training(lambda index=index: with_epochs(2, index)), 0)
+    assert not spot.untrained(0, 400) & spot.untrained(1, 400) and spot.tally == spot.counted(1200) == (720, 0, 480)
+
+
+def test_the_samples_of_a_dropped_update_come_first_in_an_epoch_that_is_still_complete():
+    spot = Run()
+    ranks = spot.start(training(), 0, uncounted=[8, 10]), spot.start(training(), 1)
+    first = flat(flat(rank.batches[51:55]) for rank in ranks)
+    assert len(spot.untrained(0)) == 16 and spot.untrained(0) <= set(first)
+    assert spot.tally == spot.counted() == (1205, 0, 16)
+
+
+def test_the_tally_is_an_estimate_if_a_script_restarts_in_an_epoch_that_began_with_untrained_samples():
+    spot = Run()
+    spot.start(training(), 0, lost_at=70, uncounted=[8]), spot.start(training(), 1), spot.start(training(), 0)
+    assert "estimate" in spot.line and spot.tally == pytest.approx(spot.counted(), abs=8)
 
 
 # A resume of the whole run

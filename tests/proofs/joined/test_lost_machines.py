@@ -69,11 +69,11 @@ def test_a_trainer_survives_the_replacement_of_each_host_and_a_power_cut(tmp_pat
         print(f"{seconds:.0f} s, loss {loss:.4f}; of {samples} samples, {repeated} were repeated and {missed} missed")
         told = re.search(r"([\d,]+) samples were trained, ([\d,]+) repeated and ([\d,]+) missed", lab.output)
         assert repeated <= 0.03 * samples and ("continues from its saved state" in lab.output) != is_calm
-        # The run counts what its weights have. The notes also have the steps that are lost with a host, and those that
-        # are dropped after a start: up to two intervals of 16 steps, for six losses and six starts.
-        dropped = 0 if is_calm else 12 * 2 * 16 * BATCH
+        # The run counts what its weights have. The notes also have the last steps of a host that is lost.
         in_weights, twice, lacking = (int(text.replace(",", "")) for text in told.groups())
-        assert len(seen) - dropped <= in_weights <= len(seen) and twice <= repeated and in_weights + lacking == samples
+        print(f"by the run's tally, {twice} were repeated and {lacking} missed")
+        assert 0 <= lacking - missed <= (0 if is_calm else 0.01 * samples)
+        assert twice <= repeated and in_weights + lacking == samples
 
 
 def test_invited_containers_continue_after_a_power_cut_and_a_stop_and_the_model_comes_home(tmp_path):
