@@ -18,6 +18,7 @@ from stretto.errors import Disagreement, NetworkError, ScriptFailed, StrettoErro
 from stretto.joined.protocol import agreement, attendance, checks, data_checks, equal_inputs, shares
 from stretto.joined.protocol.disk import Disk
 from stretto.joined.protocol.gathering import CutOff, gather
+from stretto.joined.protocol.history import History
 from stretto.joined.protocol.meetings import Meetings
 from stretto.joined.protocol.notices import Notices
 from stretto.joined.protocol.ports import Group, Host, Script, Weights
@@ -174,9 +175,13 @@ class Machine:
         sender = next((status.label for status in statuses if not status.lacks_state), None)
         if sender is None:
             raise NetworkError("all machines that knew how far the run is were lost; start the run again")
-        found = gather(self._group, [self.state] if sender == self._group.label else [], list[RunState])
+        own = [(self.state, self._progress.recall())] if sender == self._group.label else []
+        found = gather(self._group, own, list[tuple[RunState, History]])
         if sender in found:
-            self.state, self._lacks_state = found[sender][0], False
+            self.state, history = found[sender][0]
+            if self._lacks_state:
+                self._progress.adopt(history)
+            self._lacks_state = False
         left = [status for status in statuses if status.label in found]
         return [replace(status, lacks_state=False) for status in left] if sender in found else left
 

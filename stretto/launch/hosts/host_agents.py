@@ -17,7 +17,7 @@ from stretto.launch.hosts.script_files import changed_files
 from stretto.launch.hosts.situation import Situation
 from stretto.launch.local import agent_environment
 from stretto.launch.supervisor import NobodyLeft, Supervisor
-from stretto.launch.wording import speak_of_machines
+from stretto.launch.wording import AGENTS, speak_of_machines
 from stretto.membership.coordinator_process import CoordinatorOptions
 from stretto.membership.leader import WAITS_FOR
 from stretto.membership.standing import expect_waiting, save_gateways, save_given_up
@@ -26,7 +26,6 @@ _MAX_CAUSE_LINES: Final = 200
 _REJOIN_SECONDS: Final = 30.0
 """Agents that were cut off may still wait for so long after their host is back."""
 _ABOUT_WAITING: Final = re.compile(r"stretto: .*(?: waits for | is slow: | cannot connect to )")
-_AGENTS: Final = re.compile(r"\bagents? (\d+(?:, \d+)*)")
 _STATES: Final[dict[str, AgentState]] = {
     "member": "training",
     "blocked": "blocked",
@@ -137,7 +136,7 @@ class HostAgents:
         elif not (is_error and f"stretto: {WAITS_FOR} " in line):  # (the supervisor says it, with other advice)
             line = line.removeprefix(f"{self._index}| ")
             if line.startswith("stretto: "):
-                line = _AGENTS.sub(self._name_machines, line)
+                line = AGENTS.sub(self._name_machines, line)
             self._folder.write_line("err" if is_error else "out", speak_of_machines(line))
 
     def _name_machines(self, found: re.Match[str]) -> str:
@@ -228,7 +227,7 @@ class HostAgents:
 
 def _name_hosts(line: str, run: Run, own: int) -> str:
     """Return what to append to a message about agents: the other hosts on which they are."""
-    labels = sorted({int(number) for numbers in _AGENTS.findall(line) for number in numbers.split(", ")})
+    labels = sorted({int(number) for numbers in AGENTS.findall(line) for number in numbers.split(", ")})
     hosts = {label: index for label in labels if (index := run.host_of(label)) not in (None, own)}
     places = [f"agent {label} is on {run.names([index])}" for label, index in hosts.items() if index is not None]
     return f" ({', '.join(places)})" if places else ""
