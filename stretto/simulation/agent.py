@@ -63,7 +63,9 @@ class SimulatedAgent(SimulatedProcess, Generic[P]):
 
     def start_coordinator(self, size: int, servers: int) -> None:
         """Become the coordinator of a new run."""
-        self.membership = MembershipStateMachine.for_coordinator(self.participant, size, Network(), num_servers=servers)
+        self.membership = MembershipStateMachine.for_coordinator(
+            self.participant, size, Network(), num_servers=servers, min_agents=self.cluster.min_agents
+        )
         self.carry_out(self.membership.start())
 
     def start(self, view: View) -> None:

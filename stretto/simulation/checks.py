@@ -76,14 +76,15 @@ class Invariants:
 
     Args:
         handovers: where the votes of leavers are. Without it, a leaver counts as having accepted every view.
+        may_split: whether parts may go on without a majority, each with views of its own.
 
     Attributes:
         decided: views by number.
         leavers: uids of processes that left on purpose.
     """
 
-    def __init__(self, handovers: Handovers | None = None) -> None:
-        self._handovers = handovers
+    def __init__(self, handovers: Handovers | None = None, *, may_split: bool = False) -> None:
+        self._handovers, self._may_split = handovers, may_split
         self.decided: dict[int, View] = {}
         self.leavers: set[int] = set()
         self._reports: defaultdict[tuple[int, int], set[tuple[object, ...]]] = defaultdict(set)
@@ -102,7 +103,7 @@ class Invariants:
 
         There is only one view of each number, its members are those that reported, and a majority accepted it.
         """
-        if self.decided.setdefault(view.number, view) != view:
+        if self.decided.setdefault(view.number, view) != view and not self._may_split:
             raise InvariantError(f"{agent} received another view {view.number} than others")
         if view.number <= agent.number:
             raise InvariantError(f"{agent} returns from view {agent.number} to view {view.number}")
@@ -111,7 +112,7 @@ class Invariants:
         for report in view.reports:
             if _report_content(report) not in self._reports[view.number - 1, report.uid]:
                 raise InvariantError(f"view {view.number} contains a report that agent {report.uid} did not send")
-        if view.number - 1 in self.decided:
+        if view.number - 1 in self.decided and not self._may_split:
             self._check_successor(self.decided[view.number - 1], view)
         rounds = [report.round for report in view.agent_reports]
         if max(rounds) - min(rounds) > 1:

@@ -75,6 +75,7 @@ class SimulatedCluster:
     """The scales of the network's delays, in seconds. A run has one of them."""
     seconds_to_end = 400.0
     """Virtual seconds in which a run must end after the last fault."""
+    min_agents: int | None = None
 
     def __init__(
         self,
@@ -96,7 +97,7 @@ class SimulatedCluster:
         self.step_seconds = rng.choice((0.02, 0.1, 0.3))
         self.delays_sends = rng.random() < 0.25
         self._handovers = Handovers()
-        self.invariants = Invariants(self._handovers)
+        self.invariants = Invariants(self._handovers, may_split=self.min_agents is not None)
         self.control_network, self.data_network = _WatchedControlNetwork(self, self._handovers), DataNetwork(self)
         self.problem = task or draw_problem(rng, 2 if strategy.signal == "gradient" else 3)
         self.history = History.of(strategy)

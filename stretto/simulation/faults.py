@@ -10,7 +10,7 @@ from stretto.core import FIRST_SERVER
 from stretto.errors import UnknownName
 from stretto.membership.messages import COORDINATOR_LABEL
 
-_JoinedKind: TypeAlias = Literal["crash", "trip", "hang", "nan", "replace", "add", "blackout"]
+_JoinedKind: TypeAlias = Literal["crash", "trip", "hang", "nan", "replace", "add", "blackout", "late", "split"]
 Kind: TypeAlias = Literal[
     "kill", "fall", "power", "restart", "leave", "cut", "stop", "snap", "sever", "suspect", _JoinedKind
 ]
@@ -49,6 +49,8 @@ DESCRIPTIONS: Final[dict[Kind, str]] = {
     "replace": "an empty machine takes its place",
     "add": "a spare machine joins",
     "blackout": "all machines die, and begin again from their disks",
+    "late": "has not arrived, and the others begin with --min-machines",
+    "split": "is cut off for long, and each part goes on with --min-machines 1",
 }
 
 
@@ -109,7 +111,7 @@ def draw_faults(rng: random.Random, mix: str, agents: int, span: float, servers:
 
 
 def draw_joined_faults(rng: random.Random, mix: str, machines: int) -> tuple[Fault, ...]:
-    """Draw up to six faults of joined machines and their scripts. Most machines that die return or are replaced."""
+    """Draw some faults of joined machines and their scripts. Most machines that die return or are replaced."""
     kinds = [kind for kind in (*MIXES[mix], *_OF_JOINED.get(mix, ())) if kind != "restart"]
     faults, at = [], rng.uniform(0, rng.choice((3.0, JOINED_SECONDS)))
     for _ in range(rng.randint(1, 6) if kinds else 0):
@@ -119,6 +121,11 @@ def draw_joined_faults(rng: random.Random, mix: str, machines: int) -> tuple[Fau
             if fault.kind in (*_DEATHS, "leave") and rng.random() < 0.8:
                 at += rng.uniform(0.1, 4)
                 faults.append(Fault(at, "restart" if rng.random() < 0.6 else "replace", fault.labels))
+    if mix == "storm" and rng.random() < 0.1:
+        faults.append(Fault(0.0, "late", (rng.randrange(1, machines),), rng.uniform(2, 2 * JOINED_SECONDS)))
+    if mix == "storm" and rng.random() < 0.1:
+        part = tuple(rng.sample(range(machines), rng.randint(1, machines // 2)))
+        faults.append(Fault(rng.uniform(2, JOINED_SECONDS), "split", part, rng.uniform(0.5, 4) * JOINED_SECONDS))
     return tuple(sorted(faults, key=lambda fault: fault.time))
 
 

@@ -27,6 +27,7 @@ from stretto.membership.effects import (
     Freeze,
     HoldAtBarrier,
     Install,
+    Log,
     Rejected,
     Removed,
     SaveVote,
@@ -62,6 +63,7 @@ class Cluster(Protocol):
     """What processes use of their cluster; see :class:`stretto.simulation.cluster.SimulatedCluster`."""
 
     size: int
+    min_agents: int | None
     strategy: Strategy
     changes: Sequence[Strategy]
     problem: ToyProblem
@@ -110,6 +112,8 @@ class SimulatedProcess(ABC):
         self.membership: MembershipStateMachine | None = None
         self.number = 0
         self.excluded = self.has_model = self.departing = False
+        self.notices: list[str] = []
+        """What its membership has told the user."""
         self.states: dict[int, str] = {}
         self.setup_record = b""
         self.tries = 0
@@ -172,7 +176,12 @@ class SimulatedProcess(ABC):
             (participant.label for participant in view.members if participant.uid == self.uid), self.label
         )
         self.membership = MembershipStateMachine.for_participant(
-            self.participant, view, head, num_agents=self.cluster.size, vote=self.vote
+            self.participant,
+            view,
+            head,
+            num_agents=self.cluster.size,
+            vote=self.vote,
+            min_agents=self.cluster.min_agents,
         )
         self.start(view)
 
@@ -244,6 +253,8 @@ class SimulatedProcess(ABC):
                 world.clock.after(seconds, self, partial(self.membership_event, "on_timer", name))
             case SaveVote(vote):
                 world.save_vote(self, vote)
+            case Log(text):
+                self.notices.append(text)
             case Rejected(why):
                 world.reject(self, why)
             case _:

@@ -120,3 +120,25 @@ def test_an_update_does_not_count_if_its_machine_is_lost_and_returns_in_one_exch
 def test_finished_machines_say_for_which_script_they_wait():
     cluster = run(TWO, Fault(10.0, "hang", (1,), 150.0), batches=(4, 4), step_seconds=(2.8, 2.8))
     assert all("the others wait for machine 1" in str(machine.lines) for machine in cluster.machines.values())
+
+
+def test_enough_machines_begin_without_a_late_one_which_then_trains_its_share():
+    cluster = run(THREE, Fault(0.0, "late", (1,), 3.0))
+    assert any("2 of 3 machines train" in str(machine.lines) for machine in cluster.machines.values())
+    assert cluster.outcome == "ended" and 1 in {step.machine for step in cluster.observer.steps}
+
+
+def test_a_part_that_goes_on_alone_ends_with_a_model_of_its_own():
+    assert run(TWO, Fault(3.0, "split", (1,), 60.0)).outcome == "ended apart"
+
+
+def test_a_replacement_resumes_from_the_checkpoint_of_the_leader():
+    cluster = run(TWO, Fault(3.0, "kill", (1,)), Fault(3.5, "replace", (1,)), saves_every=5)
+    leader, replacement = (cluster.machines[cluster._by_label[label]].script.command for label in range(2))
+    assert cluster.outcome == "ended" and set() < set(replacement.start.cells) < set(leader.cells)
+
+
+@pytest.mark.parametrize("at", [1.0, 10.0], ids=["first round", "last meeting"])
+def test_a_script_that_hangs_where_no_round_misses_it_does_not_block_the_end(monkeypatch, at):
+    monkeypatch.setattr("stretto.joined.protocol.attendance.LONG_PATIENCE_SECONDS", 30.0)
+    assert run(TWO, Fault(at, "hang", (1,)), batches=(4, 4), step_seconds=(2.8, 2.8)).outcome == "ended"

@@ -5,19 +5,21 @@ from __future__ import annotations
 import math
 import random
 import re
+from collections import defaultdict
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
 from stretto.errors import TurnedAway
 from stretto.joined.protocol.attendance import LAST_PATIENCE_SECONDS
 from stretto.joined.protocol.start import CommandFailed
-from stretto.joined.saved_run import SavedRun
 from stretto.membership.messages import Vote
 from stretto.simulation.agent import SimulatedAgent
 from stretto.simulation.checks import InvariantError, Invariants
 from stretto.simulation.cluster import SimulatedCluster
 from stretto.simulation.faults import JOINED_SECONDS, Fault
+from stretto.simulation.joined.disk import Files
 from stretto.simulation.joined.last_lines import check_last_lines
 from stretto.simulation.joined.machine import SimulatedMachine
 from stretto.simulation.joined.observer import Observer
@@ -46,8 +48,10 @@ class JoinedCluster(SimulatedCluster):
         training: ToyTraining | None = None,
     ) -> None:
         self.observer = Observer(training or draw_training(random.Random(f"training {seed}"), size, JOINED_SECONDS))
-        self.saved: dict[int, SavedRun] = {}
-        """What each machine has on its disk, by label."""
+        self.files = defaultdict[int, Files](Files)
+        """By label."""
+        kinds = [fault.kind for fault in faults]
+        self.min_agents = 1 if "split" in kinds else size - 1 if "late" in kinds else None
         super().__init__(seed, local_sgd(), size, faults, log)  # (the machines choose their strategy themselves)
         self.write_log(str(self.observer.training))
 
@@ -56,18 +60,24 @@ class JoinedCluster(SimulatedCluster):
         return {a: a.trainer for a in self.agents if isinstance(a, SimulatedAgent) and a.trainer is not None}
 
     def _make_agent(self, uid: int, label: int, vote: Vote | None) -> SimulatedProcess:
-        return SimulatedAgent(self, uid, label, vote, partial(SimulatedMachine, self.observer, self.saved))
+        return SimulatedAgent(self, uid, label, vote, partial(SimulatedMachine, self.observer, self.files))
 
     def _inject(self, fault: Fault) -> None:
         super()._inject(fault)
         process = self._by_label[fault.labels[0]]
         if fault.kind == "replace" and not process.alive:
             self._saved_votes.pop(process.label, None)
-            self.saved.pop(process.label, None)
+            self.files.pop(process.label, None)
             self._departed.discard(process.label)
             self._restart(process.label)
         elif fault.kind == "blackout":
             self._cut_power()
+        elif fault.kind == "late":
+            self._kill(process)
+            self.agents[0].membership_event("begin_without", process.label)
+            self.clock.after(fault.seconds, None, partial(self._restart, process.label))
+        elif fault.kind == "split":
+            super()._inject(replace(fault, kind="cut"))
         elif fault.kind == "add":
             self.control_network.try_to_join(self._create_process(max(self._by_label) + 1, None))
         elif process.alive and process in self.machines:
@@ -79,7 +89,10 @@ class JoinedCluster(SimulatedCluster):
         if not any(process.finished for process in self.agents):
             for process in processes:
                 self._kill(process, silently=True)
-            self.agents, self.invariants, self._saved_votes = [], Invariants(self._handovers), {}
+            self.agents, self._saved_votes = [], {}
+            self.invariants = Invariants(self._handovers, may_split=self.min_agents is not None)
+            disks = [self.files[label] for label in range(self.size)]
+            self.observer.has_begun_anew |= any(x.checkpoint for x in disks) and not any(x.run for x in disks)
             self._begin(self.size, 0)
 
     def _hit_script(self, machine: SimulatedMachine, fault: Fault) -> None:
@@ -109,13 +122,14 @@ class JoinedCluster(SimulatedCluster):
                 raise InvariantError(f"{process} has ended with {type(error).__name__}: {error}") from error
         ended = [machine for machine in machines.values() if machine.exit_code is not None]
         finals = {check_last_lines(machine.lines, self.observer, is_calm=not self.faults) for machine in ended}
-        if len({final.checksum for final in finals if final is not None}) > 1:
+        models = {final.checksum for final in finals if final is not None}
+        if len(models) > 1 + sum("without a majority" in text for agent in self.agents for text in agent.notices):
             raise InvariantError("machines name different final models")
         if not self.clock.halted and not self._find_obstacle():
             raise InvariantError(f"the faults are over, and the run did not end in {self.seconds_to_end:g} s")
         self.steps = len(self.observer.steps)
         if ended:
-            self.outcome = "ended" if any(finals) else "all scripts failed"
+            self.outcome = "ended apart" if len(models) > 1 else "ended" if models else "all scripts failed"
         elif any(isinstance(error, CommandFailed) for error in errors.values()):
             self.outcome = "never began"
         elif any(not isinstance(error, TurnedAway) for error in errors.values()):

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Final, NamedTuple
 
+import numpy as np
 from msgspec.structs import replace
+from numpy.typing import NDArray
 
 from stretto.joined.machine.model import Model
 from stretto.joined.protocol.disk import Disk
@@ -18,26 +21,45 @@ from stretto.joined.saved_run import SavedRun
 _SAVED_ROUNDS: Final = 0.3
 
 
-class ToyDisk(Disk):
-    """Saves the run after some rounds, in ``saved`` under the machine's label."""
+class Checkpoint(NamedTuple):
+    """What a toy command saves by itself."""
 
-    def __init__(self, saved: dict[int, SavedRun], group: Group, model: Model, rng: random.Random) -> None:
-        self._saved, self._group, self._model, self._random = saved, group, model, rng
+    weights: NDArray[np.float32]
+    cells: tuple[int, ...] = ()
+    epoch: int = 0
+    batch: int = 0
+
+
+@dataclass(slots=True)
+class Files:
+    """What one machine has on its disk."""
+
+    run: SavedRun | None = None
+    checkpoint: Checkpoint | None = None
+
+
+class ToyDisk(Disk):
+    """Saves the run after some rounds, and copies checkpoints as ``--output`` does. ``files`` are by label."""
+
+    def __init__(self, files: Mapping[int, Files], group: Group, model: Model, rng: random.Random) -> None:
+        self._files, self._group, self._model, self._random = files, group, model, rng
         self._machine: int | None = None
 
     def restore(self) -> tuple[RunState, int | None] | None:
-        own = self._saved.get(self._group.label)
+        own = self._files[self._group.label].run
         header = self._model.restore(self._group, None if own is None else self._copy(own))
         return None if header is None else (header.state, None if own is None else own.header.machine)
 
     def advance(self, change: Callable[[], RunState]) -> RunState:
         state = change()
         if state.round and self._random.random() < _SAVED_ROUNDS:
-            self._saved[self._group.label] = self._copy(self._model.snapshot(state))
+            self._files[self._group.label].run = self._copy(self._model.snapshot(state))
         return state
 
     def has_output(self, machine: int, leader: Status | None) -> bool:
-        self._machine = machine
+        self._machine, share_of = machine, self._model.record.share_of
+        if leader is not None and share_of(machine) == share_of(leader.machine or 0):
+            self._files[self._group.label].checkpoint = self._files[leader.label].checkpoint
         return True
 
     def _copy(self, saved: SavedRun) -> SavedRun:

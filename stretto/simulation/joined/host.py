@@ -12,6 +12,7 @@ from stretto.joined.protocol.shares import Speed
 from stretto.joined.protocol.status import Status
 from stretto.monitoring.overview import Overview
 from stretto.simulation.joined.command import ToyCommand
+from stretto.simulation.joined.disk import Files
 from stretto.simulation.joined.observer import Observer
 from stretto.simulation.joined.script import ToyScript
 from stretto.simulation.joined.timer import Timer
@@ -26,7 +27,10 @@ class ToyHost:
         script: the one that it has started last.
     """
 
-    def __init__(self, process: SimulatedProcess, timer: Timer, memory: SharedMemory, observer: Observer) -> None:
+    def __init__(
+        self, process: SimulatedProcess, timer: Timer, memory: SharedMemory, observer: Observer, files: Files
+    ) -> None:
+        self._files = files
         self._process, self._timer, self._memory, self._observer = process, timer, memory, observer
         self.name, self.mark, self.speaks_for_all = f"process {process.uid}", "", True
         self.lines: list[str] = []
@@ -58,7 +62,7 @@ class ToyHost:
     def _start_command(self, machine: int) -> ToyCommand:
         observer = self._observer
         observer.commands.append(
-            ToyCommand(self._process, observer.training, machine, observer.steps, self._timer.notify)
+            ToyCommand(self._process, observer.training, machine, observer.steps, self._files, self._timer.notify)
         )
         return observer.commands[-1]
 

@@ -62,9 +62,11 @@ def _check_holders(text: str, observer: Observer, final: ToyCommand) -> None:
 def _check_lacking_steps(text: str, observer: Observer, final: ToyCommand, *, is_calm: bool) -> None:
     """Check the shares that had one script, which has finished. For the others, the lines only estimate."""
     is_empty = final.weights[:COUNTING] < ROUNDING
+    present = observer.last_met[f"process {final.process.uid}"]
     for machine in range(len(observer.training.shares)):
         commands = [command for command in observer.commands if command.machine == machine]
-        if [command.exit_code for command in commands] == [0] and not re.search(f"machine {machine} .* is lost", text):
+        is_present = [(c.exit_code, f"process {c.process.uid}" in present) for c in commands] == [(0, True)]
+        if is_present and not re.search(f"machine {machine} .* is lost", text):
             line = re.search(rf"lacks (\d+) steps? on the data of machine {machine}\b", text)
             said, lacking = int(line[1]) if line else 0, int(is_empty[:, commands[0].cells].any(0).sum())
             if said < lacking or (is_calm and said != lacking):
@@ -77,7 +79,8 @@ def _check_tally(text: str, observer: Observer, final: ToyCommand, *, is_calm: b
     said, repeated, missed = map(int, line.groups())
     trained = len({observer.steps[cell] for cell in np.flatnonzero((final.weights[:COUNTING] > ROUNDING).any(0))})
     total = observer.training.epochs * sum(observer.training.batches)
-    claimed = said if f"{line[0]}, by a rough estimate" in text else max(said, total - missed)
+    is_partial = observer.has_begun_anew or f"{line[0]}, by a rough estimate" in text
+    claimed = said if is_partial else max(said, total - missed)
     is_too_good = claimed > trained + FIRST_STEPS * len(observer.training.shares)
     if is_too_good or (is_calm and (said, repeated, missed) != (total, 0, 0)):
         raise InvariantError(f"'{line[0]}', but the final model has {trained} of {total}")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 import numpy as np
@@ -20,10 +20,9 @@ from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.model import Model
 from stretto.joined.protocol.machine import Machine
 from stretto.joined.protocol.ports import Exchange
-from stretto.joined.saved_run import SavedRun
 from stretto.membership import View
 from stretto.simulation.channel import SimulatedChannel
-from stretto.simulation.joined.disk import ToyDisk
+from stretto.simulation.joined.disk import Files, ToyDisk
 from stretto.simulation.joined.host import ToyHost
 from stretto.simulation.joined.observer import Observer, Snapshot
 from stretto.simulation.joined.script import ToyScript
@@ -85,9 +84,9 @@ class SimulatedMachine:
     """
 
     def __init__(
-        self, observer: Observer, saved: dict[int, SavedRun], process: SimulatedProcess, session: Session, view: View
+        self, observer: Observer, files: Mapping[int, Files], process: SimulatedProcess, session: Session, view: View
     ) -> None:
-        self._observer, self._saved, self._process = observer, saved, process
+        self._observer, self._files, self._process = observer, files, process
         self._thread = ScriptThread(self._run, process.log_message)
         self.channel = SimulatedChannel(process, session, view, self._thread, lambda request: None)
         self._machine: Machine | None = None
@@ -132,7 +131,9 @@ class SimulatedMachine:
 
     def _take_part(self, agent: Agent, memory: SharedMemory) -> None:
         observer = self._observer
-        self._host = host = ToyHost(self._process, Timer(self._process, self._thread), memory, observer)
+        self._host = host = ToyHost(
+            self._process, Timer(self._process, self._thread), memory, observer, self._files[self._process.label]
+        )
         model = _WatchedModel(agent, memory, host, observer.training.record, has_gpu=False)
         model.observer = observer
 
@@ -140,7 +141,7 @@ class SimulatedMachine:
             return Snapshot(host.name, host.now(), machine.state, model.copy_shared())
 
         group = _WatchedGroup(agent, observer, take_snapshot)
-        machine: Machine = Machine(host, group, model, ToyDisk(self._saved, group, model, self._process.cluster.random))
+        machine: Machine = Machine(host, group, model, ToyDisk(self._files, group, model, self._process.cluster.random))
         self._machine = machine
         try:
             machine.enter()

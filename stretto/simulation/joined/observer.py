@@ -35,6 +35,8 @@ class Observer:
         steps: those of all commands, by cell.
         commands: all that were started.
         snapshots: of all machines, by their numbers.
+        last_met: by the name of a machine, those in its latest gather.
+        has_begun_anew: whether a power cut has left only checkpoints, before which the new run counts nothing.
     """
 
     def __init__(self, training: ToyTraining) -> None:
@@ -42,6 +44,8 @@ class Observer:
         self.steps: list[Step] = []
         self.commands: list[ToyCommand] = []
         self.snapshots: list[Snapshot] = []
+        self.last_met: dict[str, set[str]] = {}
+        self.has_begun_anew = False
         self._by_machine: dict[str, list[Snapshot]] = {}
         self._sent = np.zeros((COUNTING, training.cells), bool)
 
@@ -62,6 +66,7 @@ class Observer:
         """The machines of a gather have the same shared weights, and the same state if they have any."""
         own, every, empty = self.snapshots[number], [self.snapshots[n] for n in numbers], RunState()
         other = next((snapshot for snapshot in every if snapshot.state != empty), every[0])
+        self.last_met[own.name] = {snapshot.name for snapshot in every}
         who = f"after round {other.state.round}, {own.name} and {other.name} have"
         if not np.array_equal(own.shared, other.shared):
             raise InvariantError(f"{who} different shared weights")

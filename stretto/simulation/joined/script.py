@@ -89,8 +89,9 @@ class ToyScript:
     # In a round
 
     def write(self, blocks: Iterable[Block], *, initial: bool = False) -> None:
-        for row, offset in self._order({self.command.rows[b.slot]: self._memory.offsets[b.slot] for b in blocks}):
-            os.pwrite(self._memory.file, bytes(row.nbytes) if initial else row.tobytes(), offset)
+        offsets = {self.command.rows[b.slot]: self._memory.offsets[b.slot] for b in blocks}
+        for row, offset in self._order(offsets, initial=initial):
+            os.pwrite(self._memory.file, row.tobytes(), offset)
 
     def read(self, slots: Iterable[Slot], *, repairs: bool = False) -> None:
         for row, offset in self._order({self.command.rows[slot]: self._memory.offsets[slot] for slot in slots}):
@@ -112,12 +113,13 @@ class ToyScript:
     def _load(self, offset: int) -> NDArray[np.float32]:
         return np.frombuffer(os.pread(self._memory.file, self.command.weights[0].nbytes, offset), np.float32)
 
-    def _order(self, offsets: Mapping[int, int]) -> list[tuple[NDArray[np.float32], int]]:
+    def _order(self, offsets: Mapping[int, int], *, initial: bool = False) -> list[tuple[NDArray[np.float32], int]]:
         """Return the rows that the command gets to copy, with their offsets."""
         if not offsets:
             return []
         assert self.report is not None, f"machine {self.machine} gives an order to a script that trains"
-        pairs = [] if self.has_exited else [(self.command.weights[row], at) for row, at in offsets.items()]
+        weights = self.command.start.weights if initial else self.command.weights
+        pairs = [] if self.has_exited else [(weights[row], at) for row, at in offsets.items()]
         self.orders_left -= 1
         if not self.orders_left:
             self.command.end(KILLED)

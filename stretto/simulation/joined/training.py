@@ -42,6 +42,7 @@ class ToyTraining:
         twist: what the script does with its last tensor in the middle of the run: ``edit``, ``unfreeze`` or nothing.
         has_buffer: whether the model has one.
         is_large: whether it is exchanged in pieces, as a large one is.
+        saves_every: the steps between the checkpoints from which the script resumes; 0 if it has none.
     """
 
     shares: tuple[int, ...]
@@ -54,6 +55,7 @@ class ToyTraining:
     twist: str = ""
     has_buffer: bool = False
     is_large: bool = False
+    saves_every: int = 0
 
     def steps_of(self, machine: int) -> int:
         return self.epochs * self.batches[machine]
@@ -91,4 +93,5 @@ def draw_training(rng: random.Random, machines: int, seconds: float) -> ToyTrain
         twist=rng.choice(("", "", "edit", "" if is_exact else "unfreeze")),
         has_buffer=rng.random() < 0.25,
         is_large=rng.random() < 0.15,
+        saves_every=rng.choice((0, 0, 0, 5, 12)),
     )
