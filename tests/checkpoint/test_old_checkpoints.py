@@ -1,4 +1,4 @@
-"""Runs that commits 33b5c93, 3efc9f3 and 2de499d saved (checkpoint format 1) continue as they did then, to the bit."""
+"""Runs that commits 33b5c93, 3efc9f3, 2de499d and b446da3 saved (format 1) continue as they did then, to the bit."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ CONTINUED = {
     "allreduce": ("allreduce(codec=feedback(topk(0.5)+int8))", "7c388149b4b8c80dbd995a0dc07313f9"),
     "delayed": ("delayed", "4c5aa3eb68d70c2d217321bb1542c30c"),
     "adaptive": ("diloco(4, outer=adaptive, codec=int4)", "df6b622e6c68994b5fa3c234df68db0a"),
+    "isotropic": ("diloco(4, outer=isotropic, codec=int4)", "6aec98a624d7743aa67345941e1ec0ac"),
     "diloco": ("diloco(4, codec=int4)", "f7663ab09b7916ff51d6c576581e0520"),
     "bsp": ("bsp", "69396dca6af39b84ce9a0c8c2ec30101"),
     "gossip": ("gossip_sgd", "57db50fafb1241f0d473f5e2f41fa184"),
