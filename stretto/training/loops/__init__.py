@@ -1,6 +1,6 @@
 """The kinds of training loop. Each says where a step begins, and who counts the step.
 
-``docs/architecture.md`` compares the kinds, and has examples. To add a kind:
+``docs/architecture.md`` has examples. To add a kind:
 
 1. Write a class with the members of :class:`LoopKind`, in a module of this package. Without a loader, the class must
    also start saves and changes of strategy, as ``WithOptimizer`` does. The class calls these methods of ``Position``:
