@@ -42,6 +42,7 @@ def test_every_command_has_the_options_that_the_pages_give_it(tmp_path: Path, mo
     monkeypatch.chdir(tmp_path)
     (tmp_path / "train.py").touch()
     shell = "".join(block for text in TEXTS.values() for block in blocks(text, "bash|console")).replace("\\\n", "")
+    shell = re.sub(r"\$\{\w+:\+(.*?)\}", r"\1", shell)  # as if the variable were set
     lines = re.findall(r"^(?:\$ )?stretto (.*)", shell, re.MULTILINE)
     assert lines
     for line in lines:
