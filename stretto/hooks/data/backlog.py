@@ -1,7 +1,7 @@
 """Samples that stay untrained in one epoch come first in the next.
 
-A machine chooses among its own samples and a fixed part of the vacant shares. So no two machines train the same sample,
-even if one of them has restarted and knows less of the earlier epochs.
+A machine chooses among its own samples and a fixed part of the vacant shares. So the machines that begin an epoch
+choose different samples, even if one of them has restarted and knows less of the earlier epochs.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from typing import Any, Final
 
 from ..data_messages import Shortfall
 
-MAX_SAMPLES: Final = 10_000_000
-"""A longer order is not kept in memory, and so has no backlog."""
+MAX_SAMPLES: Final = 5_000_000
+"""Each rank keeps eight bytes for each sample. A longer order is not kept, and so has no backlog."""
 
 
 @dataclass(frozen=True)
@@ -31,7 +31,7 @@ class Backlog:
     vacant: frozenset[int]
     owners: Sequence[int]
 
-    def arrange(self, order: list[Any]) -> list[Any]:
+    def arrange(self, order: Sequence[Any]) -> list[Any]:
         """Return the order in which each share begins with the samples that have waited longest.
 
         The shares keep their lengths. The samples that have to give way move to the vacant shares.
@@ -50,7 +50,7 @@ class Backlog:
         return arranged
 
 
-def find_backlog(order: list[Any], former: Backlog | None, shortfall: Shortfall, owners: Sequence[int]) -> Backlog:
+def find_backlog(order: Sequence[Any], former: Backlog | None, shortfall: Shortfall, owners: Sequence[int]) -> Backlog:
     """Return the backlog after an epoch that had this order, and that had inherited ``former``."""
     before = former.waits if former is not None else {}
     gaps = (islice(_share(order, owners, machine), start, stop) for machine, start, stop in shortfall.gaps)

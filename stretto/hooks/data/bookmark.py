@@ -38,6 +38,9 @@ class Bookmark:
 
     def on_step(self, used: list[Pass]) -> None:
         current = self._progress.leading
+        for other in used:
+            if other is not current:
+                other.order.indices = ()
         if current is None or not current.divided or current not in used:
             return
         if current is not self._pass:
@@ -50,7 +53,7 @@ class Bookmark:
         if (former := self._pass) is not None and not former.drew_last:
             self._is_regular &= former.remaining is not None and former.remaining < self._progress.batches_per_step
         if former is not None:
-            former.source.backlog, former.order.backlog, former.order.indices = None, None, []
+            former.source.backlog, former.order.backlog, former.order.indices = None, None, ()
         self._pass, self._epoch = current, self._progress.epoch
         self._passes += 1
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from array import array
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -80,12 +81,13 @@ class Order:
     is_epoch: bool = False
     cursor: Cursor = field(default_factory=Cursor)
     backlog: Backlog | None = None
-    indices: list[Any] = field(default_factory=list)
+    indices: Sequence[Any] = ()
     """The samples of all machines, if they are kept for the backlog of the next epoch."""
 
-    def arrange(self, indices: list[Any]) -> list[Any]:
+    def arrange(self, indices: list[Any]) -> Sequence[Any]:
         """Return the sampler's indices with the backlog first, and keep them."""
-        self.indices = indices if self.backlog is None else self.backlog.arrange(indices)
+        indices = indices if self.backlog is None else self.backlog.arrange(indices)
+        self.indices = array("q", indices) if set(map(type, indices)) == {int} else indices
         return self.indices
 
     def peek_seed(self) -> int:

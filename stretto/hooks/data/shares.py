@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import math
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, islice, repeat
@@ -142,8 +142,8 @@ class _RankShare:
 
     def __iter__(self) -> Iterator[int]:
         own, size = self.sampler, len(self.sampler.dataset)
-        order = list(_copy_with(own, num_replicas=1, rank=0, num_samples=size, total_size=size))
-        order = self.order.arrange(order) if size <= MAX_SAMPLES else order
+        whole = list(_copy_with(own, num_replicas=1, rank=0, num_samples=size, total_size=size))
+        order = self.order.arrange(whole) if size <= MAX_SAMPLES else whole
         turns = range(own.rank, len(self) * own.num_replicas, own.num_replicas)
         return iter([order[self.turns.position(turn) % size] for turn in turns])
 
@@ -164,10 +164,11 @@ class _SampleShare:
             indices = iter(self.sampler)
             head = list(islice(indices, HEAD))
         self.order.digest = digest(len(self.sampler), summarize(head))
+        first: Sequence[Any] = head
         if len(self.sampler) <= MAX_SAMPLES and _is_permutation(self.sampler, head):
             # (RandomSampler draws again when it is asked for one index more, which must not happen any earlier)
-            head = self.order.arrange([*head, *islice(indices, len(self.sampler) - len(head))])
-        yield from self.seat.turns.select(chain(head, indices))
+            first = self.order.arrange([*head, *islice(indices, len(self.sampler) - len(head))])
+        yield from self.seat.turns.select(chain(first, indices))
 
 
 @dataclass

@@ -1,6 +1,7 @@
 """Lets the learning rate decay on time in a script that leaves out trained batches, and so makes fewer steps.
 
 A copy of the script's scheduler runs ahead by the steps that were left out. The script's own scheduler is not changed.
+A second copy stays level with the script, and shows whether anything else sets the rates, such as a warm-up by hand.
 """
 
 from __future__ import annotations
@@ -13,10 +14,11 @@ from weakref import WeakKeyDictionary
 
 from torch import Tensor
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler
+from torch.optim.lr_scheduler import CosineAnnealingWarmRestarts, CyclicLR, LRScheduler
 
 from ..shared.torch_internals import INNER_SCHEDULERS
 
+_CYCLIC: Final = (CyclicLR, CosineAnnealingWarmRestarts)
 _WATCHED_STEPS: Final = 8
 """These show whether a scheduler counts steps. One that counts epochs needs no help, since short epochs count too."""
 
@@ -29,7 +31,7 @@ class _Clock:
         left_out: the steps that were left out before this scheduler's training.
         epoch, count: the script's epoch, and the scheduler's ``last_epoch``, at the latest step.
         steps, ticks: of the script and of the scheduler, inside epochs.
-        ahead: the copy.
+        level, ahead: the copies.
     """
 
     left_out: int
@@ -37,6 +39,7 @@ class _Clock:
     count: int
     steps: int = 0
     ticks: int = 0
+    level: Any = None
     ahead: Any = None
 
 
@@ -48,15 +51,17 @@ class Schedules:
         self._left_out = 0
 
     def add(self, scheduler: LRScheduler) -> None:
-        if type(scheduler).__module__ == LRScheduler.__module__:
+        """A cyclic schedule has no end to reach, and a copy of another library's class may share its state."""
+        parts = scheduler, *vars(scheduler).get(INNER_SCHEDULERS, ())
+        if all(type(x).__module__ == LRScheduler.__module__ and not isinstance(x, _CYCLIC) for x in parts):
             self._clocks[scheduler] = None
 
     def on_step(self, epoch: int, left_out: int) -> None:
         """Note a step. ``left_out``: the steps that the script has left out since its start."""
-        self._left_out = left_out
+        before, self._left_out = self._left_out, left_out
         for scheduler, known in list(self._clocks.items()):
             count = scheduler.last_epoch
-            clock = self._clocks[scheduler] = known or _Clock(left_out, epoch, count)
+            clock = self._clocks[scheduler] = known or _Clock(before, epoch, count)
             if known is not None and epoch == clock.epoch:
                 clock.steps, clock.ticks = clock.steps + 1, clock.ticks + count - clock.count
             clock.epoch, clock.count = epoch, count
@@ -71,14 +76,28 @@ class Schedules:
         lead = (self._left_out - clock.left_out) * round(clock.ticks / clock.steps)
         if lead <= 0 or any(isinstance(group["lr"], Tensor) for group in optimizer.param_groups):
             return []
-        clock.ahead = clock.ahead or _copy(own[-1], _stand_in(own[-1].optimizer))
-        goal = own[-1].last_epoch + lead
         try:
-            for _ in range(min(goal, getattr(clock.ahead, "total_steps", goal + 1) - 1) - clock.ahead.last_epoch):
-                clock.ahead.step()
-            return [max(0.0, float(group["lr"])) for group in clock.ahead.optimizer.param_groups]
+            return _look_ahead(own[-1], clock, lead)
         except Exception:  # the script's function may refuse a step beyond its plan
             return []
+
+
+def _look_ahead(scheduler: Any, clock: _Clock, lead: int) -> list[float]:
+    if clock.level is None or _advance(clock.level, scheduler.last_epoch) != _rates_of(scheduler):
+        clock.level, clock.ahead = _copy(scheduler, _stand_in(scheduler.optimizer)), None
+        return []
+    clock.ahead = clock.ahead or _copy(scheduler, _stand_in(scheduler.optimizer))
+    return _advance(clock.ahead, scheduler.last_epoch + lead)
+
+
+def _advance(scheduler: Any, count: int) -> list[float]:
+    for _ in range(min(count, getattr(scheduler, "total_steps", count + 1) - 1) - scheduler.last_epoch):
+        scheduler.step()
+    return _rates_of(scheduler)
+
+
+def _rates_of(scheduler: Any) -> list[float]:
+    return [max(0.0, float(group["lr"])) for group in scheduler.optimizer.param_groups]
 
 
 def _stand_in(optimizer: Optimizer) -> SimpleNamespace:

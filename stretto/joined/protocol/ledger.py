@@ -84,6 +84,7 @@ class Ledger(Struct, frozen=True, kw_only=True):
         is_exact: whether all scripts had the run's orders and units, at certain places.
         vacant: the shares without a running script.
         rearranged: the latest epoch that began with a backlog. A script that starts in it cannot know its order.
+        taken_over: by share, the latest such epoch in which the share was vacant.
     """
 
     shares: dict[int, Share] = {}
@@ -94,6 +95,7 @@ class Ledger(Struct, frozen=True, kw_only=True):
     is_exact: bool = True
     vacant: frozenset[int] = frozenset()
     rearranged: int = -1
+    taken_over: dict[int, int] = {}
 
     def beginning(self, size: int) -> Mark:
         """Return where the run began in a share of this size."""
@@ -113,7 +115,7 @@ def commit(
     """
     if not ledger.origins:
         ledger = replace(ledger, origins=tuple(sorted(set(map(_origin, started.values())))))
-    is_beginning = ledger.first is None
+    is_beginning, entered = ledger.first is None, []
     for machine, reading in sorted(readings.items()):
         share = ledger.shares.get(machine, Share())
         if machine in started:
@@ -122,11 +124,12 @@ def commit(
         if reading is not None:
             if share.reader.offset is None:
                 share = _begin(share, reading) if is_beginning else _place(ledger, share, reading)
-                ledger = replace(ledger, is_exact=ledger.is_exact and (share.mark or Mark()).epoch > ledger.rearranged)
+                share = _give_up(share, ledger.taken_over.get(machine, 0), reading.size)
+                entered.append((share.mark or Mark()).epoch)
             share = _advance(share, reading, is_counted=machine in counted)
             ledger = _note(ledger, share.reader, reading)
         ledger = replace(ledger, shares=ledger.shares | {machine: share})
-    return ledger
+    return replace(ledger, is_exact=ledger.is_exact and all(epoch > ledger.rearranged for epoch in entered))
 
 
 def order_for(ledger: Ledger, machine: int) -> DataOrder | None:
@@ -184,6 +187,13 @@ def _place(ledger: Ledger, share: Share, reading: Reading) -> Share:
     return replace(share, mark=mark, reader=reader)
 
 
+def _give_up(share: Share, epoch: int, size: int) -> Share:
+    """Continue with this epoch at the earliest. Other machines have made up for what the earlier ones lack."""
+    if share.mark is None or share.mark.epoch >= epoch or share.reader.is_guessed:
+        return share
+    return replace(share, mark=Mark(epoch), missed=share.missed + share.mark.distance_to(Mark(epoch), size))
+
+
 def _find_epoch(ledger: Ledger, reading: Reading) -> int | None:
     """Recognize an epoch by its order. A script that restores no generator resumes any epoch with the first order."""
     if ledger.first is not None and reading.order == ledger.first.order:
@@ -219,11 +229,12 @@ def _note(ledger: Ledger, reader: Reader, reading: Reading) -> Ledger:
     if reading.order and not (reader.is_guessed and is_known):
         orders.setdefault(epoch, (reading.order, reading.seed))
     has_order = not reading.order or epoch not in orders or reading.order == orders[epoch][0]
+    if reading.has_backlog and epoch > ledger.rearranged:
+        ledger = replace(ledger, rearranged=epoch, taken_over=ledger.taken_over | dict.fromkeys(ledger.vacant, epoch))
     return replace(
         ledger,
         first=first,
         orders=dict(sorted(orders.items())[-_KEPT_EPOCHS:]),
         is_regular=ledger.is_regular and reading.is_regular,
         is_exact=ledger.is_exact and has_order and not reader.is_guessed and reading.unit == first.unit,
-        rearranged=max(ledger.rearranged, epoch) if reading.has_backlog else ledger.rearranged,
     )

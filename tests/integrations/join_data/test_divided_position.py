@@ -286,6 +286,16 @@ def test_the_last_of_three_machines_trains_each_sample_of_a_loader_in_order_once
     assert sorted(flat(spot.start(training(lambda: DataLoader(range(300), 4)), 0).batches)) == list(range(300))
 
 
+@pytest.mark.parametrize("kind", ["shuffle", "in order"])
+def test_a_machine_that_returns_leaves_out_what_the_others_have_made_up_for(kind):
+    spot, script = Run(), training(KINDS[kind])
+    spot.start(script, 1, lost_at=70), spot.vacate(1), spot.start(script, 0), spot.vacate(), spot.start(script, 1)
+    trainings = Counter(sample for _, sample in spot.seen.elements())
+    due = Counter(dict.fromkeys(SAMPLES, 3))
+    assert (trainings - due).total() <= spot.tally.repeated <= 20  # the first and last steps of the short epochs
+    assert 0 <= spot.tally.missed - (due - trainings).total() <= spot.tally.repeated
+
+
 def test_the_ranks_of_a_machine_divide_the_untrained_samples_among_them():
     spot = Run()
     spot.start(training(with_epochs), 1, lost_at=30), spot.vacate(1)
