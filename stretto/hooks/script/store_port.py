@@ -1,4 +1,4 @@
-"""Keeps the ``torch.distributed`` worlds of imitated machines apart, which would all use a port such as 29500."""
+"""Keeps the ``torch.distributed`` worlds of ``--local`` apart, which would all use a port such as 29500."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""One epoch of ``Trainer``, written for one machine. Its steps sleep, and it notes their samples in ``~/samples``."""
+"""One epoch of ``Trainer``, written for one machine. Its steps sleep.
+
+It notes their times and samples in ``~/samples``.
+"""
 
 import json
 import sys
@@ -22,7 +25,7 @@ class Classifier(nn.Module):
         if number is not None:
             time.sleep(SECONDS)
             with (Path.home() / "samples").open("a") as notes:
-                print(*number.tolist(), file=notes)
+                print(time.time(), *number.tolist(), file=notes)
         return {"loss": nn.functional.cross_entropy(self.layers(x), labels)}
 
 

@@ -53,6 +53,7 @@ def test_a_trainer_survives_the_replacement_of_each_host_and_a_power_cut(tmp_pat
         shutil.copy(SCRIPT, lab.hosts.work("laptop"))
         words, begun = ("--hosts=a,b,c", "--folder=~/work", "--copy", "--output=out", *command(samples)), time.time()
         launcher = lab.start("join", *words)
+        saved_at = cut_at = 0.0
         if not is_calm:
             wait_for_steps(lab, "abc", 60)
             for old, new in ("cd", "be", "af"):
@@ -60,19 +61,25 @@ def test_a_trainer_survives_the_replacement_of_each_host_and_a_power_cut(tmp_pat
                 lab.ask("add", new, "--copy")
                 wait_for_steps(lab, new, 60)
             cut_power(lab, ("laptop", *"def"))
+            states = [path for name in "def" for path in (lab.hosts.folder / name).rglob("saved.safetensors")]
+            saved_at, cut_at = max(path.stat().st_mtime for path in states), time.time()
             launcher = lab.start("join", *words)
         assert launcher.wait(4 * PATIENCE) == 0
         seconds, loss = time.time() - begun, json.loads((lab.hosts.work("laptop") / "out/loss.json").read_text())
         check_end(lab, "laptop", "abc" if is_calm else "def")
-        seen = Counter(number for name in "abcdef" for line in batches(lab, name) for number in line.split())
-        repeated, missed = seen.total() - len(seen), samples - len(seen)
+        steps = [line.split() for name in "abcdef" for line in batches(lab, name)]
+        seen = Counter(number for _, *numbers in steps for number in numbers)
+        kept = {number for at, *numbers in steps for number in numbers if not saved_at < float(at) < cut_at}
+        repeated, missed = seen.total() - len(seen), samples - len(kept)
         print(f"{seconds:.0f} s, loss {loss:.4f}; of {samples} samples, {repeated} were repeated and {missed} missed")
+        print(f"{len(seen) - len(kept)} of the missed ones were computed between the last save and the power cut")
         told = re.search(r"([\d,]+) samples were trained, ([\d,]+) repeated and ([\d,]+) missed", lab.output)
         assert repeated <= 0.03 * samples and ("continues from its saved state" in lab.output) != is_calm
-        # The run counts what its weights have. The notes also have the last steps of a host that is lost.
+        # The run counts what its weights have. The notes also have two steps before each of six restarted scripts got
+        # the weights, and what each of six lost ones had not exchanged: up to two rounds of three steps.
         in_weights, twice, lacking = (int(text.replace(",", "")) for text in told.groups())
         print(f"by the run's tally, {twice} were repeated and {lacking} missed")
-        assert 0 <= lacking - missed <= (0 if is_calm else 0.01 * samples)
+        assert 0 <= lacking - missed <= (0 if is_calm else 6 * (2 + 2 * 3) * BATCH)
         assert twice <= repeated and in_weights + lacking == samples
 
 
