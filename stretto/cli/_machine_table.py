@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from statistics import fmean
+from typing import Final
+
 from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
 from stretto.monitoring.overview import Overview
 from stretto.monitoring.snapshot import ProgressSnapshot, format_duration
+
+_BARS: Final = "▁▂▃▄▅▆▇█"
+_COLUMNS: Final = 40
 
 
 def describe_training(now: Overview, progress: ProgressSnapshot) -> str:
@@ -37,9 +44,24 @@ def show_machines(now: Overview) -> Group:
         state = Text(row.state + ", leads" * (is_well and row.number == now.leader), style="" if is_well else "red")
         waiting = "" if row.waiting is None else f"{row.waiting:.0%}"
         table.add_row(Text(row.name), state, f"{row.share:.0%}", f"{row.step:,}", _speed(row.speed), waiting)
-    speed = ", ".join(filter(None, (f"{_speed(now.speed)} {now.unit}/s", now.describe_speedup())))
+    speed = "; overall ".join(filter(None, (f"{_speed(now.speed)} {now.unit}/s lately", now.describe_speedup())))
     below = [f"spare machines: {now.spares}" if now.spares else "", *now.last_lines, now.advice]
     return Group(*([Text(speed)] if now.speed else []), table, *map(Text, filter(None, below)))
+
+
+def draw_loss(points: Sequence[tuple[float, int, float]]) -> str:
+    """Returns the curve in one line, between its first and its last value.
+
+    >>> draw_loss([(0, 0, 8.0), (1, 1, 4.0), (2, 2, 1.0)])
+    'loss in backward(): 8 █▄▁ 1'
+    """
+    if len(points) < 2:
+        return ""
+    size = -(-len(points) // _COLUMNS)
+    means = [fmean(loss for *_, loss in points[i : i + size]) for i in range(0, len(points), size)]
+    low, span = min(means), max(means) - min(means) or 1.0
+    bars = "".join(_BARS[round((mean - low) / span * (len(_BARS) - 1))] for mean in means)
+    return f"loss in backward(): {means[0]:.3g} {bars} {means[-1]:.3g}"
 
 
 def _speed(value: float | None) -> str:

@@ -13,7 +13,7 @@ from rich.console import Console
 from rich.table import Table
 
 from stretto.cli import _options, _output, _runs_on_hosts
-from stretto.cli._machine_table import describe_training, show_machines
+from stretto.cli._machine_table import describe_training, draw_loss, show_machines
 from stretto.launch.hosts import launcher
 from stretto.launch.hosts.client import Contact, RunClient
 from stretto.launch.hosts.run import Run
@@ -84,6 +84,8 @@ def _show_training(console: Console, events: list[Training], state: str) -> tupl
         now = end_machines(now, "unknown" if state in ("interrupted", "unknown") else "stopped")
     console.print(f"{describe_training(now, joined.progress())}, at {_clock(events[-1].wall)}")
     console.print(show_machines(now))
+    if not console.options.ascii_only and (curve := draw_loss(joined.loss.points)):
+        console.print(curve)
     if joined.changes:
         console.print("\nthe latest events (stretto report has all):")
     for change in [*joined.changes][-_SHOWN_CHANGES:]:

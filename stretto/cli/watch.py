@@ -16,7 +16,7 @@ from rich.table import Table
 from rich.text import Text
 
 from stretto.cli import _output, _runs_on_hosts
-from stretto.cli._machine_table import describe_training, show_machines
+from stretto.cli._machine_table import describe_training, draw_loss, show_machines
 from stretto.core.redaction import redact
 from stretto.errors import DataError, NetworkError
 from stretto.monitoring import AgentSnapshot, Run, RunServer, Snapshot, Tail, serve
@@ -134,6 +134,8 @@ def screen(snapshot: Snapshot, width: int) -> Group:
     )
     members = _show_agents(snapshot, width) if snapshot.joined is None else show_machines(snapshot.joined.now)
     below = [Text(f"{event.at:7.1f} s  {event.what}", style="dim") for event in snapshot.happenings[-4:]]
+    if snapshot.joined is not None:
+        below.insert(0, Text(draw_loss(snapshot.loss)))
     if snapshot.damaged:
         below.append(Text(f"skipped {snapshot.damaged} damaged lines of the event log", style="red"))
     return Group(title, Text(_summary(snapshot)), members, *below)

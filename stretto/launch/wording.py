@@ -32,12 +32,13 @@ _PHRASES: Final = re.compile(
     r"\b(?:(?:all|expects|one of|continues with) \d+|(?:the|no|all) other|no remaining|the number of|(?:all|of) its"
     r"|if most) agents?(?=[,;]?(?: |$))|(?:the|this) agent (?:has joined|ends,)|(?<=[:;] )an agent(?= |$)"
     r"|every agent (?:the same|its own)|there is an agent \d|is it a Stretto agent\?|all agents that had the model"
-    r"|starts its agents again|the agents must reach"
+    r"|the agents must reach"
 )
 _ADVICE: Final = {
     ". To end together, take the batches from agent.shard(), and use agent.mean() of the loss for early stopping": "",
     "fewer samples, as with agent.shard(..., balance=True)": "a smaller --share",
     "the same STRETTO_SECRET": "the same invitation",
+    "attach starts its agents again": "attach brings it back",
     "as --min-agents allows": "as --min-machines allows",
     "or use --min-agents": "or use --min-machines",
     "start all with --min-agents": "start all with --min-machines",

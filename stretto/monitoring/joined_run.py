@@ -31,7 +31,7 @@ class JoinedRun:
         self.latest = Overview()
         self._writer: int | None = None
         self._time = -math.inf
-        self._loss, self._loss_by_step, self._rate = Curve(), Curve(1, by_count=True), Curve(1, by_count=True)
+        self.loss, self._loss_by_step, self._rate = Curve(), Curve(1, by_count=True), Curve(1, by_count=True)
         self._nonfinite_step: int | None = None
         self.changes = deque[Event](maxlen=_MAX_CHANGES)
         self._periods = deque[Period](maxlen=_MAX_CHANGES)
@@ -88,7 +88,7 @@ class JoinedRun:
         if now.has_nonfinite_loss:
             self._nonfinite_step = now.step
         if now.loss is not None:
-            self._loss.add(self._time, now.trained or now.step, now.loss)
+            self.loss.add(self._time, now.trained or now.step, now.loss)
             self._loss_by_step.add(self._time, now.step, now.loss)
         if now.rate is not None and now.round != self.latest.round:
             self._rate.add(self._time, now.step, now.rate)
@@ -132,7 +132,7 @@ class JoinedRun:
             trained=now.trained or 0,
             speed=now.speed,
             progress=replace(progress, seconds_left=None) if of_agents.ended or is_silent else progress,
-            loss=self._loss.points,
+            loss=self.loss.points,
             metrics=[metric for metric in metrics if metric.points or metric.nonfinite_step is not None],
             happenings=sorted([*self.changes, *of_hosts], key=lambda event: event.at),
             ways=[(numbers[w[0]], numbers[w[1]], *w[2:]) for w in of_agents.ways if numbers.keys() >= {w[0], w[1]}],

@@ -6,12 +6,17 @@ import math
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 from rich.console import Console
 from support.joined_logs import TimedRun
 
 from stretto.cli import _output, _runs_on_hosts
 from stretto.cli.status import _show_training
 from stretto.cli.watch import _show, screen
+from stretto.joined.protocol.ledger import Mark
+from stretto.joined.protocol.notices import Notices
+from stretto.joined.protocol.status import Status
+from stretto.joined.protocol.summary import describe_end
 from stretto.launch.hosts.client import Contact
 from stretto.monitoring import Run
 from stretto.monitoring.events import parse_event
@@ -147,3 +152,23 @@ def test_trackers_get_the_loss_of_the_scripts():
     points = Points()
     found = [point for event in TimedRun().train(3).events for point in points.add(parse_event(event))]
     assert [(point.step, point.value) for point in found if point.name == "stretto/loss"] == [(10, 2.0), (20, 2.0)]
+
+
+@pytest.mark.parametrize(("position", "is_said"), [(1600, False), (800, True)])
+def test_a_script_has_ended_early_only_if_its_share_is_not_trained(position, is_said):
+    timed, said = TimedRun().train(10).train(2, without=2), []
+    shares = timed.state.data.shares
+    shares[2] = replace(shares[2], mark=Mark(0, position))
+    notices = Notices(said.append)
+    for _ in range(3):
+        notices.on_statuses([*timed.statuses, Status(label=2, machine=2, state="finished")], [], timed.state)
+    assert ["has ended early" in line for line in said] == [True] * is_said
+
+
+@pytest.mark.parametrize(("epoch", "is_said"), [(0, False), (3, True)])
+def test_the_last_lines_say_if_the_script_has_ended_before_it_came_to_new_data(epoch, is_said):
+    timed = TimedRun().train(20)
+    shares = timed.state.data.shares
+    shares[0] = replace(shares[0], mark=Mark(epoch, 1600))
+    lines = describe_end([replace(one, state="finished") for one in timed.statuses], timed.state, timed.record)
+    assert any("may be incomplete" in line for line in lines) == is_said
