@@ -37,7 +37,7 @@ def weights(file: Path, run: str) -> None:
         raise DataError(f"cannot write {file}: {e.strerror}; name another place") from e
     say(
         f"{file} has the trained tensors of {max(found)} after step {saved.header.state.position:,}. It lacks frozen "
-        "weights and buffers, so load it with strict=False"
+        "weights, and constant or large buffers, so load it with strict=False"
     )
     if unnamed := [name for name in named if "@" in name]:
         say(f"{len(unnamed)} of {len(named)} tensors are shards or have no unique name, such as {unnamed[0]}")

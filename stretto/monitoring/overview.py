@@ -61,6 +61,7 @@ class Overview(Struct, frozen=True, kw_only=True):
     spares: _Count = 0
     leader: int | None = None
     is_imitated: bool = False
+    is_resumed: bool = False
     round: _Count = 0
     step: _Count = 0
     last_step: _Count | None = None
@@ -90,4 +91,4 @@ class Overview(Struct, frozen=True, kw_only=True):
         if self.speedup is None:
             return ""
         fastest = "one of the machines that share this computer" if self.is_imitated else "the fastest machine alone"
-        return f"about {self.speedup:.1f} times as fast as {fastest}"
+        return f"about {self.speedup:.1f} times as fast as {fastest}" + " since the run resumed" * self.is_resumed

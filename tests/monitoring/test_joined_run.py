@@ -63,7 +63,7 @@ def test_any_machine_shows_the_whole_training_and_each_change_once(writers):
         "machine 1 (<b>1) leads from now on",
         "machine 0 (<b>0) is back",
     ]
-    assert snapshot.trained == 80 * (30 + 30 + 18), "the first two rounds after a return do not count"
+    assert snapshot.trained == 80 * (30 + 30 + 19), "the first round after a return does not count"
     assert [(p.machine, p.begin, p.end) for p in snapshot.joined.periods if p.state == "lost"] == [(0, 11, 21)]
 
 
@@ -86,6 +86,11 @@ def test_a_machine_shows_what_happened_while_it_was_away(has_old_log):
     assert own.joined.now.speedup == pytest.approx(other.joined.now.speedup)
     assert max(b[0] - a[0] for a, b in itertools.pairwise(own.loss)) < 10
     assert len(timed.observers[1].recall().overviews) == 200
+
+
+def test_the_speedup_says_if_it_covers_only_the_time_since_a_resume():
+    assert "resumed" not in TimedRun().train(5).restart(2, sender=0).train(10).finish()[0]
+    assert "since the run resumed" in TimedRun().train(5).restart(0).restart(1).restart(2).train(10).finish()[0]
 
 
 def test_a_slow_first_round_lowers_the_speedup():

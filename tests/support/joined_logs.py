@@ -26,10 +26,11 @@ class TimedRun:
         self.write("join", machine, hosts=[])
         return Progress(lambda: self.time, lambda overview: self.write("training", machine, overview=overview))
 
-    def restart(self, machine, *, sender):
+    def restart(self, machine, *, sender=None):
         self.observers[machine] = self._start(machine)
         self.write("training", machine, overview={})
-        self.observers[machine].adopt(self.observers[sender].recall())
+        if sender is not None:
+            self.observers[machine].adopt(self.observers[sender].recall())
         return self
 
     def write(self, name, machine, **fields):

@@ -19,7 +19,8 @@ class History(Struct, kw_only=True):
         overviews: a limited number, each with its time.
         measured_at: the end of the last round.
         seconds: from the first round until then.
-        away, pausing: two parts of these; see :func:`~stretto.joined.protocol.advice.advise`.
+        is_resumed: whether that round has followed a saved state.
+        away, pausing: two parts of the seconds; see :func:`~stretto.joined.protocol.advice.advise`.
         alone: what the fastest machine would have needed for the same data.
         losses: the step and the mean loss of the last rounds.
     """
@@ -27,6 +28,7 @@ class History(Struct, kw_only=True):
     overviews: list[tuple[float, Overview]] = []
     measured_at: float | None = None
     seconds: float = 0.0
+    is_resumed: bool = False
     away: float = 0.0
     pausing: float = 0.0
     alone: float = 0.0

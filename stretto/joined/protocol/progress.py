@@ -92,6 +92,8 @@ class Progress:
             self._rate = reports[state.leader].used_rate
         trained = _count_trained(state)
         work = sum(one.steps for one in current) if trained is None else trained - (_count_trained(before) or 0)
+        if self._history.measured_at is None:
+            self._history.is_resumed = before.round > 0
         self._add_times(work, reports)
         self._add_moment(state, work)
 
@@ -104,27 +106,27 @@ class Progress:
             recent = [one for one in self._history.losses if one[0] >= (1 - _LAST_PART) * step]
             self._history.losses = [*recent, (step, sum(losses) / len(losses))][-_LAST_ROUNDS:]
 
-    def _measure_pause(self, reports: Mapping[int, Report]) -> float:
-        """Return the seconds that a script has spent beyond its usual steps. It would spend them alone too."""
+    def _measure_pauses(self, reports: Mapping[int, Report]) -> list[float]:
+        """Return the seconds that each script has spent beyond its usual steps."""
         pauses = []
         for machine, report in reports.items():
             before, now = self._efforts.get(machine), report.effort
             if before is not None and not report.is_first:
                 pauses.append(now.working - before.working - (now.steps - before.steps) * report.step_seconds)
         self._efforts = {machine: report.effort for machine, report in reports.items()}
-        return fmean(pauses or [0.0])
+        return pauses or [0.0]
 
     def _add_times(self, work: int, reports: Mapping[int, Report]) -> None:
         """The time counts from the beginning of the first round, so the steps before that round do not count."""
         now, history, rows = self._now(), self._history, self._rows.values()
-        has_lost_one, pause = bool(self._efforts.keys() - reports.keys()), self._measure_pause(reports)
+        has_lost_one, pauses = bool(self._efforts.keys() - reports.keys()), self._measure_pauses(reports)
         seconds = now - (self._gathered_at if history.measured_at is None else history.measured_at)
         if history.measured_at is not None and (fastest := max(row.speed or 0.0 for row in rows)):
-            history.alone += work / fastest + pause
-            history.pausing += pause
+            history.alone += work / fastest + max(0.0, min(pauses))  # (what not all scripts spend is a disturbance)
+            history.pausing += fmean(pauses)
         away = sum(row.share for row in rows if row.state not in ("training", "finished"))
         stepping = max(report.steps * report.step_seconds for report in reports.values())
-        self._idle.append((1 - away) * max(0.0, seconds - stepping - pause))
+        self._idle.append((1 - away) * max(0.0, seconds - stepping - max(pauses)))
         history.away += away * seconds + (sum(self._idle) if has_lost_one else 0.0)
         history.seconds += seconds
         history.measured_at = now
@@ -145,6 +147,7 @@ class Progress:
             spares=sum(status.machine is None for status in statuses),
             leader=state.leader,
             is_imitated=not any(status.host for status in statuses),
+            is_resumed=self._history.is_resumed,
             round=state.round,
             step=state.position,
             last_step=record.options.last_step,

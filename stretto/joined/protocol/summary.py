@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from stretto.joined.protocol import tally
 from stretto.joined.protocol.attendance import find_final, reach
+from stretto.joined.protocol.ledger import Share
 from stretto.joined.protocol.run_state import Contribution, Record, RunState
 from stretto.joined.protocol.status import Status
 
@@ -34,7 +35,8 @@ def describe_end(statuses: Sequence[Status], state: RunState, record: Record) ->
         if finished is None and state.data.first is not None:
             continue  # (steps do not say how far a restarted script is in its share; the tally does)
         end = round(reach(final, state) * own.pace) if finished is None else finished.position
-        if missing := own.dropped + (0 if machine == final.machine else max(0, end - own.reached)):
+        dropped = 0 if _has_restarted(state.data.shares.get(machine, Share())) else own.dropped
+        if missing := dropped + (0 if machine == final.machine else max(0, end - own.reached)):
             lines.append(
                 f"the final model lacks {_steps(missing)} on the data of machine {machine}"
                 if finished is not None
@@ -58,6 +60,11 @@ def describe_end(statuses: Sequence[Status], state: RunState, record: Record) ->
         return [f"all machines have the final model, after {_steps(final.position)} on {where}", *lines]
     only = "only " if all(status.checksum for status in ended) else ""
     return [f"{only}{_have(holders)} the final model, after {_steps(final.position)}", *lines]
+
+
+def _has_restarted(share: Share) -> bool:
+    """Then only the tally knows which dropped steps were made again."""
+    return share.reader.trained < share.trained + share.missed + share.repeated
 
 
 def _explain(final: Status, others: Sequence[Status], last_step: int | None) -> str:
