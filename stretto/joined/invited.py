@@ -22,7 +22,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from stretto.errors import NetworkError, Refused, ScriptFailed, UsageError
-from stretto.joined.invitation import Invitation
+from stretto.joined.invitation import VARIABLE, Invitation, read_invitation
 from stretto.joined.launch import Launch
 from stretto.joined.launcher import (
     check_options,
@@ -264,7 +264,7 @@ def _begin(request: Request, resumed: Run | None) -> _Place:
     run = Run(
         name=new_name(job),
         secret=new_secret(),
-        invitation=given.secret if given else resumed.invitation if resumed else new_secret(),
+        invitation=given.secret if given else resumed.invitation if resumed else _choose_secret(host, launch),
         ssh="",
         job=job,
         files=resumed.files if resumed else checksums_of_command(job.command),
@@ -272,6 +272,15 @@ def _begin(request: Request, resumed: Run | None) -> _Place:
         attempt=Attempt(first=NOT_BEGUN, founders=(), size=0, restarts=RestartPolicy(launch.restarts)),
     )
     return _Place(run, 0)
+
+
+def _choose_secret(first: Host, launch: Launch) -> str:
+    """The variable may be left from an earlier run, so it counts only if it names the given address and machines."""
+    with suppress(UsageError):
+        made = read_invitation(os.environ.get(VARIABLE, ""))
+        if first.given_address and (made.addresses, made.machines) == (",".join(first.candidates), launch.machines):
+            return made.secret
+    return new_secret()
 
 
 def _enter(request: Request, former: _Place | None, address: str, answer: Admission) -> _Place:

@@ -128,3 +128,8 @@ def test_a_restarted_first_machine_does_not_train_a_finished_command_again(join,
     RunFolder("run-0", 0).save(replace(known_runs()[0], outcome=finished))
     assert "run-0 has finished" in join(line) and len(known_runs()) == 1
     assert "first machine of run-1" in join(f"{line} --other")
+
+
+def test_a_first_machine_takes_the_variable_that_was_made_for_its_address(join, invitation, monkeypatch):
+    monkeypatch.setenv(VARIABLE, invitation.text)
+    assert invitation.text in join(f"--machines=2 --address={invitation.addresses} -- sh")
