@@ -87,6 +87,12 @@ class _CommandAfterDashes(click.Command):
     help="The script's last optimizer step, if it does not end with a pass over the data. That step exchanges weights.",
 )
 @click.option(
+    "--divide-schedule",
+    is_flag=True,
+    help="Run a learning rate scheduler that counts steps N times as fast on N machines. For a script that computes "
+    "its schedule from len(dataset).",
+)
+@click.option(
     "--lr-factor",
     type=float,
     metavar="X",
@@ -176,7 +182,7 @@ def join(invitation: str | None, **given: Any) -> None:
     sys.exit(run(launch, given))
 
 
-_OPTIONS_OF_RUN: Final = ("strategy", "data", "trust_data", "steps", "lr_factor")
+_OPTIONS_OF_RUN: Final = ("strategy", "data", "trust_data", "steps", "lr_factor", "divide_schedule")
 _OPTIONS_OF_WAY: Final = {
     "invitation": ("machine", "port", "address", "resume"),
     "machines": ("resume", "port", "address", *_OPTIONS_OF_RUN),
@@ -218,6 +224,7 @@ def _make_launch(command: tuple[str, ...], given: dict[str, Any]) -> Launch:
         data=data,
         trusts_data=given["trust_data"],
         lr_factor=factor,
+        divides_schedule=given["divide_schedule"],
         last_step=given["steps"],
         seed=secrets.randbits(31),
     )

@@ -21,6 +21,7 @@ class Options(Message):
         trusts_data: the option ``--trust-data``.
         last_step: the value of ``--steps``.
         lr_factor: the value of ``--lr-factor``.
+        divides_schedule: the option ``--divide-schedule``.
         seed: the seed of scripts that set none.
     """
 
@@ -29,6 +30,7 @@ class Options(Message):
     trusts_data: bool = False
     last_step: int | None = None
     lr_factor: float | None = None
+    divides_schedule: bool = False
     seed: int = 0
 
 

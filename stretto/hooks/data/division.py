@@ -210,6 +210,23 @@ class Division:
         return self._progress.leading is not None and self._progress.leading.divided
 
     @property
+    def has_divided_loader(self) -> bool:
+        """Whether the script has begun a loop over a divided loader, or taken its ``len()``."""
+        return any(source.divided for source in self._sources.all)
+
+    @property
+    def shortening(self) -> float:
+        """How many times as many steps the present epoch has on one machine. It is never too high."""
+        current, inverse = self._progress.leading, float(1 / self._seat.turns.part)
+        if current is None or not current.length:
+            return inverse
+        batches = inverse * (current.length - 1) + 1  # (this share may have one batch more than the others)
+        if current.samples and current.source.size:
+            batches = current.source.size // current.stride
+        step = self._progress.batches_per_step
+        return min(inverse, max(1.0, batches // step / -(-current.length // step)))
+
+    @property
     def place(self) -> Place:
         return self._progress.place
 

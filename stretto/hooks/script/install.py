@@ -27,6 +27,7 @@ from ..shared.torch_internals import never_compiled
 from .adapters import Adapters
 from .modules import Modules
 from .rank import Rank
+from .schedules import Schedules
 from .store_port import replace_store_ports
 
 
@@ -37,8 +38,8 @@ def install() -> None:
     division.install(parent_has_optimizer=settings.parent_has_optimizer)
     if settings.store_port:
         replace_store_ports(settings.store_port)
-    modules = Modules()
-    rank = Rank(settings, division, modules)
+    modules, schedules = Modules(), Schedules(settings.options, division, _say)
+    rank = Rank(settings, division, modules, schedules)
     division.on_pass_end = rank.end_pass
     os.register_at_fork(after_in_child=rank.after_fork)
     has_hooks = False
@@ -58,7 +59,7 @@ def install() -> None:
     _call_after(nn.Module, modules.add)
     _call_after(nn.Module, division.on_module)
     for scheduler in (LRScheduler, SequentialLR):  # (the latter does not call the constructor of the former)
-        _call_after(scheduler, rank.schedules.add, ["__init__"])
+        _call_after(scheduler, schedules.add, ["__init__"])
     _follow_backward(rank)
     _follow_scalers(rank)
     Adapters(rank.step_with_scaler).install()

@@ -37,7 +37,7 @@ class Rank:
     ``torch.distributed.checkpoint`` makes such a step before it loads a checkpoint.
     """
 
-    def __init__(self, settings: Settings, division: Division, modules: Modules) -> None:
+    def __init__(self, settings: Settings, division: Division, modules: Modules, schedules: Schedules) -> None:
         self._settings, self._division, self._modules = settings, division, modules
         self._iterations, self.backward = Iterations(), BackwardPasses()
         self._by_hand, self._inner_optimizers = UpdatesByHand(), InnerOptimizers()
@@ -72,7 +72,7 @@ class Rank:
         self._rates: dict[str, list[Any]] = {}
         self._resume = Resume(1)
         self._learning_rates = LearningRates(settings.options.lr_factor)
-        self.schedules = Schedules()
+        self._schedules = schedules
 
     def add_optimizer(self, optimizer: Optimizer) -> None:
         """Number the optimizers in the order of their creation. The order of their steps may differ by machine."""
@@ -110,7 +110,7 @@ class Rank:
         name, known = str(part), len(self._model.tensors)
         self._model.tensors.before_step(name, groups)
         self._inner_optimizers.check(part, has_new_tensors=len(self._model.tensors) > known)
-        limits = self.schedules.find_limits(optimizer)
+        limits = self._schedules.find_limits(optimizer)
         self._rates[name] = self._learning_rates.apply(optimizer, name, self._resume, limits)
 
     def _find_part(self, optimizer: Optimizer) -> Part:
@@ -219,7 +219,7 @@ class Rank:
         self._position += 1
         self.backward.count_step()
         self._division.on_step()
-        self.schedules.on_step(self._division.place.epoch, self._division.left_out_steps)
+        self._schedules.on_step()
         if self._model is None:
             return
         self._model.edits.count_step()

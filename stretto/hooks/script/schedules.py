@@ -1,12 +1,15 @@
-"""Lets the learning rate decay on time in a script that leaves out trained batches, and so makes fewer steps.
+"""Lets the learning rate decay on time in a script that makes fewer steps than its scheduler expects.
 
-A copy of the script's scheduler runs ahead by the steps that were left out. The script's own scheduler is not changed.
-A second copy stays level with the script, and shows whether anything else sets the rates, such as a warm-up by hand.
+With ``--divide-schedule``, the script's scheduler also makes the steps of the other machines.
+
+If a restarted script leaves out trained batches, a copy of its scheduler runs ahead by these steps. A second copy stays
+level with the script, and shows whether anything else sets the rates, such as a warm-up by hand.
 """
 
 from __future__ import annotations
 
 import copy
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any, Final
@@ -16,9 +19,13 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import CosineAnnealingWarmRestarts, CyclicLR, LRScheduler
 
+from ..data import Division
+from ..settings import Options
+from ..shared.errors import UsageError
 from ..shared.torch_internals import INNER_SCHEDULERS
 
 _CYCLIC: Final = (CyclicLR, CosineAnnealingWarmRestarts)
+_CHECKED_STEP: Final = 32
 _WATCHED_STEPS: Final = 8
 """These show whether a scheduler counts steps. One that counts epochs needs no help, since short epochs count too."""
 
@@ -28,58 +35,103 @@ class _Clock:
     """Compares the count of a scheduler with the steps of the script.
 
     Attributes:
-        left_out: the steps that were left out before this scheduler's training.
+        left_out: the steps that were left out before the scheduler was made.
+        may_know_share: whether the script had used a divided loader by then, or taken its ``len()``.
         epoch, count: the script's epoch, and the scheduler's ``last_epoch``, at the latest step.
         steps, ticks: of the script and of the scheduler, inside epochs.
+        owed: the part of a further tick that is left over.
         level, ahead: the copies.
     """
 
     left_out: int
-    epoch: int
-    count: int
+    may_know_share: bool
+    epoch: int | None = None
+    count: int = 0
     steps: int = 0
     ticks: int = 0
+    owed: float = 0.0
     level: Any = None
     ahead: Any = None
+
+    @property
+    def ticks_per_step(self) -> int:
+        return round(self.ticks / max(1, self.steps))
 
 
 class Schedules:
     """Follows the script's schedulers. Of several with one optimizer, the last one is taken to contain the others."""
 
-    def __init__(self) -> None:
-        self._clocks = WeakKeyDictionary[Any, _Clock | None]()
-        self._left_out = 0
+    def __init__(self, options: Options, division: Division, say: Callable[[str], None]) -> None:
+        self._is_divided, self._division, self._say = options.divides_schedule, division, say
+        self._may_warn = options.last_step is None and not options.divides_schedule
+        self._clocks = WeakKeyDictionary[Any, _Clock]()
+        self._steps = 0
 
     def add(self, scheduler: LRScheduler) -> None:
-        """A cyclic schedule has no end to reach, and a copy of another library's class may share its state."""
-        parts = scheduler, *vars(scheduler).get(INNER_SCHEDULERS, ())
-        if all(type(x).__module__ == LRScheduler.__module__ and not isinstance(x, _CYCLIC) for x in parts):
-            self._clocks[scheduler] = None
+        for inner in vars(scheduler).get(INNER_SCHEDULERS, ()):
+            self._clocks.pop(inner, None)
+        if isinstance(scheduler, Hashable):
+            self._clocks[scheduler] = _Clock(self._division.left_out_steps, self._division.has_divided_loader)
 
-    def on_step(self, epoch: int, left_out: int) -> None:
-        """Note a step. ``left_out``: the steps that the script has left out since its start."""
-        before, self._left_out = self._left_out, left_out
-        for scheduler, known in list(self._clocks.items()):
-            count = scheduler.last_epoch
-            clock = self._clocks[scheduler] = known or _Clock(before, epoch, count)
-            if known is not None and epoch == clock.epoch:
-                clock.steps, clock.ticks = clock.steps + 1, clock.ticks + count - clock.count
-            clock.epoch, clock.count = epoch, count
+    def on_step(self) -> None:
+        """Note a step.
+
+        Raises:
+            UsageError: ``--divide-schedule`` has no effect.
+        """
+        self._steps, epoch = self._steps + 1, self._division.place.epoch
+        counts = {one: count for one in self._clocks if isinstance(count := vars(one).get("last_epoch"), int)}
+        for scheduler, count in reversed(counts.items()):  # (a later one may step an earlier one)
+            clock = self._clocks[scheduler]
+            ticks = 0 if clock.epoch is None else count - clock.count
+            if epoch == clock.epoch:
+                clock.steps, clock.ticks = clock.steps + 1, clock.ticks + ticks
+            if clock.ticks_per_step > 0 and self._division.is_divided:
+                self._divide(scheduler, clock, ticks)
+            clock.epoch, clock.count = epoch, scheduler.last_epoch
+        if self._is_divided and self._steps == _CHECKED_STEP and not self._has_effect():
+            raise UsageError(
+                "--divide-schedule needs a divided loader, and a torch.optim.lr_scheduler.LRScheduler that is stepped "
+                "with each optimizer step. Leave the option out, and compute the schedule from len(loader)."
+            )
+
+    def _has_effect(self) -> bool:
+        return self._division.is_divided and any(clock.ticks for clock in self._clocks.values())
+
+    def _divide(self, scheduler: Any, clock: _Clock, ticks: int) -> None:
+        if self._is_divided:
+            further, clock.owed = divmod(clock.owed + ticks * (self._division.shortening - 1), 1)
+            _advance(scheduler, clock.count + ticks + int(further))
+        elif self._may_warn and clock.steps >= _WATCHED_STEPS and not clock.may_know_share:
+            self._may_warn = False
+            self._say(
+                f"{type(scheduler).__name__} counts steps, and was made before any len() of a divided loader. If its "
+                f"length comes from len(dataset), the training ends after {1 / self._division.shortening:.0%} of the "
+                "schedule, with a worse model. Then start again with --divide-schedule, or compute that length from "
+                "len(loader). If the script makes a fixed number of steps, name it with --steps."
+            )
 
     def find_limits(self, optimizer: Optimizer) -> list[float]:
         """Return the rate that each parameter group would have after all steps; nothing if that is not known."""
-        if not self._left_out:
+        if not (left_out := self._division.left_out_steps):
             return []
-        own = [one for one in self._clocks if one.optimizer.param_groups is optimizer.param_groups]
-        if not own or (clock := self._clocks[own[-1]]) is None or clock.steps < _WATCHED_STEPS:
+        own = [one for one in self._clocks if _can_copy(one) and one.optimizer.param_groups is optimizer.param_groups]
+        if not own or (clock := self._clocks[own[-1]]).steps < _WATCHED_STEPS:
             return []
-        lead = (self._left_out - clock.left_out) * round(clock.ticks / clock.steps)
+        speed = clock.ticks_per_step * (self._division.shortening if self._is_divided else 1)
+        lead = int((left_out - clock.left_out) * speed)
         if lead <= 0 or any(isinstance(group["lr"], Tensor) for group in optimizer.param_groups):
             return []
         try:
             return _look_ahead(own[-1], clock, lead)
         except Exception:  # the script's function may refuse a step beyond its plan
             return []
+
+
+def _can_copy(scheduler: LRScheduler) -> bool:
+    """A cyclic schedule has no end to reach, and a copy of another library's class may share its state."""
+    parts = scheduler, *vars(scheduler).get(INNER_SCHEDULERS, ())
+    return all(type(x).__module__ == LRScheduler.__module__ and not isinstance(x, _CYCLIC) for x in parts)
 
 
 def _look_ahead(scheduler: Any, clock: _Clock, lead: int) -> list[float]:

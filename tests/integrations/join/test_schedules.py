@@ -1,12 +1,18 @@
-"""The learning rate of a script that leaves out trained batches."""
+"""The learning rate of a script that makes fewer steps than its scheduler expects."""
+
+from types import SimpleNamespace
 
 import pytest
 import torch
+from support.divided_data import run, run_all
 from torch.optim import lr_scheduler as lr
+from torch.utils.data import DataLoader
 
+from stretto.errors import UsageError
 from stretto.hooks.messages import Resume
 from stretto.hooks.script.learning_rates import LearningRates
 from stretto.hooks.script.schedules import Schedules
+from stretto.hooks.settings import Options
 
 SCHEDULERS = {
     "cosine": lambda o: lr.CosineAnnealingLR(o, 100),
@@ -18,7 +24,9 @@ SCHEDULERS = {
 
 def train(make, steps, left_out=0, ticks=lambda step: 1, also=lambda optimizer, step: None):
     """Return the rates inside the steps, and the script's own. An epoch has five steps."""
-    optimizer, schedules, rates = torch.optim.SGD([torch.zeros(1)], 1.0), Schedules(), LearningRates(None)
+    optimizer, rates = torch.optim.SGD([torch.zeros(1)], 1.0), LearningRates(None)
+    division = SimpleNamespace(left_out_steps=0, has_divided_loader=True, is_divided=True)
+    schedules = Schedules(Options(), division, pytest.fail)
     schedules.add(scheduler := make(optimizer))
     used, own = [], []
     for step in range(steps):
@@ -27,7 +35,8 @@ def train(make, steps, left_out=0, ticks=lambda step: 1, also=lambda optimizer, 
         assert optimizer.param_groups[0]["lr"] == used[-1]
         optimizer.step()
         rates.restore()
-        schedules.on_step(step // 5, left_out * (step > 0))
+        division.place, division.left_out_steps = SimpleNamespace(epoch=step // 5), left_out
+        schedules.on_step()
         for _ in range(ticks(step)):
             scheduler.step()
         also(optimizer, step)
@@ -67,3 +76,44 @@ def test_a_warm_up_by_hand_is_completed_before_the_schedule_runs_ahead():
 def test_a_cyclic_schedule_stays_as_it_is():
     used, own = train(lambda optimizer: lr.CosineAnnealingWarmRestarts(optimizer, 25), 40, 60)
     assert used == own
+
+
+def four_epochs(make, *, asks_loader=False, steps_by_epoch=False, accumulation=1, **options):
+    """Return a script that makes 100 steps on one machine. Its result is the scheduler's count."""
+
+    def script(rank):
+        optimizer, loader = torch.optim.SGD([torch.zeros(1)], 1.0), DataLoader(range(100), 4, shuffle=True)
+        schedules = Schedules(Options(**options), rank.division, rank.said.append)
+        assert not asks_loader or len(loader) < 25
+        schedules.add(scheduler := make(optimizer))
+        for number, batch in (numbered for _ in range(4) for numbered in enumerate(loader, 1)):
+            if number % accumulation and number < len(loader):
+                continue
+            optimizer.step(), rank.step(batch), schedules.on_step()
+            if rank.division.ends_pass or not steps_by_epoch:
+                scheduler.step()
+        return scheduler.last_epoch
+
+    return script
+
+
+@pytest.mark.parametrize("shares", [(1, 1), (1, 1, 1), (3, 1)], ids=str)
+@pytest.mark.parametrize("name", SCHEDULERS)
+def test_a_divided_schedule_reaches_its_end_and_does_not_pass_it(name, shares):
+    for rank in run_all(four_epochs(SCHEDULERS[name], divides_schedule=True), len(shares), shares=shares):
+        assert 100 - sum(shares) <= rank.result <= 100 and len(rank.said) == 1
+
+
+def test_a_short_last_step_of_an_accumulating_script_does_not_carry_the_schedule_beyond_its_end():
+    assert 18 <= run(four_epochs(SCHEDULERS["cosine"], accumulation=5, divides_schedule=True)).result <= 20
+
+
+@pytest.mark.parametrize("variant", [{}, {"asks_loader": True}, {"steps_by_epoch": True}, {"last_step": 52}], ids=str)
+def test_only_a_schedule_in_steps_that_cannot_know_the_share_is_named_once(variant):
+    said = run(four_epochs(SCHEDULERS["cosine"], **variant)).said
+    assert sum("after 52% of the schedule" in line for line in said) == (not variant)
+
+
+def test_the_option_is_refused_if_no_scheduler_counts_steps():
+    with pytest.raises(UsageError, match="Leave the option out"):
+        run(four_epochs(SCHEDULERS["cosine"], steps_by_epoch=True, divides_schedule=True))
