@@ -37,6 +37,7 @@ _PHRASES: Final = re.compile(
 _ADVICE: Final = {
     ". To end together, take the batches from agent.shard(), and use agent.mean() of the loss for early stopping": "",
     "fewer samples, as with agent.shard(..., balance=True)": "a smaller --share",
+    "other agents have finished; set STRETTO_CHECKPOINT to resume from the last checkpoint": "others have finished",
     "the same STRETTO_SECRET": "the same invitation",
     "attach starts its agents again": "attach brings it back",
     "as --min-agents allows": "as --min-machines allows",

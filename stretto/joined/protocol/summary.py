@@ -45,7 +45,9 @@ def describe_end(statuses: Sequence[Status], state: RunState, record: Record) ->
             )
     ended = [by_machine[m] for m in range(machines) if m in by_machine and by_machine[m].state == "finished"]
     holders = [status for status in ended if status is final or 0 != status.checksum == final.checksum]
-    if others := [status for status in ended if status not in holders]:
+    others = [status for status in ended if status not in holders]
+    is_unnamed = record.options.last_step is None and state.data.first is None and not final.has_shared_weights
+    if others or (is_unnamed and len(holders) < machines):
         lines.append(_explain(final, others, record.options.last_step))
     if reach(final, state) < state.position and final.machine != state.leader:
         lines.append(f"a script that failed had come further, to step {state.position:,}")
