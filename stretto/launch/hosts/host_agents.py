@@ -109,7 +109,7 @@ class HostAgents:
             return None
         cause = self._cause[:1] + self._cause[1:][-_MAX_CAUSE_LINES:]
         code = self.supervisor.failed_exit_code if self._run.job.command else error.exit_code
-        text = AGENTS.sub("the training", str(error)) if self._run.job.command else error
+        text = re.sub(r"^agent \d+", "the training", str(error)) if self._run.job.command else error
         return Outcome(kind="failed", exit_code=code, wall=time.time(), reason=f"on {host}, {text}", cause=tuple(cause))
 
     @property
