@@ -54,7 +54,7 @@ def watch(run: str | None, web: bool, host: str, port: int, hosts: str | None, s
             _show(console, source.snapshot)
             return
         with serve(source, host, port) as address:
-            console.print(f"watch {name} at {address}; Ctrl-C stops the server")
+            console.print(f"watch {name} at {address} (Ctrl-C stops the server)")
             while True:
                 time.sleep(_UPDATE_INTERVAL)
 

@@ -43,6 +43,8 @@ class JoinedRun:
         time -= now.age or 0.0
         if not (now.machines or now.outcome) or not self._follows(event, time):
             return False
+        if now.follows_saved_state:
+            self._close_periods()
         if self._is_silent(time) and now.age is None:
             self._close_periods()
             self.changes.append(Event(time, "came", f"the machines report again, after {time - self._time:,.0f} s"))
@@ -75,7 +77,7 @@ class JoinedRun:
             if (period := self._open.get(row.number)) is None or period.state != state:
                 self._periods += [replace(period, end=time)] if period else []
                 self._open[row.number] = Period(row.number, state, time, time)
-        if now.round < before.round:
+        if now.follows_saved_state or now.round < before.round:
             self.changes.append(Event(time, "came", f"the run continues from its saved state of step {now.step:,}"))
             self._loss_by_step.cut_after(now.step)
             self._rate.cut_after(now.step)

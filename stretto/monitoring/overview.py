@@ -54,6 +54,7 @@ class Overview(Struct, frozen=True, kw_only=True):
         rate: the learning rate with which the leader has last updated its first parameter group.
         pause: the seconds for which no further overview is due.
         age: if another machine has passed it on, the seconds since it was made.
+        follows_saved_state: whether it is the first one since the run has continued from its saved state.
         last_lines: what the run has said of its ``outcome``.
     """
 
@@ -62,6 +63,7 @@ class Overview(Struct, frozen=True, kw_only=True):
     leader: int | None = None
     is_imitated: bool = False
     is_resumed: bool = False
+    follows_saved_state: bool = False
     round: _Count = 0
     step: _Count = 0
     last_step: _Count | None = None

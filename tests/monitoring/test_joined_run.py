@@ -93,6 +93,14 @@ def test_the_speedup_says_if_it_covers_only_the_time_since_a_resume():
     assert "since the run resumed" in TimedRun().train(5).restart(0).restart(1).restart(2).train(10).finish()[0]
 
 
+def test_a_short_power_cut_is_shown_and_the_steps_go_on_although_the_scripts_count_anew():
+    timed = TimedRun().train(15)
+    timed.time, timed.rounds = timed.time + 10, [0, 0, 0]
+    picture = seen(timed.restart(0).restart(1).restart(2).train(12))
+    assert [event.what for event in picture.happenings] == ["the run continues from its saved state of step 150"]
+    assert picture.joined.now.step == 240 and not any(one.begin < 20 < one.end for one in picture.joined.periods)
+
+
 def test_a_slow_first_round_lowers_the_speedup():
     assert "about 2.0 times" in TimedRun().train(1, delay=10).train(20).finish()[0]
 

@@ -154,7 +154,13 @@ def _after_jump(state: RunState, training: Sequence[Training], reach: Mapping[in
 
 def _choose_leader(state: RunState, machines: Mapping[int, Contribution], training: Sequence[Training]) -> int:
     """The leader stays while its script evaluates, saves or ends. A leader that is lost has been removed already."""
-    best = min(training, key=lambda one: (machines[one.machine].missed, -machines[one.machine].pace, one.machine))
+
+    def lag(one: Training) -> tuple[float, ...]:
+        own, share = machines[one.machine], state.data.shares.get(one.machine, ledger.Share())
+        epoch, position = share.mark or ledger.Mark()  # (after a power cut, all scripts may lag by the same steps)
+        return own.missed, -own.pace, -epoch, -position, one.machine
+
+    best = min(training, key=lag)
     if state.leader is None:
         return best.machine
     own = machines[state.leader]

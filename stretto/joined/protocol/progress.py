@@ -87,7 +87,7 @@ class Progress:
             return
         reports = {s.machine: s.report for s in statuses if s.machine is not None and s.report}
         current = [one for m, one in reports.items() if is_current(before, m, one) and not before.of(m).warm_up]
-        self._add_losses(current if before.round else [*reports.values()], state.position)
+        self._add_losses(current if before.round else [*reports.values()], _count_steps(state))
         if state.leader is not None and state.leader in reports:
             self._rate = reports[state.leader].used_rate
         trained = _count_trained(state)
@@ -148,8 +148,9 @@ class Progress:
             leader=state.leader,
             is_imitated=not any(status.host for status in statuses),
             is_resumed=self._history.is_resumed,
+            follows_saved_state=state.round > 0 and not self._history.overviews,
             round=state.round,
-            step=state.position,
+            step=state.position if record.options.last_step else _count_steps(state),
             last_step=record.options.last_step,
             epoch=_find_epoch(state),
             unit=state.data.first.unit if state.data.first else "steps",
@@ -221,6 +222,11 @@ def _update(row: MachineRow, status: Status | None, state: RunState) -> MachineR
     effort, reading = report.effort, report.data.reading
     speed = (reading.trained / effort.steps if reading else 1.0) / report.step_seconds
     return replace(row, speed=speed, waiting=round(effort.waiting / (effort.waiting + effort.working), 3))
+
+
+def _count_steps(state: RunState) -> int:
+    """The step of the furthest script stands still after all scripts have restarted without a checkpoint."""
+    return state.steps if state.steps > state.position + state.cadence.interval else state.position
 
 
 def _count_trained(state: RunState) -> int | None:

@@ -13,6 +13,7 @@ from stretto.hooks.settings import Options
 from stretto.joined.protocol import checks, data_checks
 from stretto.joined.protocol.attendance import is_over
 from stretto.joined.protocol.layout import Slot, find_slots
+from stretto.joined.protocol.ledger import Ledger, Mark, Share
 from stretto.joined.protocol.notices import Notices
 from stretto.joined.protocol.plan import commit, plan_round
 from stretto.joined.protocol.run_state import Contribution, Record, RunState
@@ -41,6 +42,19 @@ def training(machine, position, rate=1.0, **report):
 def test_a_machine_that_lags_counts_less_when_the_learning_rate_has_decayed_since():
     plan = plan_of(progress_at(100, m0=0, m1=60), [training(0, 104, rate=0.25), training(1, 44)])
     assert plan.weights == {0: 1.0, 1: 0.25}
+
+
+def test_of_scripts_that_restart_together_the_one_leads_whose_share_is_furthest():
+    data = Ledger(shares={0: Share(mark=Mark(1, 90)), 1: Share(mark=Mark(3, 10))})
+    state = replace_fields(progress_at(100, m0=0, m1=0), data=data)
+    assert plan_of(state, [training(machine, 2, is_first=True) for machine in (0, 1)]).state.leader == 1
+
+
+def test_a_script_that_restarts_from_a_checkpoint_counts_as_soon_as_it_has_the_weights():
+    first = plan_of(
+        progress_at(100, m0=0, m1=0), [training(0, 104), training(1, 52, is_first=True, has_loaded_state=True)]
+    )
+    assert [*first.weights] == [0] and [*plan_of(first.state, [training(0, 108), training(1, 56)]).weights] == [0, 1]
 
 
 def test_a_restarted_script_counts_only_from_its_second_interval():
