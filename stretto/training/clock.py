@@ -20,5 +20,12 @@ class Clock(Optimizer):
         """That of ``Optimizer`` imports ``torch._dynamo``, which takes seconds."""
         self.param_groups.append(param_group)
 
+    def state_dict(self) -> dict[str, Any]:
+        """The same import would make all others wait while an agent joins."""
+        return {"state": {}, "param_groups": [{"params": []}]}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """There is nothing to load."""
+
     def step(self, closure: Any = None) -> None:  # type: ignore[override]
         """Do nothing but call the hooks."""
