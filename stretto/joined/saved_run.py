@@ -15,6 +15,7 @@ from msgspec import Struct
 from torch import Tensor
 
 from stretto.checkpoint import checksum, unflatten
+from stretto.checkpoint.safetensors_file import DTYPE_CODES
 from stretto.checkpoint.tensor_file import read_tensors, write_tensors
 from stretto.errors import DataError, UsageError
 from stretto.hooks.messages import Buffer
@@ -69,7 +70,7 @@ class SavedRun:
         return {slot: torch.cat(rows) if len(rows) > 1 else rows[0] for slot, rows in blocks.items()}
 
     def named_weights(self) -> dict[str, Tensor]:
-        """Return the weights by the names of their parameters, and the buffers.
+        """Return the weights by the names of their parameters, and the buffers whose types any reader knows.
 
         A name that is unknown or occurs twice gets the place in the optimizers after ``@``. Shards are put together if
         they are ranges of one dimension, and else get their part after ``@``.
@@ -81,7 +82,8 @@ class SavedRun:
         counts = Counter(names.values())
         unique = {place: name if name and counts[name] == 1 else f"{name}@{place}" for place, name in names.items()}
         named = {unique[place] + end: x for place in parts for end, x in _put_together(parts[place]).items()}
-        return {name: to_tensor(x) for name, x in self.header.buffers.items()} | named
+        buffers = self.header.buffers.items()
+        return {name: to_tensor(x) for name, x in buffers if x.dtype.removeprefix("torch.") in DTYPE_CODES} | named
 
 
 def _put_together(parts: dict[str, Tensor]) -> dict[str, Tensor]:

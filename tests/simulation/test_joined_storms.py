@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import random
+
 import pytest
 from click.testing import CliRunner
 from joined_clusters import FAR, NEAR, THREE, TWO, run
 
 from stretto.cli.simulate import simulate
 from stretto.simulation import Fault, InvariantError, SimulationOptions, run_seeds
+from stretto.simulation.faults import JOINED_SECONDS
 from stretto.simulation.joined.cluster import JoinedCluster
-from stretto.simulation.search import JOINED
+from stretto.simulation.joined.training import draw_training
+from stretto.simulation.search import JOINED, draw_run
 from stretto.training.local.pseudo_gradients import PseudoGradients
 
 pytestmark = pytest.mark.slow
@@ -23,7 +27,10 @@ def test_the_command_runs_storms_that_violate_no_guarantee():
 
 @pytest.mark.parametrize("seed", [895, 1060, 1078], ids=["old record", "fastest machine lost", "share never seen"])
 def test_rare_storms_violate_no_guarantee(seed):
-    assert not run_seeds(range(seed, seed + 1), JOINED, SimulationOptions("storm", 1, 5)).breaks
+    """They need a run without checkpoints and without ``--min-machines``."""
+    size, faults = draw_run(seed, SimulationOptions("storm", 1, 5), joined=True)
+    training = draw_training(random.Random(f"training {seed}"), size, JOINED_SECONDS)
+    assert run(training, *(x for x in faults if x.kind not in ("late", "split")), seed=seed, saves_every=0).outcome
 
 
 @pytest.mark.proof

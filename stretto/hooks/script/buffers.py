@@ -44,7 +44,7 @@ class Buffers:
             return {}
         copies, room = {}, _MAX_BYTES
         for name, (owner, key, x) in sorted(self._find().items(), key=lambda item: item[1][2].nbytes):
-            if 0 < x.nbytes <= room and owner.has_changed(key, x) and not x.isnan().any():
+            if 0 < x.nbytes <= room and owner.has_changed(key, x) and not (x.is_floating_point() and x.isnan().any()):
                 copies[name], room = _to_buffer(x), room - x.nbytes
         self._due_at = begun + (time.monotonic() - begun) / _BUSY
         return copies

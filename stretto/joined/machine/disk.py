@@ -19,7 +19,7 @@ from stretto.joined.machine.host import ThisHost
 from stretto.joined.machine.model import Model
 from stretto.joined.machine.output import OutputService
 from stretto.joined.machine.saving import Saver
-from stretto.joined.protocol.disk import Disk
+from stretto.joined.protocol.disk import Disk, Extras
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.ports import Group
 from stretto.joined.protocol.run_state import RunState
@@ -54,15 +54,24 @@ class ThisDisk(Disk):
 
     # The saved run
 
+    @property
+    def extras(self) -> Extras:
+        script = self._host.script
+        return Extras(self._names | (script.names if script is not None else {}), self._host.buffers)
+
+    def adopt(self, extras: Extras) -> None:
+        self._names, self._host.saved_buffers = extras
+        if self._host.script is not None:
+            self._host.script.buffers = extras.buffers
+
     def advance(self, change: Callable[[], RunState]) -> RunState:
         return change() if self._saver is None else self._saver.advance(change)
 
     def _snapshot(self, state: RunState) -> SavedRun | None:
         if self._model.is_growing:
             return None
-        saved, script = self._model.snapshot(state), self._host.script
-        names = self._names | (script.names if script is not None else {})
-        header = replace(saved.header, machine=self._machine, names=names, buffers=self._host.buffers)
+        saved, (names, buffers) = self._model.snapshot(state), self.extras
+        header = replace(saved.header, machine=self._machine, names=names, buffers=buffers)
         return SavedRun(header, saved.tensors)
 
     def restore(self) -> tuple[RunState, int | None] | None:
@@ -78,8 +87,8 @@ class ThisDisk(Disk):
             if self._launch.resumes:
                 raise UsageError(f"no machine has a saved state of {self._launch.resumes[0]}; leave --resume out")
             return None
-        self._names, self._machine = header.names, own.header.machine if own is not None else None
-        self._host.saved_buffers = header.buffers
+        self._machine = own.header.machine if own is not None else None
+        self.adopt(Extras(header.names, header.buffers))
         self._say(f"the run continues from its saved state, after step {header.state.position:,}")
         return self.advance(lambda: header.state), self._machine
 

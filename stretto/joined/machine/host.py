@@ -33,7 +33,7 @@ class ThisHost:
         mark: until the training begins, a file by which other machines notice that they share the working folder.
         speaks_for_all: whether the user sees only the output of this machine.
         script: the one that was started last.
-        saved_buffers: those of the saved state from which the run has continued.
+        saved_buffers: those that have come with the weights, for the first script.
     """
 
     def __init__(self, launch: Launch, memory: SharedMemory, label: int, machines: int, events: EventLog) -> None:

@@ -3,9 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import NamedTuple
 
+from stretto.hooks.messages import Buffer
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Status
+
+
+class Extras(NamedTuple):
+    """What a saved state has from a script, and not from the rounds: the names of the parameters, and the buffers."""
+
+    names: dict[str, str]
+    buffers: dict[str, Buffer]
 
 
 class Disk:
@@ -17,6 +26,13 @@ class Disk:
         All machines that begin together call it. Returns None if none has saved anything.
         """
         return None
+
+    @property
+    def extras(self) -> Extras:
+        return Extras({}, {})
+
+    def adopt(self, extras: Extras) -> None:
+        """These belong to the weights that this machine has got."""
 
     def advance(self, change: Callable[[], RunState]) -> RunState:
         """Return ``change()``, which changes the shared weights. They may be saved with that state afterward."""

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from stretto.errors import Disagreement, NetworkError, ScriptFailed, StrettoError, UsageError
 from stretto.joined.protocol import agreement, attendance, checks, data_checks, equal_inputs, shares
-from stretto.joined.protocol.disk import Disk
+from stretto.joined.protocol.disk import Disk, Extras
 from stretto.joined.protocol.gathering import CutOff, gather
 from stretto.joined.protocol.history import History
 from stretto.joined.protocol.meetings import Meetings
@@ -175,12 +175,13 @@ class Machine:
         sender = next((status.label for status in statuses if not status.lacks_state), None)
         if sender is None:
             raise NetworkError("all machines that knew how far the run is were lost; start the run again")
-        own = [(self.state, self._progress.recall())] if sender == self._group.label else []
-        found = gather(self._group, own, list[tuple[RunState, History]])
+        own = [(self.state, self._progress.recall(), self._disk.extras)] if sender == self._group.label else []
+        found = gather(self._group, own, list[tuple[RunState, History, Extras]])
         if sender in found:
-            self.state, history = found[sender][0]
+            self.state, history, extras = found[sender][0]
             if self._lacks_state:
                 self._progress.adopt(history)
+                self._disk.adopt(extras)
             self._lacks_state = False
         left = [status for status in statuses if status.label in found]
         return [replace(status, lacks_state=False) for status in left] if sender in found else left

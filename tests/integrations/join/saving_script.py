@@ -42,7 +42,7 @@ def train(fails_at=None, width=8, unfreezes=False, loses=None):
     torch.save(seen[-1], out / "model.pt")
 
 
-def epoch(fails_at=None):
+def epoch(fails_at=None, loses=None):
     """Notes the samples of each step, and the model after the second one."""
     torch.manual_seed(0)
     x, model, seen = torch.randn(512, 4) + 9, nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 1)), []
@@ -50,12 +50,18 @@ def epoch(fails_at=None):
     for step, numbers in enumerate(torch.utils.data.DataLoader(range(len(x)), 4, shuffle=True)):
         if step == fails_at:
             sys.exit(1)
+        if loses is not None and step >= 30 and not Path("back").exists():
+            if loses == MACHINE:
+                os.kill(os.getppid(), signal.SIGKILL)
+            time.sleep(60 if loses == MACHINE else 0.5)
         (model(x[numbers]) - x[numbers, :1]).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()
         seen += numbers.tolist()
         torch.save(seen, f"seen-{MACHINE}.pt")
         if step == 1:
+            if Path(f"{MACHINE}.pt").exists():
+                Path("back").touch()
             torch.save(model.state_dict(), f"{MACHINE}.pt")
 
 

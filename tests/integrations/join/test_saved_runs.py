@@ -14,6 +14,7 @@ from torch.distributed.tensor import Shard
 from stretto.checkpoint.tensor_file import read_tensors
 from stretto.cli import main
 from stretto.errors import DataError, UsageError
+from stretto.hooks.messages import Buffer
 from stretto.joined.machine import saving
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.saved_run import SavedRun, read_run
@@ -103,6 +104,7 @@ def test_shards_are_put_together_and_equal_names_are_kept_apart():
     header = read_run(FORMAT_1).header
     record = replace(header.record, stages=[[Slot(place, part, (1,), "torch.float32") for place, part in parts]])
     header = replace(header, record=record, blocks=[*range(5)], names={"a": "w", "b": "bias", "c": "bias"})
+    header = replace(header, buffers={"left out": Buffer("torch.uint16", [1], "AAA=")})
     named = SavedRun(header, list(torch.arange(5).split(1))).named_weights()
     assert {name: x.tolist() for name, x in named.items()} == {"w": [1, 0], "bias@b": [2], "bias@c": [3], "@d@0/2": [4]}
 
@@ -154,3 +156,9 @@ def test_the_statistics_of_batch_norm_are_exported_and_continued(join, files):
     exported = read_tensors(Path("exported"))[0]
     assert exported["0.running_mean"].min() > 6
     torch.testing.assert_close(join("epoch", "--restarts=0", fails_at=3).saved(1), exported, rtol=0, atol=0)
+
+
+@pytest.mark.proof
+def test_a_machine_that_returns_gets_the_statistics_of_batch_norm_with_the_weights(join):
+    ended = join("epoch", "--strategy=local_sgd(4)", loses=1)
+    assert ended.code == 0 and ended.saved(1)["0.num_batches_tracked"] > 2
