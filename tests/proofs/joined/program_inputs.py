@@ -134,3 +134,26 @@ def write_open_clip(folder):
     (folder / "model").mkdir()
     config = {"model_cfg": {"embed_dim": 8, "vision_cfg": vision, "text_cfg": text}}
     (folder / "model/open_clip_config.json").write_text(json.dumps(config))
+
+
+def write_cyclegan(folder):
+    """Each image of domain A has a red of its own, and no green. They are few, since the model's width is fixed."""
+    for part, count in (("train", 32), ("test", 8)):
+        for shade in range(count):
+            for domain, green in (("A", 0), ("B", 255)):
+                pixels = np.full((16, 32, 3), (shade, green, 0))
+                save_image(folder.parents[1] / f"data/colors/{part}/{domain}/{shade}.png", pixels)
+
+
+def write_mingpt(folder):
+    """After the program's prompt, each letter appears once."""
+    (folder / "mingpt").mkdir()
+    for name in ("model.py", "trainer.py", "utils.py"):
+        (folder / name).rename(folder / "mingpt" / name)
+    (folder / "input.txt").write_text("O God,!" + "".join(chr(256 + index) for index in range(SAMPLES - 3)))
+
+
+def write_flair(folder):
+    (folder / "tagged").mkdir()
+    for part, count in (("train", SAMPLES), ("dev", 16), ("test", 16)):
+        (folder / f"tagged/{part}.txt").write_text("".join(f"{index} NUM\ncats NOUN\n\n" for index in range(count)))

@@ -15,6 +15,8 @@ from support.network_namespaces import only_loopback
 PATIENCE = 900
 """Seconds."""
 EVALUATION = "a machine evaluates another number of samples"
+SCHEDULE = "the schedule ends at another rate"
+WARNED_SCHEDULE = f"{SCHEDULE}, with a warning"
 
 
 class Machine:
@@ -115,8 +117,9 @@ def run_joined(program, folder, alone, options=""):
         is_refused = program.refusal and program.refusal in output
         return joined | {"verdict": "refused" if is_refused else f"exit code {code}"}
     faults = "; ".join(find_faults(program, machines, alone, joined))
-    is_warned = faults == EVALUATION and program.warning and program.warning in output
-    return joined | {"verdict": "warned" if is_warned else faults or "right"}
+    if program.warning and program.warning in output:
+        faults = {EVALUATION: "warned", SCHEDULE: WARNED_SCHEDULE}.get(faults, faults)
+    return joined | {"verdict": faults or "right"}
 
 
 def find_faults(program, machines, alone, joined):
@@ -134,15 +137,17 @@ def find_faults(program, machines, alone, joined):
     if joined["evaluated"] != alone["evaluated"]:
         yield EVALUATION
     if alone["last rate"] is not None and abs(joined["last rate"] - alone["last rate"]) > 0.1:
-        yield "the schedule ends at another rate"
-    if len({machine.load() for machine in machines}) > 1 and not program.saves_average:
+        yield SCHEDULE
+    if "only machine" in (machines[0].folder / "train.log").read_text():  # the other may be ended before it saves
+        yield "only one machine has the final model"
+    elif len({machine.load() for machine in machines}) > 1 and not program.saves_average:
         yield "the machines save different weights"
 
 
 def try_joined(program, folder, alone):
     """Run a program as it is, and with its options if that is not right. Return the results by options."""
     results = {"": run_joined(program, folder / "plain", alone)}
-    if program.options and results[""]["verdict"] != "right":
+    if program.options and results[""]["verdict"] not in ("right", SCHEDULE):  # no option excuses a missing warning
         results[program.options] = run_joined(program, folder / "options", alone, program.options)
     return results
 

@@ -32,7 +32,7 @@ class Program:
     refusal: str = ""
     """Words of the error, if ``stretto join`` refuses the program as it is."""
     warning: str = ""
-    """Words of the warning, if a machine evaluates only its share."""
+    """Words of the warning, if a machine evaluates only its share, or the schedule does not reach its end."""
     options: str = ""
     """For ``stretto join``, if the program does not work as it is."""
     has_epochs: bool = True
@@ -193,4 +193,60 @@ PROGRAMS = {
     "opacus": Program("Opacus", "opacus", "python with_opacus.py", refusal="divided twice", has_epochs=False),
     "keras": Program("Keras", "keras", "python with_keras.py", tally="keras"),
     "fastai": Program("fastai", "fastai", "python with_fastai.py"),
+    "cyclegan": Program(
+        "PyTorch-GAN's CycleGAN",
+        Source(
+            "eriklindernoren/PyTorch-GAN",
+            "36d3c77e5ff20ebe0aeefd322326a134a279b93e",
+            " ".join(f"implementations/cyclegan/{name}.py" for name in ("cyclegan", "datasets", "models", "utils")),
+        ),
+        f"python cyclegan.py --dataset_name colors --n_epochs {EPOCHS} --decay_epoch 2 --batch_size 2 --n_cpu 1 "
+        "--img_height 16 --img_width 32 --n_residual_blocks 0 --sample_interval 5 --checkpoint_interval 1",
+        showing(
+            "torch, glob",
+            f"{{f + k: v for f in glob.glob('saved_models/*/*_{EPOCHS - 1}.pth') for k, v in torch.load(f).items()}}",
+        ),
+        inputs.write_cyclegan,
+        "cyclegan",
+    ),
+    "mingpt": Program(
+        "minGPT's `chargpt.py`",
+        Source(
+            "karpathy/minGPT",
+            "37baab71b9abea1b76ab957409a1cc2fbfba8a26",
+            "projects/chargpt/chargpt.py mingpt/model.py mingpt/trainer.py mingpt/utils.py",
+        ),
+        "python chargpt.py --model.model_type=None --model.n_layer=1 --model.n_head=2 --model.n_embd=16 "
+        "--data.block_size=4 --trainer.batch_size=4 --trainer.num_workers=1 --trainer.max_iters=501",
+        saved("out/chargpt/model.pt"),
+        inputs.write_mingpt,
+        "mingpt",
+        options="--steps 501",
+        has_epochs=False,
+    ),
+    "stable-baselines": Program(
+        "Stable-Baselines3's PPO",
+        "stable-baselines3",
+        "python with_stable_baselines.py",
+        tally="rollouts",
+        options="--steps 120",
+        has_epochs=False,
+    ),
+    "streaming": Program(
+        "Transformers' `Trainer` on a stream",
+        "transformers",
+        "python with_streaming.py",
+        write=inputs.write_language_model,
+        has_epochs=False,
+    ),
+    "flair": Program(
+        "Flair",
+        "flair",
+        "python with_flair.py",
+        write=inputs.write_flair,
+        tally="flair",
+        environment="flair",
+        warning="before any len()",
+        options="--divide-schedule",
+    ),
 }

@@ -42,6 +42,18 @@ PLACES = {  # a module, a method, and how its arguments tell the numbers of the 
         "DDPMScheduler.add_noise",
         lambda _, images, *rest: (images[:, 0, 0, 0] + 1) * 127.5,
     ),
+    "cyclegan": ("models", "Discriminator.forward", lambda _, x: (x[(x[:, 1] == -1).all((1, 2)), 0, 0, 0] + 1) * 127.5),
+    "mingpt": ("mingpt.model", "GPT.forward", lambda _, letters, *rest: letters[:, 0]),
+    "rollouts": (
+        "stable_baselines3.common.policies",
+        "ActorCriticPolicy.evaluate_actions",
+        lambda _, states, actions: states.double().sum(1) * 1e12,
+    ),
+    "flair": (
+        "flair.models.sequence_tagger_model",
+        "SequenceTagger._prepare_tensors",
+        lambda _, sentences: [sentence[0].text for sentence in sentences],
+    ),
     "yolo": (
         "ultralytics.nn.tasks",
         "BaseModel.loss",
