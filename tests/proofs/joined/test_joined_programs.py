@@ -9,7 +9,7 @@ import time
 
 import psutil
 import pytest
-from program_inputs import EPOCHS, SAMPLES
+from program_inputs import EPOCHS, FIRST_SAMPLE, SAMPLES
 from program_installs import HERE
 from program_runs import PATIENCE, Machine, is_acceptable, joining, run_alone, tally, try_joined
 from programs import PROGRAMS
@@ -58,11 +58,14 @@ def keep_own_lines(file, machine):
     file.write_text("\n".join(file.read_text().splitlines()[machine::2]))
 
 
+def keep_own_words(folder, machine):
+    """The observer does not see the first words. The best epoch may end between two exchanges, so the last is saved."""
+    edit(folder / "main.py", "batchify(corpus.train,", f"batchify(corpus.train[{FIRST_SAMPLE}:].chunk(2)[{machine}],")
+    edit(folder / "main.py", "if not best_val_loss or", "if epoch == args.epochs or not best_val_loss or")
+
+
 WAYS_OUT = {
-    "language-model-adamw": (
-        "--data own --steps 192",
-        lambda at, m: edit(at / "main.py", "batchify(corpus.train,", f"batchify(corpus.train.chunk(2)[{m}],"),
-    ),
+    "language-model-adamw": ("--data own --steps 192", keep_own_words),
     "grpo": ("--data own", lambda at, m: keep_own_lines(at / "prompts/train.jsonl", m)),
     "opacus": (
         "--data own",
