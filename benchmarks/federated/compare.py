@@ -54,7 +54,6 @@ class Plan(NamedTuple):
 
 
 PLANS: Final = (
-    Plan("simulated", 10, 10 * BATCH, rounds=20, turns=2),
     Plan("simulated", 100, 100 * BATCH, rounds=20, turns=2),
     Plan("simulated", 10, 10_000, rounds=20, turns=1),
     Plan("deployed", 2, 2 * BATCH, rounds=3, turns=1),

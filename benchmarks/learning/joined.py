@@ -75,7 +75,7 @@ def main() -> None:
     table = Section(
         title="Held-out loss and time, in the same epochs",
         about=f"Medians; seeds: {seeds}, and at least {_SEEDS_ALONE} for the range. "
-        "The imitated machines share the cores, so the times show no speedup.",
+        "The copies share the cores, so the times show no speedup.",
         headers=("recipe", "alone", "alone, all seeds", *(f"{count} machines" for count in counts)),
         cells=tuple(tuple(_compare(train, name, counts, seeds)) for name in names),
     )

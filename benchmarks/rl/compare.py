@@ -173,6 +173,10 @@ def main() -> None:
     parser.add_argument(
         "--only", nargs="+", default=[], metavar="TEXT", help="only runs whose name has all these texts"
     )
+    parser.add_argument(
+        "--systems", nargs="+", default=[""], metavar="TEXT", help="only systems with one of these texts"
+    )
+    parser.add_argument("--seeds", type=int, default=math.inf, help="at most this many seeds and turns")
     parser.add_argument("--busy", action="store_true", help="measure only returns, because other programs run")
     parser.add_argument("--minutes", type=float, default=math.inf, help="begin no run after this time")
     parser.add_argument("--page", action="store_true", help="only write the page")
@@ -184,6 +188,7 @@ def main() -> None:
     end = time.monotonic() + 60 * options.minutes
     for plan in plans(busy=options.busy, quick=options.quick):
         wanted = all(text in " ".join(map(str, plan.key)) for text in options.only)
+        wanted &= plan.seed < options.seeds and any(text in plan.system for text in options.systems)
         possible = plan.system not in PEERS or plan.system in peers
         if options.page or plan.key in finished or not wanted or not possible:
             continue
@@ -195,7 +200,7 @@ def main() -> None:
     where, measured = msgspec.structs.replace(machine(), load=None), {name for run in runs.all for name in run.key[1:3]}
     missing = [name for name in (*(task.name for task in TASKS), *SYSTEMS) if name not in measured]
     about = f"{ABOUT} {NOT_MEASURED}: not measured."
-    about += f" Without results yet: {', '.join(missing)}." if missing else ""
+    about += f" Without results: {', '.join(missing)}." if missing else ""
     about += f"\n\n{ABOUT_PEERS}" if measured & PEERS.keys() else ""
     about += f"\n\n{options.note}" if options.note else ""
     pages.write(options.folder, "rl", "Reinforcement learning beside other systems", about, sections(runs.all), where)

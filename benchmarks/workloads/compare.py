@@ -2,8 +2,8 @@
 
     python -m benchmarks.workloads.compare
 
-Each workload learns its published data, and files of one's own in another format. All trainings of a row have the same
-number of samples. The systems take turns.
+Each workload learns its published data, and with ``--own-files`` also files in another format. All trainings of a row
+have the same number of samples. The systems take turns.
 """
 
 from __future__ import annotations
@@ -40,10 +40,11 @@ KILLED_AFTER: Final = 0.4
 SHORTER: Final = {
     "fashion-mnist": (10_000, 1),
     "images": (None, 3),
+    "text": (None, 1),
     "ner": (None, 4),
     "wnut17": (None, 3),
-    "shakespeare": (3_200, 1),
-    "forecast": (None, 3),
+    "shakespeare": (1_600, 1),
+    "forecast": (None, 1),
 }
 """Samples and epochs of workloads whose default training takes longer. None means all samples."""
 LOWER_IS_BETTER: Final = "RMSE", "mean absolute error"
@@ -91,9 +92,11 @@ def train(workload: str, prepared: Path, system: str, seed: int) -> Result:
     return launch(job, agents, lambda progress: None, print, environ=environ, program="benchmarks.workloads.agent")
 
 
-def cases(names: Sequence[str]) -> list[tuple[str, str]]:
+def cases(names: Sequence[str], *, with_own: bool) -> list[tuple[str, str]]:
     """Returns each workload with its published data and then, if it takes them, with files of one's own."""
-    return [(name, PUBLISHED) for name in names] + [(name, OWN) for name in names if name in own_files.WRITERS]
+    return [(name, PUBLISHED) for name in names] + [
+        (name, OWN) for name in names if with_own and name in own_files.WRITERS
+    ]
 
 
 def prepare(name: str, kind: str, data: Path | None, folder: Path) -> Path:
@@ -105,10 +108,12 @@ def prepare(name: str, kind: str, data: Path | None, folder: Path) -> Path:
     return folder / "prepared"
 
 
-def train_missing(runs: FinishedRuns[Run], names: Sequence[str], seeds: int, data: Path | None, minutes: float) -> bool:
+def train_missing(
+    runs: FinishedRuns[Run], wanted: Sequence[tuple[str, str]], seeds: int, data: Path | None, minutes: float
+) -> bool:
     """Runs the trainings that are missing, for some time; returns whether there are none any more."""
     end = time.monotonic() + 60 * minutes
-    for seed, (name, kind) in product(range(seeds), cases(names)):
+    for seed, (name, kind) in product(range(seeds), wanted):
         done = {run.system for run in runs.all if (run.workload, run.data, run.seed) == (name, kind, seed)}
         if done.issuperset(SYSTEMS):
             continue
@@ -139,6 +144,7 @@ def main() -> None:
     parser = pages.make_parser(__doc__)
     every = [name for name in workloads.WORKLOADS if name != "mnist"]
     parser.add_argument("--workloads", nargs="+", default=every, choices=every, metavar="NAME", help=", ".join(every))
+    parser.add_argument("--own-files", action="store_true", help="also train on files in other formats")
     parser.add_argument("--seeds", type=int, default=2, help="trainings of each system [default: %(default)s]")
     parser.add_argument(
         "--minutes", type=float, default=math.inf, help="start no training after this time; the same command continues"
@@ -149,11 +155,12 @@ def main() -> None:
     )
     options = pages.parse(parser)
     names, seeds = (("digits", "recommender"), 1) if options.quick else (options.workloads, options.seeds)
+    wanted = cases(names, with_own=options.own_files or options.quick)
     where = msgspec.structs.replace(machine(), load=None)
     runs = FinishedRuns(options.folder / "workloads.jsonl", Run)
-    if not options.page and not train_missing(runs, names, seeds, options.data, options.minutes):
+    if not options.page and not train_missing(runs, wanted, seeds, options.data, options.minutes):
         return print("some trainings are missing; the same command continues")
-    found = [[run for run in runs.all if (run.workload, run.data) == case] for case in cases(names)]
+    found = [[run for run in runs.all if (run.workload, run.data) == case] for case in wanted]
     rows = [some for some in found if {run.system for run in some} == set(SYSTEMS)]
     about = (
         "Each workload has its default model. "
@@ -162,9 +169,9 @@ def main() -> None:
         f"{KILLED_AFTER:.0%} of the steps and is started again. Values with ± are means over several seeds, with the "
         "standard deviation between them. The machine did other work too, so the seconds are only a guide."
     )
-    missing = [f"{name} ({kind})" for (name, kind), some in zip(cases(names), found, strict=True) if some not in rows]
+    missing = [f"{name} ({kind})" for (name, kind), some in zip(wanted, found, strict=True) if some not in rows]
     if missing:
-        about += f" Not measured yet: {', '.join(missing)}."
+        about += f" Not measured: {', '.join(missing)}."
     headers = "workload", "data", "samples", "metric", *SYSTEMS, "seconds of each"
     table = Section(title="", headers=headers, cells=tuple(row(some) for some in rows))
     pages.write(options.folder, "workloads", "Ready-made trainings with one agent and with four", about, [table], where)
