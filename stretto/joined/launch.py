@@ -14,7 +14,7 @@ class Launch(Struct, frozen=True, kw_only=True):
         command: the training on one machine, with placeholders.
         restarts: how often the command may be restarted; None for no limit.
         threads: ``OMP_NUM_THREADS`` for the command; None leaves it unset.
-        gpus: for imitated machines, the GPUs that they divide among themselves. None on a real machine.
+        gpus: for the machines of ``--local``, the GPUs that they divide among themselves. None on a real machine.
         exchange_gpu: the index of the GPU on which the machine process computes exchanges; None for the CPU.
         is_invited: whether the machine has a launcher of its own, as in a run with an invitation.
         shares: the relative speed of this machine, or those of all machines by their numbers; empty if not given.

@@ -153,9 +153,10 @@ class ThisDisk(Disk):
             self._folder.write_note("result", str(source.absolute()) if final.label == self._group.label else "")
         if self._output is None:
             return
-        if not gather(self._group, source.is_dir(), bool).get(final.label, True):
+        has_files = any(source.glob("*"))  # (the copy for a replacement creates even a mistyped folder)
+        if not gather(self._group, has_files, bool).get(final.label, True):
             raise DataError(
-                f"the command of machine {final.name} has written no folder {source}, so --output has copied nothing; "
+                f"the command of machine {final.name} has written nothing to {source}, the folder of --output; "
                 f"look for the final model in {final.folder} on that machine"
             )
         self._say(f"the files of the final model are in {source} on machine {final.name}")

@@ -76,10 +76,10 @@ def test_a_trainer_survives_the_replacement_of_each_host_and_a_power_cut(tmp_pat
         told = re.search(r"([\d,]+) samples were trained, ([\d,]+) repeated and ([\d,]+) missed", lab.output)
         assert repeated <= 0.03 * samples and ("continues from its saved state" in lab.output) != is_calm
         # The run counts what its weights have. The notes also have two steps before each of six restarted scripts got
-        # the weights, and what each of six lost ones had not exchanged: up to two rounds of three steps.
+        # the weights, and what each of six lost ones had not exchanged: up to an interval of 16 steps.
         in_weights, twice, lacking = (int(text.replace(",", "")) for text in told.groups())
         print(f"by the run's tally, {twice} were repeated and {lacking} missed")
-        assert 0 <= lacking - missed <= (0 if is_calm else 6 * (2 + 2 * 3) * BATCH)
+        assert 0 <= lacking - missed <= (0 if is_calm else 6 * (2 + 16) * BATCH)
         assert twice <= repeated and in_weights + lacking == samples
 
 
