@@ -63,7 +63,7 @@ class Schedules:
 
     def __init__(self, options: Options, division: Division, say: Callable[[str], None]) -> None:
         self._is_divided, self._division, self._say = options.divides_schedule, division, say
-        self._may_warn = options.last_step is None and not options.divides_schedule
+        self._may_warn = options.last_step is None or options.divides_schedule
         self._clocks = WeakKeyDictionary[Any, _Clock]()
         self._steps = 0
 
@@ -96,18 +96,28 @@ class Schedules:
             )
 
     def _has_effect(self) -> bool:
-        return self._division.is_divided and any(clock.ticks for clock in self._clocks.values())
+        return self._division.is_divided and any(clock.ticks_per_step > 0 for clock in self._clocks.values())
 
     def _divide(self, scheduler: Any, clock: _Clock, ticks: int) -> None:
         if self._is_divided:
             further, clock.owed = divmod(clock.owed + ticks * (self._division.shortening - 1), 1)
             _advance(scheduler, clock.count + ticks + int(further))
-        elif self._may_warn and clock.steps >= _WATCHED_STEPS and not clock.may_know_share:
+        if self._may_warn and clock.steps >= _WATCHED_STEPS and clock.may_know_share == self._is_divided:
             self._may_warn = False
+            self._warn(scheduler)
+
+    def _warn(self, scheduler: Any) -> None:
+        """The option may be needless, or it may be missing."""
+        if self._is_divided:
+            self._say(
+                f"--divide-schedule speeds up {type(scheduler).__name__}, which was made after the script had used a "
+                "divided loader. If its length comes from len(loader), it ends too early: leave the option out."
+            )
+        else:
             self._say(
                 f"{type(scheduler).__name__} counts steps, and was made before any len() of a divided loader. If its "
                 f"length comes from len(dataset), the training ends after {1 / self._division.shortening:.0%} of the "
-                "schedule, with a worse model. Then start again with --divide-schedule, or compute that length from "
+                "schedule, at too high a rate. Then start again with --divide-schedule, or compute that length from "
                 "len(loader). If the script makes a fixed number of steps, name it with --steps."
             )
 

@@ -78,7 +78,7 @@ def test_a_cyclic_schedule_stays_as_it_is():
     assert used == own
 
 
-def four_epochs(make, *, asks_loader=False, steps_by_epoch=False, accumulation=1, **options):
+def four_epochs(make, *, asks_loader=False, steps_by_epoch=False, every=1, accumulation=1, **options):
     """Return a script that makes 100 steps on one machine. Its result is the scheduler's count."""
 
     def script(rank):
@@ -90,7 +90,7 @@ def four_epochs(make, *, asks_loader=False, steps_by_epoch=False, accumulation=1
             if number % accumulation and number < len(loader):
                 continue
             optimizer.step(), rank.step(batch), schedules.on_step()
-            if rank.division.ends_pass or not steps_by_epoch:
+            if rank.division.ends_pass or not (steps_by_epoch or number % every):
                 scheduler.step()
         return scheduler.last_epoch
 
@@ -114,6 +114,12 @@ def test_only_a_schedule_in_steps_that_cannot_know_the_share_is_named_once(varia
     assert sum("after 52% of the schedule" in line for line in said) == (not variant)
 
 
-def test_the_option_is_refused_if_no_scheduler_counts_steps():
+def test_the_option_warns_once_if_the_schedule_may_come_from_the_length_of_the_loader():
+    said = run(four_epochs(SCHEDULERS["cosine"], asks_loader=True, divides_schedule=True)).said
+    assert sum("ends too early" in line for line in said) == 1
+
+
+@pytest.mark.parametrize("variant", [{"steps_by_epoch": True}, {"every": 5}], ids=str)
+def test_the_option_is_refused_if_no_scheduler_counts_steps(variant):
     with pytest.raises(UsageError, match="Leave the option out"):
-        run(four_epochs(SCHEDULERS["cosine"], steps_by_epoch=True, divides_schedule=True))
+        run(four_epochs(SCHEDULERS["cosine"], divides_schedule=True, **variant))
