@@ -17,12 +17,13 @@ from weakref import WeakKeyDictionary
 
 from torch import Tensor
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import CosineAnnealingWarmRestarts, CyclicLR, LRScheduler
+from torch.optim.lr_scheduler import CosineAnnealingWarmRestarts, CyclicLR, LRScheduler, ReduceLROnPlateau
 
 from ..data import Division
 from ..settings import Options
 from ..shared.errors import UsageError
 from ..shared.torch_internals import INNER_SCHEDULERS
+from .optimizer_states import count_steps
 
 _CYCLIC: Final = (CyclicLR, CosineAnnealingWarmRestarts)
 _CHECKED_STEP: Final = 32
@@ -39,6 +40,8 @@ class _Clock:
         may_know_share: whether the script had used a divided loader by then, or taken its ``len()``.
         epoch, count: the script's epoch, and the scheduler's ``last_epoch``, at the latest step.
         steps, ticks: of the script and of the scheduler, inside epochs.
+        is_driven: whether another scheduler has stepped this one for a further tick.
+        irregular: the steps in a row after which it had ticked inside epochs, but in few of their steps.
         owed: the part of a further tick that is left over.
         level, ahead: the copies.
     """
@@ -49,6 +52,8 @@ class _Clock:
     count: int = 0
     steps: int = 0
     ticks: int = 0
+    is_driven: bool = False
+    irregular: int = 0
     owed: float = 0.0
     level: Any = None
     ahead: Any = None
@@ -70,14 +75,14 @@ class Schedules:
     def add(self, scheduler: LRScheduler) -> None:
         for inner in vars(scheduler).get(INNER_SCHEDULERS, ()):
             self._clocks.pop(inner, None)
-        if isinstance(scheduler, Hashable):
+        if isinstance(scheduler, Hashable) and not isinstance(scheduler, ReduceLROnPlateau):  # (it has no length)
             self._clocks[scheduler] = _Clock(self._division.left_out_steps, self._division.has_divided_loader)
 
     def on_step(self) -> None:
         """Note a step.
 
         Raises:
-            UsageError: ``--divide-schedule`` has no effect.
+            UsageError: ``--divide-schedule`` has no effect, or cannot divide one of the schedulers.
         """
         self._steps, epoch = self._steps + 1, self._division.place.epoch
         counts = {one: count for one in self._clocks if isinstance(count := vars(one).get("last_epoch"), int)}
@@ -86,6 +91,10 @@ class Schedules:
             ticks = 0 if clock.epoch is None else count - clock.count
             if epoch == clock.epoch:
                 clock.steps, clock.ticks = clock.steps + 1, clock.ticks + ticks
+            if self._is_divided:
+                clock.is_driven = clock.is_driven or scheduler.last_epoch != count
+                self._check_resume(scheduler, clock)
+                _check_regular(scheduler, clock)
             if clock.ticks_per_step > 0 and self._division.is_divided:
                 self._divide(scheduler, clock, ticks)
             clock.epoch, clock.count = epoch, scheduler.last_epoch
@@ -93,6 +102,17 @@ class Schedules:
             raise UsageError(
                 "--divide-schedule needs a divided loader, and a torch.optim.lr_scheduler.LRScheduler that is stepped "
                 "with each optimizer step. Leave the option out, and compute the schedule from len(loader)."
+            )
+
+    def _check_resume(self, scheduler: Any, clock: _Clock) -> None:
+        """A divided scheduler is ahead of its optimizer, unless the script has rebuilt it from a count of steps."""
+        if clock.epoch is not None or scheduler.last_epoch < _CHECKED_STEP:
+            return
+        if abs(scheduler.last_epoch - count_steps(scheduler.optimizer)) <= 1:
+            self._say(
+                f"{type(scheduler).__name__} resumes at its optimizer's step, without the further steps of "
+                "--divide-schedule. That is right only for a checkpoint from one machine. Otherwise the rate is too "
+                "high: restore the scheduler with load_state_dict()."
             )
 
     def _has_effect(self) -> bool:
@@ -136,6 +156,20 @@ class Schedules:
             return _look_ahead(own[-1], clock, lead)
         except Exception:  # the script's function may refuse a step beyond its plan
             return []
+
+
+def _check_regular(scheduler: Any, clock: _Clock) -> None:
+    """Refuse a scheduler that the script steps by a count of its own, which cannot be divided.
+
+    The check waits, since a ``GradScaler`` skips many of the first steps.
+    """
+    is_irregular = clock.ticks > 0 and clock.ticks_per_step == 0 and clock.steps >= _CHECKED_STEP
+    clock.irregular = clock.irregular + 1 if is_irregular else 0
+    if clock.irregular > _WATCHED_STEPS and not clock.is_driven:
+        raise UsageError(
+            f"--divide-schedule cannot divide {type(scheduler).__name__}, which is stepped with only some optimizer "
+            "steps. Leave the option out, and compute the schedule from len(loader)."
+        )
 
 
 def _can_copy(scheduler: LRScheduler) -> bool:

@@ -123,3 +123,67 @@ def test_the_option_warns_once_if_the_schedule_may_come_from_the_length_of_the_l
 def test_the_option_is_refused_if_no_scheduler_counts_steps(variant):
     with pytest.raises(UsageError, match="Leave the option out"):
         run(four_epochs(SCHEDULERS["cosine"], divides_schedule=True, **variant))
+
+
+def divide(make, steps):
+    """Return what is said. ``make`` returns the schedulers, and a function that steps them."""
+    optimizer, said = torch.optim.Adam([weight := torch.zeros(1)], 1.0), []
+    weight.grad = torch.ones(1)
+    division = SimpleNamespace(left_out_steps=0, has_divided_loader=False, is_divided=True, shortening=4)
+    schedules = Schedules(Options(divides_schedule=True), division, said.append)
+    *schedulers, tick = make(optimizer)
+    for scheduler in schedulers:
+        schedules.add(scheduler)
+    for step in range(steps):
+        division.place = SimpleNamespace(epoch=step // 50)
+        optimizer.step(), schedules.on_step(), tick(step)
+    return said
+
+
+@pytest.mark.parametrize("warm_up", [5, 100])
+def test_the_option_is_refused_if_the_script_switches_schedulers_by_its_own_count(warm_up):
+    def make(optimizer):
+        first, second = lr.LambdaLR(optimizer, lambda step: step / warm_up), lr.CosineAnnealingLR(optimizer, 900)
+        return first, second, lambda step: (first if step < warm_up else second).step()
+
+    with pytest.raises(UsageError, match="only some optimizer steps"):
+        divide(make, warm_up + 40)
+
+
+def test_the_option_accepts_skipped_steps_and_further_schedulers_for_epochs_and_plateaus():
+    def make(optimizer):
+        main, by_epoch, plateau = lr.LinearLR(optimizer), lr.StepLR(optimizer, 1), lr.ReduceLROnPlateau(optimizer)
+
+        def tick(step):
+            step < 12 or main.step(), step % 50 < 49 or by_epoch.step(), step % 20 or plateau.step(1.0)
+
+        return main, by_epoch, plateau, tick
+
+    assert not divide(make, 120)
+
+
+def test_the_option_accepts_a_scheduler_that_another_one_steps_after_its_warm_up():
+    class WarmUp(lr.ConstantLR):
+        def step(self):
+            super().step()
+            if self.last_epoch > 200:
+                self.after.step()
+
+    def make(optimizer):
+        after, outer = lr.CosineAnnealingLR(optimizer, 900), WarmUp(optimizer)
+        outer.after = after
+        return after, outer, lambda step: outer.step()
+
+    assert not divide(make, 120)
+
+
+@pytest.mark.parametrize(("count", "warnings"), [(40, 1), (160, 0)])
+def test_the_option_warns_if_a_resumed_scheduler_lacks_the_further_steps(count, warnings):
+    def make(optimizer):
+        scheduler = lr.CosineAnnealingLR(optimizer, 900)
+        for _ in range(40):
+            optimizer.step()
+        scheduler.last_epoch = count
+        return scheduler, lambda step: scheduler.step()
+
+    assert ["load_state_dict()" in line for line in divide(make, 10)] == [True] * warnings
