@@ -90,7 +90,8 @@ class Arrival(Message):
         ranks: the size of the script's world.
         position: the steps of the script so far, with those of a checkpoint that it has loaded.
         steps, seconds: since the last arrival.
-        waited_seconds: in all earlier meetings.
+        pause_seconds: if a pass ended with the last arrival, the part of ``seconds`` until the next step was made.
+        waited_seconds: in all earlier meetings but the first, in which the script waits for the others to start.
         is_last: whether the script may save its model next, so that all machines need the same weights.
         written: the tensors that it has written since the last arrival, unless it does so routinely.
         names: if there are new tensors, the name that each tensor has in its model, if it is in one.
@@ -118,6 +119,7 @@ class Arrival(Message):
     buffers: dict[str, Buffer] = field(default_factory=dict)
     loss: float | None = None
     used_rate: float | None = None
+    pause_seconds: float = 0.0
     waited_seconds: float = 0.0
     trained: list[str] = field(default_factory=list)
     rates: Rates = field(default_factory=dict)

@@ -67,7 +67,8 @@ class Rank:
         self._position = 0
         self._steps = 0
         """Since the last arrival."""
-        self._resumed_at = self._waited_seconds = 0.0
+        self._resumed_at = self._pause_seconds = self._waited_seconds = 0.0
+        self._follows_pass = False
         self._is_last = False
         self._rates: dict[str, list[Any]] = {}
         self._resume = Resume(1)
@@ -227,6 +228,8 @@ class Rank:
             self._division.on_resume(self._position)
         if not (self._has_arrived or self._steps):  # (the first step warms up, and is not timed)
             self._resumed_at = time.monotonic()
+        elif self._follows_pass and not self._steps:
+            self._pause_seconds = time.monotonic() - self._resumed_at
         was_postponed = self._is_last and self._steps > 0
         is_named = self._attempts_last_step() or self._position == self._settings.options.last_step
         self._is_last = was_postponed or self._division.ends_pass or is_named
@@ -235,7 +238,9 @@ class Rank:
     def _meet(self, model: Model) -> None:
         arrival, arrived_at = self._describe(), time.monotonic()
         resume = model.meet(arrival, list(self._optimizers))
-        self._waited_seconds += time.monotonic() - arrived_at
+        if self._has_arrived:
+            self._waited_seconds += time.monotonic() - arrived_at
+        self._follows_pass, self._pause_seconds = arrival.is_last, 0.0
         # A machine with one batch more or less may call a further optimizer, and meet again. Then this one must, too.
         meets_again = self._iterations.may_go_on and self._settings.options.strategy is None
         self._has_ended_pass = self._is_last and not meets_again
@@ -258,6 +263,7 @@ class Rank:
             is_last=self._is_last,
             loss=loss,
             used_rate=self._learning_rates.take_used(),
+            pause_seconds=self._pause_seconds,
             waited_seconds=self._waited_seconds,
             rates=rates,
             data=self._division.describe(),

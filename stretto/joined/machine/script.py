@@ -167,7 +167,9 @@ class RunningScript:
         self.names = self.names | {place: name for arrival in arrivals for place, name in arrival.names.items()}
         self.buffers = self.buffers | first.buffers
         trained = {name for arrival in arrivals for name in arrival.trained}
-        if (timed := first.steps - is_first) > 0:
+        if first.pause_seconds and first.steps > 1:  # (a script evaluates and saves between two passes)
+            self._step_seconds.append((first.seconds - first.pause_seconds) / (first.steps - 1))
+        elif (timed := first.steps - is_first) > 0:
             self._step_seconds.append(first.seconds / timed)
         distinct = arrivals if any(slot.part for slot in found) else [first]
         self._followers = RankFollowers(arrivals, find_replicas(self._holders) if first.is_last else [])

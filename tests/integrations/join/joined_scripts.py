@@ -95,6 +95,19 @@ def constant_gradient(samples=128):
     save(moves=moves, lr=optimizer.state_dict()["param_groups"][0]["lr"])
 
 
+def evaluating():
+    """By its own clock, it evaluates for 1,000 s after each epoch of four steps."""
+    model, clock, evaluations = make_model(), time.monotonic, []
+    time.monotonic = lambda: clock() + 1000 * len(evaluations)
+    optimizer, loader = torch.optim.SGD(model.parameters(), 1e-2), DataLoader(torch.randn(32, 8), 4, shuffle=True)
+    for epoch in range(6):
+        for x in loader:
+            model(x).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        evaluations.append(epoch)
+
+
 def two_that_work():
     weight = nn.Parameter(torch.zeros(8, 8))
     optimizer = torch.optim.SGD([weight], lr=0.01)

@@ -106,6 +106,14 @@ def test_the_event_log_has_the_training_of_the_scripts(join, monkeypatch, tmp_pa
     assert now.loss < 0 and [(row.state, row.waiting > 0) for row in now.machines] == [("finished", True)] * 2
 
 
+def test_an_evaluation_after_each_short_epoch_does_not_count_as_steps(join, monkeypatch, tmp_path):
+    monkeypatch.setenv("STRETTO_TRACE", str(log := tmp_path / "events.jsonl"))
+    assert join("evaluating").code == 0
+    run = Run("")
+    assert all(map(run.add_line, log.read_bytes().splitlines()))
+    assert all(row.speed > 0.1 for row in run.snapshot().joined.now.machines), "with it, 16 samples take 1,000 s"
+
+
 def test_the_summary_says_what_the_furthest_model_lacks_if_machines_end_at_different_steps(join):
     ended = join("tally", EXACT, stop=(11, 6))
     assert ended.code == 0
