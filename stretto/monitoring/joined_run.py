@@ -159,6 +159,8 @@ def _describe_change(before: MachineRow, now: MachineRow) -> tuple[str, str] | N
             return "went", f"machine {before.name} has left or is lost, after its step {now.step or before.step:,}"
         is_back = before.state == "lost" and before.host == now.host
         return "came", f"machine {now.name} {'is back' if is_back else 'has joined'}"
+    if before.label != now.label and now.state not in _AWAY:
+        return "went", f"machine {before.name} has left or is lost, and a spare takes over as {now.name}"
     if before.state == now.state:
         return None
     return {

@@ -67,6 +67,17 @@ def test_any_machine_shows_the_whole_training_and_each_change_once(writers):
     assert [(p.machine, p.begin, p.end) for p in snapshot.joined.periods if p.state == "lost"] == [(0, 11, 21)]
 
 
+def test_a_loss_is_shown_although_a_spare_takes_over_at_once():
+    timed, said = TimedRun().train(10), []
+    replaced = [*timed.statuses[:2], Status(label=3, machine=2, state="starting", host="d")]
+    notices = Notices(said.append)
+    for statuses in (timed.statuses, replaced, replaced):
+        notices.on_statuses(statuses, [], timed.state)
+        timed.observers[0].on_statuses(statuses, timed.state, timed.record)
+    for (line,) in (said, [event.what for event in seen(timed, (0,)).happenings]):
+        assert line.startswith("machine 2 (<b>2) has left") and line.endswith("spare takes over as 2 (d)")
+
+
 def test_the_terminal_has_a_row_for_each_machine():
     console = Console(file=io.StringIO(), width=80)
     console.print(screen(seen(TimedRun(exchange=1.0).train(5).train(5, without=0)), 80))

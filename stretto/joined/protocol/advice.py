@@ -22,7 +22,7 @@ def advise(rows: Sequence[MachineRow], *, away: float, pausing: float, is_divide
     timed = [row for row in rows if row.waiting is not None]
     waiting = [row.waiting or 0.0 for row in timed] or [0.0]
     wastes = [
-        (away, "machines that were lost or restarting", "Next time add a spare machine, which takes over"),
+        (away, "machines that were lost or restarting", "Against lost machines, add a spare one, which takes over"),
         (pausing, "pauses of the scripts, as for evaluating or saving", "Every machine repeats these, so make fewer"),
         (min(waiting), "exchanges", "They need a faster network, or more free CPU cores"),
     ]

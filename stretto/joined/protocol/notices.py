@@ -37,6 +37,9 @@ class Notices:
                 f"machine {before[machine].name} has left the run or is lost. Its share of the data is not trained "
                 "until it returns, or until another machine joins by stretto add or with the invitation"
             )
+        for machine in before.keys() & self._present.keys():
+            if (lost := before[machine]).label != (spare := self._present[machine]).label:
+                self._say(f"machine {lost.name} has left the run or is lost. A spare takes over as {spare.name}")
         for machine in self._present.keys() - before.keys():
             self._say(f"machine {self._present[machine].name} has joined the run")
         for status in late:
