@@ -36,7 +36,7 @@ def add(
 ) -> None:
     """Add machines to RUN while it trains. Their agents receive the model from the others.
 
-    RUN is part of the name of a run that `stretto run --hosts` started. You need it only if several runs are active.
+    RUN is part of the name of a run that was started with --hosts. You need it only if several runs are active.
     By default, new hosts use the same Python and directory as the run's first host. A host that has left the run
     returns as it was.
     """

@@ -47,7 +47,7 @@ _ADVICE: Final = {
 _OWN_STEP: Final = re.compile(r"(?<=this agent has joined the run) after step [\d,]+")
 """The steps of an agent are not those of its script."""
 _REMEMBERED: Final = 1000
-_OF_ONE_MACHINE: Final = re.compile(r"\bthis (?:machine|script)\b|^(?:the script of )?machine \d")
+_OF_ONE_MACHINE: Final = re.compile(r"\bthis (?:machine|script)\b(?!'s)|^(?:the script of )?machine \d")
 
 
 def speak_of_machines(line: str) -> str:

@@ -55,7 +55,7 @@ def test_the_factor_of_the_learning_rate_is_stated(shares, factor):
 
 
 def test_what_every_machine_says_is_shown_once():
-    shown, texts = [], ["stretto: Dividing loader 1", "epoch 1", "stretto: this script trains alone"]
+    shown, texts = [], ["stretto: it saw this machine's share", "epoch 1", "stretto: this script trains alone"]
     lines = [f"{machine}| {text}" for text in texts for machine in (1, 0)]
     show = without_echoes(lambda line, _: shown.append(line))
     for line in lines:
