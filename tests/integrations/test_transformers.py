@@ -149,7 +149,7 @@ def train_all(agent: Agent, folder: str, cases: list[tuple[str, dict[str, Any]]]
 @pytest.mark.parametrize("cases", [CASES, pytest.param(MORE_CASES, marks=pytest.mark.proof)], ids=["", "more"])
 def test_two_agents_train_what_one_process_trains(cases: list[tuple[str, dict[str, Any]]], tmp_path: Path) -> None:
     """Weights, logged values and metrics: with uneven sentences, accumulation, clipping, schedules and LoRA."""
-    first, second = agents(2, train_all, str(tmp_path), cases)
+    first, second = agents(2, train_all, str(tmp_path), cases, deadline=400)  # a first torch.compile() takes a minute
     for (kind, options), a, b in zip(cases, first, second, strict=True):
         batch = 2 * options.get("per_device_train_batch_size", BATCH // 2)
         alone = train(kind, tmp_path / "alone", **options | {"per_device_train_batch_size": batch})

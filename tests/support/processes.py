@@ -388,7 +388,8 @@ def _show_stacks(children: Sequence[_Child]) -> None:
     for child in children:
         for process in processes_in_group(child.pid):
             print(f"-- agent {child.rank}, process {process.pid}:", file=sys.stderr, flush=True)
-            process.send_signal(_SHOW)
+            with suppress(psutil.NoSuchProcess):
+                process.send_signal(_SHOW)
             time.sleep(0.2)
 
 
