@@ -10,8 +10,8 @@ import time
 import psutil
 import pytest
 from program_inputs import EPOCHS, FIRST_SAMPLE, SAMPLES
-from program_installs import HERE
-from program_runs import PATIENCE, Machine, is_acceptable, joining, run_alone, tally, try_joined
+from program_installs import HERE, version
+from program_runs import PATIENCE, Machine, is_acceptable, joining, tally, try_joined
 from programs import PROGRAMS
 from support.ssh_hosts import SshHosts, why_unavailable
 
@@ -43,9 +43,16 @@ def wait_until(condition, machines):
         time.sleep(0.3)
 
 
-@pytest.mark.parametrize("program", PROGRAMS.values(), ids=PROGRAMS)
-def test_two_imitated_machines_train_what_one_trains_or_refuse_the_program(program, tmp_path):
-    results = try_joined(program, tmp_path, run_alone(program, tmp_path / "alone"))
+def recorded_alone(name):
+    """A pinned program alone does not depend on Stretto, so its tally is not measured again."""
+    recorded = json.loads((HERE / "results.json").read_text())[name]
+    assert recorded["version"] == version(PROGRAMS[name]), f"record this version: python tests/proofs/joined {name}"
+    return recorded["alone"]
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_two_local_machines_train_what_one_trains_or_refuse_the_program(name, tmp_path):
+    results = try_joined(PROGRAMS[name], tmp_path, recorded_alone(name))
     assert is_acceptable(results), f"{results}; the logs are in {tmp_path}"
 
 
@@ -82,7 +89,7 @@ def test_the_way_out_of_a_refusal_or_a_warning_gives_one_model_in_half_the_batch
     change(a.folder, 0), change(b.folder, 1)
     code, output = a.run(joining(f"--local 2 {options}", f"env -C ../{{machine}} {program.train}"), "train.log")
     assert code == 0 and (program.refusal or program.warning) not in output, output
-    alone, joined = json.loads((HERE / "results.json").read_text())[name]["alone"], tally(machines)
+    alone, joined = recorded_alone(name), tally(machines)
     assert (2 * joined["batches"], joined["evaluated"]) == (alone["batches"], alone["evaluated"])
     assert a.load() == b.load() and not set(a.epoch(0)) & set(b.epoch(0))
 
