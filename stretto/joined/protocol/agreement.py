@@ -17,9 +17,8 @@ from stretto.joined.protocol.status import Status
 
 FIRST_INTERVALS: Final = 2
 """In these, equal updates mean equal data. Later, the weights of a model that has converged may only decay."""
-_MADE_UP: Final = 1.5
-"""How much further the longer steps of the default strategy go, where updates agree."""
-_WORTH_SAYING: Final = 1.1
+_WORTH_SAYING: Final = 2.7
+"""The number of updates that are worth one. The longer steps of the default strategy make up for part of that."""
 
 
 def is_sketched(state: RunState) -> bool:
@@ -39,10 +38,9 @@ def measure(state: RunState, statuses: Sequence[Status]) -> RunState:
 def advise(state: RunState, record: Record) -> str | None:
     """Return advice for the next run, if the machines have divided their epochs and repeated each other."""
     repeated = 1 + (record.machines - 1) * max(0.0, state.agreement)
-    epochs = math.sqrt(repeated) / _MADE_UP
-    if state.factor == 1 or epochs < _WORTH_SAYING:
+    if state.factor == 1 or repeated < _WORTH_SAYING:
         return None
     return (
         f"{record.machines} machines are more than this training can use: their updates are much alike (cosine "
-        f"{state.agreement:.2f}). If the model is worse than on one machine, train about {epochs:.1f} times the epochs"
+        f"{state.agreement:.2f}). If the model is worse than on one machine, train more epochs, or use fewer machines"
     )

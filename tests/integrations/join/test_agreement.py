@@ -8,7 +8,7 @@ from stretto.joined.protocol.run_state import Record, RunState
 from stretto.joined.protocol.status import Status
 
 
-@pytest.mark.parametrize(("common", "cosine", "advice"), [(0, 0, None), (1, 0.5, "1.4 times the epochs")])
+@pytest.mark.parametrize(("common", "cosine", "advice"), [(0, 0, None), (1, 0.5, "train more epochs")])
 def test_more_epochs_are_advised_only_if_the_machines_repeat_each_other(common, cosine, advice):
     sketches = [[common, *(float(i == machine) for i in range(8))] for machine in range(8)]
     statuses = [Status(label=m, machine=m, state="waiting", sketch=sketch) for m, sketch in enumerate(sketches)]
