@@ -32,11 +32,11 @@ class Notices:
         self._is_apart = False
 
     def on_arrivals(self, run: Run) -> None:
-        for host in run.hosts:
-            if host.identity not in self._known:
-                self._known.add(host.identity)
-                count = f" ({len(run.hosts) - len(run.vacant)} of {len(run.hosts)} machines)"
-                self._say(f"{host.name} has arrived{'' if run.has_begun else count}")
+        if new := [host for host in run.hosts if host.identity not in self._known]:
+            self._known.update(host.identity for host in new)
+            who = ", ".join(host.name for host in new) + (" have" if new[1:] else " has")
+            count = f" ({len(run.hosts) - len(run.vacant)} of {len(run.hosts)} machines)"
+            self._say(f"{who} arrived{'' if run.has_begun else count}")
 
     def on_situation(self, situation: Situation) -> None:
         if not situation.has_majority:
