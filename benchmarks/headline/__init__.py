@@ -1,1 +1,1 @@
-"""The time to the same test loss of ``strategy="auto"``, beside one machine, PyTorch and torchft."""
+"""Whole trainings on slow networks, beside one machine, DDP and torchft."""

@@ -16,8 +16,8 @@ from stretto.errors import ScriptFailed
 from stretto.lab import Laboratory
 
 
-def join(lab: Laboratory, arguments: Sequence[Sequence[str]], watch: Callable[[], None]) -> str:
-    """Return the output of the first host. ``arguments``: for each host. ``watch`` is called every other second."""
+def join(lab: Laboratory, arguments: Sequence[Sequence[str]], watch: Callable[[], None], pause: float = 2.0) -> str:
+    """Return the output of the first host. ``arguments``: for each host. ``pause``: between calls of ``watch``."""
     with TemporaryDirectory() as folder:
         log = Path(folder, "0.log")
 
@@ -31,11 +31,12 @@ def join(lab: Laboratory, arguments: Sequence[Sequence[str]], watch: Callable[[]
         first = start(0, f"--machines={len(arguments)}", f"--address={lab.address(0)}")
         while not (invitation := re.search(r"stretto://\S+(?=\s)", log.read_text())) and first.poll() is None:
             time.sleep(0.2)
+            watch()
         for host in range(1, len(arguments)):
             if invitation is not None:
                 start(host, invitation[0], f"--machine={host}")
         while first.poll() is None:
-            time.sleep(2)
+            time.sleep(pause)
             watch()
         output = re.sub(r"stretto://\S+", "INVITATION", log.read_text())
         lab.close()
