@@ -126,7 +126,10 @@ def find(name: str | None) -> Path:
         return found[0]
     known = ", ".join(path.stem for path in _newest_first()[:5]) or "none yet"
     problem = "there is no run yet" if name is None else f"there is no file and no run named {name!r}"
-    raise DataError(f"{problem}; runs on this machine: {known}; start one with stretto train or stretto run")
+    raise DataError(
+        f"{problem}; runs on this machine: {known}. Start one with stretto join, run or train; a run on several "
+        "hosts appears once it says that it is starting"
+    )
 
 
 def _newest_first() -> list[Path]:

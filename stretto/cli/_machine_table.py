@@ -43,7 +43,8 @@ def show_machines(now: Overview) -> Group:
         is_well = row.state not in ("absent", "lost", "failed", "stalled", "unknown")
         state = Text(row.state + ", leads" * (is_well and row.number == now.leader), style="" if is_well else "red")
         waiting = "" if row.waiting is None else f"{row.waiting:.0%}"
-        table.add_row(Text(row.name), state, f"{row.share:.0%}", f"{row.step:,}", _speed(row.speed), waiting)
+        own = "" if row.state == "lost" else _speed(row.speed)
+        table.add_row(Text(row.name), state, f"{row.share:.0%}", f"{row.step:,}", own, waiting)
     speed = "; overall ".join(filter(None, (f"{_speed(now.speed)} {now.unit}/s lately", now.describe_speedup())))
     below = [f"spare machines: {now.spares}" if now.spares else "", *now.last_lines, now.advice]
     return Group(*([Text(speed)] if now.speed else []), table, *map(Text, filter(None, below)))

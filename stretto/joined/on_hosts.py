@@ -76,6 +76,6 @@ def fetch_output(name: str, command: str | None) -> None:
     try:
         with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as sender:
             assert sender.stdin is not None and sender.stdout is not None
-            say(f"the files of {host.name} have come: {output_folder.receive(folder, sender.stdout, sender.stdin)}")
+            say(f"fetched the result from {host.name}: {output_folder.receive(folder, sender.stdout, sender.stdin)}")
     except OSError as e:
         raise DataError(f"the files of {host.name} have not come ({e}); to try again: stretto attach {name}") from e

@@ -19,6 +19,8 @@ from stretto.monitoring.snapshot import Event, JoinedSnapshot, Metric, Period, P
 
 _SILENT_SECONDS: Final = 30.0
 """Machines gather at least every ten seconds, unless an exchange takes longer."""
+_SAME_EVENT_SECONDS: Final = 30.0
+"""A host and its machine report the same loss or return within this time."""
 _MAX_CHANGES: Final = 10_000
 _AWAY: Final = ("absent", "lost")
 _RUNNING: Final = ("starting", "training", "stalled", "ending")
@@ -114,7 +116,7 @@ class JoinedRun:
         """Return the training. The agents only exchange its weights, so just their clock and their links count."""
         now, is_silent = self.latest, self._is_silent(of_agents.seconds)
         end, progress = self._time if is_silent else of_agents.seconds, self.progress()
-        numbers = {row.label: row.number for row in now.machines}
+        numbers = {row.label: row.number for row in now.machines if row.state not in _AWAY}
         metrics = [
             Metric(OBSERVED_LOSS, self._loss_by_step.points, self._nonfinite_step),
             Metric("learning rate in use", self._rate.points),
@@ -136,13 +138,17 @@ class JoinedRun:
             progress=replace(progress, seconds_left=None) if of_agents.ended or is_silent else progress,
             loss=self.loss.points,
             metrics=[metric for metric in metrics if metric.points or metric.nonfinite_step is not None],
-            happenings=sorted([*self.changes, *of_hosts], key=lambda event: event.at),
+            happenings=sorted([*self.changes, *filter(self._is_news, of_hosts)], key=lambda event: event.at),
             ways=[(numbers[w[0]], numbers[w[1]], *w[2:]) for w in of_agents.ways if numbers.keys() >= {w[0], w[1]}],
             settings={"exchanges": now.strategy} if now.strategy else {},
             agents=[],
             spans=[],
             slow="",
         )
+
+    def _is_news(self, of_host: Event) -> bool:
+        """A host's loss is the only word while the machines lack a majority."""
+        return not any(e.kind == of_host.kind and abs(e.at - of_host.at) < _SAME_EVENT_SECONDS for e in self.changes)
 
 
 def end_machines(last: Overview, state: MachineState) -> Overview:
@@ -156,7 +162,8 @@ def _describe_change(before: MachineRow, now: MachineRow) -> tuple[str, str] | N
     script = f"the script of machine {now.name}"
     if (before.state in _AWAY) != (now.state in _AWAY):
         if now.state in _AWAY:
-            return "went", f"machine {before.name} has left or is lost, after its step {now.step or before.step:,}"
+            when = f"after its step {now.step or before.step:,}"
+            return "went", f"machine {before.name} has left or is lost, {when}; nobody trains its share"
         is_back = before.state == "lost" and before.host == now.host
         return "came", f"machine {now.name} {'is back' if is_back else 'has joined'}"
     if before.label != now.label and now.state not in _AWAY:

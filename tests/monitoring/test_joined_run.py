@@ -34,8 +34,8 @@ def seen(timed, writers=(0, 1, 2), now=None):
     [
         ({}, 3.0, ""),
         ({"is_divided": False}, 3.0, ""),
-        ({"exchange": 1.0}, 1.5, "50% of the time went to exchanges"),
-        ({"pause": 1.0}, 2.0, "50% of the time went to pauses"),
+        ({"exchange": 1.0}, 1.5, "50% of the machines' time went to exchanges"),
+        ({"pause": 1.0}, 2.0, "50% of the machines' time went to pauses"),
         ({"step_seconds": (0.1, 0.1, 0.3)}, 1.0, "waiting for machine 2 (<b>2). Next time use --share 3,3,1"),
     ],
     ids=str,
@@ -59,12 +59,20 @@ def test_any_machine_shows_the_whole_training_and_each_change_once(writers):
     timed.finish()
     snapshot = seen(timed, writers)
     assert [event.what for event in snapshot.happenings] == [
-        "machine 0 (<b>0) has left or is lost, after its step 100",
+        "machine 0 (<b>0) has left or is lost, after its step 100; nobody trains its share",
         "machine 1 (<b>1) leads from now on",
         "machine 0 (<b>0) is back",
     ]
     assert snapshot.trained == 80 * (30 + 30 + 19), "the first round after a return does not count"
     assert [(p.machine, p.begin, p.end) for p in snapshot.joined.periods if p.state == "lost"] == [(0, 11, 21)]
+
+
+def test_a_lost_host_is_named_only_if_the_machines_do_not_name_it():
+    timed = TimedRun().train(10)
+    timed.write("host lost", -1, host="<b>0")
+    assert [event.what for event in seen(timed).happenings] == ["host <b>0 is lost"]
+    went = [event.what for event in seen(timed.train(5, without=0), (1,)).happenings if event.kind == "went"]
+    assert len(went) == 1 and went[0].startswith("machine 0")
 
 
 def test_a_loss_is_shown_although_a_spare_takes_over_at_once():
@@ -83,7 +91,7 @@ def test_the_terminal_has_a_row_for_each_machine():
     console.print(screen(seen(TimedRun(exchange=1.0).train(5).train(5, without=0)), 80))
     text = " ".join(console.file.getvalue().split())
     assert "loss in backward() 2.5, learning rate 0.003" in text and "agent" not in text
-    assert "0 (<b>0) lost 33% 50 80 50% 1 (<b>1) training, leads 33% 100 80 50%" in text
+    assert "0 (<b>0) lost 33% 50 50% 1 (<b>1) training, leads 33% 100 80 50%" in text
 
 
 @pytest.mark.parametrize("has_old_log", [True, False], ids=["returned", "replacement"])

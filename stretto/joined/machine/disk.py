@@ -159,7 +159,8 @@ class ThisDisk(Disk):
                 f"the command of machine {final.name} has written nothing to {source}, the folder of --output; "
                 f"look for the final model in {final.folder} on that machine"
             )
-        self._say(f"the files of the final model are in {source} on machine {final.name}")
+        if self._launch.is_invited:  # (otherwise the launcher fetches the folder, and says so)
+            self._say(f"the files of the final model are in {source} on machine {final.name}")
         is_home = self._launch.is_home or (self._launch.gpus is not None and self._group.label == 0)
         if self._launch.is_invited and not any(gather(self._group, is_home, bool).values()):
             remote = shlex.quote(f"{final.host}:{final.folder / source}")

@@ -10,6 +10,7 @@ from stretto.joined.protocol import shares
 from stretto.monitoring.overview import MachineRow
 
 _WORTH_SAYING: Final = 0.15
+_REPLACE: Final = "Replace a lost machine soon, or add a spare in advance, with stretto add or stretto invite"
 
 
 def advise(rows: Sequence[MachineRow], *, away: float, pausing: float, is_divided: bool) -> str:
@@ -22,7 +23,7 @@ def advise(rows: Sequence[MachineRow], *, away: float, pausing: float, is_divide
     timed = [row for row in rows if row.waiting is not None]
     waiting = [row.waiting or 0.0 for row in timed] or [0.0]
     wastes = [
-        (away, "machines that were lost or restarting", "Against lost machines, add a spare one, which takes over"),
+        (away, "machines that were lost or restarting", _REPLACE),
         (pausing, "pauses of the scripts, as for evaluating or saving", "Every machine repeats these, so make fewer"),
         (min(waiting), "exchanges", "They need a faster network, or more free CPU cores"),
     ]
@@ -31,7 +32,7 @@ def advise(rows: Sequence[MachineRow], *, away: float, pausing: float, is_divide
         remedy = _suggest_shares(rows) if is_divided else "Give it smaller batches"
         wastes.append((fmean(waiting) - min(waiting), f"waiting for machine {slowest.name}", remedy))
     part, cause, remedy = max(wastes)
-    return f"{part:.0%} of the time went to {cause}. {remedy}" if part >= _WORTH_SAYING else ""
+    return f"{part:.0%} of the machines' time went to {cause}. {remedy}" if part >= _WORTH_SAYING else ""
 
 
 def _suggest_shares(rows: Sequence[MachineRow]) -> str:

@@ -35,7 +35,7 @@ class Notices:
         for machine in before.keys() - self._present.keys():
             self._say(
                 f"machine {before[machine].name} has left the run or is lost. Its share of the data is not trained "
-                "until it returns, or until another machine joins by stretto add or with the invitation"
+                "until it returns or is replaced: by stretto add HOST under --hosts, or else with the invitation"
             )
         for machine in before.keys() & self._present.keys():
             if (lost := before[machine]).label != (spare := self._present[machine]).label:

@@ -423,8 +423,8 @@ def describe_outcome(run: Run) -> str:
     reason = outcome.reason or run.saving_error
     if not reason and outcome.first_host is not None:
         host = run.hosts[outcome.first_host]
-        who = "the leading script" if run.job.command else "rank 0"
-        reason = f"{who} was on {host.name}, so the files that it has saved are there, in {host.folder}"
+        reason = f"rank 0 was on {host.name}, so the files that it has saved are there, in {host.folder}"
+        reason = f"the result is on {host.name}" if run.job.command else reason
     return f"{verb} at {time.strftime('%H:%M on %b %d', time.localtime(outcome.wall))}{': ' if reason else ''}{reason}"
 
 
