@@ -138,7 +138,8 @@ def find_faults(program, machines, alone, joined):
         yield EVALUATION
     if alone["last rate"] is not None and abs(joined["last rate"] - alone["last rate"]) > 0.1:
         yield SCHEDULE
-    if "only machine" in (machines[0].folder / "train.log").read_text():  # the other may be ended before it saves
+    is_only_one = "only machine" in (machines[0].folder / "train.log").read_text()
+    if is_only_one and not program.steps_after_saving:  # the other may be ended before it saves
         yield "only one machine has the final model"
     elif len({machine.load() for machine in machines}) > 1 and not program.saves_average:
         yield "the machines save different weights"

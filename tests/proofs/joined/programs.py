@@ -38,6 +38,8 @@ class Program:
     has_epochs: bool = True
     saves_average: bool = False
     """Each machine has its own moving average of the weights."""
+    steps_after_saving: bool = False
+    """Then only the saved models count, and not those with which the scripts end."""
 
 
 def showing(imports, weights):
@@ -115,7 +117,9 @@ PROGRAMS = {
         "--eval_interval=16 --eval_iters=2 --log_interval=50",
         "python sample.py --device=cpu --num_samples=1 --max_new_tokens=4 && " + saved("out/ckpt.pt", "['model']"),
         inputs.write_nanogpt,
+        options="--steps 64",
         has_epochs=False,
+        steps_after_saving=True,
     ),
     "trl": Program(
         "`trl sft`",
@@ -182,7 +186,7 @@ PROGRAMS = {
         write=inputs.write_language_model,
     ),
     "mmengine": Program("MMEngine", "mmengine", "python with_mmengine.py"),
-    "monai": Program("MONAI", "monai", "python with_monai.py", tally="labels"),
+    "monai": Program("MONAI", "monai", "python with_monai.py", tally="labels", options="--steps 96"),
     "geometric": Program("PyTorch Geometric", "torch-geometric", "python with_geometric.py"),
     "skorch": Program("skorch", "skorch", "python with_skorch.py"),
     "ignite": Program(
