@@ -101,7 +101,7 @@ fuzz: $(STAMP)
 	@$(BIN)/python tests/fuzz 300
 
 proofs: $(PROOFS)
-	$(call say,more of everything: this takes over two hours on two cores)
+	$(call say,more of everything: this takes several hours on two cores)
 	@HYPOTHESIS_PROFILE=proofs $(PYTEST) --timeout 3600 -m 'proof or hypothesis'
 	@$(PYTEST) --timeout 3600 -m proof tests/devices
 
