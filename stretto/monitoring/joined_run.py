@@ -19,7 +19,7 @@ from stretto.monitoring.snapshot import Event, JoinedSnapshot, Metric, Period, P
 
 _SILENT_SECONDS: Final = 30.0
 """Machines gather at least every ten seconds, unless an exchange takes longer."""
-_SAME_EVENT_SECONDS: Final = 30.0
+_SAME_EVENT_SECONDS: Final = 20.0
 """A host and its machine report the same loss or return within this time."""
 _MAX_CHANGES: Final = 10_000
 _AWAY: Final = ("absent", "lost")
@@ -138,7 +138,7 @@ class JoinedRun:
             progress=replace(progress, seconds_left=None) if of_agents.ended or is_silent else progress,
             loss=self.loss.points,
             metrics=[metric for metric in metrics if metric.points or metric.nonfinite_step is not None],
-            happenings=sorted([*self.changes, *filter(self._is_news, of_hosts)], key=lambda event: event.at),
+            happenings=sorted([*self.changes, *self._find_news(of_hosts)], key=lambda event: event.at),
             ways=[(numbers[w[0]], numbers[w[1]], *w[2:]) for w in of_agents.ways if numbers.keys() >= {w[0], w[1]}],
             settings={"exchanges": now.strategy} if now.strategy else {},
             agents=[],
@@ -146,9 +146,10 @@ class JoinedRun:
             slow="",
         )
 
-    def _is_news(self, of_host: Event) -> bool:
-        """A host's loss is the only word while the machines lack a majority."""
-        return not any(e.kind == of_host.kind and abs(e.at - of_host.at) < _SAME_EVENT_SECONDS for e in self.changes)
+    def _find_news(self, of_hosts: Iterable[Event]) -> list[Event]:
+        """Return the events that the machines have not reported too. Without a majority, machines report nothing."""
+        told = {(one.kind, one.at // _SAME_EVENT_SECONDS + near) for one in self.changes for near in (-1, 0, 1)}
+        return [one for one in of_hosts if (one.kind, one.at // _SAME_EVENT_SECONDS) not in told]
 
 
 def end_machines(last: Overview, state: MachineState) -> Overview:
