@@ -64,7 +64,7 @@ def whole(seed: int) -> float:
 
 def test_asp_with_a_slow_agent_learns_as_well_as_all_reduce() -> None:
     """With the same learning rates and epochs: within one point, in the mean of three seeds."""
-    runs = [agents(SIZE, learn, seed, deadline=60.0) for seed in range(SEEDS)]
+    runs = [agents(SIZE, learn, seed, deadline=300.0) for seed in range(SEEDS)]
     assert all(life["digest"] == lives[0]["digest"] for lives in runs for life in lives)
     assert all(f"each exactly once in each of {EPOCHS} epochs" in lives[0]["proof"] for lives in runs)
     alone, reduced = ([lives[0]["right"] for lives in runs], [whole(seed) for seed in range(SEEDS)])

@@ -175,7 +175,10 @@ PROGRAMS = {
         "Lightning, two ranks", "lightning", "python with_lightning.py train", "python with_lightning.py load"
     ),
     "fsdp2": Program(
-        "FSDP2, two ranks", "torch", "torchrun --nproc-per-node 2 with_fsdp2.py train", "torchrun with_fsdp2.py load"
+        "FSDP2, two ranks",
+        "torch",
+        "torchrun --local-addr 127.0.0.1 --nproc-per-node 2 with_fsdp2.py train",  # (test hosts have no DNS)
+        "torchrun with_fsdp2.py load",
     ),
     "zero-2": deepspeed(2),
     "zero-3": deepspeed(3),
