@@ -502,6 +502,9 @@ class Supervisor:
         came.
         """
         labels = [agent.label for agent in self._ended_with_it if not agent.has_succeeded]
+        if self._runs_commands and self._failed_agent and not self._failed_agent.run.held_traceback.last_error():
+            for agent in self._ended_with_it:  # (all machines exit after a command fails, and any may be the first)
+                self._poller.show_traceback(agent.run)
         if labels and self._failed_agent is not None and self._failed_agent.run.outcome is not Outcome.DISCONNECTED:
             run = self._failed_agent.run
             event = run.description if (run.exit_code or 0) - 128 in (signal.SIGINT, signal.SIGTERM) else "failed"

@@ -111,6 +111,18 @@ def test_a_finished_agent_is_not_reported_as_ended_by_a_failure(
     assert "stretto: agent 2 ended because agent 1 failed" in capfd.readouterr().err.splitlines()
 
 
+def test_the_traceback_of_a_joined_command_is_shown_although_another_machine_exits_first(tmp_path: Path) -> None:
+    gate, said = str(tmp_path / "gate"), list[str]()
+    cause = "import time, traceback\ntry: raise ValueError('the cause')\nexcept ValueError: traceback.print_exc()\n"
+    first = f"import os, time\nwhile not os.path.exists({gate!r}): time.sleep(0.01)\nos._exit(1)"
+    with Supervisor(lambda line, _: said.append(line), piped=True, restarts=0, runs_commands=True) as run:
+        run.start(0, script(first), {"STRETTO_STATE": str(run.folder)})
+        run.start(1, script(f"{cause}open({gate!r}, 'w').close(); time.sleep(600)"), {"STRETTO_STATE": str(run.folder)})
+        with pytest.raises(ScriptFailed):
+            run.wait()
+    assert "1| ValueError: the cause" in said
+
+
 def test_consequences_of_a_failure_in_other_agents_are_not_shown(
     capfd: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
