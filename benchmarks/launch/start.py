@@ -10,7 +10,6 @@ is started before.
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 import time
@@ -25,6 +24,7 @@ import psutil
 from benchmarks import pages
 from benchmarks.launch import cpu_time
 from stretto.errors import ScriptFailed
+from stretto.experiments.benchmarks.processes import find_open_mpi
 from stretto.experiments.benchmarks.tables import Section, machine
 from tests.support import private_ray
 
@@ -40,7 +40,7 @@ def launchers(folder: Path) -> Mapping[str, Sequence[str]]:
     script = str(folder / "join.py")
     ours = [sys.executable, "-m", "stretto.cli", "run", "--agents", str(AGENTS), "--link", "tcp"]
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(AGENTS)]
-    mpirun = shutil.which("mpirun", path=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
+    mpirun = find_open_mpi()
     found: dict[str, Sequence[str]] = {STRETTO: [*ours, script], TORCHRUN: [*torchrun, script]}
     if mpirun is not None:
         found[MPIRUN] = [mpirun, "--oversubscribe", "-n", str(AGENTS), sys.executable, script]

@@ -21,7 +21,7 @@ from support.processes import check_no_child_left
 from stretto.cli.bench import bench
 from stretto.errors import ScriptFailed, UnknownName, UsageError
 from stretto.experiments.benchmarks import allreduce, overlap, tables, training_step
-from stretto.experiments.benchmarks.processes import BenchmarkGroup, run_group, why_no_mpi
+from stretto.experiments.benchmarks.processes import BenchmarkGroup, find_open_mpi, run_group, why_no_mpi
 from stretto.experiments.benchmarks.timing import Row, Spread, ratio, rows, spread, take_turns
 from stretto.lab import Laboratory
 
@@ -192,6 +192,18 @@ def test_the_benchmark_of_all_reduce_measures_all_contenders() -> None:
     assert all(row.ms.count >= 20 for row in section.data)
     assert ("Open MPI" in who) == (why_no_mpi() is None)
     assert "Open MPI" in who or "not installed" in section.about
+
+
+def test_the_mpirun_of_mpich_is_not_taken_for_that_of_open_mpi(tmp_path, monkeypatch):
+    for name, version in {"mpich": "HYDRA build details:", "open": "mpirun (Open MPI) 5.0.11"}.items():
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "mpirun").write_text(f"#!/bin/sh\necho '{version}'\n")
+        (tmp_path / name / "mpirun").chmod(0o700)
+    monkeypatch.setenv("PATH", str(tmp_path / "mpich"))
+    monkeypatch.setattr("sys.executable", str(tmp_path / "python"))
+    assert find_open_mpi() is None
+    monkeypatch.setattr("sys.executable", str(tmp_path / "open/python"))
+    assert find_open_mpi() == str(tmp_path / "open/mpirun")
 
 
 @pytest.mark.parametrize(

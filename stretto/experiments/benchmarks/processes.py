@@ -195,11 +195,21 @@ def free_port() -> int:
         return port
 
 
+def find_open_mpi() -> str | None:
+    """Returns Open MPI's ``mpirun``, preferably that of this Python's environment. MPICH has one with other options."""
+    for folder in (Path(sys.executable).parent, *os.get_exec_path()):
+        if found := shutil.which("mpirun", path=folder):
+            version = subprocess.run([found, "--version"], stdin=subprocess.DEVNULL, capture_output=True, check=False)
+            if b"Open MPI" in version.stdout:
+                return found
+    return None
+
+
 @cache
 def why_no_mpi() -> str | None:
     """Returns None if Open MPI can be measured, and otherwise what is missing."""
-    if shutil.which("mpirun") is None:
-        return "mpirun was not installed"
+    if find_open_mpi() is None:
+        return "its mpirun was not installed"
     if importlib.util.find_spec("mpi4py") is None:
         return "mpi4py was not installed"
     return None
@@ -270,6 +280,8 @@ def _by_fork(config: GroupConfig, work: Work, lab: Laboratory | None) -> tuple[i
 
 
 def _by_mpi(config: GroupConfig) -> tuple[int, list[_Process]]:
+    mpirun = find_open_mpi()
+    assert mpirun is not None  # callers ask why_no_mpi() first
     environ = os.environ | {
         _CONFIG_VARIABLE: msgspec.json.encode(config).decode(),
         "OMPI_ALLOW_RUN_AS_ROOT": "1",
@@ -277,7 +289,7 @@ def _by_mpi(config: GroupConfig) -> tuple[int, list[_Process]]:
         "OMPI_MCA_mpi_warn_on_fork": "0",
     }
     out, into = os.pipe()
-    command = ["mpirun", "-n", str(config.size), "--oversubscribe", "--bind-to", "none", sys.executable, "-m", __name__]
+    command = [mpirun, "-n", str(config.size), "--oversubscribe", "--bind-to", "none", sys.executable, "-m", __name__]
     process = subprocess.Popen(
         command,
         stdin=subprocess.DEVNULL,
