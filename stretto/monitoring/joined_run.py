@@ -6,8 +6,8 @@ Each machine writes overviews of all machines. If a log has those of several, on
 from __future__ import annotations
 
 import math
-from collections import deque
-from collections.abc import Iterable
+from collections import Counter, deque
+from collections.abc import Collection, Iterable
 from typing import Final
 
 from msgspec.structs import replace
@@ -112,7 +112,7 @@ class JoinedRun:
             members="machines",
         )
 
-    def snapshot(self, of_agents: Snapshot, of_hosts: Iterable[Event]) -> Snapshot:
+    def snapshot(self, of_agents: Snapshot, of_hosts: Collection[Event]) -> Snapshot:
         """Return the training. The agents only exchange its weights, so just their clock and their links count."""
         now, is_silent = self.latest, self._is_silent(of_agents.seconds)
         end, progress = self._time if is_silent else of_agents.seconds, self.progress()
@@ -146,10 +146,19 @@ class JoinedRun:
             slow="",
         )
 
-    def _find_news(self, of_hosts: Iterable[Event]) -> list[Event]:
-        """Return the events that the machines have not reported too. Without a majority, machines report nothing."""
-        told = {(one.kind, one.at // _SAME_EVENT_SECONDS + near) for one in self.changes for near in (-1, 0, 1)}
-        return [one for one in of_hosts if (one.kind, one.at // _SAME_EVENT_SECONDS) not in told]
+    def _find_news(self, of_hosts: Collection[Event]) -> list[Event]:
+        """Return the events that the machines may not have reported too.
+
+        Machines report nothing about spares, and nothing without a majority. They also have other names for the hosts.
+        So the hosts' events are kept wherever they outnumber the machines' events.
+        """
+        untold = _count_nearby(of_hosts) - _count_nearby(self.changes)
+        return [one for one in of_hosts if (one.kind, one.at // _SAME_EVENT_SECONDS) in untold]
+
+
+def _count_nearby(events: Iterable[Event]) -> Counter[tuple[str, float]]:
+    """Count the events by kind and by interval of time. Each event also counts in the two adjacent intervals."""
+    return Counter((one.kind, one.at // _SAME_EVENT_SECONDS + near) for one in events for near in (-1, 0, 1))
 
 
 def end_machines(last: Overview, state: MachineState) -> Overview:

@@ -75,6 +75,13 @@ def test_a_lost_host_is_named_only_if_the_machines_do_not_name_it():
     assert len(went) == 1 and went[0].startswith("machine 0")
 
 
+def test_a_spare_host_that_is_lost_together_with_a_machine_is_named():
+    timed = TimedRun().train(10)
+    for host in ("<b>0", "spare"):
+        timed.write("host lost", -1, host=host)
+    assert "host spare is lost" in [event.what for event in seen(timed.train(5, without=0), (1,)).happenings]
+
+
 def test_a_loss_is_shown_although_a_spare_takes_over_at_once():
     timed, said = TimedRun().train(10), []
     replaced = [*timed.statuses[:2], Status(label=3, machine=2, state="starting", host="d")]
