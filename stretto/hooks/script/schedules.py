@@ -41,7 +41,7 @@ class _Clock:
         epoch, count: the script's epoch, and the scheduler's ``last_epoch``, at the latest step.
         steps, ticks: of the script and of the scheduler, inside epochs.
         is_driven: whether another scheduler has stepped this one for a further tick.
-        irregular: the steps in a row after which it had ticked inside epochs, but in few of their steps.
+        irregular: for how many steps in a row ``ticks`` has been above zero, but at most half of ``steps``.
         owed: the part of a further tick that is left over.
         level, ahead: the copies.
     """
