@@ -63,6 +63,7 @@ def ask(capfd):
     return run
 
 
+@pytest.mark.usefixtures("hangups")
 def test_machines_meet_by_an_invitation_in_advance_and_outlive_their_terminals(join, ask, tmp_path):
     invitation = ask("invite", "--machines=3", f"--address=127.0.0.1:{free_port()}")
     first, said = join(invitation, "--machine=0", until="the first machine")

@@ -116,6 +116,7 @@ def test_an_error_on_all_hosts_is_shown_first_and_once(project: Project) -> None
 
 @pytest.mark.proof
 @pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGKILL])
+@pytest.mark.usefixtures("hangups")
 def test_a_run_outlives_its_launcher_and_another_one_attaches(project: Project, number: int) -> None:
     arguments = (*project.run, "--checkpoint", "runs/1", "train.py")
     with subprocess.Popen([sys.executable, "-m", "stretto", *arguments]) as launcher:
@@ -131,6 +132,7 @@ def test_a_run_outlives_its_launcher_and_another_one_attaches(project: Project, 
 
 
 @pytest.mark.proof
+@pytest.mark.usefixtures("hangups")
 def test_a_launcher_whose_terminal_is_closed_exits_with_129(project: Project) -> None:
     window, terminal = os.openpty()
     command = [sys.executable, "-m", "stretto", *project.run, "train.py"]
