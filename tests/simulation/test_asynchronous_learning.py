@@ -1,23 +1,36 @@
-"""Agents that never wait for each other learn as well as synchronous ones."""
+"""Agents that never wait for each other learn as well as synchronous ones.
+
+The accuracy depends on the order of the pushes, so the agents run in virtual time, where that order is fixed.
+"""
 
 from __future__ import annotations
 
-import time
-from typing import Any
+from dataclasses import replace
+from functools import partial
 
 import pytest
 import torch
-from support.processes import agents
+from script_runs import PROBLEM, Components, Script, ScriptRun
 from torch import nn
 from torch.optim import Optimizer
 
-from stretto.agent.agent import Agent
 from stretto.data import Shard
 from stretto.workloads import WORKLOADS
 
-pytestmark = [pytest.mark.network, pytest.mark.slow, pytest.mark.proof]
+pytestmark = [pytest.mark.slow, pytest.mark.proof]
 SIZE, EPOCHS, BATCH, SEEDS = 8, WORKLOADS["digits"].epochs, 16, 3
 WORKLOAD = WORKLOADS["digits"]
+
+
+class UnsavedScript(Script):
+    """Takes no checkpoints, for which the agents would wait for each other."""
+
+    def _create_components(self):
+        return Components(self.channel, replace(PROBLEM, checkpoint_after=0))
+
+
+class UnsavedRun(ScriptRun):
+    script_class = UnsavedScript
 
 
 def right(net: nn.Module) -> float:
@@ -33,19 +46,19 @@ def slow_down(optimizer: Optimizer, epoch: int) -> None:
         group["lr"] = WORKLOAD.lr * (1 - epoch / EPOCHS)
 
 
-def learn(agent: Agent, seed: int) -> dict[str, Any]:
+def learn(seed: int, script: Script) -> None:
     """Train digits. The last agent takes ten times as long for each batch as the others."""
     torch.manual_seed(seed)
-    net = WORKLOAD.model("mlp")
+    agent, net = script.agent, WORKLOAD.model("mlp")
     net, optimizer = agent.prepare(net, WORKLOAD.optimizer(net), strategy="asp")
     shard = agent.shard(WORKLOAD.load(None).train, BATCH, epochs=EPOCHS, seed=seed)
     for x, y in shard:
         slow_down(optimizer, shard.epoch)
         WORKLOAD.loss(net(x), y).backward()
-        time.sleep(0.04 if agent.rank == SIZE - 1 else 0.004)
+        script.sleep(0.4 if agent.rank == SIZE - 1 else 0.04)
         optimizer.step()
         optimizer.zero_grad()
-    return {"right": right(net), "digest": agent.digest(), "proof": shard.proof()}
+    script.files[agent.label] = {"right": right(net), "digest": agent.digest(), "proof": shard.proof()}
 
 
 def whole(seed: int) -> float:
@@ -64,8 +77,8 @@ def whole(seed: int) -> float:
 
 def test_asp_with_a_slow_agent_learns_as_well_as_all_reduce() -> None:
     """With the same learning rates and epochs: within one point, in the mean of three seeds."""
-    runs = [agents(SIZE, learn, seed, deadline=300.0) for seed in range(SEEDS)]
-    assert all(life["digest"] == lives[0]["digest"] for lives in runs for life in lives)
+    runs = [UnsavedRun(partial(learn, seed), "asp", agents=SIZE).run().files for seed in range(SEEDS)]
+    assert all(lives[label]["digest"] == lives[0]["digest"] for lives in runs for label in range(SIZE))
     assert all(f"each exactly once in each of {EPOCHS} epochs" in lives[0]["proof"] for lives in runs)
     alone, reduced = ([lives[0]["right"] for lives in runs], [whole(seed) for seed in range(SEEDS)])
     assert sum(alone) >= sum(reduced) - 0.01 * SEEDS, (alone, reduced)
