@@ -34,7 +34,7 @@ def add(
     hosts: str | None,
     ssh: str | None,
 ) -> None:
-    """Add machines to RUN while it trains. Their agents receive the model from the others.
+    """Add machines to RUN while it trains. They receive the model from the others.
 
     RUN is part of the name of a run that was started with --hosts. You need it only if several runs are active.
     By default, new hosts use the same Python and directory as the run's first host. A host that has left the run

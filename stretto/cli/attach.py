@@ -17,7 +17,7 @@ from stretto.launch.wording import without_echoes
 @click.argument("run", required=False)
 @_runs_on_hosts.finding_options
 def attach(run: str | None, hosts: str | None, ssh: str | None) -> None:
-    """Show the output of RUN until it ends, and restart the agents of hosts that have rebooted.
+    """Show the output of RUN until it ends, and restart the training on hosts that have rebooted.
 
     RUN is part of the name of a run on several machines. The default is the newest run. Ctrl-C stops
     the run. Ctrl-\\ and closing the terminal do not. The command exits with the exit code of the run.

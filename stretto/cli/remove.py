@@ -13,7 +13,7 @@ from stretto.launch.hosts import launcher
 @click.argument("run", required=False)
 @_runs_on_hosts.finding_options
 def remove(names: str, run: str | None, hosts: str | None, ssh: str | None) -> None:
-    """Remove machines from RUN for good. Their agents leave, and the run no longer waits for these machines.
+    """Remove machines from RUN for good. The run no longer waits for them.
 
     RUN is part of the name of a run on several machines. You need it only if several runs are active.
     """

@@ -14,7 +14,7 @@ from stretto.launch.output import print_line
 @click.option("--now", is_flag=True, help="Do not wait for a last checkpoint.")
 @_runs_on_hosts.finding_options
 def stop(run: str | None, now: bool, hosts: str | None, ssh: str | None) -> None:
-    """Stop RUN on all its hosts. Agents that write checkpoints save one first.
+    """Stop RUN on all its hosts. Scripts that use Stretto's checkpoints save one first.
 
     RUN is part of the name of a run on several machines. You need it only if several runs are active.
     """
