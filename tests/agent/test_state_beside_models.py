@@ -234,6 +234,7 @@ def follow_with_an_object(agent: Agent, place: str, stop: int = 0) -> Any:
             return None
         if agent.steps == 8 and agent.rank == 0:
             average.backup = copy.deepcopy(average.shadow)
+    average.backup = None  # the last exchange must tolerate rank 0's backup, but a checkpoint refuses it
     return [x.tolist() for x in average.shadow]
 
 
