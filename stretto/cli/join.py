@@ -26,7 +26,15 @@ from stretto.joined import invitation as invitations
 from stretto.joined import invited, on_hosts
 from stretto.joined.invitation import read_invitation
 from stretto.joined.launch import Launch
-from stretto.joined.launcher import check_options, check_unchanged, make_job, mention_unfinished, resuming, run_imitated
+from stretto.joined.launcher import (
+    check_options,
+    check_unchanged,
+    launch_of,
+    make_job,
+    mention_unfinished,
+    resuming,
+    run_imitated,
+)
 from stretto.launch.cluster_file import DEFAULT_PORT
 from stretto.launch.hosts import launcher
 from stretto.launch.hosts.installing import install_where_missing
@@ -356,6 +364,8 @@ def _follow(run: Run, given: dict[str, Any], *, is_new: bool) -> int:
     if given["detach"]:
         launcher.start_detached(run, given["ssh"])
         say(f"{run.name} is running; see stretto status, logs, attach and stop")
+        if launch_of(run).output:
+            say(f"--output stays on the hosts until you fetch it with: stretto attach {run.name}")
         return 0
     say(f"{run.name} is starting. Ctrl-C stops it; closing this terminal does not")
     code = _runs_on_hosts.follow(run, without_echoes(print_line), given["ssh"], is_new=is_new)

@@ -103,6 +103,13 @@ def test_an_interrupted_run_does_not_continue_unasked_with_a_changed_file_of_its
     assert f"changed since it began: {file}" in join(line, is_refused=True)
 
 
+@pytest.mark.parametrize("option", ["--output=out", ""])
+def test_a_detached_run_says_how_to_fetch_its_output_folder(join, monkeypatch, option):
+    monkeypatch.setattr("stretto.launch.hosts.launcher.start_detached", lambda *_: None)
+    said = join(f"--hosts=a,b --detach {option} -- sh")
+    assert ("fetch it with: stretto attach run-0" in said) == bool(option)
+
+
 def test_a_resume_on_hosts_names_the_changed_files(join):
     Path("train.py").touch()
     join("--hosts=a,b -- sh train.py")
