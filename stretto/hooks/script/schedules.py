@@ -108,7 +108,13 @@ class Schedules:
         """A divided scheduler is ahead of its optimizer, unless the script has rebuilt it from a count of steps."""
         if clock.epoch is not None or scheduler.last_epoch < _CHECKED_STEP:
             return
-        if abs(scheduler.last_epoch - count_steps(scheduler.optimizer)) <= 1:
+        if not (steps := count_steps(scheduler.optimizer)):
+            self._say(
+                f"{type(scheduler).__name__} resumes at step {scheduler.last_epoch:,}, which --divide-schedule cannot "
+                "check, since the optimizer counts no steps. If the script has rebuilt the scheduler from its own "
+                "count, the rate is too high: restore the scheduler with load_state_dict()."
+            )
+        elif abs(scheduler.last_epoch - steps) <= 1:
             self._say(
                 f"{type(scheduler).__name__} resumes at its optimizer's step, without the further steps of "
                 "--divide-schedule. That is right only for a checkpoint from one machine. Otherwise the rate is too "

@@ -125,9 +125,9 @@ def test_the_option_is_refused_if_no_scheduler_counts_steps(variant):
         run(four_epochs(SCHEDULERS["cosine"], divides_schedule=True, **variant))
 
 
-def divide(make, steps):
+def divide(make, steps, kind=torch.optim.Adam):
     """Return what is said. ``make`` returns the schedulers, and a function that steps them."""
-    optimizer, said = torch.optim.Adam([weight := torch.zeros(1)], 1.0), []
+    optimizer, said = kind([weight := torch.zeros(1)], 1.0), []
     weight.grad = torch.ones(1)
     division = SimpleNamespace(left_out_steps=0, has_divided_loader=False, is_divided=True, shortening=4)
     schedules = Schedules(Options(divides_schedule=True), division, said.append)
@@ -177,8 +177,8 @@ def test_the_option_accepts_a_scheduler_that_another_one_steps_after_its_warm_up
     assert not divide(make, 120)
 
 
-@pytest.mark.parametrize(("count", "warnings"), [(40, 1), (160, 0)])
-def test_the_option_warns_if_a_resumed_scheduler_lacks_the_further_steps(count, warnings):
+@pytest.mark.parametrize(("kind", "count", "warnings"), [("Adam", 40, 1), ("Adam", 160, 0), ("SGD", 40, 1)])
+def test_the_option_warns_if_a_resumed_scheduler_lacks_the_further_steps(kind, count, warnings):
     def make(optimizer):
         scheduler = lr.CosineAnnealingLR(optimizer, 900)
         for _ in range(40):
@@ -186,4 +186,4 @@ def test_the_option_warns_if_a_resumed_scheduler_lacks_the_further_steps(count, 
         scheduler.last_epoch = count
         return scheduler, lambda step: scheduler.step()
 
-    assert ["load_state_dict()" in line for line in divide(make, 10)] == [True] * warnings
+    assert ["load_state_dict()" in line for line in divide(make, 10, getattr(torch.optim, kind))] == [True] * warnings
