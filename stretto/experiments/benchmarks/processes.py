@@ -197,7 +197,7 @@ def free_port() -> int:
 
 def find_open_mpi() -> str | None:
     """Returns Open MPI's ``mpirun``, preferably that of this Python's environment. MPICH has one with other options."""
-    for folder in (Path(sys.executable).parent, *os.get_exec_path()):
+    for folder in (os.path.dirname(sys.executable), *os.get_exec_path()):
         if found := shutil.which("mpirun", path=folder):
             version = subprocess.run([found, "--version"], stdin=subprocess.DEVNULL, capture_output=True, check=False)
             if b"Open MPI" in version.stdout:
