@@ -17,6 +17,10 @@ PATIENCE = 900
 EVALUATION = "a machine evaluates another number of samples"
 SCHEDULE = "the schedule ends at another rate"
 WARNED_SCHEDULE = f"{SCHEDULE}, with a warning"
+ONE_FINAL_MODEL = "only one machine has the final model"
+DIFFERENT_WEIGHTS = "the machines save different weights"
+NEEDS_OPTIONS = (WARNED_SCHEDULE, ONE_FINAL_MODEL, DIFFERENT_WEIGHTS)
+"""No option excuses another fault, such as a crash, a repeated sample, or a missing warning about the schedule."""
 
 
 class Machine:
@@ -140,15 +144,15 @@ def find_faults(program, machines, alone, joined):
         yield SCHEDULE
     is_only_one = "only machine" in (machines[0].folder / "train.log").read_text()
     if is_only_one and not program.steps_after_saving:  # the other may be ended before it saves
-        yield "only one machine has the final model"
+        yield ONE_FINAL_MODEL
     elif len({machine.load() for machine in machines}) > 1 and not program.saves_average:
-        yield "the machines save different weights"
+        yield DIFFERENT_WEIGHTS
 
 
 def try_joined(program, folder, alone):
-    """Run a program as it is, and with its options if that is not right. Return the results by options."""
+    """Run a program as it is, and with its options if it needs them. Return the results by options."""
     results = {"": run_joined(program, folder / "plain", alone)}
-    if program.options and results[""]["verdict"] not in ("right", SCHEDULE):  # no option excuses a missing warning
+    if program.options and results[""]["verdict"] in NEEDS_OPTIONS:
         results[program.options] = run_joined(program, folder / "options", alone, program.options)
     return results
 
