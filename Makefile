@@ -36,8 +36,8 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: demo check test lint proofs gpu fuzz storms versions reference site clean
 # Parts of check and test, which run side by side.
 .PHONY: _quick_tests _tests _device_tests _doctests
-# Parts of gpu. Each runs even if another one has failed.
-.PHONY: _gpu_versions _gpu_tests _gpu_step _gpu_exchange
+# Parts of proofs and gpu. Each runs even if another one has failed.
+.PHONY: _proofs _device_proofs _gpu_versions _gpu_tests _gpu_step _gpu_exchange
 
 demo: $(STAMP)
 	@$(BIN)/stretto demo
@@ -101,8 +101,14 @@ fuzz: $(STAMP)
 	@$(BIN)/python tests/fuzz 300
 
 proofs: $(PROOFS)
-	$(call say,more of everything: this takes several hours on two cores)
+	@$(MAKE) --no-print-directory -j 1 -k _device_proofs _proofs
+
+_proofs:
+	$(call say,more of everything: this takes over two hours on two cores)
 	@HYPOTHESIS_PROFILE=proofs $(PYTEST) --timeout 3600 -m 'proof or hypothesis'
+
+_device_proofs:
+	$(call say,proofs on a stand-in for a GPU)
 	@$(PYTEST) --timeout 3600 -m proof tests/devices
 
 storms: $(STAMP)

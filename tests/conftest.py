@@ -70,7 +70,7 @@ def _own_state(tmp_path_factory: pytest.TempPathFactory) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Choose the cases of sampled tests, and run long tests first.
+    """Choose the cases of sampled tests, run long tests first, and shuffle the proofs.
 
     Tests of a module that share a fixture run in the same worker, so that it is set up once.
     """
@@ -83,6 +83,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if not grouped and any(definitions[-1].scope == "module" for definitions in fixtures):
             item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0]))
     items.sort(key=lambda item: item.get_closest_marker("slow") is None)
+    items[:] = sampling.order_proofs(items)
 
 
 def pytest_collection_finish() -> None:

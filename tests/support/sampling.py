@@ -29,6 +29,18 @@ def mark_proofs(items: Sequence[pytest.Item]) -> None:
                 item.add_marker("proof")
 
 
+def order_proofs(items: Sequence[pytest.Item]) -> list[pytest.Item]:
+    """Return one case of each proof, then the other cases of proofs, and then the remaining items as they were.
+
+    So a broken proof fails in the first hour. The cases are shuffled, always in the same way, because heavy proofs of
+    one file would otherwise all run at once and miss their deadlines. Tests that share a fixture stay together.
+    """
+    proofs = [item for item in items if item.get_closest_marker("proof") and not item.get_closest_marker("xdist_group")]
+    proofs.sort(key=lambda item: zlib.crc32(item.nodeid.encode()))
+    one_of_each = {item.nodeid.partition("[")[0]: item for item in proofs}
+    return list(dict.fromkeys([*one_of_each.values(), *proofs, *items]))
+
+
 def sample(name: str, cases: Sequence[pytest.Item], count: int, among: str = "") -> set[pytest.Item]:
     """Return ``count`` cases, evenly spread over those whose id matches the regular expression ``among``."""
     found: Sequence[pytest.Item] = [item for item in cases if re.search(among, item.name.partition("[")[2][:-1])]
