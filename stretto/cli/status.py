@@ -18,8 +18,9 @@ from stretto.launch.hosts import launcher
 from stretto.launch.hosts.client import Contact, RunClient
 from stretto.launch.hosts.run import Run
 from stretto.launch.hosts.run_folder import Line, known_runs, may_be_running
-from stretto.monitoring.events import Event, Pulse, Training, parse_event
+from stretto.monitoring.events import Event, Host, HostBack, HostLost, Pulse, Training, parse_event
 from stretto.monitoring.follow import read_event
+from stretto.monitoring.host_changes import HostChanges
 from stretto.monitoring.joined_run import JoinedRun, end_machines
 
 _RECENT_BYTES: Final = 1 << 16
@@ -52,8 +53,8 @@ def status(run: str | None, hosts: str | None, ssh: str | None, json: str | None
     if found.outcome is not None and found.outcome.cause:
         console.print(f"{found.outcome.cause[0].removeprefix('stretto: ')}; see stretto logs")
     step, stepped_at = (pulse.step, pulse.wall) if pulse else (None, 0.0)
-    if overviews := [event for event in events if isinstance(event, Training)]:
-        step, stepped_at = _show_training(console, overviews, state)
+    if any(isinstance(event, Training) for event in events):
+        step, stepped_at = _show_training(console, events, state)
     elif pulse is not None:
         loss = f", loss {pulse.loss:.4g}" if pulse.loss is not None else ""
         console.print(f"step {pulse.step:,}{loss}, at {_clock(pulse.wall)}")
@@ -72,26 +73,35 @@ def status(run: str | None, hosts: str | None, ssh: str | None, json: str | None
     _output.write_json(json, {"name": found.name, "state": state, "step": step, "hosts": rows})
 
 
-def _show_training(console: Console, events: list[Training], state: str) -> tuple[int, float]:
+def _show_training(console: Console, events: list[Event], state: str) -> tuple[int, float]:
     """Prints a run of ``stretto join``. Returns its step, and until when its scripts may have made steps."""
     joined, stepped_at = JoinedRun(), 0.0
-    for event in events:
+    overviews = [event for event in events if isinstance(event, Training)]
+    for event in overviews:
         before = sum(row.step for row in joined.latest.machines)
         if joined.add(event, event.wall) and before != sum(row.step for row in joined.latest.machines):
             stepped_at = event.wall - (event.overview.age or 0.0) + event.overview.pause
     now = joined.latest
     if state != "running":
         now = end_machines(now, "unknown" if state in ("interrupted", "unknown") else "stopped")
-    console.print(f"{describe_training(now, joined.progress())}, at {_clock(events[-1].wall)}")
+    console.print(f"{describe_training(now, joined.progress())}, at {_clock(overviews[-1].wall)}")
     console.print(show_machines(now))
     if not console.options.ascii_only and (curve := draw_loss(joined.loss.points)):
         console.print(curve)
-    if joined.changes:
-        console.print("\nthe latest events (stretto report has all):")
-    for change in [*joined.changes][-_SHOWN_CHANGES:]:
-        console.print(f"{_clock(change.at)}  {change.what}")
+    _show_timeline(console, joined, events)
     console.print()
     return now.step, stepped_at
+
+
+def _show_timeline(console: Console, joined: JoinedRun, events: list[Event]) -> None:
+    hosts = HostChanges()
+    for event in events:
+        if isinstance(event, Host | HostLost | HostBack):
+            hosts.add(event, event.wall)
+    if timeline := joined.timeline(hosts.events):
+        console.print("\nthe latest events (stretto report has all):")
+    for change in timeline[-_SHOWN_CHANGES:]:
+        console.print(f"{_clock(change.at)}  {change.what}")
 
 
 def _clock(wall: float) -> str:

@@ -27,7 +27,7 @@ _RUNNING: Final = ("starting", "training", "stalled", "ending")
 
 
 class JoinedRun:
-    """Times are seconds since the beginning of the log. ``changes``: losses, returns and new leaders."""
+    """Times are seconds since the beginning of the log."""
 
     def __init__(self) -> None:
         self.latest = Overview()
@@ -35,7 +35,9 @@ class JoinedRun:
         self._time = -math.inf
         self.loss, self._loss_by_step, self._rate = Curve(), Curve(1, by_count=True), Curve(1, by_count=True)
         self._nonfinite_step: int | None = None
-        self.changes = deque[Event](maxlen=_MAX_CHANGES)
+        self._changes = deque[Event](maxlen=_MAX_CHANGES)
+        self._moves = deque[Event](maxlen=_MAX_CHANGES)
+        """Those of the changes that are losses and returns of machines."""
         self._periods = deque[Period](maxlen=_MAX_CHANGES)
         self._open: dict[int, Period] = {}
 
@@ -49,7 +51,7 @@ class JoinedRun:
             self._close_periods()
         if self._is_silent(time) and now.age is None:
             self._close_periods()
-            self.changes.append(Event(time, "came", f"the machines report again, after {time - self._time:,.0f} s"))
+            self._changes.append(Event(time, "came", f"the machines report again, after {time - self._time:,.0f} s"))
         self._writer, self._time = event.agent, max(self._time, time)
         self._add_changes(before, now)
         self._add_points(now)
@@ -71,16 +73,19 @@ class JoinedRun:
     def _add_changes(self, before: Overview, now: Overview) -> None:
         time, former = self._time, {row.number: row for row in before.machines}
         for row in now.machines:
-            if row.number in former and (change := _describe_change(former[row.number], row)):
-                self.changes.append(Event(time, *change))
+            if move := _describe_move(former.get(row.number, row), row):
+                self._changes.append(Event(time, *move))
+                self._moves.append(Event(time, *move))
+            elif change := _describe_script(former.get(row.number, row), row):
+                self._changes.append(Event(time, *change))
             if row.number == now.leader and before.leader not in (None, now.leader):
-                self.changes.append(Event(time, "decided", f"machine {row.name} leads from now on"))
+                self._changes.append(Event(time, "decided", f"machine {row.name} leads from now on"))
             state = "leading" if row.number == now.leader and row.state == "training" else row.state
             if (period := self._open.get(row.number)) is None or period.state != state:
                 self._periods += [replace(period, end=time)] if period else []
                 self._open[row.number] = Period(row.number, state, time, time)
         if now.follows_saved_state or now.round < before.round:
-            self.changes.append(Event(time, "came", f"the run continues from its saved state of step {now.step:,}"))
+            self._changes.append(Event(time, "came", f"the run continues from its saved state of step {now.step:,}"))
             self._loss_by_step.cut_after(now.step)
             self._rate.cut_after(now.step)
 
@@ -138,7 +143,7 @@ class JoinedRun:
             progress=replace(progress, seconds_left=None) if of_agents.ended or is_silent else progress,
             loss=self.loss.points,
             metrics=[metric for metric in metrics if metric.points or metric.nonfinite_step is not None],
-            happenings=sorted([*self.changes, *self._find_news(of_hosts)], key=lambda event: event.at),
+            happenings=self.timeline(of_hosts),
             ways=[(numbers[w[0]], numbers[w[1]], *w[2:]) for w in of_agents.ways if numbers.keys() >= {w[0], w[1]}],
             settings={"exchanges": now.strategy} if now.strategy else {},
             agents=[],
@@ -146,14 +151,15 @@ class JoinedRun:
             slow="",
         )
 
-    def _find_news(self, of_hosts: Collection[Event]) -> list[Event]:
-        """Return the events that the machines may not have reported too.
+    def timeline(self, of_hosts: Collection[Event]) -> list[Event]:
+        """Return the losses, returns and new leaders in order, with the hosts' events that add to them.
 
         Machines report nothing about spares, and nothing without a majority. They also have other names for the hosts.
         So the hosts' events are kept wherever they outnumber the machines' events.
         """
-        untold = _count_nearby(of_hosts) - _count_nearby(self.changes)
-        return [one for one in of_hosts if (one.kind, one.at // _SAME_EVENT_SECONDS) in untold]
+        untold = _count_nearby(of_hosts) - _count_nearby(self._moves)
+        news = [one for one in of_hosts if (one.kind, one.at // _SAME_EVENT_SECONDS) in untold]
+        return sorted([*self._changes, *news], key=lambda event: event.at)
 
 
 def _count_nearby(events: Iterable[Event]) -> Counter[tuple[str, float]]:
@@ -167,9 +173,8 @@ def end_machines(last: Overview, state: MachineState) -> Overview:
     return replace(last, machines=rows, seconds_left=None, epoch_seconds=None)
 
 
-def _describe_change(before: MachineRow, now: MachineRow) -> tuple[str, str] | None:
-    """Return the kind of event, and its text."""
-    script = f"the script of machine {now.name}"
+def _describe_move(before: MachineRow, now: MachineRow) -> tuple[str, str] | None:
+    """Return the kind of event and its text, if the machine has come or gone."""
     if (before.state in _AWAY) != (now.state in _AWAY):
         if now.state in _AWAY:
             when = f"after its step {now.step or before.step:,}"
@@ -178,8 +183,14 @@ def _describe_change(before: MachineRow, now: MachineRow) -> tuple[str, str] | N
         return "came", f"machine {now.name} {'is back' if is_back else 'has joined'}"
     if before.label != now.label and now.state not in _AWAY:
         return "went", f"machine {before.name} has left or is lost, and a spare takes over as {now.name}"
+    return None
+
+
+def _describe_script(before: MachineRow, now: MachineRow) -> tuple[str, str] | None:
+    """Return the kind of event and its text, if the script has stopped or started."""
     if before.state == now.state:
         return None
+    script = f"the script of machine {now.name}"
     return {
         "failed": ("went", f"{script} has failed"),
         "stalled": ("went", f"{script} makes no steps, so the others go on without it"),

@@ -40,6 +40,7 @@ from stretto.monitoring.events import (
     decode_event,
     parse_event,
 )
+from stretto.monitoring.host_changes import HostChanges
 from stretto.monitoring.joined_run import JoinedRun
 from stretto.monitoring.metrics import SUMS, AgentMetrics, ClusterMetrics, LinkMetrics, LossTrend
 from stretto.monitoring.snapshot import AgentSnapshot, Event, Metric, ProgressSnapshot, Snapshot, Span, State
@@ -137,8 +138,6 @@ class Run:
         self._view_time = 0.0
         self._former_members: set[int] = set()
         self._host_names: dict[int, str] = {}
-        self._started_hosts: set[str] = set()
-        self._lost_hosts: set[str] = set()
         self._has_end = False
         self._step = self._trained = 0
         self._speeds: deque[tuple[float, int]] = deque()
@@ -154,11 +153,11 @@ class Run:
         self._slowest: list[_Agent] = []
         self._views = self._pulses = 0
         self._joined: JoinedRun | None = None
-        self._host_changes: deque[Event] = deque(maxlen=_MAX_CHANGES)
+        self._host_changes = HostChanges()
         self._handlers: Mapping[type, Callable[[Any, float], None]] = {
             Host: self._on_host,
-            HostLost: self._on_host_lost,
-            HostBack: self._on_host_back,
+            HostLost: self._host_changes.add,
+            HostBack: self._host_changes.add,
             End: self._on_end,
             Join: self._on_join,
             Leave: self._on_leave,
@@ -206,7 +205,7 @@ class Run:
     def _begin_earlier(self, start: float, wall: float) -> float:
         """Return the start of the run, of which a machine that has joined late is told."""
         shift = max(0.0, start - wall)
-        self._host_changes = deque((Event(e.at + shift, e.kind, e.what) for e in self._host_changes), _MAX_CHANGES)
+        self._host_changes.shift(shift)
         return start - shift
 
     @property
@@ -237,7 +236,7 @@ class Run:
             loss=self._loss.points,
             returns=self._returns.points,
             spans=self._spans(seconds),
-            happenings=sorted([*self._events, *self._host_changes, *self._changes], key=lambda event: event.at),
+            happenings=sorted([*self._events, *self._host_changes.events, *self._changes], key=lambda event: event.at),
             ways=[(a.label, to, *way) for a in agents for to, way in a.ways.items()],
             staleness=self._staleness,
             slow=self._bottleneck(agents),
@@ -248,7 +247,7 @@ class Run:
             progress=self.progress(),
             failed=self._failed_at >= self._step - 1,
         )
-        return snapshot if self._joined is None else self._joined.snapshot(snapshot, self._host_changes)
+        return snapshot if self._joined is None else self._joined.snapshot(snapshot, self._host_changes.events)
 
     def progress(self) -> ProgressSnapshot:
         """Return how far the run is. This is quicker than a snapshot."""
@@ -346,19 +345,7 @@ class Run:
 
     def _on_host(self, event: Host, time: float) -> None:
         self._host_names |= dict.fromkeys(event.labels, event.host)
-        if event.host in self._started_hosts:
-            self._host_changes.append(Event(time, "came", f"host {event.host} was started again"))
-        self._started_hosts.add(event.host)
-
-    def _on_host_lost(self, event: HostLost, time: float) -> None:
-        if event.host not in self._lost_hosts:
-            self._lost_hosts.add(event.host)
-            self._host_changes.append(Event(time, "went", f"host {event.host} is lost"))
-
-    def _on_host_back(self, event: HostBack, time: float) -> None:
-        if event.host in self._lost_hosts:
-            self._lost_hosts.remove(event.host)
-            self._host_changes.append(Event(time, "came", f"host {event.host} is back"))
+        self._host_changes.add(event, time)
 
     def _on_training(self, event: Training, time: float) -> None:
         self._joined = self._joined or JoinedRun()

@@ -82,6 +82,14 @@ def test_a_spare_host_that_is_lost_together_with_a_machine_is_named():
     assert "host spare is lost" in [event.what for event in seen(timed.train(5, without=0), (1,)).happenings]
 
 
+def test_a_spare_host_that_is_lost_while_a_script_fails_is_named():
+    timed = TimedRun().train(10)
+    timed.write("host lost", -1, host="spare")
+    timed.train(1).events[-1]["overview"]["machines"][0]["state"] = "failed"
+    happenings = [event.what for event in seen(timed, (2,)).happenings]
+    assert happenings == ["host spare is lost", "the script of machine 0 (<b>0) has failed"]
+
+
 def test_a_loss_is_shown_although_a_spare_takes_over_at_once():
     timed, said = TimedRun().train(10), []
     replaced = [*timed.statuses[:2], Status(label=3, machine=2, state="starting", host="d")]
@@ -149,6 +157,15 @@ def test_a_narrow_terminal_loses_no_words(monkeypatch, capsys):
     timed.finish()
     _show(_output.console(None), lambda: seen(timed))
     assert "or more free CPU cores" in " ".join(capsys.readouterr().out.split())
+
+
+def test_the_status_has_what_only_the_hosts_report_once(capsys):
+    timed = TimedRun().train(5)
+    for name in ("host lost", "host lost", "host back"):
+        timed.write(name, -1, host="spare")
+    _show_training(_output.console(None), [parse_event(event) for event in timed.events], "running")
+    text = capsys.readouterr().out
+    assert text.count("host spare is lost") == text.count("host spare is back") == 1
 
 
 def test_the_status_has_the_losses_and_the_time_of_an_epoch(capsys):
