@@ -122,7 +122,7 @@ def _take_port(request: Check) -> socket.socket:
     for port in parse_ports(given) if given else random.sample(PORTS, 100):
         with contextlib.suppress(UsageError):
             return listen_tcp(port=port)
-    option = "--port" if request.job.command else "--ports"
+    option = request.job.port_option
     raise UsageError(f"it has no free port{f' among {given}' if given else ''}; name another one with {option}")
 
 

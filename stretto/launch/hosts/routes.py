@@ -144,12 +144,14 @@ class Routes:
             tunnels |= self._try_tunnels(one, {i: ssh.resolve(self._command, self._hosts[i].name) for i in rest})
             if len(tunnels) == len(one.missing):
                 return one.candidate.index, tunnels
-        ports = self._job.options.ports
-        opening = f"open TCP port {reaches[-1].candidate.host.port}" if ports else "open a TCP port"
+        if self._job.options.ports:
+            opening = f"open TCP port {reaches[-1].candidate.host.port}"
+        else:
+            opening = f"open a TCP port, and name it with {self._job.port_option}"
         raise UsageError(
-            f"no host can be reached by all others: {'; '.join(map(self._describe, reaches))}. On one host, {opening}"
-            f"{'' if ports else ', and name it with --ports'}. If that port is mapped to another address or number, as "
-            "in a rented container, name that with --address HOST=ADDRESS:PORT. Or give one host a key for ssh to the "
+            f"no host can be reached by all others: {'; '.join(map(self._describe, reaches))}. On one host, {opening}. "
+            "If that port is mapped to another address or number, as in a rented container, name that with "
+            "--address HOST=ADDRESS:PORT. Or give one host a key for ssh to the "
             f"others{f' ({self._failed_logins[0]})' if self._failed_logins else ''}"
         )
 

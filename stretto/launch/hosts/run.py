@@ -100,6 +100,11 @@ class Job(Struct, frozen=True, kw_only=True):
         )
 
     @property
+    def port_option(self) -> str:
+        """The option with which the user names a port."""
+        return "--port" if self.command else "--ports"
+
+    @property
     def uses_gateways(self) -> bool:
         return not self.launcher and self.link in LINKS_WITH_GATEWAYS
 

@@ -16,12 +16,15 @@ from stretto.launch.wording import speak_of_machines, without_echoes
 ROOT = Path(stretto.__file__).parent
 OWN = ["cli/join.py", "joined/**/*.py", "hooks/**/*.py", "launch/hosts/admission.py", "launch/hosts/notices.py"]
 REWORDED = ["membership/*.py", "transport/handshake.py", "launch/supervisor.py", "launch/agent_process.py"]
+NEVER_SAID = r"^--[a-z-]+=|with --checkpoint so that it can resume|With --link"
+"""Arguments of other programs, and messages that only ``stretto run`` reaches."""
 
 
 def texts(node):
     """Yield the strings of several words, apart from docstrings."""
     if isinstance(node, ast.JoinedStr):
         yield "".join(part.value if isinstance(part, ast.Constant) else "0" for part in node.values)
+        yield from (text for part in node.values if isinstance(part.value, ast.IfExp) for text in texts(part))
     elif isinstance(node, ast.Constant):
         yield from [node.value] if isinstance(node.value, str) and " " in node.value else []
     elif not (isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)):
@@ -29,13 +32,23 @@ def texts(node):
             yield from texts(child)
 
 
+def foreign_options(text):
+    options = {name for parameter in join.params for name in parameter.opts} | {"--help"}
+    return set(re.findall(r"--[a-z][a-z_-]+", text)) - options
+
+
+def test_messages_about_hosts_advise_only_options_of_stretto_join():
+    messages = [text for path in ROOT.glob("launch/hosts/*.py") for text in texts(ast.parse(path.read_text()))]
+    assert messages
+    assert not [text for text in messages if foreign_options(text) and not re.search(NEVER_SAID, text)]
+
+
 @pytest.mark.parametrize("pattern", OWN + REWORDED)
 def test_messages_name_only_what_stretto_join_has(pattern):
     messages = [f"stretto: {text}" for path in ROOT.glob(pattern) for text in texts(ast.parse(path.read_text()))]
     assert messages
     said = "\n".join(map(speak_of_machines, messages) if pattern in REWORDED else messages)
-    options = {name for parameter in join.params for name in parameter.opts} | {"--help"}
-    assert not set(re.findall(r"--[a-z][a-z_-]+", said)) - options
+    assert not foreign_options(said)
     assert not re.findall(r".*(?:\bagents?\b|(?<!\.)prepare\(\)|STRETTO_SECRET).*", said)
 
 
