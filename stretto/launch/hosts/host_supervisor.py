@@ -323,13 +323,17 @@ class HostSupervisor:
     def _finish(self, situation: Situation) -> None:
         """End a run whose training has finished. It fails if the script that has to save the model does not end."""
         run, first = situation.run, situation.unfinished_first_agent
-        if first is None or run.is_invited:
+        has_result = bool(run.job.command) and situation.first_host is not None  # (the leader need not have rank 0)
+        if first is None or run.is_invited or has_result:
             outcome = Outcome(kind="finished", exit_code=0, wall=time.time(), first_host=situation.first_host)
             self._peers.update(replace(run, outcome=outcome))
         elif situation.has_died(first) or self._has_lasted("finished", True):
             host = run.names(index for index in range(len(run.hosts)) if first in run.labels(index))
             fate = "failed" if situation.has_died(first) else "was lost"
-            self._fail(run, f"agent {first} on {host} had rank 0 at the last step, and then {fate}: {UNSAVED}")
+            if run.job.command:
+                self._fail(run, f"{host} {fate} as the run ended; stretto logs says which others have the final model")
+            else:
+                self._fail(run, f"agent {first} on {host} had rank 0 at the last step, and then {fate}: {UNSAVED}")
 
     def _restart(self, situation: Situation) -> None:
         run = situation.run

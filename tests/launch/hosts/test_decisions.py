@@ -217,6 +217,18 @@ def test_a_run_finishes_well_only_if_the_script_with_rank_0_has_ended(
     assert (seconds, after.outcome.exit_code, after.outcome.reason.partition(":")[0]) == expected
 
 
+@pytest.mark.parametrize(
+    ("has_result", "expected"), [(True, ("finished", 1, "")), (False, ("failed", None, "a was lost as the run ended"))]
+)
+def test_a_joined_run_needs_the_host_with_the_result_and_not_rank_0(has_result, expected, clock: Clock) -> None:
+    run = planned(1, 1, 1)
+    seen = situation(replace(run, job=replace(run.job, command=("sh",))), None, "", "finished@3")
+    agents = (AgentStatus(1, "finished", 3, Ending(steps=90, first=0)),)
+    statuses = {**seen.statuses, 1: replace(seen.statuses[1], agents=agents, has_result=has_result)}
+    outcome = decide(Situation(seen.run, statuses, seen.lost), clock)[1].outcome
+    assert (outcome.kind, outcome.first_host, outcome.reason.partition(";")[0]) == expected
+
+
 @pytest.mark.parametrize(("others", "is_shown"), [("joining", True), (None, False)])
 def test_a_cut_off_host_does_not_advise_to_train_alone(others: str | None, is_shown: bool, clock: Clock) -> None:
     seen, folder = situation(planned(1, 1, 1), others, others, ""), RunFolder("run", 2)
