@@ -323,7 +323,7 @@ def _run_on_hosts(launch: Launch, given: dict[str, Any]) -> int:
     machines = sum(host.agents for host in hosts)
     if machines < 2 or any(host.agents > 1 for host in hosts):
         raise UsageError(
-            f"--hosts {given['hosts']}: name at least two hosts, each once and without a count. The "
+            f"--hosts {given['hosts']}: name at least two hosts, each once and without a count above 1. The "
             "command says how many processes a host runs"
         )
     options = dataclasses.replace(_launch_options(machines, given), ports=given["port"] and str(given["port"]))
@@ -365,7 +365,7 @@ def _follow(run: Run, given: dict[str, Any], *, is_new: bool) -> int:
         launcher.start_detached(run, given["ssh"])
         say(f"{run.name} is running; see stretto status, logs, attach and stop")
         if launch_of(run).output:
-            say(f"--output stays on the hosts until you fetch it with: stretto attach {run.name}")
+            say(on_hosts.describe_unfetched(run))
         return 0
     say(f"{run.name} is starting. Ctrl-C stops it; closing this terminal does not")
     code = _runs_on_hosts.follow(run, without_echoes(print_line), given["ssh"], is_new=is_new)

@@ -60,13 +60,16 @@ def _ask_hosts(run: Run, command: str | None) -> Run | None:
 
 
 def fetch_output(name: str, command: str | None) -> None:
-    """Copy the ``--output`` of a finished run from the host of the final model, if the run has one.
+    """Copy the ``--output`` of a finished run from the host of the final model, or say why it stays there.
 
     Raises:
         DataError: that has failed.
     """
     run = next((run for run in known_runs() if run.name == name and run.job.command), None)
-    if run is None or run.outcome is None or run.outcome.first_host is None or not launch_of(run).output:
+    if run is None or not launch_of(run).output:
+        return
+    if run.outcome is None or run.outcome.first_host is None:
+        say(describe_unfetched(run))
         return
     launch, index, command = launch_of(run), run.outcome.first_host, command or run.ssh
     host, folder = run.hosts[index], Path(fill_in([launch.output], 0, launch.machines)[0]).expanduser()
@@ -78,4 +81,17 @@ def fetch_output(name: str, command: str | None) -> None:
             assert sender.stdin is not None and sender.stdout is not None
             say(f"fetched the result from {host.name}: {output_folder.receive(folder, sender.stdout, sender.stdin)}")
     except OSError as e:
-        raise DataError(f"the files of {host.name} have not come ({e}); to try again: stretto attach {name}") from e
+        raise DataError(
+            f"the files of {host.name} have not come ({e}). If that host is gone, copy {folder} from another one that "
+            f"has the final model; stretto logs names them. To try again: stretto attach {name}"
+        ) from e
+
+
+def describe_unfetched(run: Run) -> str:
+    """Return how the user gets the ``--output`` of a run that has no result."""
+    if run.outcome is None:
+        return f"--output stays on the hosts. Once the run has finished, fetch it with: stretto attach {run.name}"
+    return (
+        f"--output was not fetched, since the run has no result. If you need what is in {launch_of(run).output}, "
+        "copy it from the hosts before you release them"
+    )

@@ -110,6 +110,15 @@ def test_a_detached_run_says_how_to_fetch_its_output_folder(join, monkeypatch, o
     assert ("fetch it with: stretto attach run-0" in said) == bool(option)
 
 
+@pytest.mark.parametrize("option", ["--output=out", ""])
+def test_a_run_without_a_result_says_that_its_output_folder_stays_on_the_hosts(join, capfd, option):
+    assert ("Once the run has finished, fetch it" in join(f"--hosts=a,b {option} -- sh")) == bool(option)
+    stop()
+    with pytest.raises(SystemExit):
+        main(["attach"])
+    assert ("what is in out, copy it from the hosts" in "".join(capfd.readouterr())) == bool(option)
+
+
 def test_a_resume_on_hosts_names_the_changed_files(join):
     Path("train.py").touch()
     join("--hosts=a,b -- sh train.py")
