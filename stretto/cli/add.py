@@ -13,7 +13,7 @@ from stretto.launch.hosts.installing import install_where_missing
 
 
 @click.command()
-@click.argument("new", metavar="HOST[:AGENTS],...")
+@click.argument("new", metavar="HOST[:COUNT],...")
 @click.argument("run", required=False)
 @_options.host_setup
 @click.option(

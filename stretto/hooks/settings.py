@@ -41,7 +41,7 @@ class Settings(Message):
     Attributes:
         address: the Unix socket of the machine process.
         shares: for each machine, its part of the data as a small whole number; empty if all parts are equal.
-        store_port: on an imitated machine, the port that replaces those of ``torch.distributed``; else 0.
+        store_port: on a machine of ``--local``, the port that replaces those of ``torch.distributed``; else 0.
         parent_has_optimizer: whether the process that has started this one had created an optimizer.
     """
 

@@ -111,8 +111,8 @@ class Schedules:
         if not (steps := count_steps(scheduler.optimizer)):
             self._say(
                 f"{type(scheduler).__name__} resumes at step {scheduler.last_epoch:,}, which --divide-schedule cannot "
-                "check, since the optimizer counts no steps. If the script has rebuilt the scheduler from its own "
-                "count, the rate is too high: restore the scheduler with load_state_dict()."
+                "check, since the optimizer counts no steps. If the script restores the scheduler with "
+                "load_state_dict(), all is well. If it rebuilds the scheduler from its own count, the rate is too high."
             )
         elif abs(scheduler.last_epoch - steps) <= 1:
             self._say(

@@ -29,7 +29,7 @@ from stretto.launch.hosts.run_folder import RUN_VARIABLE, RunFolder, host_folder
 
 
 class ThisDisk(Disk):
-    """An imitated machine has no folder of a run, and saves nothing."""
+    """A machine of ``--local`` has no folder of a run, and saves nothing."""
 
     def __init__(self, launch: Launch, host: ThisHost, group: Group, model: Model) -> None:
         self._launch, self._host, self._group, self._model = launch, host, group, model

@@ -29,7 +29,7 @@ class ThisHost:
     """Implements :class:`stretto.joined.protocol.ports.Host`.
 
     Attributes:
-        name: empty on an imitated machine.
+        name: empty on a machine of ``--local``.
         mark: until the training begins, a file by which other machines notice that they share the working folder.
         speaks_for_all: whether the user sees only the output of this machine.
         script: the one that was started last.
