@@ -55,6 +55,8 @@ class SshHosts:
     ) -> None:
         self.folder, self.names, self._containers = folder, names, containers or {}
         self.ssh = f"ssh -F {folder}/ssh_config"
+        self.was_cut = False
+        """Whether a host has lost its power or its cable."""
         self._prefix = f"stretto-{secrets.token_hex(3)}-"
         self._powered: set[str] = set()
         self._started: list[subprocess.Popen[bytes]] = []
@@ -120,6 +122,7 @@ class SshHosts:
 
     def power_off(self, name: str) -> None:
         """Ends all processes of a host, so that no other host is told."""
+        self.was_cut = True
         subprocess.run(["ip", "-n", f"{self._prefix}switch", "link", "delete", f"to-{name}"], check=False)
         while pids := self.pids(name):
             for number in (signal.SIGSTOP, signal.SIGKILL):
@@ -133,6 +136,7 @@ class SshHosts:
         self._powered.remove(name)
 
     def set_cable(self, name: str, *, is_plugged: bool) -> None:
+        self.was_cut |= not is_plugged
         self._ip("switch", f"link set to-{name} {'up' if is_plugged else 'down'}")
 
     def set_separated(self, names: Sequence[str], *, are_separated: bool) -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from stretto.launch.hosts import remote
 from support import tally
 from support.launched_scripts import wait_until
 from support.ssh_hosts import SshHosts, why_unavailable
@@ -63,7 +64,16 @@ class Lab:
         self.check_nothing_runs(names)
 
     def check_nothing_runs(self, names: str) -> None:
-        wait_until(lambda: not any(self.hosts.processes(name) for name in names))
+        """A session whose connection was cut gets no end of file, so it may stay until its idle time is over."""
+
+        def commands() -> list[str]:
+            return [command for name in names for command in self.hosts.processes(name).values()]
+
+        try:
+            wait_until(lambda: all(self.hosts.was_cut and remote.__name__ in command for command in commands()))
+            wait_until(lambda: not commands(), remote._IDLE_SECONDS + 30)
+        except AssertionError:
+            pytest.fail(f"still running: {commands()}")
 
 
 @contextmanager
