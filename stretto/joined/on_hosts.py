@@ -69,6 +69,8 @@ def fetch_output(name: str, command: str | None) -> None:
     if run is None or not launch_of(run).output:
         return
     if run.outcome is None or run.outcome.first_host is None:
+        if run.outcome is not None and run.outcome.kind == "finished":  # (the host of the result was lost at the end)
+            raise DataError(describe_unfetched(run))
         say(describe_unfetched(run))
         return
     launch, index, command = launch_of(run), run.outcome.first_host, command or run.ssh
@@ -82,8 +84,8 @@ def fetch_output(name: str, command: str | None) -> None:
             say(f"fetched the result from {host.name}: {output_folder.receive(folder, sender.stdout, sender.stdin)}")
     except OSError as e:
         raise DataError(
-            f"the files of {host.name} have not come ({e}). If that host is gone, copy {folder} from another one that "
-            f"has the final model; stretto logs names them. To try again: stretto attach {name}"
+            f"the files of {host.name} have not come ({e}). If that host is gone, stretto status says if others have "
+            f"the final model. To try again: stretto attach {name}"
         ) from e
 
 
@@ -92,6 +94,6 @@ def describe_unfetched(run: Run) -> str:
     if run.outcome is None:
         return f"--output stays on the hosts. Once the run has finished, fetch it with: stretto attach {run.name}"
     return (
-        f"--output was not fetched, since the run has no result. If you need what is in {launch_of(run).output}, "
+        f"--output was not fetched. If you need what is in {launch_of(run).output}, "
         "copy it from the hosts before you release them"
     )

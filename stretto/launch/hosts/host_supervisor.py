@@ -331,7 +331,7 @@ class HostSupervisor:
             host = run.names(index for index in range(len(run.hosts)) if first in run.labels(index))
             fate = "failed" if situation.has_died(first) else "was lost"
             if run.job.command:
-                self._fail(run, f"{host} {fate} as the run ended; stretto logs says which others have the final model")
+                self._fail(run, f"{host} {fate} as the run ended; stretto status says if others have the final model")
             else:
                 self._fail(run, f"agent {first} on {host} had rank 0 at the last step, and then {fate}: {UNSAVED}")
 

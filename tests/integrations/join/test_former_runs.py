@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from support.ports import free_port
 
 from stretto.cli import main
-from stretto.errors import UsageError
+from stretto.errors import DataError, UsageError
 from stretto.joined.invitation import VARIABLE, Invitation
 from stretto.launch.hosts import remote
 from stretto.launch.hosts.run import Outcome
@@ -117,6 +117,14 @@ def test_a_run_without_a_result_says_that_its_output_folder_stays_on_the_hosts(j
     with pytest.raises(SystemExit):
         main(["attach"])
     assert ("what is in out, copy it from the hosts" in "".join(capfd.readouterr())) == bool(option)
+
+
+def test_a_finished_run_whose_output_folder_cannot_be_fetched_is_no_success(join):
+    join("--hosts=a,b --output=out -- sh")
+    RunFolder("run-0", 0).save(replace(known_runs()[0], outcome=Outcome(kind="finished", exit_code=0, wall=0)))
+    with pytest.raises(SystemExit) as ending:
+        main(["attach"])
+    assert ending.value.code == DataError.exit_code
 
 
 def test_a_resume_on_hosts_names_the_changed_files(join):
