@@ -243,7 +243,7 @@ def test_a_benchmark_writes_its_rows_as_json(tmp_path: Path) -> None:
 def test_ctrl_c_leaves_no_process_behind() -> None:
     command = [sys.executable, "-c", "from stretto.cli import main; main(['bench', 'allreduce', '--sizes', '100MB'])"]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, start_new_session=True) as run:
-        wait_until(lambda: bool(_descendants(run.pid)))
+        wait_until(lambda: len(_descendants(run.pid)) > 3)  # (the first child only asks mpirun for its version)
         started = _descendants(run.pid)
         run.send_signal(signal.SIGINT)
         assert run.wait(timeout=60) != 0
