@@ -104,7 +104,7 @@ proofs: $(PROOFS)
 	@$(MAKE) --no-print-directory -j 1 -k _device_proofs _proofs
 
 _proofs:
-	$(call say,more of everything: this takes about three hours on two cores)
+	$(call say,more of everything: this takes about two hours on two cores)
 	@HYPOTHESIS_PROFILE=proofs $(PYTEST) --timeout 3600 -m 'proof or hypothesis'
 
 _device_proofs:
