@@ -80,6 +80,7 @@ class Job(Struct, frozen=True, kw_only=True):
     ``launcher``: arguments of Python before the script, if each host's only agent starts the ranks of a DDP script.
     ``command``: under ``stretto join``, the command of the user, which the script runs.
     ``resumes``: the runs whose saved states it needs.
+    ``outputs``: the folders of ``--output``, relative to the working folder.
     """
 
     script: str
@@ -90,6 +91,7 @@ class Job(Struct, frozen=True, kw_only=True):
     launcher: tuple[str, ...] = ()
     command: tuple[str, ...] = ()
     resumes: tuple[str, ...] = ()
+    outputs: tuple[str, ...] = ()
 
     @property
     def title(self) -> str:
@@ -107,6 +109,10 @@ class Job(Struct, frozen=True, kw_only=True):
     @property
     def uses_gateways(self) -> bool:
         return not self.launcher and self.link in LINKS_WITH_GATEWAYS
+
+    def is_input(self, path: Path) -> bool:
+        """Return whether ``--copy`` may send a file without a look at the results that the hosts have."""
+        return not any(map(path.is_relative_to, self.outputs)) or path in (Path(one.script) for one in self.scripts())
 
     def scripts(self) -> list[Job]:
         """Return the scripts that must be the same on all hosts."""
