@@ -5,7 +5,8 @@ from msgspec.structs import replace
 
 from stretto.hooks.data_messages import DataState, Reading
 from stretto.hooks.settings import Options
-from stretto.joined.protocol.plan import commit, plan_round
+from stretto.joined.protocol.divisions import division_of
+from stretto.joined.protocol.plan import plan_round
 from stretto.joined.protocol.progress import Progress
 from stretto.joined.protocol.run_state import Record, RunState
 from stretto.joined.protocol.status import Effort, Report, Status, find_training
@@ -62,7 +63,7 @@ class TimedRun:
             self.statuses = [self._arrive(machine, loss) for machine in present]
             before = self.state if self.state.leader in present else replace(self.state, leader=None)
             plan = plan_round(before, self.record, find_training(self.statuses, before), {})
-            self.state = commit(plan, range(1), 1, present)
+            self.state = division_of(self.record).commit(plan, range(1), 1, present)
             for machine in present:
                 self.observers[machine].on_statuses(self.statuses, before, self.record)
             self.time += delay

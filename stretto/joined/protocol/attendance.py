@@ -1,15 +1,13 @@
-"""For which scripts the machines wait: before a round, at the end of a pass, and at the end of the run."""
+"""For which scripts the machines wait: before a round, and at the end of the run."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from typing import Final
 
 from msgspec.structs import replace
 
-from stretto.joined.protocol.plan import Plan
-from stretto.joined.protocol.run_state import FIRST_STEPS, Record, RunState
+from stretto.joined.protocol.run_state import Record, RunState
 from stretto.joined.protocol.status import RUNNING, Status
 
 PATIENCE_SECONDS, _PATIENCE_STEPS = 60.0, 20
@@ -73,24 +71,6 @@ def find_overrunning(statuses: Sequence[Status], state: RunState) -> list[Status
     if leader is None:
         return []
     return [s for s in statuses if s.report and reach(s, state) > reach(leader, state)]
-
-
-def find_short(plan: Plan, record: Record) -> dict[int, int]:
-    """Return the scripts that are about to reach the end at which another one waits, with the steps that they get.
-
-    Shares differ by a batch, and paces are rounded to whole steps. If all scripts have restarted, all lag in steps, but
-    not in their data.
-    """
-    contributing = [one for one in plan.training if one.machine in plan.weights]
-    level = [one for one in contributing if not plan.state.of(one.machine).missed] or contributing
-    ended, last_step = [one for one in level if one.report.is_last], record.options.last_step
-    if not ended or plan.written:
-        return {}
-    slowest = min(plan.state.of(one.machine).pace for one in level)
-    short = [one for one in level if not one.report.is_last and one.report.data.is_divided and not one.report.new]
-    if last_step is not None and any(one.position == last_step for one in ended):
-        return {one.machine: last_step - one.position for one in short if one.position < last_step and slowest == 1}
-    return {one.machine: FIRST_STEPS + math.ceil(2 * plan.state.of(one.machine).pace / slowest) for one in short}
 
 
 def find_final(statuses: Sequence[Status], state: RunState) -> Status | None:

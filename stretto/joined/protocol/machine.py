@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from stretto.errors import Disagreement, NetworkError, ScriptFailed, StrettoError, UsageError
 from stretto.joined.protocol import agreement, attendance, checks, data_checks, equal_inputs, shares
 from stretto.joined.protocol.disk import Disk, Extras
+from stretto.joined.protocol.divisions import division_of
 from stretto.joined.protocol.gathering import CutOff, gather
 from stretto.joined.protocol.history import History
 from stretto.joined.protocol.meetings import Meetings
@@ -27,7 +28,7 @@ from stretto.joined.protocol.rounds import Rounds
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.start import Start, ended_early
 from stretto.joined.protocol.status import RUNNING, Status, Training, find_training
-from stretto.joined.protocol.summary import describe_data, describe_end
+from stretto.joined.protocol.summary import describe_end
 
 _STEPPING_SECONDS: Final = 10.0
 """A machine whose script takes longer for its steps tells the others that it is still there."""
@@ -238,7 +239,7 @@ class Machine:
         record, state, final = self._weights.record, self.state, attendance.find_final(statuses, self.state)
         if final is not None:
             equal_inputs.check(state.inputs)
-        lines = [describe_data(statuses, state, record), *describe_end(statuses, state, record)]
+        lines = [division_of(record).describe(statuses, state), *describe_end(statuses, state, record)]
         if final is None:
             self._progress.fail(lines)
         else:

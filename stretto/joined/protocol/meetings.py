@@ -12,8 +12,8 @@ from itertools import zip_longest
 from msgspec.structs import replace
 
 from stretto.hooks.messages import Resume
+from stretto.joined.protocol.divisions import division_of
 from stretto.joined.protocol.layout import Slot
-from stretto.joined.protocol.ledger import order_for, shortfall_for
 from stretto.joined.protocol.plan import is_current
 from stretto.joined.protocol.ports import Block, Script, Weights
 from stretto.joined.protocol.run_state import RunState
@@ -164,5 +164,5 @@ class Meetings:
         whole = max(1, round(steps + self._credit))
         self._credit, self._has_shared_weights = self._credit + steps - whole, False
         rates = state.rates if state.of(self.script.machine).follows_rates else {}
-        data, shortfall = order_for(state.data, self.script.machine), shortfall_for(state.data, self.script.machine)
-        self.script.resume(Resume(whole, self._position, rates, state.has_old_rates, state.factor, data, shortfall))
+        order = Resume(whole, self._position, rates, state.has_old_rates, state.factor)
+        self.script.resume(division_of(self._weights.record).complete(order, state, self.script.machine))

@@ -217,10 +217,7 @@ def commit(plan: Plan, fragments: range, count: int, survivors: Collection[int |
         machines[one.machine] = structs.replace(own, is_spoiled=is_spoiled)
     before = plan.state.ages if len(plan.state.ages) == count else (0,) * count
     ages = tuple(0 if fragment in fragments else age + plan.steps for fragment, age in enumerate(before))
-    reports = {one.machine: one.report for one in plan.training if one.machine in survivors}
-    started = {m: [checksum for _, checksum in report.new] for m, report in reports.items() if report.is_first}
-    data = ledger.commit(plan.state.data, {m: one.data.reading for m, one in reports.items()}, started, plan.weights)
     intervals = plan.state.intervals + (fragments.stop == count)
     return structs.replace(
-        plan.state, machines=machines, data=data, intervals=intervals, ages=ages, next_fragment=fragments.stop % count
+        plan.state, machines=machines, intervals=intervals, ages=ages, next_fragment=fragments.stop % count
     )

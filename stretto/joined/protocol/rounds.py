@@ -17,7 +17,8 @@ from msgspec.structs import replace
 
 from stretto.errors import StrettoError
 from stretto.hooks.messages import Follower
-from stretto.joined.protocol import agreement, attendance, cadence, data_checks, equal_inputs, rates, shares
+from stretto.joined.protocol import agreement, cadence
+from stretto.joined.protocol.divisions import Division, division_of
 from stretto.joined.protocol.followers import plan_parcels
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.layout import Slot
@@ -26,15 +27,13 @@ from stretto.joined.protocol.notices import Notices
 from stretto.joined.protocol.plan import (
     NewSlots,
     Plan,
-    commit,
     find_new_slots,
     judge_updates,
     matching_slots,
-    plan_round,
 )
 from stretto.joined.protocol.ports import Block, Exchange, Group, Host, Weights
 from stretto.joined.protocol.run_state import MIN_INTERVAL, RunState
-from stretto.joined.protocol.status import RUNNING, Status, Training
+from stretto.joined.protocol.status import Status, Training, furthest_first
 
 _MEASURED_ROUNDS: Final = 7
 _MEASURED_SECONDS: Final = 5.0
@@ -47,7 +46,7 @@ class Rounds:
     """Carries out the plans, and owns this machine's measurements.
 
     Attributes:
-        speeds: of all machines, once they are measured. See :func:`shares.measure_speeds`.
+        speeds: of all machines, once they are measured.
     """
 
     def __init__(self, host: Host, group: Group, weights: Weights, notices: Notices) -> None:
@@ -59,24 +58,23 @@ class Rounds:
     def exchange_seconds(self) -> float:
         return statistics.median(self._exchange_seconds or [0.0])
 
+    @property
+    def _division(self) -> Division:
+        return division_of(self._weights.record)
+
     def run(
         self, state: RunState, statuses: Sequence[Status], training: Sequence[Training], own: Meetings | None
     ) -> RunState:
         """Make a round, or call the scripts together for a full one. Return the new state."""
-        record = self._weights.record
         if own is not None and own.script.machine not in (one.machine for one in training):
             own.discard()
             if own.is_released:
                 own.withdraw()
             own = None
-        state = shares.set_paces(state, training)
-        training = sorted(training, key=lambda one: (-state.of(one.machine).in_run(one.position), one.machine))
-        data_checks.check_data(training, state)
-        inputs = equal_inputs.compare(state.inputs, {one.machine: one.report.data for one in training})
-        vacant = frozenset(range(record.machines)) - {status.machine for status in statuses if status.state in RUNNING}
-        state = replace(state, inputs=inputs, data=replace(state.data, vacant=vacant))
+        state = self._division.prepare(state, statuses, training)
+        training = furthest_first(training, state)
         new = find_new_slots(training, self._weights.slots)
-        plan = plan_round(state, record, training, new)
+        plan = self._division.plan(state, statuses, training, new)
         offers = [status for status in statuses if status.machine in {one.machine for one in training}]
         if state.cadence.parts > 1 and not (plan.is_last or new or _has_newcomer(statuses)):
             return self._run_partial(state, plan, statuses, offers, own)
@@ -84,7 +82,7 @@ class Rounds:
             if own is not None and own.is_released:
                 own.withdraw()
             return replace(state, calls=max(state.calls, _CALLED))
-        if state.calls < _EXTENDED and (short := attendance.find_short(plan, record)):
+        if state.calls < _EXTENDED and (short := self._division.find_short(plan)):
             if own is not None and own.script.machine in short:
                 own.resume(state, short[own.script.machine])
                 own.withdraw()
@@ -208,7 +206,7 @@ class Rounds:
                 self._exchange_seconds.append(seconds * count / len(fragments))
         labels = self._group.labels if is_together else weights.contributors
         survivors = {status.machine for status in statuses if status.label in labels}
-        return commit(plan, fragments, count, survivors), is_together
+        return self._division.commit(plan, fragments, count, survivors), is_together
 
     def _adapt(
         self, before: RunState, state: RunState, plan: Plan, statuses: Sequence[Status], *, may_switch: bool = True
@@ -217,11 +215,10 @@ class Rounds:
         weights, record, training = self._weights, self._weights.record, plan.training
         is_timed = state.steps >= 2 * MIN_INTERVAL and len(training) == record.machines
         if is_timed and state.steps * min(one.report.step_seconds for one in training) >= _MEASURED_SECONDS:
-            self.speeds = shares.measure_speeds(record, training)
+            self.speeds = self._division.measure_speeds(training)
         self._notices.on_round(before, plan, record, self.speeds)
         if not record.is_default:
             return state
-        state = shares.slow_down(state, record, training)
         costs = cadence.measure(state, statuses, training, _count_weights(weights.slots))
         if may_switch and weights.equalizes and not _can_equalize(weights.slots, statuses, 2 * costs.step):
             weights.stop_equalizing()
@@ -232,9 +229,7 @@ class Rounds:
             state = replace(state, cadence=chosen)
             if any(status.exchange_seconds for status in statuses):
                 self._notices.on_cadence(chosen, costs)
-        if rates.has_default_factor(record.options, is_divided=training[0].report.data.is_divided):
-            return replace(state, factor=rates.default_factor(state, [*map(record.share_of, plan.weights)]))
-        return replace(state, factor=1.0)
+        return replace(state, factor=self._division.find_factor(state, plan))
 
     def _add_slots(
         self, state: RunState, statuses: Sequence[Status], plan: Plan, new: NewSlots, own: Meetings | None

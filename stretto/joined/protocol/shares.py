@@ -1,24 +1,20 @@
-"""Which machine trains which share of the data, how large the shares are, and how many steps each script makes."""
+"""Which machine trains which share of the data, and how large the shares are."""
 
 from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from msgspec import Struct
-from msgspec.structs import replace
 
 from stretto.errors import UsageError
-from stretto.joined.protocol.run_state import MIN_INTERVAL, Record, RunState
-from stretto.joined.protocol.status import Status, Training
+from stretto.joined.protocol.status import Status
 
 _NEARLY_EQUAL: Final = 1.2
 _ROUNDING: Final = 0.03
 _MAX_SHARE: Final = 64
-_SLOW, _SLOW_SECONDS = 1.5, 0.05
-"""A script with a fixed number of steps makes fewer if a step takes this many times as long, and this much longer."""
 
 
 class Speed(Struct, frozen=True, kw_only=True):
@@ -110,47 +106,3 @@ def to_whole_numbers(values: Sequence[float]) -> tuple[int, ...]:
             break
     whole = tuple(max(1, round(x)) for x in exact)
     return whole if len(set(whole)) > 1 else ()
-
-
-def measure_speeds(record: Record, training: Sequence[Training]) -> Mapping[int, float]:
-    """Return how many passes over all data each machine would make in a second; nothing if that is not known."""
-    seconds = {one.machine: _steps_per_pass(one) * one.report.step_seconds for one in training}
-    total = sum(map(record.share_of, range(record.machines)))
-    return {m: record.share_of(m) / total / seconds[m] for m in sorted(seconds)} if all(seconds.values()) else {}
-
-
-def set_paces(state: RunState, training: Sequence[Training]) -> RunState:
-    """Give each script that has just started the pace at which it ends a pass together with the others.
-
-    One that restarts in an earlier phase, with another loader, keeps the pace that its machine had.
-    """
-    loaders = {_loader_of(one) for one in training if not one.report.is_first}
-    training = [one for one in training if not loaders or _loader_of(one) in loaders]
-    lengths = {one.machine: steps for one in training if (steps := _steps_per_pass(one))}
-    first = {one.machine for one in training if one.report.is_first}
-    known = [steps / state.of(m).pace for m, steps in lengths.items() if m not in first]
-    longest = max(known or [steps / state.of(m).pace for m, steps in lengths.items()], default=0.0)
-    paces = {m: 1.0 if abs(longest - steps) <= 1 else steps / longest for m, steps in lengths.items() if m in first}
-    return replace(state, machines=state.machines | {m: replace(state.of(m), pace=pace) for m, pace in paces.items()})
-
-
-def slow_down(state: RunState, record: Record, training: Sequence[Training]) -> RunState:
-    """Let slow scripts make fewer steps, unless they have a share of the data to finish."""
-    has_data = any(one.report.data.is_divided for one in training)
-    has_data |= record.options.data == "own" and record.options.last_step is None
-    fastest, machines = min(one.report.step_seconds for one in training), dict(state.machines)
-    for one in training:
-        seconds = one.report.step_seconds
-        is_slow = seconds > max(_SLOW * fastest, fastest + _SLOW_SECONDS) and state.steps >= 2 * MIN_INTERVAL
-        speed = max(fastest / seconds, 1 / MIN_INTERVAL) if is_slow and not has_data else 1.0
-        machines[one.machine] = replace(machines[one.machine], speed=speed)
-    return replace(state, machines=machines)
-
-
-def _loader_of(one: Training) -> str:
-    """Return the kind and the size of the dataset. The loader's number depends on those that the script made before."""
-    return reading.loader.partition("(")[2] if (reading := one.report.data.reading) else ""
-
-
-def _steps_per_pass(one: Training) -> int:
-    return one.report.data.steps_per_pass if one.report.data.is_divided else 0

@@ -125,4 +125,8 @@ class Training:
 def find_training(statuses: Sequence[Status], state: RunState) -> list[Training]:
     """Return the machines whose scripts have made their steps, the furthest one first."""
     found = [Training(s.machine, s.position, s.report) for s in statuses if s.machine is not None and s.report]
-    return sorted(found, key=lambda one: (-state.of(one.machine).in_run(one.position), one.machine))
+    return furthest_first(found, state)
+
+
+def furthest_first(training: Sequence[Training], state: RunState) -> list[Training]:
+    return sorted(training, key=lambda one: (-state.of(one.machine).in_run(one.position), one.machine))

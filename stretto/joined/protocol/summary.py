@@ -4,21 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from stretto.joined.protocol import tally
 from stretto.joined.protocol.attendance import find_final, reach
 from stretto.joined.protocol.ledger import Share
 from stretto.joined.protocol.run_state import Contribution, Record, RunState
 from stretto.joined.protocol.status import Status
-
-
-def describe_data(statuses: Sequence[Status], state: RunState, record: Record) -> str:
-    final = find_final(statuses, state)
-    ledger = ((final and final.state_of_script) or state).data
-    level = [status for status in statuses if status is final or not state.of(status.machine).missed]
-    finished = [status.machine for status in level if status.state == "finished" and status.machine is not None]
-    parts = [*map(record.share_of, range(record.machines))]
-    line = tally.describe(ledger, parts, finished, has_own_data=record.options.data == "own")
-    return f"{line}; at first, the machines trained the same batches" if state.inputs.was_equal else line
 
 
 def describe_end(statuses: Sequence[Status], state: RunState, record: Record) -> list[str]:

@@ -12,12 +12,13 @@ from stretto.hooks.script.iterations import Iterations, Part
 from stretto.hooks.settings import Options
 from stretto.joined.protocol import checks, data_checks
 from stretto.joined.protocol.attendance import is_over
+from stretto.joined.protocol.divisions.paces import measure_speeds
 from stretto.joined.protocol.layout import Slot, find_slots
 from stretto.joined.protocol.ledger import Ledger, Mark, Share
 from stretto.joined.protocol.notices import Notices
 from stretto.joined.protocol.plan import commit, plan_round
 from stretto.joined.protocol.run_state import Contribution, Record, RunState
-from stretto.joined.protocol.shares import assign_machines, measure_speeds
+from stretto.joined.protocol.shares import assign_machines
 from stretto.joined.protocol.status import Report, Status, Training
 
 SLOT = Slot("0.0.0.0", "", (3,), "torch.float32")

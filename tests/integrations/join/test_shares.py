@@ -12,9 +12,10 @@ from stretto.joined.launch import Launch
 from stretto.joined.machine import speeds
 from stretto.joined.machine.host import ThisHost
 from stretto.joined.protocol import frozen, start
+from stretto.joined.protocol.divisions.paces import set_paces
 from stretto.joined.protocol.plan import plan_round
 from stretto.joined.protocol.run_state import Contribution, Record, RunState
-from stretto.joined.protocol.shares import Speed, set_paces
+from stretto.joined.protocol.shares import Speed
 from stretto.joined.protocol.status import Report, Training
 
 

@@ -20,8 +20,9 @@ from torch.utils.data import (
 )
 
 from stretto.errors import UsageError
-from stretto.joined.protocol import ledger, tally
+from stretto.joined.protocol import ledger
 from stretto.joined.protocol.data_checks import check_resume
+from stretto.joined.protocol.divisions import tally
 
 SAMPLES = range(407)
 KINDS = {
