@@ -26,23 +26,27 @@ def logs(run: str | None, follow: bool, hosts: str | None, ssh: str | None) -> N
     """
     with RunClient(launcher.find_run(run, hosts, ssh), ssh, stream="output.log") as client:
         lines = sorted(client.catch_up(), key=lambda one: Line.parse(one[1]).time or "never")
-        _print(client.run, lines)
+        printed = _print(client.run, lines)
         if len(client.errors) == len(client.contacts):
             raise NetworkError(". ".join(map(str, client.errors.values())))
         for error in client.errors.values():
             _runs_on_hosts.say(f"some lines are missing. {error}")
         while follow and not client.is_over:
-            lines = client.receive()
-            _print(client.run, lines)
+            printed |= _print(client.run, client.receive())
     if client.run.outcome is not None:
-        for text in (*client.run.outcome.cause, f"stretto: {client.run.name} {launcher.describe_outcome(client.run)}"):
+        cause = client.run.outcome.cause
+        for text in () if printed.issuperset(cause) else cause:  # (its host may be gone)
             print_line(text, False)
+        print_line(f"stretto: {client.run.name} {launcher.describe_outcome(client.run)}", False)
 
 
-def _print(run: Run, lines: list[tuple[int, str]]) -> None:
-    width = max(len(host.name) for host in run.hosts)
+def _print(run: Run, lines: list[tuple[int, str]]) -> set[str]:
+    """Print all lines, and return those that are about a failure."""
+    width, causes = max(len(host.name) for host in run.hosts), set()
     for index, text in lines:
         line = Line.parse(text)
-        if line.kind != "cause":
-            time = datetime.fromisoformat(line.time).astimezone().strftime("%H:%M:%S") if line.time else ""
-            print_line(f"{time:8} {run.hosts[index].name:{width}} {line.text}", False)
+        time = datetime.fromisoformat(line.time).astimezone().strftime("%H:%M:%S") if line.time else ""
+        print_line(f"{time:8} {run.hosts[index].name:{width}} {line.text}", False)
+        if line.kind == "cause":
+            causes.add(line.text)
+    return causes

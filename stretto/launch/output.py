@@ -81,6 +81,11 @@ class HeldTraceback:
         self._released_last: str | None = None
         self.held_since: float | None = None
 
+    @property
+    def lines(self) -> tuple[str, ...]:
+        """What is held back now."""
+        return tuple(self._lines)
+
     def filter(self, lines: list[str], now: float) -> list[str]:
         """Return the lines to show now."""
         if self.held_since is None:

@@ -37,10 +37,13 @@ class ProcessPoller:
     Args:
         show: called with every line, and whether it is from standard error.
         on_signal: called with the number when the launcher gets SIGINT or SIGTERM.
+        keep_hidden: called with each line that is not shown.
     """
 
-    def __init__(self, show: LineHandler, on_signal: Callable[[int], None]) -> None:
-        self.show = show
+    def __init__(
+        self, show: LineHandler, on_signal: Callable[[int], None], keep_hidden: Callable[[str], None] = lambda _: None
+    ) -> None:
+        self.show, self._keep_hidden = show, keep_hidden
         self.hide_errors = False
         """Whether standard error is read but not shown, because all processes are being ended."""
         self.extra_hold_seconds = 0.0
@@ -128,6 +131,8 @@ class ProcessPoller:
         if run.is_running:
             run.set_exit_code(run.group.reap(), time.monotonic())
         run.group.reap_all()
+        for line in run.held_traceback.lines:
+            self._keep_hidden(line)
         run.is_gone = True
         self._runs.remove(run)
         self._cleanup.forget(run.group)
@@ -153,10 +158,11 @@ class ProcessPoller:
     def _print(self, run: ProcessRun, pipe: Pipe, lines: list[str]) -> None:
         if pipe is run.err:
             lines = run.held_traceback.filter(lines, time.monotonic())
-            if self.hide_errors:
-                return
         for line in lines:
-            self.show(line, pipe is run.err)
+            if self.hide_errors and pipe is run.err:
+                self._keep_hidden(line)
+            else:
+                self.show(line, pipe is run.err)
 
     def _unregister(self, pipe: Pipe) -> None:
         if pipe.source in self._selector.get_map():

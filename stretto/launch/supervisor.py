@@ -30,7 +30,7 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final, Self
 
@@ -88,6 +88,7 @@ class Supervisor:
         stop_notice: what to tell the user when a signal stops the run.
         runs_commands: whether the agents are joined machines. They get the signal that has stopped the run instead of
             SIGTERM, and their exit codes say nothing about checkpoints.
+        keep_hidden: called with each line that is not shown, because another failure explains it.
 
     Attributes:
         signal: the signal that has stopped the run, if one has.
@@ -105,8 +106,9 @@ class Supervisor:
         restarts: int | None = None,
         stop_notice: str = "",
         runs_commands: bool = False,
+        keep_hidden: Callable[[str], None] = lambda _: None,
     ) -> None:
-        self._show, self._poller = show, ProcessPoller(self._on_line, self._on_signal)
+        self._show, self._poller = show, ProcessPoller(self._on_line, self._on_signal, keep_hidden)
         self.is_model_lost = False
         self.signal: int | None = None
         self._signaled_at = 0.0
@@ -341,8 +343,7 @@ class Supervisor:
             case Outcome.SUCCEEDED:
                 agent.open_failure = None
             case Outcome.KILLED:
-                run.group.send_signal(signal.SIGKILL)  # end its communicator and data loaders too
-                self._handle_death(agent)
+                self._on_killed(agent)
             case Outcome.DISCONNECTED:
                 self._disconnected.append(agent)
             case Outcome.FAILED if agent.is_server and run.exit_code == NetworkError.exit_code:
@@ -365,6 +366,12 @@ class Supervisor:
                 self._handle_death(agent)
             case Outcome.FAILED:
                 self._end_with_failure(agent)
+
+    def _on_killed(self, agent: AgentProcess) -> None:
+        if self._runs_commands:  # (the command may have failed before its machine was killed)
+            self._poller.show_traceback(agent.run)
+        agent.run.group.send_signal(signal.SIGKILL)  # end its communicator and data loaders too
+        self._handle_death(agent)
 
     def _on_data_error(self, agent: AgentProcess) -> None:
         if self._runs_commands:

@@ -26,6 +26,7 @@ from stretto.launch.process_groups import adopt_orphans
 _NO_LIMIT: Final = "1e9"
 _LEAVE_SECONDS: Final = 5.0
 """How long a stopped machine waits for the round in progress, after its command has ended."""
+_BLAME_SECONDS: Final = 30.0
 
 
 class _Stop:
@@ -76,6 +77,14 @@ def _open_gpu(index: int) -> torch.device:
     return torch.empty(1, device=torch.accelerator.current_accelerator()).device
 
 
+def _let_failed_machine_exit_first(stop: _Stop, failure: CommandFailed) -> None:
+    """The launcher shows the error of the first machine that fails, and then ends the others. So wait for that."""
+    if not stop.exit_code and failure.code - 128 not in (signal.SIGINT, signal.SIGTERM):  # (these end no run)
+        stop.rounds = None
+        time.sleep(_BLAME_SECONDS)
+    logger.error(str(failure))
+
+
 def main(launch: Launch) -> int:
     """Take part in the run that the environment describes, and return the exit code."""
     stop = _Stop()
@@ -87,18 +96,24 @@ def main(launch: Launch) -> int:
     agent.prints_summary = False
     if launch.threads is None:
         torch.set_num_threads(max(1, usable_cores() // 2))  # (the script trains during an exchange)
+    failure_elsewhere = None
     try:
         if launch.exchange_gpu is not None:
             agent.loop.compute_exchanges_on(_open_gpu(launch.exchange_gpu))
         stop.rounds, stop.disk = make_machine(agent, launch)
         code = stop.rounds.run()
     except StrettoError as e:
-        logger.error(str(e))
+        if isinstance(e, CommandFailed) and e.label != agent.label and not launch.is_invited:
+            failure_elsewhere = e
+        else:
+            logger.error(str(e))
         code = e.code if isinstance(e, CommandFailed) else e.exit_code
     finally:
         if stop.disk is not None:
             stop.disk.close()
     agent.leave()
+    if failure_elsewhere is not None:
+        _let_failed_machine_exit_first(stop, failure_elsewhere)
     return stop.exit_code if code is None else code
 
 

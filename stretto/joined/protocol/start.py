@@ -89,7 +89,7 @@ def _ratio(sizes: Sequence[int] | None) -> str:
 def ended_early(status: Status) -> StrettoError:
     """Return the error for a command that has ended before the first round."""
     if status.exit_code:
-        return CommandFailed(status.machine, status.exit_code)
+        return CommandFailed(status.machine, status.exit_code, status.label)
     return UsageError(
         f"the command of machine {status.machine} ended before its second optimizer step, so nothing was trained "
         "together. stretto join needs a torch.optim.Optimizer, in a Python that gets the command's PYTHONPATH: not in "
@@ -98,8 +98,8 @@ def ended_early(status: Status) -> StrettoError:
 
 
 class CommandFailed(StrettoError):
-    """A command has failed before the training began. ``code`` is its exit code."""
+    """A command has failed before the training began. ``code`` is its exit code, and ``label`` its agent."""
 
-    def __init__(self, machine: int | None, code: int) -> None:
+    def __init__(self, machine: int | None, code: int, label: int) -> None:
         super().__init__(f"the command of machine {machine} ended with exit code {code} before the training began")
-        self.code = code
+        self.code, self.label = code, label
