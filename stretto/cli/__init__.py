@@ -15,6 +15,7 @@ import click
 
 from stretto.core.linux import require_linux
 from stretto.errors import StrettoError, UnknownName
+from stretto.launch.libraries import restart_with_own_libraries
 
 INTERRUPTED = 130
 
@@ -59,7 +60,7 @@ _GROUPS = {
     },
 }
 COMMANDS = {name: about for group in _GROUPS.values() for name, about in group.items()}
-PORTABLE_COMMANDS = ("codecs", "predict", "strategies")
+PORTABLE_COMMANDS = ("codecs", "invite", "predict", "strategies")
 """The commands that also work on macOS and Windows."""
 
 
@@ -93,6 +94,8 @@ def stretto() -> None:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Runs a command and exits."""
+    if arguments is None:  # (else this process is that of the caller)
+        restart_with_own_libraries()
     try:
         sys.exit(stretto.main(arguments, prog_name="stretto", standalone_mode=False) or 0)
     except StrettoError as error:

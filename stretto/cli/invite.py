@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import click
 
+from stretto.core.linux import require_linux
 from stretto.errors import UsageError
-from stretto.joined.invitation import MAX_MACHINES, Invitation, check_addresses
-from stretto.joined.invited import invitation_line, with_port
+from stretto.joined.invitation import MAX_MACHINES, Invitation, check_addresses, with_port
 from stretto.launch.cluster_file import DEFAULT_PORT
-from stretto.launch.hosts import launcher
 from stretto.transport.secret import new_secret
 
 
@@ -30,6 +29,10 @@ def invite(run: str | None, machines: int | None, address: tuple[str, ...]) -> N
         return
     if machines or address:
         raise UsageError("an invitation in advance needs both --machines and --address, and no RUN")
+    require_linux("stretto invite without --machines and --address")
+    from stretto.joined.invited import invitation_line  # noqa: PLC0415  (these need Linux)
+    from stretto.launch.hosts import launcher  # noqa: PLC0415
+
     found = launcher.find_run(run, is_only=True)
     if found.outcome is not None:
         raise UsageError(f"{found.name} {launcher.describe_outcome(found)}; begin a run with stretto join --machines N")

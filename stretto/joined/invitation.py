@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
 from stretto.errors import UsageError
 from stretto.launch.environment import parse_coordinators
+from stretto.transport import addresses
 
 VARIABLE: Final = "STRETTO_INVITATION"
 MAX_MACHINES: Final = 1024
@@ -37,6 +39,17 @@ def check_addresses(given: tuple[str, ...]) -> tuple[str, ...]:
         if not re.fullmatch(r"[\w.:%\[\]-]+", one):
             raise UsageError(f"--address {one}: give a name or an IP address, and a port if it is mapped: HOST:PORT")
     return given
+
+
+def with_port(address: str, port: int) -> str:
+    """Add the port to an address that has none.
+
+    >>> with_port("a", 1), with_port("a:2", 1), with_port("fd00::1", 1)
+    ('a:1', 'a:2', '[fd00::1]:1')
+    """
+    with suppress(UsageError):
+        return addresses.join(*addresses.split(address))
+    return addresses.join(address.strip("[]"), port)
 
 
 def read_invitation(given: str) -> Invitation:

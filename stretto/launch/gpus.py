@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from stretto.errors import UsageError
+from stretto.launch.hosts.host_keys import confirm_new_keys
 from stretto.launch.hosts.launcher import parse_hosts
 from stretto.launch.hosts.run import Host
 from stretto.launch.hosts.ssh import HostError, quote, run_script
@@ -41,6 +42,7 @@ def with_counts(hosts: str, pythons: Sequence[str], folders: Sequence[str], ssh:
     """
     names = set(_ON_HOST.findall(hosts))
     asked = [host for host in parse_hosts(_ON_HOST.sub(r"\1:1", hosts), pythons, folders) if host.name in names]
+    confirm_new_keys(ssh, [host.name for host in asked])
     with ThreadPoolExecutor(64) as pool:
         counts = {host.name: pool.submit(_count_on, host, ssh) for host in asked}
     return _ON_HOST.sub(lambda found: f"{found[1]}:{counts[found[1]].result()}", hosts)

@@ -77,14 +77,15 @@ for start in (
     except UsageError as e:
         print(e)
 
+arguments = {"predict": ["--help"], "invite": ["--machines=2", "--address=pod:10027"]}
 for command in COMMANDS:
     try:
-        main([command, "--help"] if command == "predict" else [command])
+        main([command, *arguments.get(command, [])])
     except SystemExit as end:
         if end.code == 0:
             print("works:", command)
 """
-WORK_EVERYWHERE = ["codecs", "predict", "strategies"]
+WORK_EVERYWHERE = ["codecs", "invite", "predict", "strategies"]
 
 
 @pytest.mark.slow
@@ -97,6 +98,7 @@ def test_a_script_trains_alone_and_all_else_asks_for_linux(system: str, tmp_path
     assert run.returncode == 0, run.stderr
     refusal = f"needs Linux, and this is {system.replace('Darwin', 'macOS')}"
     assert run.stdout.count("(8, True) resumed (4, True)") == 3, run.stdout
+    assert "stretto://pod:10027/2/" in run.stdout
     assert run.stdout.count(refusal) == 5, run.stdout
     assert sorted(line[7:] for line in run.stdout.splitlines() if line.startswith("works: ")) == WORK_EVERYWHERE
     assert run.stderr.count(refusal) == len(COMMANDS) - len(WORK_EVERYWHERE), run.stderr

@@ -8,17 +8,22 @@ import socket
 import subprocess
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import Final
 
 import psutil
 
 from stretto.core.linux import ignores_signal
+from stretto.core.logging import logger
 from stretto.errors import UsageError
 from stretto.hooks.encoding import encode
 from stretto.hooks.settings import VARIABLE, Settings
 from stretto.joined.launch import Launch
 from stretto.joined.machine.escapes import Escape, EscapeSearch, check_no_container
+from stretto.launch.hosts.programs import program_path, terminal_environment
+from stretto.launch.hosts.run_folder import RUN_VARIABLE
+from stretto.launch.libraries import with_user_libraries
 
 _STARTUP: Final = Path(__file__).parents[2] / "hooks" / "script" / "startup"
 _KILL_SECONDS: Final = 10.0
@@ -70,13 +75,41 @@ def find_free_port() -> int:
         return int(sock.getsockname()[1])
 
 
-def _environment(launch: Launch, settings: Settings) -> dict[str, str]:
-    """Return the variables of the command. It is no agent, so it gets none of an agent's, and not the secret."""
-    environ = {name: x for name, x in os.environ.items() if not name.startswith("STRETTO_")}
+def _inherited_variables() -> dict[str, str]:
+    """The command is no agent, so it gets none of an agent's variables, and not the secret."""
+    environ = _without_own(with_user_libraries(os.environ))
+    environ.pop("OMP_NUM_THREADS", None)  # (launchers set it for their agents)
+    return environ
+
+
+def _without_own(environ: Mapping[str, str]) -> dict[str, str]:
+    return {name: x for name, x in environ.items() if not name.startswith("STRETTO_")}
+
+
+@cache
+def _terminal_variables() -> dict[str, str]:
+    """The shell is asked once, so a restarted command has the same variables."""
+    environ, warning = terminal_environment(_inherited_variables())
+    if warning:
+        logger.warning(f"on this machine, {warning}")
+    return _without_own(environ)
+
+
+def _as_typed(launch: Launch, settings: Settings) -> tuple[list[str], dict[str, str]]:
+    """Return the words and the variables of the command, as if the user had typed it on this machine."""
+    words = fill_in(launch.command, settings.machine, settings.machines)
+    if launch.is_invited or RUN_VARIABLE not in os.environ:  # (the user has)
+        return words, _inherited_variables()
+    environ = _terminal_variables()
+    return [os.path.expanduser(words[0]), *words[1:]], environ | {"PATH": program_path(words, environ)}
+
+
+def _environment(launch: Launch, settings: Settings, of_user: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables of the command."""
+    environ = dict(of_user)
     environ[VARIABLE] = encode(settings).decode()
     environ["PYTHONPATH"] = _with_hooks(environ.get("PYTHONPATH"))
     environ.setdefault("PYTHONHASHSEED", str(settings.options.seed))  # (scripts build vocabularies from sets)
-    environ.pop("OMP_NUM_THREADS", None)  # (launchers set it for their agents)
     if launch.threads is not None:
         environ["OMP_NUM_THREADS"] = launch.threads
     if launch.gpus:
@@ -93,7 +126,8 @@ class Command:
     """
 
     def __init__(self, launch: Launch, settings: Settings) -> None:
-        words, environ = fill_in(launch.command, settings.machine, settings.machines), _environment(launch, settings)
+        words, of_user = _as_typed(launch, settings)
+        environ = _environment(launch, settings, of_user)
         check_no_container(words)
         self._mark = settings.address
         """The part of the settings that is unique to this start. The hooks change another part."""

@@ -12,6 +12,8 @@ from msgspec.structs import replace
 from stretto.core.redaction import redact
 from stretto.launch.hosts import ssh
 from stretto.launch.hosts.copying import Copier
+from stretto.launch.hosts.folders import settle_folder
+from stretto.launch.hosts.host_keys import confirm_new_keys
 from stretto.launch.hosts.remote import checksums, version
 from stretto.launch.hosts.requests import Check, Facts, Probe, Reached, Target
 from stretto.launch.hosts.routes import Candidate, Routes
@@ -51,11 +53,24 @@ def check_hosts(
     Raises:
         UsageError: some hosts cannot take part. The message has the cause and the remedy for each.
     """
-    if copies:
-        copier = Copier(command, job.options.checkpoint)
+    copier = Copier(command, job.options.checkpoint, wanted=job.is_input) if copies else None
+    confirm_new_keys(command, [host.name for host in hosts])
+
+    def settle(given: Host) -> Host:
+        host = settle_folder(given, command, copies=copies)
+        if host.folder != given.folder:
+            warn(f"{host.name} cannot use {given.folder}, so its working directory is {host.folder}")
+        return host
+
+    def check(given: Host) -> _Checked:
+        host = given if copies else settle(given)
+        return _check(host, stack.enter_context(Session(command, host)), job, command)
+
+    if copier is not None:
+        hosts = for_all(settle, hosts)
         for_all(lambda host: _copy(copier, host, job, command), hosts)
     with contextlib.ExitStack() as stack:
-        checked = for_all(lambda host: _check(host, stack.enter_context(Session(command, host)), job, command), hosts)
+        checked = for_all(check, hosts)
         source, files = _reference(checked, job, run)
         for_all(lambda one: _compare(one, job, source, files), checked)
         if len({one.facts.torch.partition("+")[0] for one in checked}) > 1:
@@ -130,7 +145,7 @@ def _compare(checked: _Checked, job: Job, source: str, files: Mapping[str, str])
     if facts.files is None:
         raise HostError(host.name, f"there is no {job.script} in {host.folder}", "copy the project with --copy")
     if not facts.has_program:
-        remedy = "ssh activates no environment, so write the full path of the program, or install it there"
+        remedy = facts.shell_warning or "write the full path of the program, or install it there"
         raise HostError(host.name, f"there is no program {job.command[0]}", remedy)
     if different := sorted(name for name in files if facts.files.get(name) != files[name]):
         reason = f"{', '.join(different)} there is not the same as {source}"

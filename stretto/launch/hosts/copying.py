@@ -12,13 +12,14 @@ import tempfile
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Final
 
 from stretto.errors import UsageError
 from stretto.launch.hosts import ssh
+from stretto.launch.hosts.folders import settle_folder
 from stretto.launch.hosts.run import Host
 from stretto.launch.hosts.ssh import HostError
 
@@ -35,19 +36,17 @@ class Copier:
     Args:
         command: the ssh command.
         checkpoint: the place of the checkpoints, which is not copied.
+        wanted: says which of the other paths are copied.
 
     Raises:
         UsageError: this machine has no rsync, the working folder is no project, or its files cannot be listed.
     """
 
-    def __init__(self, command: str, checkpoint: str | None) -> None:
-        if shutil.which("rsync") is None:
-            raise UsageError("--copy needs rsync on this machine and on the hosts; install it")
-        if Path.home().resolve().is_relative_to(Path.cwd()):
-            raise UsageError(f"--copy would copy all of {Path.cwd()}, with your keys; run it in the project directory")
+    def __init__(self, command: str, checkpoint: str | None, wanted: Callable[[Path], bool] = lambda _: True) -> None:
+        _check_this_machine()
         saved = Path(os.path.relpath(checkpoint)) if checkpoint and "://" not in checkpoint else _HERE
         self._command = command
-        self._paths = [path for path in _list_project(saved) if _REPLACED not in path.parts]
+        self._paths = [path for path in _list_project(saved) if _REPLACED not in path.parts and wanted(path)]
         self._locks = dict[bytes, threading.Lock]()
 
     def copy_to(self, host: Host) -> None:
@@ -83,6 +82,25 @@ class Copier:
             is_missing = re.search(rb"rsync: (command )?not found", ended.stderr)
             remedy = "install rsync there" if is_missing else f"check that {target} is a writable directory there"
             raise HostError(host.name, f"rsync failed ({_reason(ended)})", remedy)
+
+
+def check_can_copy(hosts: Sequence[Host], command: str) -> None:
+    """Raise a :class:`UsageError` if a machine lacks rsync, or a host has no place for the copy."""
+
+    def check(host: Host) -> None:
+        if b"\0" in ssh.run_script(command, host.name, "command -v rsync || printf '\\0'"):
+            raise HostError(host.name, "--copy needs rsync", "install rsync there")
+        settle_folder(host, command, copies=True)
+
+    _check_this_machine()
+    ssh.for_all(check, hosts)
+
+
+def _check_this_machine() -> None:
+    if shutil.which("rsync") is None:
+        raise UsageError("--copy needs rsync on this machine and on the hosts; install it")
+    if Path.home().resolve().is_relative_to(Path.cwd()):
+        raise UsageError(f"--copy would copy all of {Path.cwd()}, with your keys; run it in the project directory")
 
 
 def _group(paths: Iterable[Path], links: set[Path]) -> dict[tuple[Path, bool], list[Path]]:

@@ -10,7 +10,6 @@ from typing import Final, Self
 
 from stretto.core.redaction import redact
 from stretto.launch.agent_process import AgentProcess
-from stretto.launch.hosts.programs import program_path
 from stretto.launch.hosts.run import AgentState, AgentStatus, HostStatus, Outcome, Run
 from stretto.launch.hosts.run_folder import RUN_VARIABLE, RunFolder
 from stretto.launch.hosts.script_files import changed_files
@@ -26,6 +25,7 @@ _MAX_CAUSE_LINES: Final = 200
 _REJOIN_SECONDS: Final = 30.0
 """Agents that were cut off may still wait for so long after their host is back."""
 _ABOUT_WAITING: Final = re.compile(r"stretto: .*(?: waits for | is slow: | cannot connect to )")
+_ABOUT_OWN_FAILURE: Final = re.compile(r"stretto: the command of machine \d+ ended with exit code \d+; ")
 _STATES: Final[dict[str, AgentState]] = {
     "member": "training",
     "blocked": "blocked",
@@ -62,6 +62,7 @@ class HostAgents:
             agents_elsewhere=run.size > 1,
             restarts=run.job.options.restarts,
             runs_commands=bool(run.job.command),
+            keep_hidden=self._keep_hidden,
         )
 
     def __enter__(self) -> Self:
@@ -138,6 +139,13 @@ class HostAgents:
                 line = AGENTS.sub(self._name_machines, line)
             self._folder.write_line("err" if is_error else "out", speak_of_machines(line))
 
+    def _keep_hidden(self, line: str) -> None:
+        """A launcher shows only the cause that has ended the run. ``stretto logs`` shows those of all hosts."""
+        if self._run.is_invited:
+            self._write_line(line, True)
+        else:
+            self._folder.write_line("cause", speak_of_machines(line) if self._run.job.command else line)
+
     def _name_machines(self, found: re.Match[str]) -> str:
         labels = [int(number) for number in found[1].split(", ")]
         return self._run.names(labels) if max(labels) < len(self._run.hosts) else found[0]
@@ -149,6 +157,8 @@ class HostAgents:
             line += _name_hosts(line, self._run, self._index)
         if self._run.job.command:
             line = speak_of_machines(line)
+        if is_error and _ABOUT_OWN_FAILURE.search(line):
+            line += f" (on {self._run.hosts[self._index].name})"
         is_cause = is_error and self.supervisor.error is not None and not isinstance(self.supervisor.error, NobodyLeft)
         if is_cause:
             self._cause.append(line[:1000])
@@ -196,7 +206,6 @@ class HostAgents:
         ]
         size = max(run.attempt.size, labels.stop)
         extra = {"STRETTO_SUMMARY": "1", "STRETTO_ADDRESS": run.hosts[self._index].address}
-        extra |= {"PATH": program_path()} if job.command and not run.is_invited else {}
         extra |= {RUN_VARIABLE: run.name} if job.command else {}
         if job.command and (changed := changed_files(run.files)):
             self._write_line(f"stretto: changed since the run began: {', '.join(changed)}", True)

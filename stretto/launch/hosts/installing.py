@@ -16,6 +16,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from stretto.launch.hosts import ssh
+from stretto.launch.hosts.copying import check_can_copy
+from stretto.launch.hosts.host_keys import confirm_new_keys
 from stretto.launch.hosts.run import Host
 from stretto.launch.hosts.ssh import HostError
 
@@ -32,17 +34,21 @@ fi
 
 
 def install_where_missing(
-    hosts: Sequence[Host], command: str, *, needs_gpu: bool, say: Callable[[str], None]
+    hosts: Sequence[Host], command: str, *, needs_gpu: bool, copies: bool = False, say: Callable[[str], None]
 ) -> tuple[Host, ...]:
     """Return the hosts, each with a Python that has the Stretto and the release of PyTorch of this machine.
 
     Args:
         command: the ssh command.
         needs_gpu: whether Stretto itself computes on a GPU. If not, it gets the small CPU build of PyTorch.
+        copies: whether a copy of the project follows. That must not fail only after minutes of downloads.
 
     Raises:
         UsageError: the installation fails on some hosts.
     """
+    confirm_new_keys(command, [host.name for host in hosts])
+    if copies:
+        check_can_copy(hosts, command)
     return tuple(ssh.for_all(_Installer(command, "auto" if needs_gpu else "cpu", say).provide, hosts))
 
 
@@ -77,6 +83,7 @@ class _Installer:
     def _install(self, host: Host) -> list[str]:
         """Return what the user should know, and then the new Python."""
         script = self._variables(host) + Path(__file__).with_name("install.sh").read_text(encoding="utf-8")
+        script += "install_sent_wheel\n"
         words, destination = ssh.login(self._command, host.name)
         command = [*words, destination, ssh.in_shell(script)]
         try:

@@ -19,6 +19,7 @@ from stretto.errors import DataError, NetworkError, ScriptFailed, UsageError
 from stretto.launch.agent_process import RestartPolicy
 from stretto.launch.hosts.checks import check_hosts, has_hub
 from stretto.launch.hosts.client import RunClient, is_further_machine
+from stretto.launch.hosts.host_keys import confirm_new_keys
 from stretto.launch.hosts.run import Host, Job, Outcome, Run, plan_attempt
 from stretto.launch.hosts.run_folder import (
     FIND_RUNS,
@@ -192,9 +193,9 @@ def find_run(name: str | None, hosts: str | None = None, ssh: str | None = None,
     """
     runs = known_runs()
     if hosts is not None:
-        lines = [
-            line for host in parse_hosts(hosts) for line in run_script(ssh or "ssh", host.name, FIND_RUNS).split(b"\n")
-        ]
+        names = [host.name for host in parse_hosts(hosts)]
+        confirm_new_keys(ssh or "ssh", names)
+        lines = [line for host in names for line in run_script(ssh or "ssh", host, FIND_RUNS).split(b"\n")]
         runs = [replace(run, ssh=ssh or "ssh") for run in merge_copies([parse_run(line) for line in lines])]
     found = [run for run in runs if (name or "") in run.name]
     running = [run for run in found if may_be_running(run)]

@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from stretto.errors import StrettoError, UsageError
 from stretto.launch.environment import parse_ports
 from stretto.launch.hosts import peers, script_files
-from stretto.launch.hosts.programs import program_path
+from stretto.launch.hosts.programs import program_path, terminal_environment
 from stretto.launch.hosts.requests import (
     Answer,
     Check,
@@ -45,6 +45,7 @@ from stretto.launch.hosts.run import Job, Message, Outcome, Run, Tunnel
 from stretto.launch.hosts.run_folder import RunFolder, known_runs, remove_old_runs
 from stretto.launch.hosts.ssh import HostError
 from stretto.launch.hosts.tunnels import open_tunnel
+from stretto.launch.libraries import restart_with_own_libraries
 from stretto.transport import addresses
 from stretto.transport.sockets import listen_tcp
 
@@ -97,20 +98,27 @@ def checksums(job: Job) -> dict[str, str] | None:
     return None if None in found and not job.command else {k: v for files in found for k, v in (files or {}).items()}
 
 
-def _has_program(job: Job) -> bool:
-    return not job.command or "{" in job.command[0] or shutil.which(job.command[0], path=program_path()) is not None
+def _find_program(job: Job) -> tuple[bool, str]:
+    """Return whether this host has the program of a command, and the warning about its shell, if there is one."""
+    if not job.command or "{" in job.command[0]:
+        return True, ""
+    program = os.path.expanduser(job.command[0])
+    environ, warning = ({}, "") if os.sep in program else terminal_environment(os.environ)
+    return shutil.which(program, path=program_path(job.command, environ)) is not None, warning
 
 
 def _check(request: Check) -> Facts:
     own = _take_port(request)
     threading.Thread(target=_send_token, args=(own, request.token), daemon=True).start()
     reached_at = os.environ.get("SSH_CONNECTION", "").split()[2:3]
+    has_program, shell_warning = _find_program(request.job)
     return Facts(
         stretto=version("stretto"),
         torch=version("torch"),
         machine=socket.gethostname(),
         files=checksums(request.job),
-        has_program=_has_program(request.job),
+        has_program=has_program,
+        shell_warning=shell_warning,
         addresses=(*reached_at, *addresses.reachable_addresses()),
         port=own.getsockname()[1],
         running=next((run.name for run, folder in _unfinished_runs(request.job) if folder.is_running), ""),
@@ -246,4 +254,5 @@ def _make_room(new: Run) -> None:
 
 
 if __name__ == "__main__":
+    restart_with_own_libraries()
     main()

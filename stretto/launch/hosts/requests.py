@@ -31,6 +31,7 @@ class Facts(Struct, frozen=True, kw_only=True, tag=True):
         addresses: its IPs, first the one at which ssh has reached it.
         port: a free port.
         running: the name of a run of the same job that is running there; empty if there is none.
+        shell_warning: why the command lacks the variables of the user's terminal; empty if it has them.
     """
 
     stretto: str
@@ -41,6 +42,7 @@ class Facts(Struct, frozen=True, kw_only=True, tag=True):
     addresses: tuple[str, ...]
     port: int
     running: str
+    shell_warning: str = ""
 
 
 class Target(Struct, frozen=True):

@@ -10,7 +10,7 @@ import shlex
 import socket
 import subprocess
 import tempfile
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final, Self, TypeVar
@@ -31,7 +31,9 @@ _UPDATE_SECONDS: Final = 10.0
 _NO_FOLDER: Final = 91
 _NO_PYTHON: Final = 92
 _SSH_FAILED: Final = 255
-_REFUSAL: Final = re.compile("Permission denied|Host key verification failed|Too many authentication failures")
+_REFUSAL: Final = re.compile("Permission denied|Too many authentication failures")
+_KEY_FAILED: Final = "Host key verification failed"
+_KEY_CHANGED: Final = re.compile("HAS CHANGED|REVOKED HOST KEY|DNS SPOOFING|differs from the key")
 
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
@@ -44,6 +46,10 @@ class HostError(NetworkError):
     def __init__(self, host: str, reason: str, remedy: str = "", *, is_refusal: bool = False) -> None:
         super().__init__(f"{host}: {reason}{'; ' if remedy else ''}{remedy}")
         self.reason, self.is_refusal = reason, is_refusal
+
+
+class UnknownKey(HostError):
+    """ssh does not know the key of a host."""
 
 
 class Session:
@@ -237,6 +243,18 @@ def explain(name: str, code: int, errors: str) -> HostError:
     is_refusal = _REFUSAL.search(errors) is not None
     destination, port = _split_port(name)
     command = f"ssh -p {port} {destination}" if port else f"ssh {name}"
+    if _KEY_FAILED in errors and _KEY_CHANGED.search(errors):
+        remedy = (
+            "that may be an attack. If the provider has reset the host, compare the new fingerprint with the "
+            f"provider's, and remove the old key with ssh-keygen -R; {command} shows both"
+        )
+        return HostError(name, "its host key has changed, or was revoked", remedy, is_refusal=True)
+    if _KEY_FAILED in errors:
+        remedy = (
+            f"run {command} once and confirm the fingerprint, or trust the keys of new hosts with "
+            '--ssh "ssh -o StrictHostKeyChecking=accept-new"'
+        )
+        return UnknownKey(name, "its host key is not in known_hosts", remedy, is_refusal=True)
     if is_refusal:
         remedy = f"{command} must work without a password prompt; see ssh-copy-id"
     else:
@@ -248,14 +266,14 @@ def is_openssh(ssh: str) -> bool:
     return Path(check_command(ssh)[0]).name == "ssh"
 
 
-def full_command(ssh: str) -> list[str]:
+def full_command(ssh: str, added: Sequence[str] = _OPTIONS) -> list[str]:
     """Return the words of an ssh command, with the options that Stretto adds."""
-    return [*check_command(ssh), *(_OPTIONS if is_openssh(ssh) else ())]
+    return [*check_command(ssh), *(added if is_openssh(ssh) else ())]
 
 
-def login(ssh: str, name: str) -> tuple[list[str], str]:
+def login(ssh: str, name: str, added: Sequence[str] = _OPTIONS) -> tuple[list[str], str]:
     """Return the words of the ssh command for a host, which may be written ``user@host:port``, and its destination."""
-    (program, *options), (destination, port) = full_command(ssh), _split_port(name)
+    (program, *options), (destination, port) = full_command(ssh, added), _split_port(name)
     return [program, *(("-p", port) if port else ()), *options], destination
 
 

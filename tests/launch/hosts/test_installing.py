@@ -16,6 +16,7 @@ UV = """#!/bin/sh
 for last; do :; done
 case "$*" in
     *${FAILS:-nothing}*) exit 1;;
+    *--help) echo --torch-backend;;
     venv*) mkdir -p "$last/bin";;
     *) echo "$*" >>"$HOME/installs"; cp "$last" "$HOME/sent.whl";;
 esac
@@ -52,9 +53,9 @@ def test_hosts_that_lack_stretto_get_it_once_and_the_training_does_not_run_in_it
         == Path(installing.__file__).read_text()
     )
     monkeypatch.setattr(sys, "executable", first)
-    assert str(Path(first).parent) in program_path()
+    assert str(Path(first).parent) in program_path(["python"], {})
     monkeypatch.setattr(sys, "prefix", str(Path(first).parents[1]))
-    assert str(Path(first).parent) not in program_path()
+    assert str(Path(first).parent) not in program_path(["python"], {})
 
 
 def test_a_failed_installation_names_its_log_and_is_tried_again(monkeypatch):
@@ -62,4 +63,4 @@ def test_a_failed_installation_names_its_log_and_is_tried_again(monkeypatch):
     with pytest.raises(UsageError, match=r"^a: uv cannot install .*install\.log there$"):
         install("a")
     monkeypatch.setenv("FAILS", "--torch-backend")
-    assert "it got the default build" in install("a")[1][-1]
+    assert "Stretto gets the default build" in install("a")[1][-1]
