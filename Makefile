@@ -1,4 +1,4 @@
-# make demo      four agents train a CNN on real digits while you watch
+# make demo      an ordinary script trains on real digits, alone and then under stretto join
 # make check     linters, types and the quick tests: for use while writing
 # make test      everything that CI runs
 # make lint      only linters and types
@@ -40,7 +40,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: _proofs _device_proofs _gpu_versions _gpu_tests _gpu_step _gpu_exchange
 
 demo: $(STAMP)
-	@$(BIN)/stretto demo
+	@$(BIN)/python examples/demo.py
 
 check: $(STAMP)
 	@$(MAKE) --no-print-directory -j 2 lint _quick_tests
@@ -141,7 +141,7 @@ clean:
 # A venv without pip of its own is quicker, and works where Debian left ensurepip out.
 $(STAMP): pyproject.toml constraints.txt
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "stretto needs Python 3.11 or newer; this is " + sys.version.split()[0] + ". Try: make PYTHON=python3.12")'
-	@echo "setting up $(VENV): this takes a minute, once"
+	@echo "setting up $(VENV): this downloads PyTorch, once, and may take some minutes"
 	@$(PYTHON) -m venv --clear $$($(PYTHON) -m pip --version >/dev/null 2>&1 && echo --without-pip) $(VENV)
 	@$(INSTALL) '.[dev]'
 	@touch $@

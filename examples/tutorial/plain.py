@@ -1,6 +1,7 @@
 """Trains a classifier of handwritten digits on one machine. The script of docs/tutorial.md."""
 
 import argparse
+import gzip
 import os
 import time
 from pathlib import Path
@@ -10,8 +11,6 @@ from torch import nn
 from torch.nn import functional as F
 from torch.utils.data import DataLoader, TensorDataset
 
-from stretto.workloads import digits  # only for the data
-
 parser = argparse.ArgumentParser()
 parser.add_argument("--output", type=Path, default=Path("out"))
 parser.add_argument("--epochs", type=int, default=10)
@@ -20,11 +19,16 @@ args = parser.parse_args()
 args.output.mkdir(exist_ok=True)
 (args.output / "pid").write_text(str(os.getpid()))  # so that you can kill this process later
 
-data = digits.load()  # 1,437 training images and 360 test images
-train_loader = DataLoader(TensorDataset(*data.train), batch_size=32, shuffle=True)
-test_loader = DataLoader(TensorDataset(*data.test), batch_size=32)
-model = nn.Sequential(nn.Flatten(), nn.Linear(64, 512), nn.ReLU(), nn.Linear(512, 10))
-optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
+with gzip.open(Path(__file__).with_name("digits.csv.gz"), "rt") as file:
+    rows = torch.tensor([[int(value) for value in line.split(",")] for line in file])
+images, labels = rows[:, :64].reshape(-1, 1, 8, 8) / 16, rows[:, 64]
+train_loader = DataLoader(TensorDataset(images[:1437], labels[:1437]), batch_size=32, shuffle=True)
+test_images, test_labels = images[1437:], labels[1437:]
+
+torch.manual_seed(0)
+features = nn.Sequential(nn.Conv2d(1, 32, 3, padding=1), nn.ReLU(), nn.Conv2d(32, 64, 3, padding=1), nn.ReLU())
+model = nn.Sequential(features, nn.Flatten(), nn.Linear(64 * 8 * 8, 10))
+optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 
 for epoch in range(args.epochs):
     for x, y in train_loader:
@@ -34,7 +38,8 @@ for epoch in range(args.epochs):
         time.sleep(args.sleep)
 
     with torch.no_grad():
-        correct = sum((model(x).argmax(1) == y).sum().item() for x, y in test_loader)
-    print(f"epoch {epoch + 1}: {len(train_loader)} steps, accuracy {correct / len(data.test[0]):.1%}")
+        scores = model(test_images)
+    loss, accuracy = F.cross_entropy(scores, test_labels), (scores.argmax(1) == test_labels).float().mean()
+    print(f"epoch {epoch + 1}: {len(train_loader)} steps, test loss {loss:.3f}, accuracy {accuracy:.1%}")
 
 torch.save(model.state_dict(), args.output / "model.pt")

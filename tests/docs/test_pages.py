@@ -47,7 +47,7 @@ def test_every_command_has_the_options_that_the_pages_give_it(tmp_path: Path, mo
     assert lines
     for line in lines:
         command: click.Command | None = stretto
-        words = shlex.split(line, comments=True)
+        words = shlex.split(line.partition(" > ")[0], comments=True)
         while isinstance(command, click.Group):
             command = command.get_command(click.Context(command), words.pop(0))
         assert command is not None, line

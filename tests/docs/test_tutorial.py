@@ -83,6 +83,8 @@ def follow(page: str, home: Path) -> str:
 @pytest.mark.proof
 @pytest.mark.network
 def test_a_reader_with_one_machine_can_follow_the_tutorial(tmp_path: Path) -> None:
+    (installed := tmp_path / ".local/share/stretto").mkdir(parents=True)  # (test_first_commands.py really installs)
+    (installed / "env").symlink_to(sys.prefix)
     assert float(re.findall(r"accuracy (\S+)%", follow(TUTORIAL, tmp_path))[-1]) > 94
 
 

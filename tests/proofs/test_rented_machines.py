@@ -1,11 +1,11 @@
-"""The unattended starts in the manual, on test hosts with the variables and the mapped ports of the providers."""
+"""The unattended starts in the manual, on test hosts that follow the documented rules of the providers."""
 
 import re
 import shutil
-import sys
 from pathlib import Path
 
 import pytest
+from support.images import PYTHON, UV, write_program
 from support.launched_scripts import wait_until
 from support.ssh_lab import PATIENCE, open_lab
 
@@ -30,50 +30,82 @@ out.mkdir(exist_ok=True)
 
 
 def from_page(pattern):
-    return re.search(pattern, PAGE.read_text())[1]
+    """The root of a container is the home of a test host."""
+    return re.sub(r"(/workspace|/venv/main|/start\.sh)", r"$HOME\1", re.search(pattern, PAGE.read_text())[1])
 
 
-def make_image(home):
-    """A container that restarts has lost all but its workspace."""
-    shutil.rmtree(home / ".local", ignore_errors=True)
-    for folder in (".local/bin", "workspace/project"):
-        (home / folder).mkdir(parents=True, exist_ok=True)
-    for name, words in {"python": "", "stretto": "-m stretto"}.items():
-        (program := home / ".local/bin" / name).write_text(f'#!/bin/sh\nexec {sys.executable} {words} "$@"\n')
-        program.chmod(0o755)
-    for folder in ("work", "workspace/project"):
-        (home / folder / "train.py").write_text(TRAIN)
+def reset(home):
+    """Leave nothing but the volume and the image. On vast.ai, only /venv/main has PyTorch."""
+    for path in home.iterdir():
+        if path.name not in ("workspace", "work"):
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
+    write_program(home / "bin/uv", UV)
+    write_program(home / "bin/pip", "true")
+    write_program(home / "bin/python3", "exit 1")
+    write_program(home / "bin/python", "exit 1" if home.name == "vast" else PYTHON)
+    write_program(home / "start.sh", "touch ~/sshd-started")
+    if home.name == "vast":
+        write_program(home / "venv/main/bin/python", PYTHON)
+        write_program(home / "venv/main/bin/activate", "PATH=~/venv/main/bin:$PATH")
 
 
-def test_three_providers_train_together_and_the_first_pod_gets_the_model_after_its_reboot(tmp_path):
+def upload(volume):
+    (volume / "project").mkdir(parents=True)
+    (volume / "project/train.py").write_text(TRAIN)
+    (volume / "stretto").symlink_to(ROOT)
+    (volume / "join.sh").write_text(from_page(r"join.sh`:\s+```bash\n([^`]+)") + "echo ended well\n")
+    (volume / "join.log").touch()
+
+
+def test_three_providers_train_together_and_the_first_pod_gets_the_model_after_its_reset(tmp_path):
     ports = {"runpod": {10027: 29400}, "vast": {33526: 29400}, "sky": {}}
+    volumes = [tmp_path / name / "workspace" for name in ("runpod", "vast")]
     with open_lab(tmp_path, list(ports), ports) as lab:
         pod, instance = map(lab.hosts.address, ("runpod", "vast"))
-        on_start = from_page(r"on-start script:\s+```bash\n([^`]+)").replace("/workspace", "$HOME/workspace")
-        lines = {
-            "laptop": from_page(r"\n(stretto invite .*)").replace("203.0.113.1", pod),
-            "runpod": f"export FIRST=1 RUNPOD_PUBLIC_IP={pod} RUNPOD_TCP_PORT_29400=10027\n{on_start}",
-            "vast": f"export PUBLIC_IPADDR={instance} VAST_TCP_PORT_29400=33526\n{on_start}",
-            "sky": from_page(r"\nrun: (.*)"),
-        }
 
-        def start(name, *variables):
-            make_image(tmp_path / name)
-            words = ("env", f"PYTHONPATH={ROOT}", *variables, "bash", "-ec", f"PATH=~/.local/bin:$PATH\n{lines[name]}")
+        def start(name, line, *variables):
+            reset(tmp_path / name)
+            words = ("env", f"PATH={tmp_path / name}/bin:/usr/bin:/bin", *variables, "bash", "-ec", line)
             return lab.hosts.start(name, *words, output=tmp_path / "output")
 
-        assert start("laptop").wait(PATIENCE) == 0
-        secret = "STRETTO_INVITATION=" + re.search(r"stretto://\S+", lab.output)[0]
-        *others, _ = (start(name, secret) for name in reversed(ports))
+        def start_pod():
+            (port,) = ports["runpod"]
+            variables = f"RUNPOD_PUBLIC_IP={pod}", f"RUNPOD_TCP_PORT_29400={port}"
+            assert start("runpod", from_page(r"\n(bash -c .*)"), *variables).wait(PATIENCE) == 0
+            assert (tmp_path / "runpod/sshd-started").exists()
+
+        def said():
+            return lab.output + "".join((volume / "join.log").read_text() for volume in volumes)
+
+        start_pod()
+        start("vast", from_page(r"\n(\(until .*)"), f"PUBLIC_IPADDR={instance}", "VAST_TCP_PORT_29400=33526")
+        invite = from_page(r"\n(stretto invite .*)").replace("203.0.113.1", pod)
+        assert start("laptop", f"python -m {invite}").wait(PATIENCE) == 0
+        invitation = (lab.hosts.work("laptop") / "invitation").read_text().strip()
+        for volume in volumes:
+            upload(volume)
+        (volumes[0] / "first").touch()
+        for volume in volumes:
+            (volume / "invitation").write_text(invitation)
+        (lab.hosts.work("sky") / "train.py").write_text(TRAIN)
+        job = "\n".join([f"ln -s '{ROOT}' ~/stretto", from_page(r"\nsetup: (.*)"), from_page(r"\nrun: (.*)")])
+        sky = start("sky", job, f"STRETTO_INVITATION={invitation}")
         wait_until(lambda: all((tmp_path / name / "trains").exists() for name in ports), PATIENCE)
+
         lab.hosts.power_off("runpod")
-        wait_until(lambda: "leads from now on" in lab.output, PATIENCE)  # (through the port of the other container)
+        wait_until(lambda: "leads from now on" in said(), PATIENCE)  # (through the port of the other container)
+        ports["runpod"] = {10555: 29400}
         lab.hosts.boot("runpod")
-        first = start("runpod", secret)
-        wait_until(lambda: "machine 0 has the current weights" in lab.output, PATIENCE)
+        start_pod()
+        wait_until(lambda: "machine 0 has the current weights" in said(), PATIENCE)
         (tmp_path / "hurry").touch()
-        assert [machine.wait(PATIENCE) for machine in (first, *others)] == [0, 0, 0]
-        assert (tmp_path / "runpod/workspace/project/out/saved-by").read_text() in ("vast", "sky")
-        assert start("runpod", secret).wait(PATIENCE) == 0 and "has finished this command" in lab.output
-        assert lab.output.count(secret[-32:]) == 1
+        assert sky.wait(PATIENCE) == 0
+        wait_until(lambda: said().count("ended well") == 2, PATIENCE)
+        assert (volumes[0] / "project/out/saved-by").read_text() in ("vast", "sky")
+
+        start_pod()
+        wait_until(lambda: said().count("ended well") == 3, PATIENCE)
+        assert "has finished this command" in said()
+        assert said().count("installing Stretto") == len(ports)
+        assert invitation[-32:] not in said()
         lab.check_nothing_runs(ports)

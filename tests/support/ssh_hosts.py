@@ -25,6 +25,7 @@ _FIREWALL: Final = (
     "add rule inet wall in ct state established,related accept; add rule inet wall in iif lo accept; "
     "add rule inet wall in tcp dport {{ 22, {ports} }} accept"
 )
+_USER_ID: Final = 61501
 _INNER: Final = "172.17.0.2"
 _ROUTER: Final = (
     "table ip router {{ chain in {{ type nat hook prerouting priority -100; {forwarded} }}; "
@@ -48,11 +49,17 @@ class SshHosts:
     Args:
         containers: the hosts that are behind a router of their own, each with the ports that it forwards, by outer
             port. All have the same inner address.
+        user: who logs in, if not root. That user exists only for sshd, and owns all homes but the laptop's.
     """
 
     def __init__(
-        self, folder: Path, names: Sequence[str], containers: Mapping[str, Mapping[int, int]] | None = None
+        self,
+        folder: Path,
+        names: Sequence[str],
+        containers: Mapping[str, Mapping[int, int]] | None = None,
+        user: str = "",
     ) -> None:
+        self._user = user
         self.folder, self.names, self._containers = folder, names, containers or {}
         self.ssh = f"ssh -F {folder}/ssh_config"
         self.was_cut = False
@@ -97,6 +104,8 @@ class SshHosts:
         for command in (f"address add {self.address(name)}/24 dev eth0", "link set eth0 up"):
             self._ip(plugged, command)
         daemon = 'mount -t tmpfs tmpfs /run && mkdir /run/sshd && exec "$@"'
+        if self._user:
+            daemon = f"mount --bind {self.folder}/passwd /etc/passwd && {daemon}"
         options = ("-f", f"{self.folder}/sshd_config", "-o", f"SetEnv=HOME={self.folder / name}")
         sshd = shutil.which("sshd", path=_PATH) or "sshd"
         if self.start(name, "sh", "-c", daemon, "sh", sshd, *options, output=self.folder / "sshd.log").wait():
@@ -193,10 +202,16 @@ class SshHosts:
         )
         (folder / "ssh_config").write_text(
             f"IdentityFile {folder}/user_key\nIdentitiesOnly yes\nUserKnownHostsFile {folder}/known_hosts\n"
+            + f"User {self._user}\n" * bool(self._user)
             + "".join(f"Host {name}\n  HostName {self.address(name)}\n" for name in self.names)
         )
         for name in self.names:
             self.work(name).mkdir(parents=True)
+        if self._user:
+            entry = f"{self._user}:x:{_USER_ID}:{_USER_ID}::/:/bin/bash\n"
+            (folder / "passwd").write_text(entry + Path("/etc/passwd").read_text())
+            for name in set(self.names) - {"laptop"}:
+                _run("chown", "-R", str(_USER_ID), str(folder / name))
 
 
 def _run(*command: str) -> str:

@@ -25,7 +25,7 @@ _SHELL_SECONDS: Final = 30.0
 _IN_MULTIPLEXER: Final = {"TMUX": "/dev/null,0,0", "STY": "stretto", "ZELLIJ": "0"}
 """Many startup files enter tmux or the like and then exit, unless these variables say that the shell is inside."""
 _OF_THE_SHELL: Final = ("PWD", "OLDPWD", "SHLVL", "_", *_IN_MULTIPLEXER)
-_PRINT: Final = "import json, os, sys; print(sys.argv[1] + json.dumps(dict(os.environ)))"
+_PRINT: Final = "import json, os, sys; print(sys.argv[1] + chr(0) + json.dumps(dict(os.environ)))"
 
 
 def terminal_environment(environ: Mapping[str, str]) -> tuple[dict[str, str], str]:
@@ -55,7 +55,7 @@ def _ask_shell(shell: str, environ: Mapping[str, str]) -> dict[str, str] | None:
     with contextlib.suppress(OSError, ValueError), open(os.memfd_create("shell"), "w+b") as output:
         _run_shell(shell, shlex.join([sys.executable, "-I", "-S", "-c", _PRINT, mark]), environ, output)
         output.seek(0)
-        return dict(json.loads(output.read().rpartition(mark.encode())[2].partition(b"\n")[0]))
+        return dict(json.loads(output.read().partition(f"{mark}\0".encode())[2].partition(b"\n")[0]))
     return None
 
 

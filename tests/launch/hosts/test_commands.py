@@ -114,6 +114,17 @@ def test_an_error_on_all_hosts_is_shown_first_and_once(project: Project) -> None
     assert output.endswith("ended with exit code 1\n") and "stretto: on " in output.splitlines()[-1]
 
 
+def test_the_logs_have_what_a_host_printed_while_another_one_ended_the_run(project: Project) -> None:
+    slow = 'if rank == "1":\n    print("Traceback (most recent call last):\\nKeyError: held", file=sys.stderr)\n'
+    script = SCRIPT.replace('print("begins")\n', slow).replace("while not", 'while rank == "1" or not')
+    (project.folder / "train.py").write_text(script.replace('exists("end")', 'exists("began-1")'))
+    (project.folder / "end").write_text("badly")
+    assert project.stretto(*project.run, "train.py")[0] == 6
+    logs = project.stretto("logs")[1]
+    assert "localhost 1| KeyError: held" in logs and "127.0.0.1 0| ValueError: the cause" in logs
+    assert logs.count("Traceback") == 2
+
+
 @pytest.mark.proof
 @pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGKILL])
 @pytest.mark.usefixtures("hangups")

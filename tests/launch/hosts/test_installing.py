@@ -1,10 +1,13 @@
 """``--install`` with a stand-in for uv."""
 
+import re
+import subprocess
 import sys
 import zipfile
 from pathlib import Path
 
 import pytest
+from support.images import write_program
 
 from stretto.errors import UsageError
 from stretto.launch.hosts import installing, launcher
@@ -18,7 +21,7 @@ case "$*" in
     *${FAILS:-nothing}*) exit 1;;
     *--help) echo --torch-backend;;
     venv*) mkdir -p "$last/bin";;
-    *) echo "$*" >>"$HOME/installs"; cp "$last" "$HOME/sent.whl";;
+    *) echo "$* $UV_DEFAULT_INDEX" >>"$HOME/installs"; [ -d "$last" ] || cp "$last" "$HOME/sent.whl";;
 esac
 """
 
@@ -30,6 +33,12 @@ def _hosts_with_one_home(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(home))
     monkeypatch.setenv("PATH", str(home), prepend=":")
     monkeypatch.delenv("XDG_DATA_HOME", raising=False)
+    for name in ("UV_DEFAULT_INDEX", "UV_INDEX_URL", "UV_TORCH_BACKEND"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("SHELL", "/bin/sh")
+    write_program(
+        Path("python3"), """echo "global.index-url='file:///old'"; echo ":env:.index-url='$PIP_INDEX_URL'" """
+    )
     Path("shell").write_text('echo Welcome; shift; exec sh -c "$*"\n')
     Path("uv").write_text(UV)
     Path("uv").chmod(0o755)
@@ -64,3 +73,29 @@ def test_a_failed_installation_names_its_log_and_is_tried_again(monkeypatch):
         install("a")
     monkeypatch.setenv("FAILS", "--torch-backend")
     assert "Stretto gets the default build" in install("a")[1][-1]
+
+
+def test_a_host_installs_from_the_mirror_that_pip_has_in_its_terminal():
+    Path(".profile").write_text("export PIP_INDEX_URL=file:///mirror")
+    install("a")
+    assert Path("installs").read_text().endswith(".whl file:///mirror\n")
+
+
+def test_a_copy_that_cannot_work_is_refused_before_the_installation(monkeypatch):
+    write_program(Path("rsync"), "true")
+    Path("project").mkdir()
+    monkeypatch.chdir("project")
+    hosts = launcher.parse_hosts("a", ["/no/python"], ["/dev/null/x"])
+    with pytest.raises(UsageError, match=r"a: cannot write to /dev/null/x; .* --folder a=PATH"):
+        installing.install_where_missing(hosts, "sh ../shell", needs_gpu=False, copies=True, say=pytest.fail)
+
+
+@pytest.mark.parametrize("fails", ["nothing", "--torch-backend"])
+def test_a_clone_installs_its_release_of_pytorch_with_or_without_the_index_of_pytorch(monkeypatch, fails):
+    monkeypatch.setenv("FAILS", fails)
+    clone = Path(__file__).parents[3]
+    said = subprocess.check_output([clone / "install.sh", "my tools"], text=True)
+    (call,) = Path("installs").read_text().splitlines()
+    assert re.search(r"(?m)^torch==.*", (clone / "constraints.txt").read_text())[0] in call
+    assert ("--torch-backend cpu" in call) == ("default build" not in said) == (fails == "nothing")
+    assert Path("my tools/bin/stretto").readlink() == Path.cwd() / "my tools/share/stretto/env/bin/stretto"
