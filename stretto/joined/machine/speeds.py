@@ -1,25 +1,26 @@
-"""How fast this machine is, as far as it can tell before its command starts.
-
-As a program, this prints the FLOPS of the first GPUs. A process of its own leaves no memory taken on them.
-"""
+"""How fast this machine is, as far as it can tell before its command starts."""
 
 from __future__ import annotations
 
 import os
 import re
+import shutil
 import socket
 import subprocess
 import sys
-import time
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import cached_property
 from hashlib import blake2b
+from inspect import getsource
+from pathlib import Path
 from typing import Final
 
 import msgspec
 import torch
 from msgspec import Struct
 
+from stretto.hooks import gpu_benchmark
 from stretto.joined.launch import Launch
 from stretto.joined.protocol.run_state import Record
 from stretto.joined.protocol.shares import Speed
@@ -27,7 +28,10 @@ from stretto.launch.state_folder import state_folder
 
 _RANKS: Final = re.compile(r"--(?:nproc[-_]per[-_]node|num[-_]processes|num_gpus)[= ](\d+)")
 _VISIBLE: Final = re.compile(r"CUDA_VISIBLE_DEVICES=([\w,-]*)(?:[ ;]|$)")
-_SIZE, _SECONDS, _PATIENCE = 4096, 0.3, 60.0
+_ALL_GPUS: Final = re.compile(r"--nproc[-_]per[-_]node[= ](?:gpu|auto)\b|--multi[-_]gpu\b")
+_PYTHON: Final = re.compile(r"python[\d.]*")
+_LAUNCHERS: Final = ("torchrun", "accelerate", "deepspeed")
+_PATIENCE: Final = 60.0
 
 
 class _LastRun(Struct):
@@ -56,14 +60,13 @@ class Speeds:
         with suppress(OSError, msgspec.DecodeError):
             last = msgspec.json.decode(self._file.read_bytes(), type=_LastRun)
         gpus = 0 if self._given else self._gpus
-        flops = _ask(sys.executable, "-P", "-m", __name__, str(gpus)) if gpus and _has_accelerator() else ""
         return Speed(
             given=self._given,
             measured=last.speed if last.command == self._command else 0.0,
             former_share=last.share,
             former_shares=last.shares,
             has_other_gpus=last.gpus != self._gpus,
-            flops=float(flops.rpartition("\n")[2] or 0),  # (a library may print a banner)
+            flops=_measure_gpus(self._launch, gpus) if gpus else 0.0,
             gpus=gpus,
         )
 
@@ -79,18 +82,38 @@ def _digest(value: object) -> str:
     return blake2b(ascii(value).encode(), digest_size=8).hexdigest()
 
 
-def _has_accelerator() -> bool:
-    return torch.accelerator.device_count() > 0
-
-
 def _count_gpus(launch: Launch) -> int:
-    """Return the GPUs that the command can use. Stretto's own PyTorch may be a build that sees none."""
+    """Return the GPUs that the command uses: one, unless it asks for more. Stretto's own PyTorch may see none."""
     count = torch.accelerator.device_count() or len(re.findall(r"(?m)^GPU \d", _ask("nvidia-smi", "-L")))
     named = _VISIBLE.search(line := " ".join(launch.command))
     if (visible := named[1] if named else os.environ.get("CUDA_VISIBLE_DEVICES")) is not None:
         count = min(count, sum(name not in ("", "-1") for name in visible.split(",")))
-    ranks = _RANKS.search(line)
-    return min(count, int(ranks[1])) if ranks else count
+    if ranks := _RANKS.search(line):
+        return min(count, int(ranks[1]))
+    return count if _ALL_GPUS.search(line) else min(count, 1)
+
+
+def _measure_gpus(launch: Launch, count: int) -> float:
+    """Return their FLOPS; 0 if no Python can use them. A process of its own leaves no memory taken on them."""
+    line = " ".join(launch.command)
+    visible = [f"CUDA_VISIBLE_DEVICES={named[1]}"] if (named := _VISIBLE.search(line)) else []
+    for python in dict.fromkeys(filter(None, map(shutil.which, _name_pythons([*launch.command, *line.split()])))):
+        said = _ask("env", *visible, python, "-c", getsource(gpu_benchmark), str(count))
+        if found := re.search(r"(?m)^FLOPS (\d+)$", said):
+            return float(found[1])
+    return 0.0
+
+
+def _name_pythons(words: list[str]) -> Iterator[str]:
+    """Yield the Pythons whose PyTorch may use the GPUs, first those of the command with these words."""
+    for word in words:
+        if _PYTHON.fullmatch(Path(word).name):
+            yield word
+        elif Path(word).name in _LAUNCHERS and (launcher := shutil.which(word)):
+            yield str(Path(launcher).with_name("python"))
+    yield from (".venv/bin/python", "python3")
+    if torch.accelerator.device_count():
+        yield sys.executable
 
 
 def _ask(*command: str) -> str:
@@ -98,18 +121,3 @@ def _ask(*command: str) -> str:
     with suppress(OSError, subprocess.SubprocessError):
         return subprocess.run(command, capture_output=True, text=True, timeout=_PATIENCE, check=True).stdout
     return ""
-
-
-def measure_flops(x: torch.Tensor) -> float:
-    """Return the FLOPS of products of this square matrix."""
-    (x @ x)[0, 0].item()
-    begun, products = time.monotonic(), 0
-    while (seconds := time.monotonic() - begun) < _SECONDS:
-        (x @ x)[0, 0].item()
-        products += 1
-    return 2 * len(x) ** 3 * products / seconds
-
-
-if __name__ == "__main__":
-    _matrices = (torch.randn(_SIZE, _SIZE, dtype=torch.float16, device=index) for index in range(int(sys.argv[1])))
-    sys.stdout.write(str(int(sys.argv[1]) * min(map(measure_flops, _matrices))))  # (ranks wait for the slowest GPU)

@@ -73,16 +73,31 @@ def test_the_best_source_that_all_machines_have_decides(begin, found, options, s
 
 
 @pytest.mark.parametrize(
-    ("line", "count"), [("train", 4), ("torchrun --nproc-per-node=2", 2), ("env CUDA_VISIBLE_DEVICES=3 train", 1)]
+    ("line", "count"),
+    [
+        ("train", 1),
+        ("torchrun --nproc_per_node gpu", 4),
+        ("torchrun --nproc-per-node=2", 2),
+        ("env CUDA_VISIBLE_DEVICES=3 torchrun --nproc-per-node=auto", 1),
+    ],
 )
 def test_only_the_gpus_of_the_command_count(host, line, count):
     assert host(0, line).find_speed().gpus == count
 
 
+@pytest.mark.parametrize("program", ["python", "torchrun"])
+def test_the_python_of_the_command_measures_the_gpus_of_the_command(tmp_path, program):
+    for name in ("python", "torchrun"):
+        (tmp_path / name).write_text('#!/bin/sh\necho "a banner"; echo "FLOPS $CUDA_VISIBLE_DEVICES$3"')
+        (tmp_path / name).chmod(0o755)
+    launch = Launch(command=("sh", "-c", f"CUDA_VISIBLE_DEVICES=7 {tmp_path / program} train.py"))
+    assert speeds._measure_gpus(launch, 1) == 71
+
+
 def test_the_last_run_counts_until_a_machine_has_other_gpus(host, begin):
     for machine, speed in enumerate([1.0, 3.0]):
         host(machine).keep_speed(machine, record(8, 7), speed)
-    for line, shares in ("train", (1, 3)), ("train --resume", (8, 7)), ("train --num_gpus 1", (4, 1)):
+    for line, shares in ("train", (1, 3)), ("train --resume", (8, 7)), ("train --num_gpus 4", (1, 4)):
         assert begin(host(0).find_speed(), host(1, line).find_speed())[0] == [shares]
 
 
