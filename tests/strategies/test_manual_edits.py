@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 import torch
 from torch import nn
+from torch.multiprocessing.reductions import StorageWeakRef
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from stretto.hooks.shared.edit_history import Habit
 from stretto.hooks.shared.manual_edits import ManualEdits
@@ -62,4 +64,39 @@ def test_an_edit_of_imaginary_parts_is_found(dtype: torch.dtype) -> None:
     edits = ManualEdits([], [frozen])
     edits.record()
     frozen += 1j
+    assert edits.find_untrained().keys() == {0}
+
+
+def test_the_operators_of_a_step_do_not_depend_on_the_number_of_parameters() -> None:
+    class Counter(TorchDispatchMode):
+        def __torch_dispatch__(self, operator, _, args=(), kwargs=None):
+            counts[-1] += 1
+            return operator(*args, **(kwargs or {}))
+
+    counts = []
+    for number in 2, 50:
+        edits = ManualEdits([nn.Parameter(torch.ones(90, 70)) for _ in range(number)], rotates=False)
+        edits.record()
+        counts.append(0)
+        with Counter():
+            edits.compare()
+            edits.record()
+    assert counts[0] == counts[1] > 0
+
+
+def test_replaced_memory_is_freed_at_once_and_the_new_memory_is_watched() -> None:
+    weight = nn.Parameter(torch.zeros(1 << 15))
+    edits, former = ManualEdits([weight], rotates=False), StorageWeakRef(weight.untyped_storage())
+    edits.record()
+    weight.data = weight.data.clone()
+    assert former.expired() and not edits.find_untrained()
+    weight.data[0] = 1
+    assert edits.find_untrained().keys() == {0}
+
+
+def test_an_edit_of_a_parameter_with_gaps_in_its_memory_is_found() -> None:
+    weight = nn.Parameter(torch.zeros(8, 8)[:, :3])
+    edits = ManualEdits([weight], rotates=False)
+    edits.record()
+    weight.data[7, 2] = 1
     assert edits.find_untrained().keys() == {0}

@@ -24,6 +24,12 @@ def accelerator_in_use() -> str | None:
     return accelerator.type if hasattr(module, "is_initialized") and module.is_initialized() else None
 
 
+def wait_for(device: torch.device) -> None:
+    """Wait for the work in the current stream of an accelerator."""
+    module = torch.get_device_module(device)
+    (module.current_stream(device) if hasattr(module, "current_stream") else module).synchronize()
+
+
 def check_not_captured(call: str) -> None:
     """Raise UsageError if a CUDA graph is being captured. Its replays run no Python code, and so no hooks."""
     kind = accelerator_in_use()

@@ -14,6 +14,7 @@ from typing import Any, Final, TypeAlias
 import torch
 from torch import Tensor
 
+from .devices import wait_for
 from .edit_history import EditHistory, Habit
 from .weight_samples import Edit, WeightSample
 
@@ -66,10 +67,10 @@ class ManualEdits:
     def record(self) -> None:
         """Record the present values, which are the result of training."""
         self._is_recording, self._phase = True, self._phase + self._rotates
-        if not self._samples or any(sample.is_outdated for sample in self._samples):
+        if not (self._samples and all(sample.record(self._phase) for sample in self._samples)):
             self._samples = self._choose_samples()
-        for sample in self._samples:
-            sample.record(self._phase)
+            for sample in self._samples:
+                sample.record(self._phase)
 
     def count_step(self) -> None:
         """An optimizer of the script has made a step."""
@@ -172,8 +173,7 @@ def _to_cpu(vectors: Sequence[Tensor]) -> list[Tensor]:
     for device in {x.device for x in vectors if not x.is_cpu}:
         own = {index: x for index, x in enumerate(vectors) if x.device == device}
         joined = torch.cat([x.view(torch.uint8) for x in own.values()]).to("cpu", non_blocking=True)  # (pinned)
-        module = torch.get_device_module(device)
-        (module.current_stream(device) if hasattr(module, "current_stream") else module).synchronize()
+        wait_for(device)
         for (index, x), piece in zip(own.items(), joined.split([x.nbytes for x in own.values()]), strict=True):
             found[index] = piece.clone().view(x.dtype)
     return found

@@ -24,6 +24,20 @@ def has_storage(x: Tensor) -> bool:
     return torch._C._has_storage(x)
 
 
+def has_addresses(device: torch.device) -> bool:
+    """Return whether the tensors of a device are plain memory. Those of XLA and MPS are handles."""
+    return device.type in ("cpu", "cuda", "xpu", torch._C._get_privateuse1_backend_name())
+
+
+def borrow(x: Tensor) -> Tensor:
+    """Return the memory of a contiguous tensor as a vector that does not keep this memory alive.
+
+    Before each use, the caller must check that a living tensor still has the memory.
+    """
+    storage = torch._C._construct_storage_from_data_pointer(x.data_ptr(), x.device, x.nbytes)
+    return torch.empty(0, dtype=x.dtype, device=x.device).set_(storage, 0, (x.numel(),), (1,))
+
+
 def own_parameters(module: nn.Module) -> Mapping[str, nn.Parameter | None]:
     """Return the dict in which a module keeps its parameters, without those of its children. It shows later changes."""
     return module._parameters
