@@ -92,6 +92,8 @@ class Arrival(Message):
         steps, seconds: since the last arrival.
         pause_seconds: if a pass ended with the last arrival, the part of ``seconds`` until the next step was made.
         waited_seconds: in all earlier meetings but the first, in which the script waits for the others to start.
+        hook_seconds: what the search for edits usually adds to a step.
+        meeting_seconds, copy_seconds: what the rank usually needs to arrive, and to write and read all its weights.
         is_last: whether the script may save its model next, so that all machines need the same weights.
         written: the tensors that it has written since the last arrival, unless it does so routinely.
         names: if there are new tensors, the name that each tensor has in its model, if it is in one.
@@ -121,6 +123,9 @@ class Arrival(Message):
     used_rate: float | None = None
     pause_seconds: float = 0.0
     waited_seconds: float = 0.0
+    hook_seconds: float = 0.0
+    meeting_seconds: float = 0.0
+    copy_seconds: float = 0.0
     trained: list[str] = field(default_factory=list)
     rates: Rates = field(default_factory=dict)
     data: DataState = field(default_factory=DataState)

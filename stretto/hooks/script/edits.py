@@ -8,6 +8,7 @@ from weakref import proxy
 from ..shared.checksum import inner_tensors
 from ..shared.manual_edits import ManualEdits
 from ..shared.torch_internals import local_tensor
+from .overhead import Stopwatch
 from .tensors import TrainedTensors
 
 
@@ -23,14 +24,16 @@ class Edits:
         self._names: list[str] = []
         self._count = 0
         self._written: set[str] = set()
+        self.stopwatch = Stopwatch()
 
     def count_step(self) -> None:
         self._detector.count_step()
+        self.stopwatch.end_lap()
 
     def record(self) -> None:
         """Whatever changes the weights from now until :meth:`compare` is an edit."""
         if self._count == len(self._tensors):
-            with suppress(ReferenceError):
+            with suppress(ReferenceError), self.stopwatch:
                 self._detector.record()
                 return
         self._read()
@@ -42,7 +45,8 @@ class Edits:
 
     def compare(self) -> None:
         try:
-            self._detector.compare()
+            with self.stopwatch:
+                self._detector.compare()
         except ReferenceError:  # (a script that replaces a layer may also have loaded the others)
             self._detector.clear()
             self._written.update(self._tensors.living.keys() & self._names)

@@ -20,6 +20,7 @@ from .followers import Followers
 from .frozen import FrozenWeights
 from .modules import Modules, unwrapped
 from .optimizer_states import OptimizerStates, WeightKeys
+from .overhead import Stopwatch
 from .tensors import TrainedTensors
 
 
@@ -36,17 +37,22 @@ class Model:
         self._buffers = Buffers(modules, self.tensors)
         self._final = FinalModel(modules, self.tensors, connection.publish_checksum)
         self._masters, self._weight_keys = MasterWeights([]), WeightKeys()
+        self._arriving, self._copying = Stopwatch(), Stopwatch()
 
     def meet(self, arrival: Arrival, optimizers: Sequence[Optimizer]) -> Resume:
         """Complete the arrival, and follow the orders of the machine process."""
         with torch.inference_mode(False), torch.no_grad():
-            arrival = self._describe(arrival, optimizers)
-            if arrival.new:
-                self._masters = MasterWeights(list(self.tensors.living.values()))
-            self._masters.find(optimizers)
-            self._weight_keys.find(optimizers)
+            with self._arriving:
+                arrival = self._describe(arrival, optimizers)
+                if arrival.new:
+                    self._masters = MasterWeights(list(self.tensors.living.values()))
+                self._masters.find(optimizers)
+                self._weight_keys.find(optimizers)
             resume = self._connection.meet(arrival, partial(self._obey, optimizers, set(arrival.written)))
             self._masters.check()
+        is_usual = not (arrival.new or arrival.is_last)
+        self._arriving.end_lap(is_usual)
+        self._copying.end_lap(is_usual * self.tensors.received_part)
         self._followers.release()
         self._final.on_meeting(x.name for x in arrival.new)
         self.tensors.begin_interval()
@@ -65,6 +71,9 @@ class Model:
             followers=self._followers.describe(optimizers) if arrival.is_last else [],
             buffers=self._buffers.copy_if_due() if arrival.rank == 0 and not new else {},
             frozen=self._pop_frozen(),
+            hook_seconds=self.edits.stopwatch.usual_seconds,
+            meeting_seconds=self._arriving.usual_seconds,
+            copy_seconds=self._copying.usual_seconds,
         )
 
     def _pop_frozen(self) -> str:
@@ -79,6 +88,10 @@ class Model:
         return {name: unwrapped(paths[id(p)]) for name, p in self.tensors.living.items() if id(p) in paths}
 
     def _obey(self, optimizers: Sequence[Optimizer], written: set[str], order: Order, memory: Tensor) -> None:
+        with self._copying:
+            self._copy(optimizers, written, order, memory)
+
+    def _copy(self, optimizers: Sequence[Optimizer], written: set[str], order: Order, memory: Tensor) -> None:
         match order:
             case Write():
                 self.tensors.write(memory, order, written)

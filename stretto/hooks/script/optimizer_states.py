@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Container, Sequence
-from types import EllipsisType
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -13,6 +12,7 @@ from torch.optim import ASGD, Optimizer
 
 from ..shared.master_weights import MasterWeights, copy_to_master, key_of_weights, sample
 from ..shared.torch_internals import tree_leaves
+from .copies import Piece, select
 from .parts import local_part, plain_parts
 
 _FORGOTTEN: Final = "stretto_forgotten_steps"
@@ -69,23 +69,22 @@ class OptimizerStates:
         self._masters = _by_parameter(masters.pairs())
         self._sequences = _by_parameter(kept_weights([one for one in optimizers if not isinstance(one, ASGD)]))
 
-    def add(self, p: Tensor, rows: slice | EllipsisType, change: Tensor) -> None:
-        x = local_part(p)[rows]
-        change = change.to(x.device)
+    def add(self, piece: Piece, change: Tensor) -> None:
+        x = piece.own
         x.add_(change)
-        for master in self._masters.get(id(p), ()):
-            master[rows].add_(change.to(master.device))
+        for master in _find(self._masters, piece):
+            master.add_(change if master.device == x.device else piece.shared.to(master.device))
             if master.dtype != x.dtype:  # (else it adds no precision, and may be an older copy, as in Lookahead)
-                x.copy_(master[rows])
-        for z in self._sequences.get(id(p), ()):
-            z[rows].add_(change)
+                x.copy_(master)
+        for z in _find(self._sequences, piece):
+            z.add_(change)
 
-    def overwrite(self, p: Tensor, values: Tensor) -> None:
-        x = local_part(p)
-        for z in self._sequences.get(id(p), ()):
+    def overwrite(self, piece: Piece, values: Tensor) -> None:
+        x = piece.own
+        for z in _find(self._sequences, piece):
             z.add_(values.to(x) - x)
-        x.copy_(values.to(x.dtype))
-        for master in self._masters.get(id(p), ()):
+        x.copy_(values if type(x) is Tensor else values.to(x.dtype))
+        for master in _find(self._masters, piece):
             copy_to_master(x, master)
 
     def restart(self, keys: WeightKeys) -> None:
@@ -126,6 +125,10 @@ def _by_parameter(pairs: Sequence[tuple[Tensor, Tensor]]) -> dict[int, list[Tens
     for p, x in {id(x): (p, x) for p, x in pairs}.values():  # (a wrapper shares the state of its optimizer)
         found.setdefault(id(p), []).append(local_part(x))
     return found
+
+
+def _find(by_parameter: dict[int, list[Tensor]], piece: Piece) -> list[Tensor]:
+    return [select(x, piece.region) for x in by_parameter.get(id(piece.parameter), ())]
 
 
 def _restart_count(state: dict[str, Any]) -> None:

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from types import EllipsisType
 from typing import Any, NamedTuple
 from weakref import ReferenceType, ref
 
@@ -14,6 +13,8 @@ from torch import Tensor
 from ..messages import Add, NewTensor, Read, Write
 from ..shared.checksum import checksum
 from ..shared.errors import UsageError
+from . import copies
+from .copies import Piece, Region, select
 from .optimizer_states import OptimizerStates
 from .parts import local_part
 
@@ -56,6 +57,7 @@ class TrainedTensors:
         self._by_name: dict[str, _Trained] = {}
         self._last_steps: dict[str, _LastStep] = {}
         self._trained: dict[str, None] = {}
+        self._numel = self._received_numel = 0
 
     @property
     def ids(self) -> list[int]:
@@ -72,6 +74,11 @@ class TrainedTensors:
         """The tensors that the script still has, by name."""
         return {name: p for name, one in self._by_name.items() if (p := one.tensor()) is not None}
 
+    @property
+    def received_part(self) -> float:
+        """The part of all elements that orders have changed since :meth:`begin_interval`."""
+        return self._received_numel / max(1, self._numel)
+
     def __len__(self) -> int:
         return len(self._by_name)
 
@@ -85,18 +92,18 @@ class TrainedTensors:
             for index, p in enumerate(group["params"]):
                 if not _is_trained(p):
                     last.frozen.append(p)
+                elif p.numel() and (known := self._by_id.get(id(p))) is not None and known.tensor() is p:
+                    self._trained[known.name] = None
                 elif local_part(p).numel():
-                    self._trained[self._find(p, f"{optimizer}.{number}.{index}").name] = None
+                    self._trained[self._add_tensor(p, f"{optimizer}.{number}.{index}").name] = None
 
-    def _find(self, p: Tensor, place: str) -> _Trained:
-        known = self._by_id.get(id(p))
-        if known is not None and known.tensor() is p:
-            return known
+    def _add_tensor(self, p: Tensor, place: str) -> _Trained:
         name = place
         while name in self._by_name:  # (the script has put another tensor in this place)
             name += "+"
         x = local_part(p)
         found = self._by_id[id(p)] = self._by_name[name] = _Trained(name, ref(p), x.shape, x.to("cpu", copy=True))
+        self._numel += x.numel()
         return found
 
     def describe_new(self) -> list[NewTensor]:
@@ -113,29 +120,44 @@ class TrainedTensors:
             one.initial = None
         self._last_steps.clear()
         self._trained.clear()
+        self._received_numel = 0
 
     def write(self, memory: Tensor, order: Write, written: Container[str] = ()) -> None:
         """Write tensors into ``memory`` (uint8), as float32 or float64. The script has ``written`` some anew."""
-        for name, offset in order.offsets.items():
-            one, rows = self._by_name[name], _rows(order, name)
-            if order.initial:
-                assert one.initial is not None
-                _view(memory, offset, one.initial)[rows].copy_(one.initial[rows])
-            elif (p := one.tensor()) is not None:
-                x = self._present(one, p)
-                _write(x[rows], _view(memory, offset, x)[rows], is_new=name in written)
+        if order.initial:
+            for name, offset in order.offsets.items():
+                initial, rows = self._by_name[name].initial, _rows(order, name)
+                assert initial is not None
+                select(_view(memory, offset, initial), rows).copy_(select(initial, rows))
+            return
+        pieces = self._find_pieces(memory, order)
+        copies.write((piece for name, piece in pieces.items() if name in written), keeps_precision=False)
+        copies.write((piece for name, piece in pieces.items() if name not in written), keeps_precision=True)
 
     def add(self, memory: Tensor, order: Add, states: OptimizerStates) -> None:
+        for piece, change in self._receive(memory, order):
+            states.add(piece, change)
+
+    def read(self, memory: Tensor, order: Read, states: OptimizerStates) -> None:
+        for piece, values in self._receive(memory, order):
+            states.overwrite(piece, values)
+
+    def _receive(self, memory: Tensor, order: Add | Read) -> Iterator[tuple[Piece, Tensor]]:
+        pieces = self._find_pieces(memory, order).values()
+        self._received_numel += sum(piece.shared.numel() for piece in pieces)
+        return copies.read(pieces)
+
+    def _find_pieces(self, memory: Tensor, order: Write | Add | Read) -> dict[str, Piece]:
+        pieces = {}
         for name, offset in order.offsets.items():
             one, rows = self._by_name[name], _rows(order, name)
             if (p := one.tensor()) is not None:
-                states.add(p, rows, _view(memory, offset, self._present(one, p)[rows]))
-
-    def read(self, memory: Tensor, order: Read, states: OptimizerStates) -> None:
-        for name, offset in order.offsets.items():
-            one = self._by_name[name]
-            if (p := one.tensor()) is not None:
-                states.overwrite(p, _view(memory, offset, self._present(one, p)))
+                own = select(x := self._present(one, p), rows)
+                shared = (
+                    _view(memory, offset, own) if isinstance(order, Add) else select(_view(memory, offset, x), rows)
+                )
+                pieces[name] = Piece(p, rows, own, shared)
+        return pieces
 
     @staticmethod
     def _present(one: _Trained, p: Tensor) -> Tensor:
@@ -148,16 +170,8 @@ class TrainedTensors:
         return x
 
 
-def _rows(order: Write | Add, name: str) -> slice | EllipsisType:
-    return slice(*order.rows[name]) if name in order.rows else ...
-
-
-def _write(x: Tensor, shared: Tensor, *, is_new: bool) -> None:
-    if is_new or shared.dtype == x.dtype:
-        shared.copy_(x)
-    else:  # Add only the change, so that the shared weights keep what bfloat16 has rounded away.
-        shared.nan_to_num_(0.0, 0.0, 0.0)
-        shared.add_(x.to("cpu").float().sub_(shared.to(x.dtype)))
+def _rows(order: Write | Add | Read, name: str) -> Region:
+    return () if isinstance(order, Read) or name not in order.rows else (slice(*order.rows[name]),)
 
 
 def _view(memory: Tensor, offset: int, like: Tensor) -> Tensor:

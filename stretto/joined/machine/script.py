@@ -24,7 +24,7 @@ from stretto.joined.protocol import frozen
 from stretto.joined.protocol.layout import Slot, find_slots, optimizer_of
 from stretto.joined.protocol.ports import Block
 from stretto.joined.protocol.run_state import Record
-from stretto.joined.protocol.status import Effort, Report, State
+from stretto.joined.protocol.status import Effort, Overhead, Report, State
 from stretto.launch.agent_process import RestartPolicy
 
 _POLL_SECONDS: Final = 0.1
@@ -180,6 +180,7 @@ class RunningScript:
             steps=first.steps,
             step_seconds=statistics.median(self._step_seconds or [0.0]),
             effort=self._effort,
+            overhead=Overhead(first.hook_seconds, first.meeting_seconds, first.copy_seconds),
             loss=sum(losses) / len(losses) if losses else None,
             used_rate=first.used_rate,
             is_first=is_first,

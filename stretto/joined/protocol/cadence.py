@@ -37,18 +37,24 @@ _EQUALIZING_STEPS: Final = 8
 
 @dataclass(frozen=True, slots=True)
 class Costs:
-    """In seconds: a step of the run, the exchange of all weights, and the delays of each round."""
+    """In seconds: a step of the run, the exchange of all weights, and the delays of each round.
+
+    Scripts stand still for each ``meeting``, and for the ``copies`` of all weights, even if the exchange overlaps.
+    """
 
     step: float
     exchange: float
     delays: float
+    meeting: float = 0.0
+    copies: float = 0.0
 
     def of_round(self, parts: int) -> float:
         return self.delays + self.exchange / parts
 
     def of_step(self, cadence: Cadence) -> float:
         exchange = self.of_round(cadence.parts) / cadence.stride
-        return self.step + exchange if cadence.parts == 1 else max(self.step, _JITTER * exchange)
+        pause = (self.meeting + self.copies / cadence.parts) / cadence.stride
+        return pause + (self.step + exchange if cadence.parts == 1 else max(self.step, _JITTER * exchange))
 
 
 def delays_of_round(state: RunState) -> float:
@@ -59,7 +65,9 @@ def measure(state: RunState, statuses: Sequence[Status], training: Sequence[Trai
     """The slowest script and the slowest exchange set the pace."""
     step = max(one.report.step_seconds * state.of(one.machine).steps_per_step for one in training)
     exchange = max(status.exchange_seconds for status in statuses) or weights * _SECONDS_PER_WEIGHT
-    return Costs(max(step, 1e-6), exchange, delays_of_round(state))
+    meeting = max(one.report.overhead.meeting for one in training)
+    copies = max(one.report.overhead.copies for one in training)
+    return Costs(max(step, 1e-6), exchange, delays_of_round(state), meeting, copies)
 
 
 def choose(costs: Costs, *, steps: int, fragments: int = FRAGMENTS, slowest: float = 1.0) -> Cadence:
@@ -69,6 +77,8 @@ def choose(costs: Costs, *, steps: int, fragments: int = FRAGMENTS, slowest: flo
     [Cadence(interval=16, parts=1), Cadence(interval=16, parts=8), Cadence(interval=24, parts=8)]
     >>> choose(Costs(0.01, 0.01, 0.1), steps=1000)
     Cadence(interval=48, parts=4)
+    >>> choose(Costs(1.0, 10.0, 0.1, copies=4.0), steps=1000)
+    Cadence(interval=48, parts=8)
     """
     longest = min(_MAX_INTERVAL, max(2 * MIN_INTERVAL, steps // _MIN_EXCHANGES))
     times = {cadence: costs.of_step(cadence) for cadence in _candidates(longest, fragments, slowest)}

@@ -28,6 +28,14 @@ class Effort(Struct, frozen=True, array_like=True):
     waiting: float = 0.0
 
 
+class Overhead(Struct, frozen=True, array_like=True):
+    """The seconds that Stretto takes from a script: in a step, in a meeting, and to write and read all weights."""
+
+    step: float = 0.0
+    meeting: float = 0.0
+    copies: float = 0.0
+
+
 class Report(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The arrivals of a machine's ranks, in one. See :class:`~stretto.hooks.messages.Arrival`.
 
@@ -44,6 +52,7 @@ class Report(Struct, frozen=True, kw_only=True, omit_defaults=True):
     steps: int
     step_seconds: float = 0.0
     effort: Effort = Effort()
+    overhead: Overhead = Overhead()
     loss: float | None = None
     used_rate: float | None = None
     is_first: bool = False
@@ -81,6 +90,7 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
         error: why the run cannot go on.
         sketch: a random projection of its update, in the first intervals.
         exchange_seconds: how long it takes to exchange all weights, apart from delays; 0 until that is measured.
+        sent: the bytes that it has sent to other machines since its start.
         cores: the threads with which it computes an exchange; 0 if a GPU does that.
         mark: before the training, the name of a file that it has put into its working folder.
     """
@@ -104,6 +114,7 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
     error: str = ""
     sketch: list[float] = []
     exchange_seconds: float = 0.0
+    sent: int = 0
     cores: int = 1
     mark: str = ""
 

@@ -66,7 +66,7 @@ def test_slow_weights_that_once_looked_like_masters_undo_no_step():
     p = nn.Parameter(torch.ones(1, dtype=torch.bfloat16))
     optimizer = torch.optim.SGD([p])
     optimizer.state[p] = {"slow": p.detach().clone()}
-    _, states = follow(optimizer)
+    tensors, states = follow(optimizer)
     p.data += 2
-    states.add(p, ..., torch.tensor([0.5]))
+    tensors.add(torch.tensor([0.5]).view(torch.uint8), Add({NAME: 0}), states)
     assert p.item() == 3.5
