@@ -151,6 +151,11 @@ class Node(Generic[S]):
             await self.loop.sleep(0.01)
         self.finished = True
 
+    def relayed_bytes(self) -> tuple[int, int]:
+        """Return the bytes that this process has sent and received for others, as a relay and as a gateway."""
+        relay, gateway = self.context.relay.byte_counts(), self._membership.relayed_bytes()
+        return relay[0] + gateway[0], relay[1] + gateway[1]
+
     def log_message(self, text: str) -> None:
         logger.info(text)
 

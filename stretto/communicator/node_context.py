@@ -135,9 +135,16 @@ class NodeContext:
             tunnel=self._create_tunnel(options),
             request_dial=self._request_dial,
             gateways=lambda: self.membership.gateways(),  # noqa: PLW0108  (it is set later)
+            on_lane=lambda *lane: self.mesh.add_lane(*lane),  # noqa: PLW0108
         )
         self.mesh = Mesh(
-            self._loop, 0, empty_world, self._connector.dial, self._on_peer_lost, self._connector.disconnected
+            self._loop,
+            0,
+            empty_world,
+            self._connector.dial,
+            self._on_peer_lost,
+            self._connector.disconnected,
+            self._connector.dial_lanes,
         )
         if options.link == "c10d":
             self.mesh = self._create_c10d_mesh(options)

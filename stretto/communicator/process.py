@@ -206,7 +206,7 @@ class _CommunicatorProcess:
         return CodecState(memory[0].fd, used.numel())
 
     def _statistics(self) -> Statistics:
-        report, relayed = self._context.mesh.byte_counts(), self._context.relay.byte_counts()
+        report, relayed = self._context.mesh.byte_counts(), self._node.relayed_bytes()
         codec_cpu, dense, coded = self._session.codec_statistics
         return Statistics(
             replace(

@@ -132,6 +132,10 @@ class MembershipClient:
         """Whether this process is a gateway through which agents exchange tensors now."""
         return self._service.gateway.relays_data
 
+    def relayed_bytes(self) -> tuple[int, int]:
+        """Returns the bytes of those tensors that it has sent and received."""
+        return self._service.gateway.byte_counts()
+
     def request_to_join(self, setup_checksum: str) -> None:
         """Reports that this joining agent has reached its first full synchronization.
 

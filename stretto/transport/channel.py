@@ -6,7 +6,7 @@ Flow control: the sender of a channel has at most ``WINDOW`` bytes (and the mess
 each peer; it holds back the rest. The receiver returns credit as its coroutines read the messages. If a coroutine waits
 for a message that the window itself may be holding back, the receiver extends the window. So no order of receives can
 deadlock, and messages that arrive before anybody waits for them take at most about ``WINDOW`` bytes of memory for each
-peer and exchange.
+peer and exchange. A connection with several lanes has a larger window.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ class Channel:
         head, views, length = framing.encode(self.number, tag, payload)
         frame = [memoryview(head), *views]
         in_flight = self._in_flight.get(uid, 0)
-        if in_flight >= WINDOW or uid in self._held_frames:
+        if in_flight >= _window_of(connection) or uid in self._held_frames:
             self._held_frames.setdefault(uid, deque()).append((frame, length))
             self.pending_writes += 1
         else:
@@ -104,7 +104,7 @@ class Channel:
         self._in_flight[uid] = self._in_flight.get(uid, 0) - nbytes
         held = self._held_frames.get(uid)
         connection = self.mesh.connection_to(uid)
-        while held and connection is not None and self._in_flight[uid] < WINDOW:
+        while held and connection is not None and self._in_flight[uid] < _window_of(connection):
             frame, length = held.popleft()
             self._in_flight[uid] += length
             connection.queue(frame, self)
@@ -273,6 +273,11 @@ class Channel:
                 receive.complete(error=error)
         for _ in self._held_frames.pop(uid, ()):
             self.write_done()
+
+
+def _window_of(connection: BaseConnection) -> int:
+    """Each lane can have half a window under way."""
+    return WINDOW * max(1, connection.lanes // 2)
 
 
 def _write_into(message: Message, receive: PendingReceive, into: Tensor) -> tuple[Message | None, BaseException | None]:

@@ -11,11 +11,13 @@ import os
 import select
 import socket
 import ssl
+import time
 from abc import ABC, abstractmethod
 from collections import deque
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from itertools import islice
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, TypeAlias
 
 import torch
 from torch import Tensor
@@ -24,9 +26,10 @@ from stretto.errors import PeerLost, ProtocolError
 from stretto.transport import framing
 from stretto.transport.addresses import is_this_machine
 from stretto.transport.event_loop import EventLoop
+from stretto.transport.lanes import Gauge, OfferedLanes, Stripes
 from stretto.transport.pending_receive import PendingReceive
 from stretto.transport.sockets import can_set_wake_bytes
-from stretto.transport.tcp_info import TcpStats, read_tcp_stats
+from stretto.transport.tcp_info import TcpStats, add_up, read_round_trip, read_tcp_stats
 
 _MAX_VIEWS_PER_WRITE = 32
 _MAX_FRAMES_PER_READ = 4
@@ -36,6 +39,9 @@ _MAX_WAKE_BYTES = 512 << 10
 """While a larger body is read, the kernel wakes this process when this many bytes are there, not for each packet."""
 _MIN_WAKE_BYTES = 32 << 10
 """Below this it is not worth a system call to ask for that."""
+
+LaneDialer: TypeAlias = Callable[[int, Callable[[Mapping[int, socket.socket]], None]], bool]
+"""See :meth:`stretto.transport.connector.Connector.dial_lanes`."""
 
 
 class FrameReceiver(Protocol):
@@ -72,6 +78,7 @@ class BaseConnection(ABC):
 
     Attributes:
         ends_here: whether the other end of its socket is on this machine. It may be that of a tunnel or a relay.
+        lanes: the number of TCP connections over which it sends.
     """
 
     def __init__(self, mesh: FrameReceiver, peer: int) -> None:
@@ -79,6 +86,7 @@ class BaseConnection(ABC):
         self.reader = framing.FrameReader(self._find_memory)
         self.sent = self.received = 0
         self.said_goodbye = self.ends_here = False
+        self.lanes = 1
         self._matched: PendingReceive | None = None
         self._part: Tensor | None = None
 
@@ -146,13 +154,24 @@ class _QueuedView(NamedTuple):
 
 
 class SocketConnection(BaseConnection):
-    """The connection to a peer through a socket. ``sock`` is None until the peer has been dialled or has called."""
+    """The connection to a peer through a socket. ``sock`` is None until the peer has been dialled or has called.
 
-    def __init__(self, mesh: FrameReceiver, peer: int) -> None:
+    With ``dial_lanes``, an encrypted connection gets further sockets if it needs them (:mod:`stretto.transport.lanes`).
+    """
+
+    def __init__(self, mesh: FrameReceiver, peer: int, dial_lanes: LaneDialer | None = None) -> None:
         super().__init__(mesh, peer)
         self.sock: socket.socket | None = None
+        self.offered = OfferedLanes()
+        self._sockets: list[socket.socket] = []
+        self._writing = self._reading = Stripes([])
+        self._dial_lanes = dial_lanes
+        self._gauge: Gauge | None = None
+        """None if this side will not ask for lanes."""
+        self._announcement: memoryview | None = None
+        """The queued frame after which this side writes to all lanes."""
         self._queue: deque[_QueuedView] = deque()
-        self._watches_writes = False
+        self._watched: dict[socket.socket, int] = {}
         self._wake_bytes, self._sets_wake_bytes = 1, False
 
     @property
@@ -161,15 +180,17 @@ class SocketConnection(BaseConnection):
 
     def open(self, sock: socket.socket) -> None:
         sock.setblocking(False)
-        self.sock = sock
+        self.sock, self._sockets = sock, [sock]
+        self._writing = self._reading = Stripes([sock])
         with suppress(OSError):  # (it has ended already, which reading shows)
             self.ends_here = sock.family == socket.AF_UNIX or is_this_machine(sock.getpeername()[0])
+            if isinstance(sock, ssl.SSLSocket) and sock.family != socket.AF_UNIX:
+                self._gauge = Gauge(read_round_trip(sock))
         self._sets_wake_bytes = (
             sock.family != socket.AF_UNIX
             and not isinstance(sock, ssl.SSLSocket)
             and can_set_wake_bytes(os.uname().release)
         )
-        self.mesh.loop.watch(sock.fileno(), select.EPOLLIN, self._on_ready)
         self.flush()
 
     def queue(self, views: list[memoryview], channel: FrameSender | None) -> None:
@@ -205,17 +226,29 @@ class SocketConnection(BaseConnection):
         except (OSError, ssl.SSLError) as e:
             self.mesh.peer_lost(self.peer, f"writing to it failed: {e}")
             return
-        if bool(self._queue) != self._watches_writes:
-            self._watches_writes = bool(self._queue)
-            events = select.EPOLLIN | (select.EPOLLOUT if self._watches_writes else 0)
-            self.mesh.loop.watch(self.sock.fileno(), events, self._on_ready)
+        self._watch()
+        self._check_gauge()
+
+    def _watch(self) -> None:
+        """Wait only for the lanes whose turn it is."""
+        wanted = {self._reading.at(self.received)[0]: select.EPOLLIN}
+        if self._queue:
+            lane = self._writing.at(self.sent)[0]
+            wanted[lane] = wanted.get(lane, 0) | select.EPOLLOUT
+        if wanted != self._watched:
+            for lane in self._watched.keys() - wanted.keys():
+                self.mesh.loop.unwatch(lane.fileno())
+            for lane, events in wanted.items() - self._watched.items():
+                self.mesh.loop.watch(lane.fileno(), events, self._on_ready)
+            self._watched = wanted
 
     def _write(self) -> int:
         """Write once; return the number of bytes written, 0 if the socket accepts none now."""
         assert self.sock is not None
         try:
             if isinstance(self.sock, ssl.SSLSocket):
-                return self.sock.send(self._queue[0].view)
+                lane, room = self._writing.at(self.sent)
+                return lane.send(self._queue[0].view[:room])
             if len(self._queue) == 1:
                 return self.sock.send(self._queue[0].view)
             return self.sock.sendmsg([queued.view for queued in islice(self._queue, _MAX_VIEWS_PER_WRITE)])
@@ -237,6 +270,8 @@ class SocketConnection(BaseConnection):
             self._queue.popleft()
             if channel is not None:
                 channel.write_done()
+            elif view is self._announcement:  # (TLS writes one view at a time, and so short a view as a whole)
+                self._writing, self.lanes = Stripes(self._sockets, self.sent), len(self._sockets)
 
     def _on_ready(self, events: int) -> None:
         if events & select.EPOLLOUT:
@@ -247,7 +282,7 @@ class SocketConnection(BaseConnection):
     def _read(self) -> None:
         assert self.sock is not None
         try:
-            self._read_frames(self.sock)
+            self._read_frames()
         except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
             pass
         except ProtocolError as e:
@@ -255,12 +290,16 @@ class SocketConnection(BaseConnection):
         except OSError as e:
             self.mesh.peer_lost(self.peer, f"reading from it failed: {e}")
         self._set_wake_bytes()
+        if self.is_open and len(self._sockets) > 1:
+            self._watch()
+        self._check_gauge()
 
-    def _read_frames(self, sock: socket.socket) -> None:
+    def _read_frames(self) -> None:
         """Read what has arrived, but not too much, so that other connections have their turn."""
         frames = 0
         while frames < _MAX_FRAMES_PER_READ:
-            space = self.reader.space()
+            sock, room = self._reading.at(self.received)
+            space = self.reader.space()[:room]
             count = sock.recv_into(space)
             if not count:
                 self.end_of_stream()
@@ -273,6 +312,39 @@ class SocketConnection(BaseConnection):
                 return
         if isinstance(sock, ssl.SSLSocket) and sock.pending():
             self.mesh.loop.call_soon(self._read_if_open)
+
+    def handle_frame(self, frame: framing.Frame, body: bytearray | memoryview) -> None:
+        if frame.kind == framing.OPEN_LANES:
+            self._open_lanes()
+        elif frame.kind == framing.USE_LANES:
+            if len(self._sockets) == 1:
+                self._use_lanes(frame.channel, frame.tag)
+            self._reading = Stripes(self._sockets, self.received - self.reader.read_ahead)
+        else:
+            super().handle_frame(frame, body)
+
+    def _check_gauge(self) -> None:
+        """Both sides measure, since each one sees only its own way to a relay."""
+        if self._gauge is not None and self._gauge.is_crowded(time.monotonic(), self.sent, self.received):
+            self._open_lanes()
+
+    def _open_lanes(self) -> None:
+        gauge, self._gauge = self._gauge, None
+        if gauge is not None and self._dial_lanes is not None and not self._dial_lanes(self.peer, self._on_lanes):
+            self.queue([memoryview(framing.encode_control(framing.OPEN_LANES))], None)
+
+    def _on_lanes(self, lanes: Mapping[int, socket.socket]) -> None:
+        for number, lane in lanes.items():
+            self.offered.add(number, lane)
+        if lanes and self._dial_lanes is not None:
+            self._use_lanes(first := min(lanes), sum(1 << (number - first) for number in lanes))
+        self.offered.close()
+
+    def _use_lanes(self, first: int, mask: int) -> None:
+        self._sockets, self._gauge = [*self._sockets, *self.offered.take(first, mask)], None
+        if self._dial_lanes is not None:  # (else this side has sent its last byte)
+            self._announcement = memoryview(framing.encode_control(framing.USE_LANES, first, mask))
+            self.queue([self._announcement], None)
 
     def _set_wake_bytes(self) -> None:
         """Tell the kernel how many bytes are worth a wake-up of this process."""
@@ -292,15 +364,17 @@ class SocketConnection(BaseConnection):
         if self.sock is not None:
             self.queue([memoryview(framing.encode_control(framing.GOODBYE))], None)
             self.flush()
-        if self.sock is not None:
+        self._dial_lanes = None
+        for lane in self._sockets:
             with suppress(OSError):  # the peer may have closed already
-                socket.socket.shutdown(self.sock, socket.SHUT_WR)
+                socket.socket.shutdown(lane, socket.SHUT_WR)
 
     def close(self, error: PeerLost | None = None) -> None:
-        if self.sock is not None:
-            self.mesh.loop.unwatch(self.sock.fileno())
-            self.sock.close()
-            self.sock = None
+        for lane in self._sockets:
+            self.mesh.loop.unwatch(lane.fileno())
+            lane.close()
+        self.offered.close()
+        self.sock, self._sockets, self._dial_lanes = None, [], None
         super().close(error)
         while self._queue:
             channel = self._queue.popleft().channel
@@ -308,4 +382,7 @@ class SocketConnection(BaseConnection):
                 channel.write_done()
 
     def tcp_stats(self) -> TcpStats:
-        return read_tcp_stats(self.sock, self.sent, self.received) if self.sock is not None else TcpStats()
+        if self.sock is None:
+            return TcpStats()
+        further = (read_tcp_stats(lane, 0, 0) for lane in self._sockets[1:])
+        return add_up([read_tcp_stats(self.sock, self.sent, self.received), *further])

@@ -15,21 +15,24 @@ does not work either, a gateway forwards their data, or a third process that bot
 
 from __future__ import annotations
 
+import secrets
 import select
 import socket
 import threading
 import time
-from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import closing, suppress
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, closing, nullcontext, suppress
 from functools import partial
 from typing import NamedTuple
 
 from stretto.core import Member
+from stretto.core.logging import logger
 from stretto.errors import NetworkError, PeerLost, Refused
 from stretto.transport.addresses import is_this_machine, split
 from stretto.transport.dialing import call, race
 from stretto.transport.event_loop import EventLoop
-from stretto.transport.handshake import ANYONE, Claim, Handshake, Purpose, authenticate
+from stretto.transport.handshake import ANYONE, TIMEOUT, Claim, Handshake, Purpose, authenticate
+from stretto.transport.lanes import LANES
 from stretto.transport.relay import JOINED, Relay
 from stretto.transport.sockets import UNIX_PREFIX, configure
 from stretto.transport.tls import TLS_FIRST_BYTE, Certificate, unwrap_tls
@@ -54,6 +57,8 @@ class _Route(NamedTuple):
     name: str
     is_remote: bool
     connect: Callable[[], socket.socket]
+    turn: AbstractContextManager[object] = nullcontext()
+    """Held while a lane connects. A relay pairs one call of two processes at a time."""
 
 
 class Connector:
@@ -69,6 +74,7 @@ class Connector:
         request_dial: called in any thread as ``request_dial(uid, at)``; has to call :meth:`dial_back` at that process.
             Process ``at`` is this one or a relay. Without it peers are not asked to dial back, and there are no relays.
         gateways: returns the addresses of the gateways to which all processes keep lines.
+        on_lane: called in the event loop's thread as ``on_lane(uid, number, socket)``; returns whether it keeps it.
     """
 
     def __init__(
@@ -85,11 +91,12 @@ class Connector:
         tunnel: Tunnel | None = None,
         request_dial: Callable[[int, int], None] | None = None,
         gateways: Callable[[], Sequence[str]] = tuple,
+        on_lane: Callable[[int, int, socket.socket], bool] = lambda uid, number, sock: False,
     ) -> None:
         self._loop, self._own = loop, member
         self._members = {m.uid: m for m in members}
         self._secret, self._certificate, self._unix = secret, certificate, unix
-        self._on_connected, self._on_failed = on_connected, on_failed
+        self._on_connected, self._on_failed, self._on_lane = on_connected, on_failed, on_lane
         self._tunnel, self._request_dial, self._gateways = tunnel, request_dial, gateways
         self.relay = Relay()
         if tunnel is not None:
@@ -97,6 +104,8 @@ class Connector:
         self._lock = threading.Lock()
         self._changed = threading.Condition(self._lock)
         self._state: dict[int, str] = {}
+        self._dialed: dict[int, tuple[_Route, bool]] = {}
+        """For the connections that this process has dialed: the route, and whether a gateway might relay."""
         self._incoming: set[int] = set()
         self._unauthenticated = threading.BoundedSemaphore(_MAX_UNAUTHENTICATED)
         self._open = True
@@ -127,6 +136,7 @@ class Connector:
         """Allow a new connection to ``peer``, because the previous one has ended."""
         with self._changed:
             self._state.pop(peer, None)
+            self._dialed.pop(peer, None)
             self._changed.notify_all()
 
     def dial(self, peer: int) -> None:
@@ -143,6 +153,15 @@ class Connector:
             self.dial(peer)
         else:
             threading.Thread(target=self._join_relay, args=(peer, at), daemon=True).start()
+
+    def dial_lanes(self, peer: int, on_done: Callable[[Mapping[int, socket.socket]], None]) -> bool:
+        """Start to open further sockets on the route to ``peer``. Return False if only the peer knows that route.
+
+        ``on_done`` is called in the event loop's thread with the sockets that the peer has accepted, by their numbers.
+        """
+        if (dialed := self._dialed.get(peer)) is not None:
+            threading.Thread(target=self._connect_lanes, args=(peer, *dialed, on_done), daemon=True).start()
+        return dialed is not None
 
     def stop(self) -> None:
         """Pass on no more connections; attempts in progress are dropped."""
@@ -174,7 +193,10 @@ class Connector:
                 self.relay.add_caller(claim.rank, claim.world, unwrap_tls(sock))
                 return
             sock.settimeout(_TIMEOUT)
-            if self._should_keep(claim.rank):
+            if claim.purpose is Purpose.LANE:
+                configure(sock)
+                self._loop.call_soon(lambda: self._accept_lane(claim, sock))
+            elif self._should_keep(claim.rank):
                 self._confirm(claim.rank, sock)
             else:
                 sock.sendall(_CROSSED)
@@ -317,7 +339,7 @@ class Connector:
             first = _RELAYS_PER_ATTEMPT * (attempt - 1)
             for other in self._relay_candidates(member)[first : first + _RELAYS_PER_ATTEMPT]:
                 connect = partial(self._connect_by_relay, other, peer, request=True)
-                yield [_Route(f"through {other.name}", elsewhere, connect)]
+                yield [_Route(f"through {other.name}", elsewhere, connect, threading.Lock())]
 
     def _addresses(self, member: Member) -> list[str]:
         if self._unix:
@@ -387,11 +409,48 @@ class Connector:
         if verdict == _KEEP:
             with self._changed:
                 self._state[peer] = "connected"
+                self._dialed[peer] = route, may_relay
                 self._changed.notify_all()
             self._finish(peer, sock)
         else:
             sock.close()
         return verdict == _KEEP
+
+    def _connect_lanes(
+        self, peer: int, route: _Route, may_relay: bool, on_done: Callable[[Mapping[int, socket.socket]], None]
+    ) -> None:
+        first, dial = secrets.randbits(63), partial(self._connect_lane, peer, route, may_relay)
+        results = dict(race(range(first, first + LANES - 1), dial))
+        lanes = {number: one for number, one in results.items() if isinstance(one, socket.socket)}
+        if not lanes and self._open and peer in self._dialed:
+            logger.warning(
+                f"{self._own.name} cannot open further connections ({route.name}: {results[first]}), so its exchanges "
+                f"may not fill this long link; let firewalls allow {LANES} connections for each pair of machines"
+            )
+        self._loop.call_soon(lambda: on_done(lanes))
+
+    def _connect_lane(self, peer: int, route: _Route, may_relay: bool, number: int) -> socket.socket:
+        with route.turn:
+            sock = route.connect()
+        claim, who = Claim(Purpose.LANE, number, self._own.uid, peer), f"the agent at {route.name}"
+        sock = self._call(sock, claim, who, encrypts=route.is_remote, may_relay=may_relay)
+        try:
+            configure(sock)
+            sock.settimeout(TIMEOUT)
+            if sock.recv(1) != _KEEP:
+                raise PeerLost(f"{who} closed the connection")
+        except BaseException:
+            sock.close()
+            raise
+        return sock
+
+    def _accept_lane(self, claim: Claim, sock: socket.socket) -> None:
+        """Answer in the event loop's thread, so that the lane is in its place before the peer can name it."""
+        if self._open and self._on_lane(claim.rank, claim.world, sock):
+            with suppress(OSError):  # (the peer then leaves it out)
+                sock.send(_KEEP)
+        else:
+            sock.close()
 
     def _finish(self, peer: int, sock: socket.socket) -> None:
         configure(sock)

@@ -25,6 +25,8 @@ from stretto.core import Payload
 from stretto.errors import ProtocolError
 
 DATA, CREDIT, GOODBYE = 1, 2, 3
+OPEN_LANES, USE_LANES = 4, 5
+"""Asks the side that has dialed for further lanes; says that the bytes after this frame are striped over such lanes."""
 
 MAX_BODY_BYTES = 1 << 31
 MAX_TENSORS = 255
@@ -194,6 +196,11 @@ class FrameReader:
         """How many bytes the body, or the part of it, that is being read still lacks; 0 between two frames."""
         return len(self._target) - self._filled if self._frame is not None else 0
 
+    @property
+    def read_ahead(self) -> int:
+        """How many bytes were read beyond the frame that was yielded last."""
+        return self._end - self._start
+
     def ignore_body(self, below: int) -> None:
         """Write the rest of the present body to other memory if its channel's number is less than ``below``."""
         if self._frame is None or self._frame.channel >= below:
@@ -243,7 +250,7 @@ class FrameReader:
             return None
         kind, count, descriptor_bytes, tag, channel, length = _HEADER.unpack_from(self._staging, self._start)
         if (
-            not DATA <= kind <= GOODBYE
+            not DATA <= kind <= USE_LANES
             or length > MAX_BODY_BYTES
             or (kind != DATA and (length or descriptor_bytes or count))
         ):

@@ -66,6 +66,10 @@ class Gateway:
         """Whether any connection passes through this process now."""
         return self._data.is_forwarding or self._control.is_forwarding
 
+    def byte_counts(self) -> tuple[int, int]:
+        """Return the bytes of data that it has sent and received for others, as counted on the network."""
+        return self._data.byte_counts()
+
     def answer(self, sock: socket.socket, secret: str, certificate: Certificate) -> None:
         """Authenticate a new caller, and :meth:`serve` it. Blocks for seconds at most."""
         try:

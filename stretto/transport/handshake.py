@@ -61,6 +61,8 @@ class Purpose(IntEnum):
     """
     LINE = 4
     """The gateway shall keep the connection, to put a caller through to the dialer."""
+    LANE = 5
+    """A further connection beside a ``LINK`` (:mod:`stretto.transport.lanes`). Its number is in the field ``world``."""
 
 
 class _Status(IntEnum):
@@ -210,8 +212,8 @@ class Handshake:
             raise Refused(f"{self._peer_name} is not a Stretto peer; check the address and the port")
         self._peer_hello = hello
         self._peer = Claim(Purpose(purpose), world, rank, peer)
-        if not self._is_dialer and purpose == Purpose.RELAY and self._claim.purpose is Purpose.LINK:
-            self._claim = replace(self._claim, purpose=Purpose.RELAY, world=world)
+        if not self._is_dialer and purpose in (Purpose.RELAY, Purpose.LANE) and self._claim.purpose is Purpose.LINK:
+            self._claim = replace(self._claim, purpose=Purpose(purpose), world=world)
         if self._is_gateway and self._check_claim() is not _Status.OK:
             self._claim = Claim(Purpose(purpose), world, GATEWAY, ANYONE)
         if self._is_dialer:

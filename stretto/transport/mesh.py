@@ -16,7 +16,7 @@ from stretto.core import ANY, Network, World
 from stretto.errors import PeerLost, ProtocolError, UsageError
 from stretto.transport import framing
 from stretto.transport.channel import Channel
-from stretto.transport.connection import BaseConnection, SocketConnection
+from stretto.transport.connection import BaseConnection, LaneDialer, SocketConnection
 from stretto.transport.event_loop import EventLoop
 from stretto.transport.pending_receive import PendingReceive
 from stretto.transport.report import Report
@@ -36,6 +36,7 @@ class Mesh:
             left with a goodbye (``left``).
         on_disconnected: called as ``on_disconnected(uid)`` whenever a connection is gone, so that a new one may be
         made.
+        dial_lanes: opens further sockets for a connection. The peer passes them to its :meth:`add_lane`.
     """
 
     channel_type: type[Channel] = Channel
@@ -48,8 +49,9 @@ class Mesh:
         dial: Callable[[int], None],
         on_lost: Callable[[int, str, bool], None] = lambda uid, reason, left: None,
         on_disconnected: Callable[[int], None] = lambda uid: None,
+        dial_lanes: LaneDialer | None = None,
     ) -> None:
-        self.loop = loop
+        self.loop, self._dial_lanes = loop, dial_lanes
         self.network = Network()
         self._dial, self._on_lost, self._on_disconnected = dial, on_lost, on_disconnected
         self._connections: dict[int, BaseConnection] = {}
@@ -158,7 +160,7 @@ class Mesh:
 
     def _connect(self, uid: int) -> BaseConnection:
         self._dial(uid)
-        return SocketConnection(self, uid)
+        return SocketConnection(self, uid, self._dial_lanes)
 
     def add_connection(self, uid: int, sock: socket.socket) -> None:
         """Use an authenticated connection to ``uid``.
@@ -166,11 +168,19 @@ class Mesh:
         The peer may already be in a later world, so a connection is also accepted from a peer that was lost in this
         one.
         """
-        connection = self._connections.setdefault(uid, SocketConnection(self, uid))
+        connection = self._connections.setdefault(uid, SocketConnection(self, uid, self._dial_lanes))
         if not isinstance(connection, SocketConnection) or connection.is_open:
             sock.close()
             return
         connection.open(sock)
+
+    def add_lane(self, uid: int, number: int, sock: socket.socket) -> bool:
+        """Keep a further socket for the connection to ``uid``. Return False if there is no such connection."""
+        connection = self._connections.get(uid)
+        if not (isinstance(connection, SocketConnection) and connection.is_open):
+            return False
+        connection.offered.add(number, sock)
+        return True
 
     def peer_error(self, uid: int, among: int = 0) -> PeerLost | None:
         """Return the error by which ``uid`` was lost, or None.

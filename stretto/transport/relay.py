@@ -41,7 +41,8 @@ class Relay:
         """Return the bytes sent and received for others, as counted on the network."""
         with self._lock:
             stats = [read_tcp_stats(end, 0, 0) for end in self._forwarded]
-        return self._sent + sum(one.sent for one in stats), self._received + sum(one.received for one in stats)
+            sent, received = self._sent, self._received
+        return sent + sum(one.sent for one in stats), received + sum(one.received for one in stats)
 
     def add_caller(self, caller: int, wanted: int, sock: socket.socket) -> None:
         """Connect ``caller`` to process ``wanted`` as soon as that one has called too. Takes ownership of ``sock``."""

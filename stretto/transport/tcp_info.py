@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import struct
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 _NBYTES: Final = 232
@@ -79,3 +80,16 @@ def read_tcp_stats(sock: socket.socket, sent: int, received: int) -> TcpStats:
         float(rate),
         saturated,
     )
+
+
+def read_round_trip(sock: socket.socket) -> float:
+    """Return the shortest recent round trip of a TCP connection in seconds; 0 if the kernel does not tell."""
+    raw = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _NBYTES)
+    micros: int = struct.unpack_from("=I", raw, _LEAST_RTT if len(raw) >= _LEAST_RTT + 4 else _RTT)[0]
+    return micros / 1e6
+
+
+def add_up(lanes: Sequence[TcpStats]) -> TcpStats:
+    """Return the statistics of connections that share a route."""
+    sent, received, retransmitted, delays, rates, saturated = zip(*lanes, strict=True)
+    return TcpStats(sum(sent), sum(received), sum(retransmitted), min(delays), sum(rates), all(saturated))

@@ -26,6 +26,7 @@ from stretto.transport.addresses import join, split
 from stretto.transport.connector import Connector
 from stretto.transport.event_loop import EventLoop, Task
 from stretto.transport.handshake import Claim, Handshake, Purpose, authenticate
+from stretto.transport.lanes import LANES, Gauge
 from stretto.transport.mesh import Mesh
 from stretto.transport.sockets import listen_tcp
 from stretto.transport.tls import make_certificate
@@ -59,6 +60,7 @@ class FirewalledAgent:
             on_connected=self._adopt,
             on_failed=self._lose,
             request_dial=lambda uid, at: agents[uid - 1].connector.dial_back(self.member.uid, at),
+            on_lane=lambda *lane: self.mesh.add_lane(*lane),  # noqa: PLW0108
         )
         if self.listener.fileno() >= 0:
             self.connector.accept_connections(self.listener)
@@ -68,6 +70,7 @@ class FirewalledAgent:
             World(1, members),
             self.connector.dial,
             on_disconnected=self.connector.disconnected,
+            dial_lanes=self.connector.dial_lanes,
         )
 
     def _adopt(self, uid: int, sock: socket.socket) -> None:
@@ -268,3 +271,74 @@ def test_agents_train_although_two_machines_cannot_reach_each_other(
             said = [fleet.output(host).strip().partition("ended ")[2] for host in range(3)]
     assert said[0].startswith("3 30 ")
     assert said == [said[0]] * 3
+
+
+@pytest.mark.parametrize(
+    ("mbit", "round_trip", "is_crowded"), [(215, 0.1, True), (100, 0.04, False), (10_000, 0.001, False)]
+)
+def test_only_a_long_and_fast_link_gets_lanes(mbit: int, round_trip: float, is_crowded: bool) -> None:
+    assert Gauge(round_trip).is_crowded(1.0, 0, mbit * 125_000) == is_crowded
+
+
+def exchange_until(agents: Sequence[FirewalledAgent], until: Callable[[], bool]) -> None:
+    """The first two agents send each other messages of many sizes, until one exchange after the condition."""
+    messages = [torch.arange(numel) for numel in (1, 200_001, 0, 16_380, 7, 40_000)]
+
+    async def exchange(rank: int) -> bool:
+        link = agents[rank].mesh.open_channel(7)
+        for x in messages:
+            link.send(1 - rank, (x,))
+        return all([(await link.recv(1 - rank)).payload[0].equal(x) for x in messages])
+
+    is_last, ends = False, time.monotonic() + DEADLINE
+    while not is_last:
+        is_last, tasks = until(), [agents[rank].loop.spawn(exchange(rank)) for rank in (0, 1)]
+        run(agents, lambda tasks=tasks: all(task.done for task in tasks))
+        assert [(task.value, task.error) for task in tasks] == [(True, None)] * 2 and time.monotonic() < ends
+
+
+@pytest.fixture
+def crowd(gather, monkeypatch):
+    """Return agents, and both ends of a connection that is crowded for one side."""
+    monkeypatch.setattr("stretto.transport.connector.is_this_machine", lambda _: False)
+
+    def crowd(side: int, *blocked: bool):
+        agents = gather(*blocked)
+        exchange_until(agents, lambda: True)
+        ends = [agents[rank].mesh.connection_to(2 - rank) for rank in (0, 1)]
+        ends[side]._gauge.is_crowded = lambda *_: True
+        return agents, ends
+
+    return crowd
+
+
+@pytest.mark.parametrize("side", [0, 1])
+@pytest.mark.parametrize("blocked", [(False, False), (False, True), (True, True, False)], ids=str)
+def test_messages_stay_whole_and_in_order_while_either_side_adds_lanes(crowd, side, blocked) -> None:
+    agents, ends = crowd(side, *blocked)
+    exchange_until(agents, lambda: all(end.lanes == LANES for end in ends))
+    assert ends[0].tcp_stats().sent > ends[0].sent
+    agents[0].mesh.send_goodbye()
+    run(agents, lambda: not ends[1].is_open)
+    assert ends[1].said_goodbye
+
+
+@pytest.mark.parametrize("allowed", [0, 2])
+def test_a_connection_uses_the_lanes_that_it_can_get(crowd, allowed, monkeypatch) -> None:
+    agents, ends = crowd(0, True, False)
+    add, calls, warnings = agents[1].mesh.add_lane, iter(range(LANES)), []
+    agents[1].mesh.add_lane = lambda *lane: next(calls) in (1, 4)[:allowed] and add(*lane)
+    monkeypatch.setattr("stretto.transport.connector.logger.warning", warnings.append)
+    exchange_until(agents, lambda: bool(warnings) or ends[1].lanes > 1)
+    assert [end.lanes for end in ends] == [1 + allowed] * 2 and bool(warnings) == (not allowed)
+
+
+def test_a_broken_lane_ends_the_connection_on_both_sides(crowd) -> None:
+    agents, ends = crowd(0, False, False)
+    exchange_until(agents, lambda: all(end.lanes == LANES for end in ends))
+    sockets = [*ends[0]._sockets, *ends[1]._sockets]
+    socket.socket.shutdown(sockets[3], socket.SHUT_RDWR)
+    for _ in range(4):
+        agents[1].send(0, 1.0)
+    run(agents, lambda: all(sock.fileno() < 0 for sock in sockets))
+    assert agents[0].mesh.peer_error(2) and agents[1].mesh.peer_error(1)

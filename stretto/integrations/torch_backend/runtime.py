@@ -212,9 +212,15 @@ class GroupRuntime:
                 unix=self.one_machine,
                 on_connected=lambda uid, sock: self.mesh.add_connection(uid, sock),  # noqa: PLW0108  (created below)
                 on_failed=lambda uid, why: self.mesh.peer_lost(uid, why),  # noqa: PLW0108
+                on_lane=lambda *lane: self.mesh.add_lane(*lane),  # noqa: PLW0108
             )
             self.mesh = Mesh(
-                self._loop, rank, world, self._connector.dial, on_disconnected=self._connector.disconnected
+                self._loop,
+                rank,
+                world,
+                self._connector.dial,
+                on_disconnected=self._connector.disconnected,
+                dial_lanes=self._connector.dial_lanes,
             )
             self._schedule = Schedule(self._loop, self.mesh, self._on_schedule_failed)
             for listener in self._listeners:
