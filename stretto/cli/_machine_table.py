@@ -10,7 +10,7 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
-from stretto.monitoring.overview import Overview
+from stretto.monitoring.overview import Overview, format_bytes
 from stretto.monitoring.snapshot import ProgressSnapshot, format_duration
 
 _BARS: Final = "▁▂▃▄▅▆▇█"
@@ -37,16 +37,17 @@ def describe_training(now: Overview, progress: ProgressSnapshot) -> str:
 def show_machines(now: Overview) -> Group:
     """Returns the speed of the run, a row for each machine, the result, and the advice."""
     table = Table("machine", "state", box=None, pad_edge=False)
-    for name in ("share", "step", f"{now.unit}/s", "waiting"):
+    for name in ("share", "step", f"{now.unit}/s", "waiting", *(["sent"] if now.sent else [])):
         table.add_column(Text(name), justify="right")
     for row in now.machines:
         is_well = row.state not in ("absent", "lost", "failed", "stalled", "unknown")
         state = Text(row.state + ", leads" * (is_well and row.number == now.leader), style="" if is_well else "red")
         waiting = "" if row.waiting is None else f"{row.waiting:.0%}"
         own = "" if row.state == "lost" else _speed(row.speed)
-        table.add_row(Text(row.name), state, f"{row.share:.0%}", f"{row.step:,}", own, waiting)
+        sent = [format_bytes(row.sent)] if now.sent else []
+        table.add_row(Text(row.name), state, f"{row.share:.0%}", f"{row.step:,}", own, waiting, *sent)
     speed = "; overall ".join(filter(None, (f"{_speed(now.speed)} {now.unit}/s lately", now.describe_speedup())))
-    below = [f"spare machines: {now.spares}" if now.spares else "", *now.last_lines, now.advice]
+    below = [now.describe_traffic(), f"spare machines: {now.spares}" if now.spares else "", *now.last_lines, now.advice]
     return Group(*([Text(speed)] if now.speed else []), table, *map(Text, filter(None, below)))
 
 

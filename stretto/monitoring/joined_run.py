@@ -129,6 +129,7 @@ class JoinedRun:
         joined = JoinedSnapshot(
             now=end_machines(now, "stopped" if now.outcome else "unknown") if of_agents.ended else now,
             speedup=now.describe_speedup(),
+            traffic=now.describe_traffic(),
             periods=[*self._periods, *(replace(period, end=end) for period in self._open.values())],
             silent_seconds=of_agents.seconds - end if not (of_agents.ended or now.outcome) else 0.0,
         )

@@ -23,6 +23,7 @@ class MachineRow(Struct, frozen=True, kw_only=True):
         share: its part of the data, from 0 to 1.
         speed: units per second while its script makes steps.
         waiting: the part of its time that its script has spent in exchanges, or waiting for them.
+        sent: the bytes that it has sent to other machines.
     """
 
     number: _Count
@@ -33,6 +34,7 @@ class MachineRow(Struct, frozen=True, kw_only=True):
     step: _Count = 0
     speed: _Number | None = None
     waiting: _Number | None = None
+    sent: _Count = 0
 
     @property
     def name(self) -> str:
@@ -52,6 +54,7 @@ class Overview(Struct, frozen=True, kw_only=True):
         loss: the mean of the values that scripts have reported since the last overview.
         has_nonfinite_loss: whether one of them was not finite. The mean leaves it out.
         rate: the learning rate with which the leader has last updated its first parameter group.
+        sent, sent_per_hour: the bytes that all machines have sent; in all, and in an hour at the recent pace.
         pause: the seconds for which no further overview is due.
         age: if another machine has passed it on, the seconds since it was made.
         follows_saved_state: whether it is the first one since the run has continued from its saved state.
@@ -77,6 +80,8 @@ class Overview(Struct, frozen=True, kw_only=True):
     loss: _Number | None = None
     has_nonfinite_loss: bool = False
     rate: _Number | None = None
+    sent: _Count = 0
+    sent_per_hour: _Number | None = None
     strategy: str = ""
     advice: str = ""
     pause: _Number = 0.0
@@ -94,3 +99,20 @@ class Overview(Struct, frozen=True, kw_only=True):
             return ""
         fastest = "one of the machines that share this computer" if self.is_imitated else "the fastest machine alone"
         return f"about {self.speedup:.1f} times as fast as {fastest}" + " since the run resumed" * self.is_resumed
+
+    def describe_traffic(self) -> str:
+        if not self.sent:
+            return ""
+        text = f"the machines have sent {format_bytes(self.sent)} in all" + " since the run resumed" * self.is_resumed
+        return f"{text}, lately {format_bytes(self.sent_per_hour)} an hour" if self.sent_per_hour else text
+
+
+def format_bytes(nbytes: float) -> str:
+    """Return an amount of traffic in the units of a provider's bill.
+
+    >>> [format_bytes(nbytes) for nbytes in (52_000, 3e6, 1.5e12)]
+    ['52 kB', '3.0 MB', '1,500.0 GB']
+    """
+    if nbytes >= 1e9:
+        return f"{nbytes / 1e9:,.1f} GB"
+    return f"{nbytes / 1e6:.1f} MB" if nbytes >= 1e6 else f"{nbytes / 1e3:.0f} kB"

@@ -123,6 +123,7 @@ class JoinedSnapshot(Struct, frozen=True, kw_only=True):
     """The machines of ``stretto join``. ``silent_seconds``: the age of ``now`` if the next one is overdue, else 0."""
 
     now: Overview
+    traffic: str = ""
     speedup: str
     periods: list[Period]
     silent_seconds: float

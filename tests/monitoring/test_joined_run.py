@@ -11,12 +11,14 @@ from rich.console import Console
 from support.joined_logs import TimedRun
 
 from stretto.cli import _output, _runs_on_hosts
+from stretto.cli._machine_table import show_machines
 from stretto.cli.status import _show_training
 from stretto.cli.watch import _show, screen
 from stretto.joined.protocol.ledger import Mark
 from stretto.joined.protocol.notices import Notices
 from stretto.joined.protocol.status import Status
 from stretto.joined.protocol.summary import describe_end
+from stretto.joined.protocol.traffic import Traffic
 from stretto.launch.hosts.client import Contact
 from stretto.monitoring import Run
 from stretto.monitoring.events import parse_event
@@ -34,6 +36,7 @@ def seen(timed, writers=(0, 1, 2), now=None):
     [
         ({}, 3.0, ""),
         ({"is_divided": False}, 3.0, ""),
+        ({"hooks": 0.02}, 2.4, ""),
         ({"exchange": 1.0}, 1.5, "50% of the machines' time went to exchanges"),
         ({"pause": 1.0}, 2.0, "50% of the machines' time went to pauses"),
         ({"step_seconds": (0.1, 0.1, 0.3)}, 1.0, "waiting for machine 2 (<b>2). Next time use --share 3,3,1"),
@@ -106,7 +109,7 @@ def test_the_terminal_has_a_row_for_each_machine():
     console.print(screen(seen(TimedRun(exchange=1.0).train(5).train(5, without=0)), 80))
     text = " ".join(console.file.getvalue().split())
     assert "loss in backward() 2.5, learning rate 0.003" in text and "agent" not in text
-    assert "0 (<b>0) lost 33% 50 50% 1 (<b>1) training, leads 33% 100 80 50%" in text
+    assert "0 (<b>0) lost 33% 50 50% 5.0 MB 1 (<b>1) training, leads 33% 100 80 50%" in text
 
 
 @pytest.mark.parametrize("has_old_log", [True, False], ids=["returned", "replacement"])
@@ -228,3 +231,17 @@ def test_the_last_lines_say_if_the_script_has_ended_before_it_came_to_new_data(e
     shares[0] = replace(shares[0], mark=Mark(epoch, 1600))
     lines = describe_end([replace(one, state="finished") for one in timed.statuses], timed.state, timed.record)
     assert any("may be incomplete" in line for line in lines) == is_said
+
+
+def test_the_traffic_of_the_whole_run_is_shown_also_by_a_machine_that_has_returned():
+    joined = seen(TimedRun().train(10).restart(2, sender=0).train(20), (2,)).joined
+    assert joined.traffic == "the machines have sent 90.0 MB in all, lately 10.8 GB an hour"
+    Console(file=(out := io.StringIO()), width=100).print(show_machines(joined.now))
+    assert joined.traffic in out.getvalue() and out.getvalue().count("30.0 MB") == 3
+
+
+def test_the_traffic_includes_spares_and_what_a_machine_has_sent_before_its_restart():
+    traffic = Traffic()
+    for label, machine, sent in (0, 0, 70), (0, 0, 100), (0, 0, 5), (1, None, 20), (1, 0, 21):
+        traffic = traffic.after([Status(label=label, machine=machine, state="stepping", host="a", sent=sent)])
+    assert (traffic.sent[0], traffic.total) == (106, 126)

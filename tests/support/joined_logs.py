@@ -9,14 +9,17 @@ from stretto.joined.protocol.divisions import division_of
 from stretto.joined.protocol.plan import plan_round
 from stretto.joined.protocol.progress import Progress
 from stretto.joined.protocol.run_state import Record, RunState
-from stretto.joined.protocol.status import Effort, Report, Status, find_training
+from stretto.joined.protocol.status import Effort, Overhead, Report, Status, find_training
 
 
 class TimedRun:
-    """A round has 10 steps of 8 samples, and an epoch 20 rounds. Each machine writes to ``events``."""
+    """A round has 10 steps of 8 samples and sends 1 MB, and an epoch has 20 rounds. All write to ``events``."""
 
-    def __init__(self, step_seconds=(0.1, 0.1, 0.1), *, exchange=0.0, pause=0.0, is_divided=True, last_step=None):
+    def __init__(
+        self, step_seconds=(0.1, 0.1, 0.1), *, exchange=0.0, pause=0.0, hooks=0.0, is_divided=True, last_step=None
+    ):
         self.step_seconds, self.pause, self.is_divided = step_seconds, pause, is_divided
+        self.overhead = Overhead(step=hooks)
         self.round_seconds = 10 * max(step_seconds) + pause + exchange
         self.record = Record(options=Options(last_step=last_step), machines=len(step_seconds))
         self.state, self.time, self.events = RunState(), 0.0, []
@@ -47,6 +50,7 @@ class TimedRun:
             steps=10,
             step_seconds=self.step_seconds[machine],
             effort=Effort(10 * rounds, working * rounds, (self.round_seconds - working) * rounds),
+            overhead=self.overhead,
             is_first=rounds == 1,
             is_last=rounds % 20 == 0,
             loss=loss + machine,
@@ -54,7 +58,15 @@ class TimedRun:
             data=DataState(reading=reading if self.is_divided else None),
         )
         host = f"<b>{machine}"
-        return Status(label=machine, machine=machine, state="waiting", host=host, position=10 * rounds, report=report)
+        return Status(
+            label=machine,
+            machine=machine,
+            state="waiting",
+            host=host,
+            position=10 * rounds,
+            report=report,
+            sent=rounds * 10**6,
+        )
 
     def train(self, rounds, *, without=None, loss=1.0, delay=0.0):
         present = [machine for machine in range(self.record.machines) if machine != without]

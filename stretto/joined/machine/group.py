@@ -39,6 +39,11 @@ class AgentGroup:
     def sees_newcomer(self) -> bool:
         return self._agent.loop.peers_for(_CALL).agent_waiting_to_join
 
+    @property
+    def sent_bytes(self) -> int:
+        """By this machine since its start, with headers and with what it has relayed."""
+        return self._agent.report().wire_sent
+
     def gather(self, data: bytes) -> dict[int, bytes] | None:
         """Return the data of each machine that is still a member, by label; None if this machine is no member."""
         own = torch.frombuffer(bytearray(self.label.to_bytes(_LABEL_BYTES) + data), dtype=torch.uint8)

@@ -7,6 +7,7 @@ import math
 from msgspec import Struct
 from msgspec.structs import replace
 
+from stretto.joined.protocol.traffic import Traffic
 from stretto.monitoring.overview import Overview
 
 _KEPT_ROWS, _MIN_OVERVIEWS = 600, 16
@@ -33,6 +34,7 @@ class History(Struct, kw_only=True):
     pausing: float = 0.0
     alone: float = 0.0
     losses: list[tuple[int, float]] = []
+    traffic: Traffic = Traffic()
 
     def add(self, time: float, overview: Overview) -> None:
         """Keep the changes of the machines, and other overviews at about equal distances."""

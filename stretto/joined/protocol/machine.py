@@ -137,6 +137,7 @@ class Machine:
             sees_newcomer=self._group.sees_newcomer,
             error=error,
             exchange_seconds=self._rounds.exchange_seconds,
+            sent=self._group.sent_bytes,
             cores=self._weights.cores,
             mark=self._host.mark,
         )

@@ -15,6 +15,7 @@ from stretto.joined.protocol.history import History
 from stretto.joined.protocol.plan import is_current
 from stretto.joined.protocol.run_state import Record, RunState
 from stretto.joined.protocol.status import Effort, Report, Status
+from stretto.joined.protocol.traffic import HourlyRate
 from stretto.monitoring.overview import MachineRow, MachineState, Overview
 
 _RECENT_SECONDS: Final = 60.0
@@ -58,6 +59,9 @@ class Progress:
         self._idle = deque[float](maxlen=2)
         """The seconds without steps in the last rounds. In one of them, the machines wait for one that is lost."""
         self._history = History()
+        self._hourly = HourlyRate()
+        self._speeds_alone: dict[int, float] = {}
+        """What each machine would train in a second without the hooks."""
 
     def recall(self) -> History:
         """Return the history, with 0 as the present time."""
@@ -67,17 +71,21 @@ class Progress:
         """This machine has joined or returned. Show what it has missed."""
         self._history, self._efforts = recalled.shifted(self._now()), {}
         self._moments.clear()
+        self._hourly = HourlyRate()
         for time, overview in recalled.overviews:
             self._rows, self._rate = {row.number: row for row in overview.machines}, overview.rate
             self._show(replace(overview, age=-time))
 
     def on_statuses(self, statuses: Sequence[Status], state: RunState, record: Record) -> None:
         self._gathered_at = self._now()
+        traffic = self._history.traffic = self._history.traffic.after(statuses)
+        if state.round:  # (the first weights travel only once)
+            self._hourly.add(self._gathered_at, traffic.total)
         present = {status.machine: status for status in statuses}
         total = sum(map(record.share_of, range(record.machines)))
         for number in range(record.machines):
             row = replace(self._rows.get(number, MachineRow(number=number)), share=record.share_of(number) / total)
-            self._rows[number] = _update(row, present.get(number), state)
+            self._rows[number] = _update(replace(row, sent=traffic.sent.get(number, 0)), present.get(number), state)
         shown, roles = self._overview, (state.leader, [row.state for row in self._rows.values()])
         if roles != shown.roles or self._now() >= self._shown_at + shown.pause:
             self._publish(self._describe(statuses, state, record))
@@ -121,7 +129,7 @@ class Progress:
         now, history, rows = self._now(), self._history, self._rows.values()
         has_lost_one, pauses = bool(self._efforts.keys() - reports.keys()), self._measure_pauses(reports)
         seconds = now - (self._gathered_at if history.measured_at is None else history.measured_at)
-        if history.measured_at is not None and (fastest := max(row.speed or 0.0 for row in rows)):
+        if history.measured_at is not None and (fastest := self._find_fastest(reports)):
             history.alone += work / fastest + max(0.0, min(pauses))  # (what not all scripts spend is a disturbance)
             history.pausing += fmean(pauses)
         away = sum(row.share for row in rows if row.state not in ("training", "finished"))
@@ -130,6 +138,13 @@ class Progress:
         history.away += away * seconds + (sum(self._idle) if has_lost_one else 0.0)
         history.seconds += seconds
         history.measured_at = now
+
+    def _find_fastest(self, reports: Mapping[int, Report]) -> float:
+        """Return the speed of the fastest machine without Stretto."""
+        for number, report in reports.items():
+            if (speed := self._rows[number].speed) and (own := report.step_seconds - report.overhead.step) > 0:
+                self._speeds_alone[number] = speed * report.step_seconds / own
+        return max(self._speeds_alone.get(row.number, row.speed or 0.0) for row in self._rows.values())
 
     def _add_moment(self, state: RunState, work: int) -> None:
         if state.round == 1:  # (scripts train on while it is set up, so the next round would seem too quick)
@@ -158,6 +173,8 @@ class Progress:
             loss=fmean(finite) if finite else None,
             has_nonfinite_loss=len(finite) < len(self._losses),
             rate=self._rate,
+            sent=self._history.traffic.total,
+            sent_per_hour=self._hourly.estimate(),
             strategy=f"every {state.cadence.interval} steps" if record.is_default else record.strategy,
             pause=max(1.0, self._history.seconds / _OVERVIEWS) * max(1.0, len(rows) / _MANY_MACHINES),
         )

@@ -67,6 +67,11 @@ class _WatchedGroup(AgentGroup):
         super().__init__(agent)
         self._observer, self._take_snapshot = observer, take_snapshot
 
+    @property
+    def sent_bytes(self) -> int:
+        """No kernel counts them here."""
+        return 0
+
     def gather(self, data: bytes) -> dict[int, bytes] | None:
         number = self._observer.before_gather(self._take_snapshot())
         if (found := super().gather(number.to_bytes(_NUMBER_BYTES) + data)) is None:
