@@ -3,10 +3,15 @@
     python -m benchmarks.launch.join_hooks
 
 The script draws a batch of one number, and steps an optimizer that holds many tensors and computes nothing.
+With 64 weights in each tensor, the time is that of the bookkeeping. Larger tensors add the reading of their samples,
+which a GPU does itself.
 """
 
 from __future__ import annotations
 
+import json
+import math
+import os
 import re
 import subprocess
 import sys
@@ -16,44 +21,54 @@ from tempfile import TemporaryDirectory
 from typing import Final
 
 from benchmarks import pages
+from benchmarks.rounds.busy import MODELS
 from stretto.experiments.benchmarks.tables import Section, machine
 
 SCRIPT: Final = """
-import statistics, time, torch
+import json, statistics, sys, time, torch
 
 class Idle(torch.optim.Optimizer):
     def step(self): ...
 
-for tensors in (148, 1000):
-    parameters = [torch.nn.Parameter(torch.zeros(64)) for _ in range(tensors)]
-    optimizer, seconds, before = Idle(parameters, {"lr": 1.0}), [], time.thread_time()
-    for _ in torch.utils.data.DataLoader(range(2000), shuffle=True):
-        optimizer.step()
-        now = time.thread_time()
-        seconds.append(now - before)
-        before = now
-    print("tensors", tensors, statistics.median(seconds), flush=True)
+sizes, dtype = json.loads(sys.argv[1]), getattr(torch, sys.argv[2].removeprefix("torch."))
+parameters = [torch.nn.Parameter(torch.ones(size, dtype=dtype)) for size in sizes]
+optimizer, seconds, before = Idle(parameters, {"lr": 1.0}), [], time.thread_time()
+for _ in torch.utils.data.DataLoader(range(200), shuffle=True):
+    optimizer.step()
+    now = time.thread_time()
+    seconds.append(now - before)
+    before = now
+print("milliseconds", 1000 * statistics.median(seconds), flush=True)
 """
-JOIN: Final = (sys.executable, "-m", "stretto", "join", "--local=2", "--strategy=local_sgd(64)", "--")
+JOIN: Final = (sys.executable, "-m", "stretto", "join", "--local=2", "--strategy=local_sgd(128)", "--")
+_MAX_NUMEL: Final = 1 << 18
+"""A larger tensor has no larger sample."""
+CASES: Final = {
+    "64 weights each": ([64] * 1000, "float32"),
+    "8,192 weights each": ([8192] * 1000, "float32"),
+    **{name: ([min(math.prod(x), _MAX_NUMEL) for x in shapes], str(dtype)) for name, (shapes, dtype) in MODELS.items()},
+}
+
+
+def _measure(launcher: tuple[str, ...], sizes: list[int], dtype: str) -> float:
+    with TemporaryDirectory() as folder:
+        Path(folder, "train.py").write_text(SCRIPT)
+        command = [*launcher, sys.executable, "train.py", json.dumps(sizes), dtype]
+        environ = os.environ | {"OMP_NUM_THREADS": "1", "XDG_STATE_HOME": folder}
+        said = subprocess.run(command, cwd=folder, env=environ, capture_output=True, text=True, check=True).stdout
+    return median(map(float, re.findall(r"milliseconds (\S+)", said)))
 
 
 def main() -> None:
-    options = pages.parse(pages.make_parser(__doc__))
-    turns, where = 1 if options.quick else 3, machine()
-    seconds: dict[int, tuple[list[float], list[float]]] = {}
-    with TemporaryDirectory() as folder:
-        Path(folder, "train.py").write_text(SCRIPT)
-        for index, launcher in [*enumerate(((), JOIN))] * turns:
-            command = [*launcher, sys.executable, "train.py"]
-            said = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=True).stdout
-            for tensors, value in re.findall(r"tensors (\d+) (\S+)", said):
-                seconds.setdefault(int(tensors), ([], []))[index].append(float(value))
-    medians = {tensors: (1e3 * median(alone), 1e3 * median(joined)) for tensors, (alone, joined) in seconds.items()}
+    options, where, rows = pages.parse(pages.make_parser(__doc__)), machine(), []
+    for name, (sizes, dtype) in [*CASES.items()][: 1 if options.quick else None]:
+        alone, joined = _measure((), sizes, dtype), _measure(JOIN, sizes, dtype)
+        rows.append((name, f"{len(sizes):,}", f"{alone:.2f}", f"{joined:.2f}", f"{joined - alone:.2f}"))
     table = Section(
         title="CPU time of a step",
-        about=f"Milliseconds; medians of {turns} interleaved runs. GPT-2 has 148 tensors.",
-        headers=("tensors", "alone", "under stretto join", "added"),
-        cells=tuple((f"{n:,}", f"{a:.3f}", f"{b:.3f}", f"{b - a:.3f}") for n, (a, b) in medians.items()),
+        about=f"Milliseconds; medians of 200 steps. The tensors are in CPU memory, and cut to {_MAX_NUMEL:,} weights.",
+        headers=("model", "tensors", "alone", "under stretto join", "added"),
+        cells=tuple(rows),
     )
     pages.write(options.folder, "join-hooks", "The hooks of stretto join", "", [table], where)
 

@@ -2,12 +2,15 @@
 
     python -m benchmarks.rounds.speed
 
-The script is ``busy.py``. Only the first host can be reached by the others.
+The script is ``busy.py``. Only the first host can be reached by the others. The case ``0.5B-bfloat16`` needs
+about 25 GB of memory, and runs only if ``--cases`` names it.
 """
 
 from __future__ import annotations
 
+import os
 import re
+import subprocess
 import sys
 from contextlib import suppress
 from itertools import combinations
@@ -24,7 +27,7 @@ from stretto.lab import Laboratory
 class Case(NamedTuple):
     """``seconds``: of a step on each host. ``steps``: of the script alone."""
 
-    millions: int
+    model: str
     seconds: tuple[float, ...]
     steps: int
     rate: str = "100mbit"
@@ -32,13 +35,17 @@ class Case(NamedTuple):
 
 
 CASES: Final = {
-    "30M": Case(30, (0.2, 0.2), 640),
-    "100M": Case(100, (0.3, 0.3), 400),
-    "30M-fast-link": Case(30, (0.2, 0.2), 320, "10gbit", "50us"),
-    "3M-one-slow": Case(3, (0.1, 0.3), 240),
-    "3M-eight": Case(3, (0.2,) * 8, 1280),
-    "30M-eight": Case(30, (1.0,) * 8, 640),
+    "30M": Case("30", (0.2, 0.2), 640),
+    "100M": Case("100", (0.3, 0.3), 400),
+    "30M-fast-link": Case("30", (0.2, 0.2), 320, "10gbit", "50us"),
+    "3M-one-slow": Case("3", (0.1, 0.3), 240),
+    "3M-eight": Case("3", (0.2,) * 8, 1280),
+    "30M-eight": Case("30", (1.0,) * 8, 640),
+    "LoRA-7B": Case("LoRA-7B", (0.5, 0.5), 320),
+    "ResNet-50": Case("ResNet-50", (0.2, 0.2), 640),
+    "0.5B-bfloat16": Case("0.5B-bfloat16", (2.0, 2.0), 320, "1gbit"),
 }
+_STEPS_ALONE: Final = 32
 
 
 def _memory_of_stretto(lab: Laboratory, host: int) -> float:
@@ -52,10 +59,22 @@ def _memory_of_stretto(lab: Laboratory, host: int) -> float:
     return total * 1024 / 1e6
 
 
+def _read_time(output: str) -> tuple[int, float]:
+    steps, seconds = re.findall(r"(\d+) steps took (\S+) s", output)[0]
+    return int(steps), float(seconds)
+
+
+def _measure_alone(case: Case) -> float:
+    """Return the seconds of a step of the first host's script, without Stretto."""
+    command = [sys.executable, busy.__file__, case.model, str(case.seconds[0]), str(_STEPS_ALONE)]
+    steps, seconds = _read_time(subprocess.check_output(command, env=os.environ | {"OMP_NUM_THREADS": "1"}, text=True))
+    return seconds / steps
+
+
 def _measure(case: Case) -> tuple[float, float, float]:
     """Return the part of its time that the first script computes, the speedup, and the peak memory."""
     arguments = [
-        [f"--share={1 / seconds}", "--", sys.executable, busy.__file__, *map(str, (case.millions, seconds, case.steps))]
+        [f"--share={1 / seconds}", "--", sys.executable, busy.__file__, *map(str, (case.model, seconds, case.steps))]
         for seconds in case.seconds
     ]
     memory: list[float] = []
@@ -64,22 +83,24 @@ def _measure(case: Case) -> tuple[float, float, float]:
             lab.cut(*pair)
         output = hosts.join(lab, arguments, lambda: memory.append(_memory_of_stretto(lab, 0)))
     print(output, flush=True)
-    steps, step, total = map(float, re.findall(r"(\d+) steps of (\S+) s took (\S+) s", output)[0])
+    (steps, total), step = _read_time(output), _measure_alone(case)
     return steps * step / total, case.steps * step / total, max(memory)
 
 
 def main() -> None:
     parser = pages.make_parser(__doc__)
-    parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
+    parser.add_argument(
+        "--cases", nargs="+", choices=CASES, default=[name for name in CASES if name != "0.5B-bfloat16"]
+    )
     parser.add_argument("--runs", type=int, default=3)
     options, where = pages.parse(parser), machine()
-    cases = [Case(1, (0.05, 0.05), 64)] if options.quick else [CASES[name] for name in options.cases]
+    cases = [Case("1", (0.05, 0.05), 64)] if options.quick else [CASES[name] for name in options.cases]
     runs, rows = [[*map(_measure, cases)] for _ in range(1 if options.quick else options.runs)], []
     for case, results in zip(cases, zip(*runs, strict=True), strict=True):
         computes, speedup, memory = map(median, zip(*results, strict=True))
         step = " and ".join(map(str, dict.fromkeys(case.seconds)))
         setting = (
-            f"{case.millions} M",
+            case.model if case.model in busy.MODELS else f"{case.model} M",
             str(len(case.seconds)),
             f"{case.rate}, {case.delay}",
             f"{case.steps} of {step} s",
@@ -89,7 +110,7 @@ def main() -> None:
         title="From the first step to the final model",
         about=(
             f"Medians; runs: {len(runs)}. Steps sleep, and all hosts share the cores. The time alone is computed from "
-            "the quickest step of the first host. The memory is the peak of Stretto's processes on that host."
+            f"{_STEPS_ALONE} steps without Stretto. The memory is the peak of Stretto's processes on the first host."
         ),
         headers=("weights", "hosts", "link", "steps alone", "computing", "times as fast", "memory, MB"),
         cells=tuple(rows),
