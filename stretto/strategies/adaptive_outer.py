@@ -71,7 +71,7 @@ class Adaptive:
         trust, need = (1 - 1 / exchanges) * trust_at(cosine), _clamp(1 - agreement / _AGREED)
         moved = (old * (_MOMENTUM * trust)).add_(new)  # (the sample of the new velocity)
         scale = min(_MAX_SCALE, math.sqrt(max(1.0, agents / 2)))
-        gain = scale * need * min(_GAIN * trust, relative_length(new, moved))
+        gain = scale * need * min(_GAIN * trust, compare(new, moved)[1])
         step, velocity = kernels.add_momentum(mean, state["velocity"], _MOMENTUM * trust, gain)
         return step, {"exchanges": exchanges, "agreement": agreement, "velocity": velocity}
 
@@ -84,14 +84,13 @@ class Adaptive:
 
 def cosine_between(mean: Tensor, velocity: Tensor) -> float:
     """Estimate the cosine between two vectors, with the same bits on every processor; 0 if either is zero."""
+    return compare(mean, velocity)[0]
+
+
+def compare(mean: Tensor, velocity: Tensor) -> tuple[float, float]:
+    """Estimate that cosine, and the length of ``mean`` divided by that of ``velocity``; 0 if either is zero."""
     new, mixed, old = kernels.dot_products(_sample(mean), _sample(velocity))
-    return _ratio(mixed, math.sqrt(new * old))
-
-
-def relative_length(mean: Tensor, velocity: Tensor) -> float:
-    """Estimate the length of ``mean`` divided by that of ``velocity`` in the same way; 0 if either is zero."""
-    new, _, old = kernels.dot_products(_sample(mean), _sample(velocity))
-    return math.sqrt(_ratio(new, old))
+    return _ratio(mixed, math.sqrt(new * old)), math.sqrt(_ratio(new, old))
 
 
 def trust_at(cosine: float) -> float:
@@ -104,7 +103,7 @@ def _sample(x: Tensor) -> Tensor:
     if x.is_meta or not x.numel():
         return torch.zeros(1, device="cpu")
     stride = -(-x.numel() // _SAMPLE) | 1  # (odd, so that it meets all columns of usual matrices)
-    return kernels.every_nth(x.detach(), stride).cpu()
+    return (x.detach().contiguous() if stride == 1 else kernels.every_nth(x.detach(), stride)).cpu()
 
 
 def _ratio(x: float, y: float) -> float:

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from stretto.core import CodecState
 from stretto.core.registry import register
-from stretto.strategies.adaptive_outer import Adaptive, cosine_between, relative_length, trust_at
+from stretto.strategies.adaptive_outer import Adaptive, compare, trust_at
 from stretto.strategies.singular_values import MAX_ROWS, equalize
 
 LR: Final = 1.5
@@ -97,8 +97,9 @@ def _step_matrix(parameter: Tensor, step: Tensor, velocity: Tensor, trust: float
     if not step.any():
         return trust
     equalize_blocks(parameter, step, MAX_ROWS)
-    trust = next_trust(trust, cosine_between(step, velocity), agents)
-    kept = min(MOMENTUM * trust, MAX_KEPT * relative_length(step, velocity))
+    cosine, length = compare(step, velocity)
+    trust = next_trust(trust, cosine, agents)
+    kept = min(MOMENTUM * trust, MAX_KEPT * length)
     velocity.mul_(kept).add_(step)  # (no add_(alpha=): only some processors round its product)
     step.add_(velocity * (MOMENTUM * trust)).mul_(1 + (LR - 1) * trust)
     return trust
@@ -110,11 +111,11 @@ def next_trust(trust: float, cosine: float, agents: int) -> float:
 
 
 def equalize_blocks(parameter: Tensor, step: Tensor, max_rows: int) -> None:
-    """Equalize the mean of a matrix in place. ``step`` is 1-d."""
+    """Equalize the mean of a matrix in place. ``step`` is 1-d, or has a row for each of several such matrices."""
     device = parameter.device if step.is_cpu and not parameter.is_mps else step.device  # (MPS has no float64)
-    for blocks in _stacks_of_blocks(step.view(_matrix_shape(parameter)), device, max_rows):
-        mean = blocks.float().to(device)
-        blocks.copy_(torch.where(_is_unused(mean), mean, equalize(mean)))
+    for blocks in _stacks_of_blocks(step.view(-1, *_matrix_shape(parameter)), device, max_rows):
+        mean = blocks.flatten(0, 1).float().to(device)
+        blocks.copy_(torch.where(_is_unused(mean), mean, equalize(mean)).view_as(blocks))
 
 
 def _is_unused(mean: Tensor) -> Tensor:
@@ -145,13 +146,14 @@ def _matrix_shape(parameter: Tensor) -> tuple[int, int]:
     return max(((math.prod(shape[:i]), math.prod(shape[i:])) for i in range(len(shape) + 1)), key=min)
 
 
-def _stacks_of_blocks(matrix: Tensor, device: torch.device, max_rows: int) -> Iterator[Tensor]:
-    """Divide a matrix into blocks of about equal size. Yield views of several blocks, for :func:`equalize`."""
-    wide = matrix.T if matrix.shape[0] > matrix.shape[1] else matrix
-    rows = math.ceil(len(wide) / math.ceil(len(wide) / max_rows))
-    whole = len(wide) - len(wide) % rows
+def _stacks_of_blocks(matrices: Tensor, device: torch.device, max_rows: int) -> Iterator[Tensor]:
+    """Divide matrices into blocks of about equal size. Yield views of shape ``(matrices, blocks, rows, columns)``."""
+    wide = matrices.mT if matrices.shape[1] > matrices.shape[2] else matrices
+    _, height, width = wide.shape
+    rows = math.ceil(height / math.ceil(height / max_rows))
+    whole = height - height % rows
     columns = _MAX_COLUMNS * (1 if device.type == "cpu" else _LARGER_ON_GPU)
-    for part in wide.tensor_split(math.ceil(wide.shape[1] / _MAX_COLUMNS), dim=1):
-        yield from part[:whole].unflatten(0, (-1, rows)).split(columns // part.shape[1])
-        if whole < len(wide):
-            yield part[None, whole:]
+    for part in wide.tensor_split(math.ceil(width / _MAX_COLUMNS), dim=2):
+        yield from part[:, :whole].unflatten(1, (-1, rows)).split(columns // part.shape[2], dim=1)
+        if whole < height:
+            yield part[:, None, whole:]

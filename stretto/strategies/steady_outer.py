@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, NamedTuple
 
 import torch
 from torch import Tensor
@@ -13,7 +13,7 @@ from torch import Tensor
 from stretto.core import CodecState
 from stretto.core.registry import register
 from stretto.strategies import isotropic_outer as isotropic
-from stretto.strategies.adaptive_outer import cosine_between, relative_length, trust_at
+from stretto.strategies.adaptive_outer import compare, cosine_between, trust_at
 
 _ROWS: Final = 64
 """Of a block. Models learned about as much as with 128 rows, which take half again as long."""
@@ -26,6 +26,17 @@ _WARM_UP: Final = 4
 _MAX_AGENTS: Final = 8
 """The learning rate grows up to this number of agents. More were not measured."""
 _SAMPLE: Final = 4096
+_BATCH_NUMEL: Final = 1 << 17
+"""Tensors of one shape take their steps together, up to this many elements. For less, operators cost more than work."""
+
+
+class _Part(NamedTuple):
+    """What belongs to one parameter. ``step`` and ``velocity`` are 1-d."""
+
+    parameter: Tensor
+    step: Tensor
+    velocity: Tensor
+    state: dict[str, Any]
 
 
 @register("steady", kind="outer")
@@ -54,11 +65,12 @@ class Steady:
         """Return the step and the new state. The arguments are those of ``Isotropic.update()``."""
         step, parameters = mean * part, parameters or [mean]
         velocity = torch.zeros_like(mean) if state is None else state["velocity"].clone()
-        sizes, former, tensors = [p.numel() for p in parameters], iter(state["tensors"] if state else ()), []
-        for p, own_step, own_velocity in zip(parameters, step.split(sizes), velocity.split(sizes), strict=True):
-            tensors.append(dict(next(former, {"exchanges": 0, "trust": isotropic.TRUST_GAIN, "gain": 1.0})))
-            if not mean.is_meta and (own_step[:_SAMPLE].any() or own_step.any()):
-                self._step(p, own_step, own_velocity, tensors[-1], agents)
+        sizes, former = [p.numel() for p in parameters], iter(state["tensors"] if state else ())
+        tensors = [dict(next(former, {"exchanges": 0, "trust": isotropic.TRUST_GAIN, "gain": 1.0})) for _ in sizes]
+        parts = map(_Part, parameters, step.split(sizes), velocity.split(sizes), tensors)
+        moved = [one for one in parts if not mean.is_meta and (one.step[:_SAMPLE].any() or one.step.any())]
+        for batch in _make_batches(moved):
+            self._step(batch, agents)
         return step, {"velocity": velocity, "tensors": tensors}
 
     def momentum_of(self, state: CodecState) -> Tensor | None:
@@ -67,25 +79,66 @@ class Steady:
     def state_from_momentum(self, velocity: Tensor) -> CodecState:
         return {"velocity": velocity.clone(), "tensors": []}
 
-    def _step(self, parameter: Tensor, step: Tensor, velocity: Tensor, state: dict[str, Any], agents: int) -> None:
-        """Turn the mean of one tensor into its step, and update its velocity and its state."""
-        excess = step.clone() if self.equalizes and isotropic.is_matrix(parameter) else None
+    def _step(self, batch: Sequence[_Part], agents: int) -> None:
+        """Turn the means of these tensors into their steps, and update their velocities and their states."""
+        parameters, steps, velocities, states = zip(*batch, strict=True)
+        step, velocity = _stack(steps), _stack(velocities)
+        excess = step.clone() if self.equalizes and isotropic.is_matrix(parameters[0]) else None
         if excess is not None:
-            isotropic.equalize_blocks(parameter, step, _ROWS)
+            isotropic.equalize_blocks(parameters[0], step, _ROWS)
             excess.sub_(step)
-        cosine = cosine_between(step, velocity)
-        trust = isotropic.next_trust(state["trust"], cosine, agents)
-        full_lr = isotropic.LR * math.sqrt(max(1, min(agents, _MAX_AGENTS) / isotropic.TRUSTED_AGENTS))
-        lr, momentum = 1 + (full_lr - 1) * trust, isotropic.MOMENTUM * trust
-        if excess is None:
-            lr = 1 + (lr - 1) * min(1, max(0, cosine / _AGREED))
-            momentum *= min(1, state["exchanges"] / _WARM_UP)
-        velocity.mul_(min(momentum, isotropic.MAX_KEPT * relative_length(step, velocity))).add_(step)
-        step.add_(velocity * momentum).mul_(lr)  # (no add_(alpha=): only some processors round its product)
+        rows = zip(step, velocities, states, strict=True)
+        lrs, momenta, kept = zip(*(_adapt(*row, agents, is_equalized=excess is not None) for row in rows), strict=True)
+        velocity.mul_(_column(kept)).add_(step)
+        step.add_(velocity * _column(momenta))  # (no add_(alpha=): only some processors round its product)
+        step.mul_(_column(lrs))
         if excess is not None:
-            _update_gain(state, excess, limit=lr / (1 - momentum))
-            step.add_(excess.mul_(state["gain"]))
-        state.update(trust=trust, exchanges=state["exchanges"] + 1)
+            for state, own, lr, momentum in zip(states, excess, lrs, momenta, strict=True):
+                _update_gain(state, own, limit=lr / (1 - momentum))
+            step.add_(excess.mul_(_column([state["gain"] for state in states])))
+        _unstack(step, steps)
+        _unstack(velocity, velocities)
+
+
+def _adapt(
+    step: Tensor, velocity: Tensor, state: dict[str, Any], agents: int, *, is_equalized: bool
+) -> tuple[float, float, float]:
+    """Update the state of one tensor. Return its learning rate, its momentum, and the part of its velocity to keep."""
+    cosine, length = compare(step, velocity)
+    trust = isotropic.next_trust(state["trust"], cosine, agents)
+    full_lr = isotropic.LR * math.sqrt(max(1, min(agents, _MAX_AGENTS) / isotropic.TRUSTED_AGENTS))
+    lr, momentum = 1 + (full_lr - 1) * trust, isotropic.MOMENTUM * trust
+    if not is_equalized:
+        lr = 1 + (lr - 1) * min(1, max(0, cosine / _AGREED))
+        momentum *= min(1, state["exchanges"] / _WARM_UP)
+    state.update(trust=trust, exchanges=state["exchanges"] + 1)
+    return lr, momentum, min(momentum, isotropic.MAX_KEPT * length)
+
+
+def _make_batches(parts: Sequence[_Part]) -> Iterator[list[_Part]]:
+    """Only float32 in CPU memory is batched, where :func:`_column` gives the bits that single numbers give."""
+    by_shape: dict[torch.Size, list[_Part]] = {}
+    for part in parts:
+        by_shape.setdefault(part.parameter.shape, []).append(part)
+    for alike in by_shape.values():
+        x = alike[0].step
+        count = max(1, _BATCH_NUMEL // len(x)) if x.is_cpu and x.dtype == torch.float32 else 1
+        yield from (alike[start : start + count] for start in range(0, len(alike), count))
+
+
+def _stack(rows: Sequence[Tensor]) -> Tensor:
+    """A single row is not copied."""
+    return torch.stack(tuple(rows)) if len(rows) > 1 else rows[0][None]
+
+
+def _unstack(stack: Tensor, rows: Sequence[Tensor]) -> None:
+    if len(rows) > 1:
+        for row, values in zip(rows, stack, strict=True):
+            row.copy_(values)
+
+
+def _column(factors: Sequence[float]) -> Tensor | float:
+    return torch.tensor(factors, dtype=torch.float32, device="cpu")[:, None] if len(factors) > 1 else factors[0]
 
 
 def _update_gain(state: dict[str, Any], excess: Tensor, limit: float) -> None:

@@ -39,11 +39,12 @@ def count_copies(agent: Agent, strategy: str, width: int) -> dict[str, float]:
     train(4)
     synchronizer, size = agent._state.synchronizer, sum(p.nbytes for p in model.parameters())
     storages = [one.untyped_storage() for one in gc.get_objects() if type(one) is Tensor and not one.is_cpu]
+    weights = {p.data_ptr() for p in model.parameters()}  # (the search for edits has views of them)
     return {
         "buckets": len(synchronizer.buckets or synchronizer.gradients.buckets),
         "waits": counts.calls["wait"] / STEPS,
         "pageable": counts.bytes["pageable"] / STEPS / size,
-        "kept": sum({s.data_ptr(): s.nbytes() for s in storages}.values()) / size,
+        "kept": sum({s.data_ptr(): s.nbytes() for s in storages if s.data_ptr() not in weights}.values()) / size,
         "places": dict(counts.places),
     }
 

@@ -46,3 +46,15 @@ def test_an_update_changes_neither_its_arguments_nor_masked_weights():
     _, state = Steady().update(mean, None, parameters=shapes)
     first, second = (Steady().update(mean, state, parameters=shapes)[0] for _ in range(2))
     assert torch.equal(first, second) and not first[mean == 0].any()
+
+
+def test_tensors_of_one_shape_get_the_same_bits_together_as_alone():
+    torch.manual_seed(0)
+    parameters = [torch.empty(shape) for shape in 3 * [(4, 9), (7,), (140, 67)]]
+    state, states = None, [None] * len(parameters)
+    for _ in range(4):
+        means = [(torch.randn(p.numel()) + index % 2) * index for index, p in enumerate(parameters)]
+        step, state = Steady().update(torch.cat(means), state, parameters=parameters)
+        alone = [Steady().update(x, own, parameters=[p]) for x, own, p in zip(means, states, parameters, strict=True)]
+        steps, states = zip(*alone, strict=True)
+        assert step.equal(torch.cat(steps))

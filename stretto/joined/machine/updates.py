@@ -56,8 +56,22 @@ class Updates:
         return [(p.data, shared[id(p)]) for p in map(self._parameters.__getitem__, blocks)]
 
     def _chunks(self, blocks: Sequence[Block]) -> Iterator[Tensor]:
+        """Yield the update in vectors that fit into the cache. Small blocks come together.
+
+        Zeros follow each small block, so that its sums in a sketch do not depend on the other blocks.
+        """
+        small, numel, zeros = list[Tensor](), 0, torch.zeros(_SKETCH)
         for own, shared in self._pairs(blocks):
-            yield from map(torch.sub, own.view(-1).split(_CHUNK), shared.view(-1).split(_CHUNK))
+            if own.numel() > _CHUNK // 8:
+                yield from map(torch.sub, own.view(-1).split(_CHUNK), shared.view(-1).split(_CHUNK))
+                continue
+            small += [(own - shared).view(-1), zeros[: -own.numel() % _SKETCH]]
+            numel += own.numel()
+            if numel >= _CHUNK:
+                yield torch.cat(small)
+                small, numel = [], 0
+        if small:
+            yield torch.cat(small)
 
     def measure(self, blocks: Sequence[Block]) -> float:
         """Return the norm of the update."""
