@@ -21,7 +21,7 @@ from stretto.cli._runs_on_hosts import say
 from stretto.core.linux import usable_cores
 from stretto.errors import UsageError
 from stretto.hooks.data import check_choice
-from stretto.hooks.settings import Options
+from stretto.hooks.settings import ALLREDUCE, Options
 from stretto.joined import invitation as invitations
 from stretto.joined import invited, on_hosts
 from stretto.joined.invitation import read_invitation
@@ -72,9 +72,18 @@ class _CommandAfterDashes(click.Command):
 @click.option("--hosts", metavar="A,B,C", help="Run the command on these hosts over ssh.")
 @click.option("--local", type=_MACHINES, metavar="N", help="Run N copies of the command on this machine, to try it.")
 @click.option(
+    "--divide",
+    type=click.Choice(["auto", "steps", "epochs"]),
+    help="steps: the machines share each step, so the script keeps its steps and its rates. epochs: each machine "
+    "trains a share of each epoch, in fewer steps. auto: steps where a framework shows that this is safe. [default: "
+    "auto; epochs with --steps, --lr-factor, --divide-schedule, --data own or a strategy with local steps]",
+)
+@click.option(
     "--strategy",
     metavar="TEXT",
-    help="A strategy with local steps. [default: DiLoCo with 4 bits, and an interval that suits the network]",
+    help="allreduce, which shares steps and sums their gradients, or a strategy with local steps, such as diloco. The "
+    "latter turns off the default --lr-factor and the guessing of shares. [default: allreduce if steps are shared and "
+    "the link is fast; else DiLoCo with 4 bits, and an interval that suits the link]",
 )
 @click.option(
     "--data",
@@ -190,7 +199,7 @@ def join(invitation: str | None, **given: Any) -> None:
     sys.exit(run(launch, given))
 
 
-_OPTIONS_OF_RUN: Final = ("strategy", "data", "trust_data", "steps", "lr_factor", "divide_schedule")
+_OPTIONS_OF_RUN: Final = ("divide", "strategy", "data", "trust_data", "steps", "lr_factor", "divide_schedule")
 _OPTIONS_OF_WAY: Final = {
     "invitation": ("machine", "port", "address", "resume"),
     "machines": ("resume", "port", "address", *_OPTIONS_OF_RUN),
@@ -229,6 +238,7 @@ def _make_launch(command: tuple[str, ...], given: dict[str, Any]) -> Launch:
     data = check_choice(given["data"] or "auto")
     options = Options(
         strategy=strategy,
+        divide=_choose_divide(given, strategy),
         data=data,
         trusts_data=given["trust_data"],
         lr_factor=factor,
@@ -239,6 +249,18 @@ def _make_launch(command: tuple[str, ...], given: dict[str, Any]) -> Launch:
     return Launch(
         command=command, options=options, restarts=given["restarts"], exchange_gpu=given["exchange_gpu"], output=output
     )
+
+
+def _choose_divide(given: dict[str, Any], strategy: str | None) -> str:
+    """A command that was written for divided epochs keeps them."""
+    rival = "--data own" if given["data"] == "own" else "--divide-schedule" if given["divide_schedule"] else ""
+    if strategy == ALLREDUCE or given["divide"] == "steps":
+        if rival or given["divide"] == "epochs":
+            option = f"--strategy {ALLREDUCE}" if strategy == ALLREDUCE else "--divide steps"
+            raise UsageError(f"{option} shares steps, which {rival or '--divide epochs'} rules out; leave one out")
+        return "steps"
+    is_for_epochs = strategy is not None or given["steps"] is not None or given["lr_factor"] is not None
+    return "epochs" if rival else given["divide"] or ("epochs" if is_for_epochs else "auto")
 
 
 def _parse_shares(text: str | None, count: int) -> tuple[float, ...]:

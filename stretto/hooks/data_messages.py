@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from .encoding import Message
+from .shared.recipes import EPOCHS, Recipe
 
 
 @dataclass(frozen=True)
@@ -78,6 +79,8 @@ class DataState(Message):
         reading: None until a divided loader trains.
         probes: of the datasets with which the latest training has begun, by a phrase for an error message.
         steps_per_pass: the optimizer steps of the present pass; 0 if that is not known.
+        division: by which the script trains.
+        read_ahead: the steps whose slices a loader cuts in advance.
     """
 
     fingerprints: dict[str, str] = field(default_factory=dict)
@@ -90,6 +93,9 @@ class DataState(Message):
     steps_per_pass: int = 0
     skipping_sampler: str = ""
     reading: Reading | None = None
+    division: str = EPOCHS
+    recipe: Recipe = field(default_factory=Recipe)
+    read_ahead: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -11,6 +11,8 @@ from typing import Final, NamedTuple, TypeAlias
 
 from .data_messages import DataOrder, DataState, Shortfall
 from .encoding import Message
+from .gradient_messages import CopyGradients, Proceed
+from .shared.deals import Deal
 
 HEADER_BYTES: Final = 4096
 """The shared memory begins with numbers (int64), and weights follow."""
@@ -82,6 +84,21 @@ class Buffer(Message):
     data: str
 
 
+@dataclass(frozen=True)
+class Work(Message):
+    """The latest shared steps of a script, on average.
+
+    Attributes:
+        part: of a step, that the script has computed.
+        seconds: of a step, without exchanges.
+        batch_seconds: those of them that dealt batches took.
+    """
+
+    part: float
+    seconds: float
+    batch_seconds: float = 0.0
+
+
 @dataclass(frozen=True, kw_only=True)
 class Arrival(Message):
     """A rank has made the steps that it was told to make, or has reached the end of a pass over the data.
@@ -106,6 +123,8 @@ class Arrival(Message):
         frozen: in the first arrival, a JSON list with a ``FrozenTensor`` for each tensor that is not trained.
         has_loaded_state: whether the first optimizer had a state before its first step.
         is_elastic_restart: whether torchrun has restarted the ranks.
+        work: once enough shared steps are measured.
+        hides_gradients: whether its optimizers use gradients that the machines cannot sum.
     """
 
     rank: int
@@ -132,6 +151,8 @@ class Arrival(Message):
     frozen: str = ""
     has_loaded_state: bool = False
     is_elastic_restart: bool = False
+    work: Work | None = None
+    hides_gradients: bool = False
 
 
 @dataclass(frozen=True)
@@ -191,6 +212,13 @@ class ReadFollowers(Message):
 
 
 @dataclass(frozen=True)
+class ListMoments(Message):
+    """Answer with the state of the optimizers in ``found``. Until the meeting ends, it is copied as followers are."""
+
+    found: list[Follower] = field(default_factory=list)
+
+
+@dataclass(frozen=True)
 class RestoreStatistics(Message):
     """Overwrite those of these buffers that are the statistics of a norm."""
 
@@ -209,6 +237,9 @@ class Resume(Message):
         factor: the default factor on the learning rates.
         data: how far the run has trained this machine's share.
         shortfall: of the script's present epoch.
+        deals: of the shared steps.
+        passes_until: up to this step, pass through the steps without training, since the run has made them.
+        sums_gradients: in each step.
     """
 
     steps: int | None
@@ -218,6 +249,9 @@ class Resume(Message):
     factor: float = 1.0
     data: DataOrder | None = None
     shortfall: Shortfall | None = None
+    deals: tuple[Deal, ...] = ()
+    passes_until: int = 0
+    sums_gradients: bool = False
 
 
 @dataclass(frozen=True)
@@ -227,4 +261,16 @@ class Refuse(Message):
     reason: str
 
 
-Order: TypeAlias = Write | Add | Read | WriteFollowers | ReadFollowers | RestoreStatistics | Resume | Refuse
+Order: TypeAlias = (
+    Write
+    | Add
+    | Read
+    | WriteFollowers
+    | ReadFollowers
+    | RestoreStatistics
+    | ListMoments
+    | CopyGradients
+    | Resume
+    | Proceed
+    | Refuse
+)

@@ -9,6 +9,8 @@ from .encoding import Message
 
 VARIABLE: Final = "STRETTO_JOIN"
 """Holds the :class:`Settings` as JSON. ``script/startup/sitecustomize.py`` has this name too."""
+ALLREDUCE: Final = "allreduce"
+"""The strategy that sums the gradients of each shared step."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -22,6 +24,7 @@ class Options(Message):
         last_step: the value of ``--steps``.
         lr_factor: the value of ``--lr-factor``.
         divides_schedule: the option ``--divide-schedule``.
+        divide: the value of ``--divide``. A run that was saved without it has divided epochs.
         seed: the seed of scripts that set none.
     """
 
@@ -31,6 +34,7 @@ class Options(Message):
     last_step: int | None = None
     lr_factor: float | None = None
     divides_schedule: bool = False
+    divide: str = "epochs"
     seed: int = 0
 
 
@@ -41,6 +45,9 @@ class Settings(Message):
     Attributes:
         address: the Unix socket of the machine process.
         shares: for each machine, its part of the data as a small whole number; empty if all parts are equal.
+        division: the run's, if that is fixed.
+        parts: of a shared step, until the run deals them anew.
+        sums_gradients: whether shared steps begin by summing their gradients.
         store_port: on a machine of ``--local``, the port that replaces those of ``torch.distributed``; else 0.
         parent_has_optimizer: whether the process that has started this one had created an optimizer.
     """
@@ -50,5 +57,8 @@ class Settings(Message):
     options: Options
     address: str
     shares: tuple[int, ...] = ()
+    division: str = ""
+    parts: tuple[float, ...] = ()
+    sums_gradients: bool = False
     store_port: int = 0
     parent_has_optimizer: bool = False

@@ -100,7 +100,9 @@ def is_same_training(one: Launch, other: Launch) -> bool:
 
 
 def _has_same_options(one: Launch, other: Launch) -> bool:
-    options = dataclasses.replace(one.options, seed=other.options.seed)
+    """A run keeps its division, unless ``other`` asks for another one."""
+    divide = "auto" if other.options.divide == "auto" else one.options.divide
+    options = dataclasses.replace(one.options, seed=other.options.seed, divide=divide)
     return (one.machines, one.output, options) == (other.machines, other.output, other.options)
 
 
@@ -144,7 +146,9 @@ def mention_unfinished(run: Run) -> None:
 
 def resuming(run: Run, launch: Launch) -> Launch:
     """Return the launch of a new run that begins with the saved state of one that has ended."""
-    check_options(run, launch)
+    before = launch_of(run)
+    may_share_steps = before.options.divide != "epochs"  # (then any number of machines can continue)
+    check_options(run, replace(launch, machines=before.machines) if may_share_steps else launch)
     say(f"this run continues {run.name}")
     mention_other_command(run, launch.command)
     return replace(launch, options=launch_of(run).options, resumes=(run.name, *launch_of(run).resumes))

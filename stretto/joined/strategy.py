@@ -8,6 +8,7 @@ from stretto.autotune import parse_strategy_or_auto
 from stretto.collectives import AllReduce
 from stretto.core import Strategy
 from stretto.errors import UsageError
+from stretto.hooks.settings import ALLREDUCE
 from stretto.joined.protocol.cadence import FRAGMENTS
 from stretto.joined.protocol.run_state import MIN_INTERVAL
 from stretto.strategies import streaming_diloco
@@ -22,13 +23,12 @@ def check_strategy(text: str) -> str | None:
     """
     if text.strip() == "auto":
         return None
-    strategy, advice = parse_strategy_or_auto(text), "leave --strategy out, or use diloco or local_sgd"
+    strategy, advice = parse_strategy_or_auto(text), "leave --strategy out, or use allreduce, diloco or local_sgd"
     if not isinstance(strategy, Strategy):
         raise UsageError(f"--strategy {text}: stretto join chooses only the interval by itself; {advice}")
-    if strategy.signal != "pseudo_gradient":
+    if strategy.signal != "pseudo_gradient" and str(strategy) != ALLREDUCE:
         raise UsageError(
-            f"--strategy {text} exchanges gradients in every step, but stretto join sees only the weights that "
-            f"optimizers have updated; {advice}. For exact all-reduce, run a DDP script with stretto torchrun"
+            f"--strategy {text} exchanges gradients in every step, which stretto join does only exactly; {advice}"
         )
     if not isinstance(strategy.exchange, AllReduce) or strategy.beside is not None:
         raise UsageError(

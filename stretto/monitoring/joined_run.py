@@ -23,7 +23,7 @@ _SAME_EVENT_SECONDS: Final = 20.0
 """A host and its machine report the same loss or return within this time."""
 _MAX_CHANGES: Final = 10_000
 _AWAY: Final = ("absent", "lost")
-_RUNNING: Final = ("starting", "training", "stalled", "ending")
+_RUNNING: Final = ("starting", "training", "catching up", "spare", "stalled", "ending")
 
 
 class JoinedRun:
@@ -179,7 +179,7 @@ def _describe_move(before: MachineRow, now: MachineRow) -> tuple[str, str] | Non
     if (before.state in _AWAY) != (now.state in _AWAY):
         if now.state in _AWAY:
             when = f"after its step {now.step or before.step:,}"
-            return "went", f"machine {before.name} has left or is lost, {when}; nobody trains its share"
+            return "went", f"machine {before.name} has left or is lost, {when}"
         is_back = before.state == "lost" and before.host == now.host
         return "came", f"machine {now.name} {'is back' if is_back else 'has joined'}"
     if before.label != now.label and now.state not in _AWAY:

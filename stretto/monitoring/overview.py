@@ -10,7 +10,18 @@ _Count: TypeAlias = Annotated[int, Meta(ge=0, le=1 << 53)]
 _Number: TypeAlias = Annotated[float, Meta(ge=-1e300, le=1e300)]
 
 MachineState: TypeAlias = Literal[
-    "absent", "starting", "training", "stalled", "ending", "finished", "stopped", "failed", "lost", "unknown"
+    "absent",
+    "starting",
+    "training",
+    "catching up",
+    "spare",
+    "stalled",
+    "ending",
+    "finished",
+    "stopped",
+    "failed",
+    "lost",
+    "unknown",
 ]
 """``absent``: the observer has never seen it; ``stalled``: the others no longer wait for its script."""
 
@@ -64,6 +75,7 @@ class Overview(Struct, frozen=True, kw_only=True):
     machines: list[MachineRow] = []
     spares: _Count = 0
     leader: int | None = None
+    shares_steps: bool = False
     is_imitated: bool = False
     is_resumed: bool = False
     follows_saved_state: bool = False

@@ -62,7 +62,7 @@ def test_any_machine_shows_the_whole_training_and_each_change_once(writers):
     timed.finish()
     snapshot = seen(timed, writers)
     assert [event.what for event in snapshot.happenings] == [
-        "machine 0 (<b>0) has left or is lost, after its step 100; nobody trains its share",
+        "machine 0 (<b>0) has left or is lost, after its step 100",
         "machine 1 (<b>1) leads from now on",
         "machine 0 (<b>0) is back",
     ]
@@ -98,7 +98,7 @@ def test_a_loss_is_shown_although_a_spare_takes_over_at_once():
     replaced = [*timed.statuses[:2], Status(label=3, machine=2, state="starting", host="d")]
     notices = Notices(said.append)
     for statuses in (timed.statuses, replaced, replaced):
-        notices.on_statuses(statuses, [], timed.state)
+        notices.on_statuses(statuses, [], timed.state, timed.record)
         timed.observers[0].on_statuses(statuses, timed.state, timed.record)
     for (line,) in (said, [event.what for event in seen(timed, (0,)).happenings]):
         assert line.startswith("machine 2 (<b>2) has left") and line.endswith("spare takes over as 2 (d)")
@@ -220,7 +220,9 @@ def test_a_script_has_ended_early_only_if_its_share_is_not_trained(position, is_
     shares[2] = replace(shares[2], mark=Mark(0, position))
     notices = Notices(said.append)
     for _ in range(3):
-        notices.on_statuses([*timed.statuses, Status(label=2, machine=2, state="finished")], [], timed.state)
+        notices.on_statuses(
+            [*timed.statuses, Status(label=2, machine=2, state="finished")], [], timed.state, timed.record
+        )
     assert ["has ended early" in line for line in said] == [True] * is_said
 
 

@@ -80,7 +80,7 @@ class TimedRun:
                 self.observers[machine].on_statuses(self.statuses, before, self.record)
             self.time += delay
             for machine in present:
-                self.observers[machine].on_round(self.statuses, before, self.state)
+                self.observers[machine].on_round(self.statuses, before, self.state, self.record)
         return self
 
     def finish(self):

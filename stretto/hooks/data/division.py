@@ -12,8 +12,9 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from ..data_messages import DataOrder, DataState, Probe, Shortfall
-from ..settings import Settings
+from ..settings import ALLREDUCE, Settings
 from ..shared.errors import UsageError
+from ..shared.recipes import EPOCHS, SLICES, Recipe
 from ..shared.seeds import derive_seed
 from . import patches
 from .bookmark import Bookmark
@@ -25,7 +26,9 @@ from .passes import DataProgress, Pass, Place
 from .probes import has_position, probe
 from .random_streams import RandomStreams, is_main_thread, is_pool_worker, seed_process
 from .shares import Seat
+from .slices import Slices
 from .sources import PATIENCE, Source, Sources, dataset_of
+from .step_parts import StepParts
 from .turns import Turns
 
 _STEPS_FOR_NAMED: Final = 32
@@ -45,6 +48,8 @@ class Division:
         say: prints a line.
         is_trusted: the option ``--trust-data``.
         shares: the parts of the data, by machine; empty if they are equal.
+        parts: says whether the machines share steps; None divides epochs.
+        keeps_orders: see :class:`RandomStreams`.
     """
 
     def __init__(
@@ -57,6 +62,8 @@ class Division:
         *,
         is_trusted: bool = False,
         shares: tuple[int, ...] = (),
+        parts: StepParts | None = None,
+        keeps_orders: bool = False,
     ) -> None:
         self._is_trusted = is_trusted
         self._inputs = ModelInputs(is_enabled=not is_trusted)
@@ -64,10 +71,13 @@ class Division:
         self._probed = self._meetings_since_probe = 0
         self._seed, self._say = seed, say
         self._choice = choice if machines > 1 else "own"
-        self._seat = Seat(machine, machines, RandomStreams(machine), Turns(machine, shares or [1] * machines))
+        self.parts = parts or StepParts(EPOCHS, machine, ())
+        share = Turns(machine, shares or [1] * machines)
+        self._seat = Seat(machine, machines, RandomStreams(machine, keeps_orders=keeps_orders), share, self.parts)
         self._sources = Sources(self._choice, self._seat.streams)
         self._progress = DataProgress()
-        self._bookmark = Bookmark(self._progress, self._seat.turns)
+        self._bookmark = Bookmark(self._progress, share)
+        self.slices = Slices(self.parts, self._progress)
         self.on_pass_end: Callable[[], None] = lambda: None
         """Called on all ranks when the script asks the training pass for a batch after its last one."""
         self._said: set[str] = set()
@@ -78,7 +88,17 @@ class Division:
     @classmethod
     def from_settings(cls, settings: Settings, say: Callable[[str], None]) -> Division:
         seat, options = (settings.machine, settings.machines), settings.options
-        return cls(*seat, options.seed, options.data, say, is_trusted=options.trusts_data, shares=settings.shares)
+        parts = StepParts(settings.division or options.divide, settings.machine, settings.parts)
+        return cls(
+            *seat,
+            options.seed,
+            options.data,
+            say,
+            is_trusted=options.trusts_data,
+            shares=settings.shares,
+            parts=parts,
+            keeps_orders=options.strategy == ALLREDUCE,
+        )
 
     def install(self, *, parent_has_optimizer: bool = False) -> None:
         """Seed this process like its counterparts on the other machines, and patch the loaders.
@@ -87,7 +107,9 @@ class Division:
         """
         is_own = parent_has_optimizer and is_pool_worker()
         seed_process(derive_seed(self._seed, self._seat.machine) if is_own else self._seed)
-        loaders = Loaders(self._seat, self._sources, self._progress, self._on_divide, self._on_start, self._on_finish)
+        loaders = Loaders(
+            self._seat, self._sources, self._progress, self.slices, self._on_divide, self._on_start, self._on_finish
+        )
         patches.install(loaders)
 
     def on_module(self, module: nn.Module) -> None:
@@ -97,6 +119,12 @@ class Division:
     def on_optimizer(self) -> None:
         """Note that the script has created an optimizer, so that a training may begin."""
         self._sources.on_optimizer()
+
+    def on_recipe(self, recipe: Recipe, loader: object = None) -> None:
+        """Note what a framework is about to train, and on which loader."""
+        self.parts.adopt(recipe, has_told_length=self.has_divided_loader or self._progress.steps > 0)
+        if isinstance(loader, DataLoader):
+            self._sources.name_training(loader)
 
     def on_step(self) -> None:
         """Note an optimizer step. The first one ends the set-up, and gives this machine its own random stream.
@@ -138,7 +166,7 @@ class Division:
         current = self._progress.leading
         if current is None or current.skipped or current.restored or self._bookmark.loaded_steps is None:
             return None
-        return current if current.divided and current.unknown_sampler else None
+        return current if current.divided and current.unknown_sampler and not self.parts.are_shared else None
 
     def _batches_before_skipping(self) -> int:
         """If a resumed batch sampler yields fewer batches than its dataset fills, return the latter number; else 0."""
@@ -190,7 +218,24 @@ class Division:
             or self._batches_before_skipping() > 0,
             skipping_sampler=self._skipping_sampler(),
             reading=self._bookmark.reading,
+            division=self.parts.division,
+            recipe=self.recipe,
+            read_ahead=self.slices.read_ahead,
         )
+
+    @property
+    def recipe(self) -> Recipe:
+        if (current := self._progress.leading or self._progress.latest) is None:
+            return self.parts.describe(0, 0)
+        return self.parts.describe(current.batch_size or 0, self.slices.count_slices(current.source))
+
+    @property
+    def steps_per_pass(self) -> int:
+        return self._progress.steps_per_pass
+
+    def _withholds(self, source: Source) -> bool:
+        """Whether a divided pass over this source lacks samples."""
+        return not self.parts.are_shared or (self.parts.division == SLICES and source.trains)
 
     def _pause_after(self, current: Pass) -> None:
         if self._progress.may_end_training(current):
@@ -238,7 +283,7 @@ class Division:
     @property
     def samples(self) -> str:
         """A digest of some early training batches, which must differ among machines. Empty while it is unknown."""
-        return self._progress.samples
+        return "" if self.parts.are_shared else self._progress.samples
 
     @property
     def probes(self) -> dict[str, Probe]:
@@ -307,6 +352,9 @@ class Division:
 
     def _on_evaluation(self, current: Pass) -> None:
         source = current.source
+        if self.parts.are_shared and not (current.divided and self._withholds(source)):
+            source.evaluates = not source.trains and self._choice == "auto"
+            return
         only_evaluates = not source.trains and self._progress.steps > 0 and self._choice == "auto"
         if current.divided and only_evaluates:
             raise UsageError(
@@ -343,7 +391,7 @@ class Division:
         self._pause_after(current)
         if current.is_completed:
             self._warn_of_completion(current.source)
-        if not current.divided or current.steps or not current.drawn:
+        if not current.divided or current.steps or not current.drawn or not self._withholds(current.source):
             return
         what = _without_step(current.source)
         is_clear = self._progress.steps or (current.source.is_in_order and self._choice == "auto")
@@ -356,7 +404,8 @@ class Division:
         self._warn_of_share(current.source)
 
     def _warn_of_share(self, source: Source) -> None:
-        self._say_once(f"{_without_step(source)} To see all the data, put the loop inside torch.no_grad().")
+        if self._withholds(source):
+            self._say_once(f"{_without_step(source)} To see all the data, put the loop inside torch.no_grad().")
 
     def _warn_of_completion(self, source: Source) -> None:
         self._warn_of_length(source)
@@ -397,7 +446,7 @@ class Division:
                 f"The last pass over {last.source} has left out what the run had trained. If the script repeats that "
                 "pass from memory, as itertools.cycle() does, it lacks these samples: loop over the loader instead."
             )
-        if self._progress.steps == PATIENCE and self._progress.leading is None:
+        if self._progress.steps == PATIENCE and self._progress.leading is None and not self.parts.are_shared:
             self._say_once(
                 "No DataLoader is divided. Each machine draws from its own random stream. If the script reads its data "
                 "in a fixed order, give each machine its own files with {machine} in the command, and add --data own."
@@ -417,7 +466,7 @@ class Division:
         for each in divided:
             if each.steps == 1 and each.drew_last and each.drawn > leading.drawn and each.thread == get_ident():
                 self._warn_of_share(each.source)  # Ignite asks for no batch after the last one
-            elif not each.finished:
+            elif not (each.finished or self.parts.are_shared):
                 self._announce(each.source)
         if self._progress.epoch not in self._compared:
             self._keep_fingerprints(leading, [each for each in divided if each.source is not leading.source])

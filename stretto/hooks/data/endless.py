@@ -33,12 +33,12 @@ class EpochShares:
     Data workers read ahead, and not equally far on all machines. So an order depends only on the number of its epoch.
     """
 
-    def __init__(self, whole: Any, seat: Seat, seed: int) -> None:
+    def __init__(self, whole: Any, seat: Seat, seed: int, cut: Callable[[Any, Order], Any]) -> None:
         if type(whole) is BatchSampler and type(whole.sampler) is RandomSampler and whole.sampler.generator is not None:
             seed, whole = whole.sampler.generator.initial_seed(), copy.copy(whole)
             whole.sampler = copy.copy(whole.sampler)
             whole.sampler.generator = None
-        self._whole, self._seat, self._seed = whole, seat, seed
+        self._whole, self._seat, self._seed, self._cut = whole, seat, seed, cut
         self._orders: dict[int, Order] = {}
         self._read = self._begun = 0
 
@@ -47,7 +47,8 @@ class EpochShares:
 
     def __iter__(self) -> Iterator[Any]:
         self._read += 1
-        return iter(divide(self._whole, self._seat, self._order_of(self._read)))
+        order = self._order_of(self._read)
+        return iter(self._cut(divide(self._whole, self._seat, order), order))
 
     def __getattr__(self, name: str) -> Any:
         return getattr(vars(self).get("_whole"), name)

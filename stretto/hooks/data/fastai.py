@@ -22,10 +22,11 @@ class _FastaiBatches:
     def __len__(self) -> int:
         return self._length
 
-    def __iter__(self) -> Iterator[list[int]]:
+    def __iter__(self) -> Iterator[Any]:
+        """Tuples are not sliced. fastai would fill its batches up again."""
         self._loader.rng = random.Random(random.getrandbits(32))  # (here the global generator is that of all machines)
         indices, size = list(self._loader.get_idxs()), self.batch_size
-        return (indices[number * size : (number + 1) * size] for number in range(self._length))
+        return (tuple(indices[number * size : (number + 1) * size]) for number in range(self._length))
 
 
 def patch_fastai(loaders: Loaders, module: Any) -> None:

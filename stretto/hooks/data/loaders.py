@@ -19,6 +19,7 @@ from .endless import EndlessBatches, EpochShares, find_wrapped
 from .passes import DataProgress, Pass
 from .random_streams import is_main_thread
 from .shares import LateSampler, Seat, StreamShare, complete, divide, is_divided_by_samples, restored_batches
+from .slices import Slices
 from .sources import Source, Sources, batch_samplers_of, dataset_of, sampler_of
 
 _END: Final[Any] = object()
@@ -42,6 +43,7 @@ class Loaders:
     seat: Seat
     sources: Sources
     progress: DataProgress
+    slices: Slices
     on_divide: Callable[[Source, DataLoader[Any]], None]
     on_start: Callable[[Pass], None]
     on_finish: Callable[[Pass], None]
@@ -84,12 +86,14 @@ class Loaders:
     def _sampler_now(self, source: Source, whole: Any) -> Any:
         if source.rest is not None:
             return source.rest
-        return divide(whole, self.seat, source.order) if self._divides_now(source) else whole
+        if not self._divides_now(source):
+            return whole
+        return self.slices.cut(source, divide(whole, self.seat, source.order), source.order)
 
     def length(self, loader: DataLoader[Any], own_length: int) -> int:
         """Return ``len(loader)``. With a sampler, the loader's own length is already that of the share."""
         source = self.sources.of(loader)
-        if torch.is_grad_enabled():
+        if torch.is_grad_enabled() and not self.seat.parts.are_shared:
             source.told_share = self._divides_now(source)
             source.told_batches = own_length * (source.told_share and is_divided_by_samples(loader.batch_sampler))
         return self.seat.turns.count(own_length) if source.is_stream and self._divides_now(source) else own_length
@@ -112,6 +116,7 @@ class Loaders:
         if not current.divided:
             return
         self._measure(current, layers)
+        self.slices.on_start(current)
         self.seat.streams.note_set_up()
         if current.source.trains and is_main_thread():
             self.seat.streams.end_pause()
@@ -169,7 +174,9 @@ class Loaders:
         if not (source.is_guess and current.divided and current.samples and share and is_alone):
             return None
         source.divided, source.is_guess, source.evaluates = None, False, True
-        current.divided, current.is_completed = False, True
+        current.divided, current.is_completed = False, not self.seat.parts.are_shared
+        if not current.is_completed:
+            return None
         source.rest = complete(loader.batch_sampler, share)
         try:
             return make_iterator()
@@ -207,7 +214,8 @@ class Loaders:
 
     def _divide_endless(self, loader: DataLoader[Any], made: _Made, name: str) -> None:
         self.on_divide(made.source, loader)
-        made.shares = EpochShares(made.batch_sampler, self.seat, made.source.begin_order().take_seed())
+        seed = made.source.begin_order().take_seed()
+        made.shares = EpochShares(made.batch_sampler, self.seat, seed, partial(self.slices.cut, made.source))
         setattr(loader.batch_sampler, name, made.shares)
         if len(loader) != len(made.shares):
             raise UsageError(

@@ -83,6 +83,8 @@ class Order:
     backlog: Backlog | None = None
     indices: Sequence[Any] = ()
     """The samples of all machines, if they are kept for the backlog of the next epoch."""
+    slices: list[float] = field(default_factory=list)
+    """With shared steps, this machine's part of each batch that the loader has read."""
 
     def arrange(self, indices: list[Any]) -> Sequence[Any]:
         """Return the sampler's indices with the backlog first, and keep them."""

@@ -90,6 +90,8 @@ class DataProgress:
         self.epoch = -1
         self.leading: Pass | None = None
         """The training pass that counts the epochs."""
+        self.latest: Pass | None = None
+        """The divided pass that has yielded a batch last."""
         self.ends_pass = False
         self.resumed_inside_epoch = False
         self.samples = ""
@@ -101,6 +103,8 @@ class DataProgress:
     def on_batch(self, current: Pass, batch: object, *, is_last: bool) -> None:
         if self.steps in _SAMPLED_STEPS and current.has_gradients and len(current.contents) < _SAMPLED_BATCHES:
             current.contents.append(content_digest(batch))
+        if current.divided:
+            self.latest = current
         current.drawn += 1
         current.drew_last = is_last
         if is_last:

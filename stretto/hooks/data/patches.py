@@ -35,6 +35,8 @@ class _Patches:
         self._loaders = loaders
         self._prepared: WeakKeyDictionary[DataLoader[Any], Pass | None] = WeakKeyDictionary()
         """The loaders inside Accelerate's loaders, and their passes. Accelerate's loaders count the batches."""
+        self._own_seeds = WeakKeyDictionary[Any, int]()
+        """Those that Accelerate's seedable samplers have on one machine, and so with shared steps."""
         self._subclasses = WeakSet[type]()
 
     def _wrap(self, original: Callable[..., Any], replacement: Callable[..., Any]) -> Callable[..., Any]:
@@ -82,6 +84,7 @@ class _Patches:
     def _construct_iterator(self, original: Callable[..., None], iterator: Any, loader: DataLoader[Any]) -> None:
         """Give each machine's data workers their own random stream. They start in the set-up, and may persist."""
         original(iterator, loader)
+        self._loaders.seat.streams.note_loader()
         if torch.is_grad_enabled():
             state = vars(iterator)
             state["_base_seed"] = derive_seed(state["_base_seed"], self._loaders.seat.machine)
@@ -109,16 +112,21 @@ class _Patches:
 
     def _prepare(self, original: Callable[..., Any], /, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
         """Accelerate gives the sampler a generator only with several ranks. Machines with one need the same order."""
-        sampler = sampler_of(dataloader)
-        if isinstance(sampler, RandomSampler) and sampler.generator is None and self._loaders.sources.choice != "own":
-            seed = self._loaders.seat.streams.take_common_seed()
-            sampler.generator = torch.Generator(torch.get_default_device()).manual_seed(seed)
-        return original(dataloader, *args, **kwargs)
+        sampler, streams = sampler_of(dataloader), self._loaders.seat.streams
+        lacks_generator = isinstance(sampler, RandomSampler) and sampler.generator is None
+        if lacks_generator and self._loaders.sources.choice != "own" and not streams.keeps_orders:
+            sampler.generator = torch.Generator(torch.get_default_device()).manual_seed(streams.take_common_seed())
+        prepared = original(dataloader, *args, **kwargs)
+        if getattr(seedable := sampler_of(prepared), "initial_seed", None) == torch.initial_seed():
+            self._own_seeds[seedable] = streams.seed_of_script
+        return prepared
 
     def _iterate_prepared(self, original: Callable[..., Iterator[Any]], loader: Any) -> Iterator[Any]:
         """Accelerate's loaders read one batch ahead, and may read on the first rank only."""
         inner, current = loader.base_dataloader, None
         self._prepared[inner] = None
+        for sampler, seed in self._own_seeds.items() if self._loaders.seat.parts.are_shared else ():
+            sampler.initial_seed = seed
         for batch in original(loader):
             current = current or _adopt(self._prepared[inner], loader)
             if current is not None:

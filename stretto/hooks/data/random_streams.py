@@ -17,6 +17,7 @@ from typing import Any, Final
 
 import torch
 
+from ..shared.checksum import checksum
 from ..shared.devices import accelerator_in_use
 from ..shared.seeds import derive_seed
 from .optional_numpy import HAS_NUMPY, np
@@ -25,6 +26,8 @@ from .thread_generator import ThreadGenerator
 _WORD: Final = 1 << 32
 _MARK: Final = 0x5374
 """The upper half of the common seeds. It shows that a restored state comes from a joined run."""
+_KEPT: Final = 1 << 48
+"""Added to a common seed while the state beside it is the script's own."""
 
 
 def seed_process(seed: int) -> None:
@@ -58,11 +61,28 @@ def common_seed(*numbers: int) -> int:
     return _MARK * _WORD + derive_seed(*numbers) % _WORD
 
 
-class RandomStreams:
-    """Owns the global generators of PyTorch, NumPy and Python."""
+def _read_seed() -> int:
+    seed = torch.initial_seed()
+    return seed - _KEPT if (seed - _KEPT) // _WORD == _MARK else seed
 
-    def __init__(self, machine: int) -> None:
-        self._machine = machine
+
+def _digest_state() -> int:
+    return checksum(torch.get_rng_state()[8:])
+
+
+class RandomStreams:
+    """Owns the global generators of PyTorch, NumPy and Python.
+
+    Args:
+        keeps_orders: leave PyTorch's CPU generator alone for as long as only loaders draw from it. They then shuffle as
+            they do on one machine.
+    """
+
+    def __init__(self, machine: int, *, keeps_orders: bool = False) -> None:
+        self._machine, self.keeps_orders = machine, keeps_orders
+        self._explained: set[int] = set()
+        """The states in which the last step, or a loader since then, has left that generator."""
+        self._seed_of_script = 0
         self._written: int | None = None
         """The last common seed that this process wrote."""
         self._seedings = 0
@@ -90,15 +110,29 @@ class RandomStreams:
 
     def on_step(self) -> None:
         """Give this machine its own stream: at the first step, and after the script has seeded or restored it."""
+        if self.keeps_orders:
+            state = _digest_state()
+            self.keeps_orders, self._explained = state in self._explained, {state}
+            self._is_paused |= not self.keeps_orders
         if self.is_common():
             self.take_common_seed()
             self._separate()
         elif self._is_paused:
             self._separate()
 
+    def note_loader(self) -> None:
+        """A loader may have drawn from PyTorch's generator."""
+        if self.keeps_orders:
+            self._explained.add(_digest_state())
+
+    @property
+    def seed_of_script(self) -> int:
+        """What ``torch.initial_seed()`` would return without the common stream."""
+        return self._seed_of_script if _read_seed() == self._written else _read_seed()
+
     def note_set_up(self) -> None:
         """Call this before a divided pass. How many numbers the script draws from then on depends on its batches."""
-        seedings = self._seedings + (torch.initial_seed() != self._written)
+        seedings = self._seedings + (_read_seed() != self._written)
         if not self._has_stepped and seedings != self._seedings_of_set_up:
             self._set_up, self._seedings_of_set_up = self._peek(), seedings
 
@@ -114,7 +148,7 @@ class RandomStreams:
 
     def is_common(self) -> bool:
         """Whether the global generators are as the script has seeded them, and thus equal on all machines."""
-        return not self._separated or torch.initial_seed() != self._written
+        return not self._separated or _read_seed() != self._written
 
     def _separate(self) -> None:
         """Seed each generator from itself, so that ranks with equal generators still have equal ones."""
@@ -142,8 +176,9 @@ class RandomStreams:
                 random.seed(python)
                 if HAS_NUMPY:
                     np.random.seed(numpy % _WORD)
-            common = torch.initial_seed()
-            torch.default_generator.manual_seed(cpu)
+            common = _read_seed()
+            if not self.keeps_orders:
+                torch.default_generator.manual_seed(cpu)
             self._write(common)
         if device and (kind := accelerator_in_use()):
             torch.get_device_module(kind).manual_seed_all(device[0])
@@ -153,10 +188,12 @@ class RandomStreams:
     def take_common_seed(self) -> int:
         """Return a seed that is equal on all machines, and advance the common stream."""
         with self._lock:
-            seed = torch.initial_seed()
+            seed = _read_seed()
             if seed != self._written:
                 self._separated = False
                 self._seedings += 1
+                self._seed_of_script = seed
+                self.keeps_orders &= torch.initial_seed() // _WORD != _MARK
                 self.restored |= not self._has_stepped and seed // _WORD == _MARK
             self._write(common := common_seed(seed))
             return common
@@ -164,13 +201,13 @@ class RandomStreams:
     def begin_orders(self) -> tuple[int, int]:
         """Return the number of the script's latest seeding, and the seed from which a loader's orders follow."""
         with self._lock:
-            seed, written = torch.initial_seed(), self._written
+            seed, written = _read_seed(), self._written
             taken = self.take_common_seed()
             return self._seedings, taken if seed == written else seed
 
     def is_current(self, seeding: int | None) -> bool:
         with self._lock:
-            return seeding == self._seedings and torch.initial_seed() == self._written
+            return seeding == self._seedings and _read_seed() == self._written
 
     def on_epoch(self, seed: int | None) -> None:
         """Keep the seed of the epoch's order where a checkpoint saves it."""
@@ -179,7 +216,7 @@ class RandomStreams:
 
     def _write(self, seed: int) -> None:
         state = torch.get_rng_state()
-        state[:8].view(torch.int64)[0] = seed
+        state[:8].view(torch.int64)[0] = seed + _KEPT * (self.keeps_orders and seed // _WORD == _MARK)
         torch.set_rng_state(state)
         self._written = seed
 

@@ -6,6 +6,7 @@ import copy
 import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, islice, repeat
@@ -19,10 +20,12 @@ from .backlog import MAX_SAMPLES
 from .digests import HEAD, digest, length_of, summarize
 from .orders import Cursor, Order
 from .random_streams import CommonState, RandomStreams, is_main_thread
+from .step_parts import StepParts
 from .turns import Turns
 
 _STATE_METHODS: Final = ("state_dict", "load_state_dict", "update_state_dict")
 _POSITION: Final = "stretto_position"
+_WHOLE: Final = Turns(0, [1])
 
 
 @dataclass(frozen=True)
@@ -32,7 +35,13 @@ class Seat:
     machine: int
     machines: int
     streams: RandomStreams
-    turns: Turns
+    share: Turns
+    parts: StepParts
+
+    @property
+    def turns(self) -> Turns:
+        """This machine's positions in an epoch. With shared steps, each machine goes through all of them."""
+        return _WHOLE if self.parts.are_shared else self.share
 
 
 def divide(sampler: Any, seat: Seat, order: Order, *, is_padded: bool = False) -> Any:
@@ -50,7 +59,7 @@ def divide(sampler: Any, seat: Seat, order: Order, *, is_padded: bool = False) -
         return _copy_with(sampler, batch_sampler=divide(sampler.batch_sampler, seat, order, is_padded=is_padded))
     if is_divided_by_samples(sampler):
         share = _copy_with(sampler, sampler=divide(sampler.sampler, seat, order))
-        return _LastPair(share) if not is_padded and _ends_with_one(share) else share
+        return _LastPair(share) if not (is_padded or seat.parts.are_shared) and _ends_with_one(share) else share
     if type(sampler) is DistributedSampler:
         if order.digest is None:  # len() also comes here, perhaps after set_epoch() for the next pass
             order.digest = digest(length_of(sampler.dataset), sampler.shuffle and sampler.seed + sampler.epoch)
@@ -102,7 +111,7 @@ def _copy_with(original: Any, **attributes: object) -> Any:
     return changed
 
 
-def _pass_on_state(wrapper: object, inner: object) -> None:
+def pass_on_state(wrapper: object, inner: object) -> None:
     """Let a stateful loader save and restore ``inner``. It looks for the methods without ``__getattr__``."""
     vars(wrapper).update({name: getattr(inner, name) for name in _STATE_METHODS if hasattr(inner, name)})
 
@@ -112,7 +121,7 @@ class LateSampler:
 
     def __init__(self, whole: object, current: Callable[[], Any], cursor: Callable[[], Cursor] | None) -> None:
         self._current, self._cursor = current, cursor
-        _pass_on_state(self, whole)
+        pass_on_state(self, whole)
 
     def __iter__(self) -> Iterator[Any]:
         batches = iter(self._current())
@@ -160,9 +169,11 @@ class _SampleShare:
         return self.seat.turns.count(len(self.sampler))
 
     def __iter__(self) -> Iterator[Any]:
-        with CommonState(self.seat.streams, self.order.take_seed()):
+        streams, seed = self.seat.streams, self.order.take_seed()
+        with nullcontext() if streams.keeps_orders and is_main_thread() else CommonState(streams, seed):
             indices = iter(self.sampler)
             head = list(islice(indices, HEAD))
+        streams.note_loader()
         self.order.digest = digest(len(self.sampler), summarize(head))
         first: Sequence[Any] = head
         if len(self.sampler) <= MAX_SAMPLES and _is_permutation(self.sampler, head):
@@ -221,7 +232,7 @@ class Dealer:
         with self._common:
             self.inner: Any = start()
         self._position = restored_batches(self.inner)
-        _pass_on_state(self, self.inner)
+        pass_on_state(self, self.inner)
         if hasattr(self.inner, "load_state_dict") and not self._turns.are_equal:
             self.state_dict, self.load_state_dict = self._save, self._load
 

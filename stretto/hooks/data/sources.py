@@ -104,6 +104,13 @@ class Sources:
         for source in self.all:
             source.evaluates, source.is_of_set_up = False, True
 
+    def name_training(self, loader: DataLoader[Any]) -> None:
+        """A framework is about to train on this loader."""
+        source = self.of(loader)
+        if self.choice == "auto" or self.divides(source):
+            source.divided = source.trains = True
+            source.is_guess = source.evaluates = False
+
     def on_loop(self, source: Source) -> None:
         """A loop with gradients begins. After ``model.eval()`` it is no reason for a guess."""
         source.evaluates = False

@@ -14,15 +14,16 @@ class BackwardPasses:
 
     def __init__(self) -> None:
         self.depth = 0
+        self.scaler: object = None
         self._loss: Tensor | None = None
         self._unscaled: object = None
         self._since_step = 0
         self._steps = Counter[int]()
         """How many steps have followed each number of passes."""
 
-    def on_scale(self, loss: object) -> None:
+    def on_scale(self, scaler: object, loss: object) -> None:
         """A ``GradScaler`` multiplies this loss."""
-        self._unscaled = loss
+        self.scaler, self._unscaled = scaler, loss
 
     def on_pass(self, output: object) -> None:
         self._since_step += 1

@@ -7,12 +7,14 @@ import os
 import socket
 from collections.abc import Callable
 from multiprocessing.connection import Connection
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 
-from ..encoding import decode, encode
+from ..encoding import Message, decode, encode
+from ..gradient_messages import Gradients, Proceed
 from ..messages import (
     CHECKSUMS,
     HAS_STEPPED,
@@ -26,15 +28,17 @@ from ..messages import (
 )
 from ..shared.errors import UsageError
 from ..shared.logging import logger
+from ..shared.torch_internals import has_process_group
 from .lifeline import end_with_pipe
 
+_Obey: TypeAlias = Callable[[Order, Tensor], Message | None]
 _GONE: Final = "stretto: this training ends, because its `stretto join` has ended"
 
 
 class MachineConnection:
     """The rank ends with the machine process. Nothing else would end it: torchrun gives each rank its own session."""
 
-    def __init__(self, address: str, rank: int) -> None:
+    def __init__(self, address: str) -> None:
         try:
             with socket.socket(socket.AF_UNIX) as sock:
                 sock.settimeout(None)
@@ -47,21 +51,22 @@ class MachineConnection:
         end_with_pipe(lifeline)
         self._header = memoryview(mmap.mmap(self._memory_file, HEADER_BYTES)).cast("q")
         self._memory = torch.empty(0, dtype=torch.uint8, device="cpu")
-        self._rank = rank
+        self.rank: int = dist.get_rank() if has_process_group() else 0
+        self.ranks: int = dist.get_world_size() if has_process_group() else 1
         self.publish_checksum(0)
 
     def publish_checksum(self, checksum: int) -> None:
-        if self._rank < len(CHECKSUMS):
-            self._header[CHECKSUMS[self._rank]] = checksum
+        if self.rank < len(CHECKSUMS):
+            self._header[CHECKSUMS[self.rank]] = checksum
 
     def publish_steps(self, steps: int) -> None:
         """Let the machine process see the steps since the last arrival, also after this process has ended."""
         self._header[STEPS], self._header[HAS_STEPPED] = steps, 1
 
-    def meet(self, arrival: Arrival, obey: Callable[[Order, Tensor], None]) -> Resume:
+    def meet(self, arrival: Arrival, obey: _Obey) -> Resume:
         """Follow the orders of the machine process. All ranks wait here, so none waits in a collective that times out.
 
-        ``obey`` gets each order about tensors, and the shared memory.
+        ``obey`` gets each order about tensors, and the shared memory. It may return an answer.
         An exception, such as that of Ctrl-C, leaves orders unanswered. So it ends the connection for good.
 
         Raises:
@@ -70,6 +75,16 @@ class MachineConnection:
         if self._connection.closed:
             logger.warning("an exception has interrupted an exchange, so this script trains alone from here on")
             return Resume(None)
+        resume = self._converse(arrival, obey)
+        assert isinstance(resume, Resume)
+        return resume
+
+    def offer(self, gradients: Gradients, obey: _Obey) -> Proceed:
+        """Follow the orders about these gradients, as :meth:`meet` does."""
+        answer = None if self._connection.closed else self._converse(gradients, obey)
+        return answer if isinstance(answer, Proceed) else Proceed(has_sum=False, meets=True)
+
+    def _converse(self, arrival: Message, obey: _Obey) -> Resume | Proceed:
         try:
             return self._follow_orders(arrival, obey)
         except BaseException:
@@ -91,17 +106,17 @@ class MachineConnection:
         except (OSError, EOFError):
             raise SystemExit(_GONE) from None
 
-    def _follow_orders(self, arrival: Arrival, obey: Callable[[Order, Tensor], None]) -> Resume:
+    def _follow_orders(self, arrival: Message, obey: _Obey) -> Resume | Proceed:
         message = encode(arrival)
         while True:
             order: Order = self._ask(message)
             match order:
                 case Refuse():
                     raise UsageError(order.reason)
-                case Resume():
+                case Resume() | Proceed():
                     return order
-            obey(order, self._map())
-            message = b""
+            answer = obey(order, self._map())
+            message = b"" if answer is None else encode(answer)
 
     def _map(self) -> Tensor:
         """Return the shared memory. It grows when further tensors are trained."""

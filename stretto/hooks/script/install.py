@@ -24,6 +24,7 @@ from ..encoding import decode, encode
 from ..settings import VARIABLE, Settings
 from ..shared.logging import logger
 from ..shared.torch_internals import never_compiled
+from . import frameworks
 from .adapters import Adapters
 from .modules import Modules
 from .rank import Rank
@@ -62,6 +63,7 @@ def install() -> None:
         _call_after(scheduler, schedules.add, ["__init__"])
     _follow_backward(rank)
     _follow_scalers(rank)
+    frameworks.install(rank, division, settings.options, _say)
     Adapters(rank.step_with_scaler).install()
     if settings.options.last_step is not None:
         for kind in (Optimizer, nn.Module):
@@ -72,12 +74,19 @@ def _follow_backward(rank: Rank) -> None:
     original = torch.autograd.backward
     before, after = never_compiled(rank.before_backward), never_compiled(rank.after_backward)
 
+    @never_compiled
+    def scale(tensors: Any) -> Any:
+        if rank.backward.depth > 1 or (factor := rank.step.scale) == 1:
+            return tensors
+        with torch.enable_grad():
+            return tensors * factor if isinstance(tensors, torch.Tensor) else [x * factor for x in tensors]
+
     @wraps(original)
     def backward(tensors: Any, *args: Any, **kwargs: Any) -> None:
         before(tensors[0] if isinstance(tensors, (list, tuple)) and tensors else tensors)
         has_failed = True
         try:
-            original(tensors, *args, **kwargs)
+            original(scale(tensors), *args, **kwargs)
             has_failed = False
         finally:
             after(has_failed=has_failed)
@@ -90,7 +99,7 @@ def _follow_scalers(rank: Rank) -> None:
 
     @wraps(scaler_scale)
     def scale(scaler: Any, outputs: Any) -> Any:
-        rank.backward.on_scale(outputs)
+        rank.backward.on_scale(scaler, outputs)
         return scaler_scale(scaler, outputs)
 
     torch.amp.GradScaler.scale = scale  # type: ignore[method-assign,assignment]

@@ -46,8 +46,11 @@ class Iterations:
         """Whether a part that is updated now and then is missing from this step so far."""
         return not self._present >= self._occasional
 
+    def would_begin_step(self, part: Part) -> bool:
+        return part in self._present or not self._present
+
     def on_call(self, part: Part) -> None:
-        self.begins_step = part in self._present or not self._present
+        self.begins_step = self.would_begin_step(part)
         if self.begins_step:
             self._regular = self._present - (self._seen - self._regular)
             self._seen |= self._present

@@ -10,7 +10,18 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from ..messages import Add, Arrival, Order, Read, ReadFollowers, RestoreStatistics, Resume, Write, WriteFollowers
+from ..messages import (
+    Add,
+    Arrival,
+    ListMoments,
+    Order,
+    Read,
+    ReadFollowers,
+    RestoreStatistics,
+    Resume,
+    Write,
+    WriteFollowers,
+)
 from ..shared.master_weights import MasterWeights
 from .buffers import Buffers
 from .connection import MachineConnection
@@ -19,6 +30,7 @@ from .final_model import FinalModel
 from .followers import Followers
 from .frozen import FrozenWeights
 from .modules import Modules, unwrapped
+from .moments import Moments
 from .optimizer_states import OptimizerStates, WeightKeys
 from .overhead import Stopwatch
 from .tensors import TrainedTensors
@@ -38,8 +50,9 @@ class Model:
         self._final = FinalModel(modules, self.tensors, connection.publish_checksum)
         self._masters, self._weight_keys = MasterWeights([]), WeightKeys()
         self._arriving, self._copying = Stopwatch(), Stopwatch()
+        self._moments: Moments | None = None
 
-    def meet(self, arrival: Arrival, optimizers: Sequence[Optimizer]) -> Resume:
+    def meet(self, arrival: Arrival, optimizers: Sequence[Optimizer], scaler: object = None) -> Resume:
         """Complete the arrival, and follow the orders of the machine process."""
         with torch.inference_mode(False), torch.no_grad():
             with self._arriving:
@@ -48,12 +61,13 @@ class Model:
                     self._masters = MasterWeights(list(self.tensors.living.values()))
                 self._masters.find(optimizers)
                 self._weight_keys.find(optimizers)
-            resume = self._connection.meet(arrival, partial(self._obey, optimizers, set(arrival.written)))
+            resume = self._connection.meet(arrival, partial(self._obey, optimizers, scaler, set(arrival.written)))
             self._masters.check()
         is_usual = not (arrival.new or arrival.is_last)
         self._arriving.end_lap(is_usual)
         self._copying.end_lap(is_usual * self.tensors.received_part)
         self._followers.release()
+        self._moments = None
         self._final.on_meeting(x.name for x in arrival.new)
         self.tensors.begin_interval()
         return resume
@@ -87,9 +101,15 @@ class Model:
         paths = {id(p): path for path, p in self._modules.name_parameters()}
         return {name: unwrapped(paths[id(p)]) for name, p in self.tensors.living.items() if id(p) in paths}
 
-    def _obey(self, optimizers: Sequence[Optimizer], written: set[str], order: Order, memory: Tensor) -> None:
+    def _obey(
+        self, optimizers: Sequence[Optimizer], scaler: object, written: set[str], order: Order, memory: Tensor
+    ) -> ListMoments | None:
+        if isinstance(order, ListMoments):
+            self._moments = Moments(optimizers, self.tensors.living, scaler)
+            return ListMoments(self._moments.describe())
         with self._copying:
             self._copy(optimizers, written, order, memory)
+        return None
 
     def _copy(self, optimizers: Sequence[Optimizer], written: set[str], order: Order, memory: Tensor) -> None:
         match order:
@@ -105,8 +125,8 @@ class Model:
                     states.restart(self._weight_keys)
                     self._followers.heal(optimizers)
             case WriteFollowers():
-                self._followers.write(memory, order.offsets)
+                (self._moments or self._followers).write(memory, order.offsets)
             case RestoreStatistics():
                 self._buffers.restore_statistics(order.buffers)
             case ReadFollowers():
-                self._followers.read(memory, order.offsets)
+                (self._moments or self._followers).read(memory, order.offsets)

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from typing import Any, TypeVar
-from weakref import WeakKeyDictionary
+from typing import Any, Final, TypeVar
+from weakref import WeakKeyDictionary, ref
 
-import torch.distributed as dist
 from torch.optim import Optimizer
 from torch.utils.data import get_worker_info
 
@@ -19,6 +17,7 @@ from ..settings import Settings
 from ..shared.devices import check_not_captured
 from .backward import BackwardPasses
 from .connection import MachineConnection
+from .gradient_sums import GradientSums
 from .iterations import Iterations, Part
 from .learning_rates import LearningRates
 from .model import Model
@@ -26,8 +25,12 @@ from .modules import Modules
 from .optimizer_states import count_steps
 from .refusals import InnerOptimizers, UpdatesByHand
 from .schedules import Schedules
+from .shared_step import SharedStep
 
 T = TypeVar("T")
+_POSITION: Final = "stretto_steps"
+"""In the parameter groups of a checkpoint with shared steps. SGD counts no steps, and no optimizer the skipped ones."""
+_SHORT_PASS: Final = 16
 
 
 class Rank:
@@ -59,21 +62,27 @@ class Rank:
         """The optimizer whose step is in progress. It may call the steps of other optimizers."""
         self._part: Part | None = None
         """What that step updates; None if the step does not count."""
-        self._world = 0, 1
         self._has_arrived = False
         self._has_loaded_state = False
         self._empty_steps = 0
         """The steps before the training that had neither a learning rate nor gradients."""
-        self._position = 0
+        self._announced: tuple[int, bool] | None = None
+        """The number that a framework has given the step in progress, and whether a checkpoint may follow."""
+        self._latest: Callable[[], Optimizer | None] = lambda: None
         self._steps = 0
         """Since the last arrival."""
-        self._resumed_at = self._pause_seconds = self._waited_seconds = 0.0
+        self._resumed_at = self._pause_seconds = self._waited_at_start = 0.0
         self._follows_pass = False
         self._is_last = False
         self._rates: dict[str, list[Any]] = {}
         self._resume = Resume(1)
         self._learning_rates = LearningRates(settings.options.lr_factor)
         self._schedules = schedules
+        self.sums = GradientSums(settings, division, self._optimizers, self._connect)
+        self.step = SharedStep(division, self.sums)
+        self.on_step: Callable[[], None] = lambda: None
+        self._position = 0
+        self._clock = self.sums.clock
 
     def add_optimizer(self, optimizer: Optimizer) -> None:
         """Number the optimizers in the order of their creation. The order of their steps may differ by machine."""
@@ -82,10 +91,23 @@ class Rank:
             self._created += 1
             with suppress(AttributeError):  # (a wrapper may not have called the constructor of Optimizer)
                 optimizer.register_state_dict_post_hook(self._learning_rates.save_own)
+                optimizer.register_state_dict_post_hook(self._save_position)
+            self.sums.clock.lap()
             self._end_step()  # (an exception may have left a step of the optimizer that this one replaces)
+
+    def _save_position(self, _: Optimizer, state: dict[str, Any]) -> None:
+        parts = self._division.parts
+        if self._model is not None and parts.are_shared and not parts.recipe.counts_steps:
+            for group in state["param_groups"]:
+                group[_POSITION] = self._position
+
+    def _connect(self) -> MachineConnection:
+        self._connection = self._connection or MachineConnection(self._settings.address)
+        return self._connection
 
     def _end_step(self) -> None:
         self._outermost = None
+        self.step.return_gradients()
         self._learning_rates.restore()
 
     def after_fork(self) -> None:
@@ -101,8 +123,8 @@ class Rank:
         self.add_optimizer(optimizer)
         groups, part = optimizer.param_groups, self._find_part(optimizer)
         if self._outermost is None:
-            self._outermost, self._part = optimizer, part
-            if self._connection is None:
+            self._outermost, self._part, self._latest = optimizer, part, ref(optimizer)
+            if self._model is None:
                 self._before_early_step(optimizer, has_closure=any(map(callable, (*args[1:], *kwargs.values()))))
         if self._model is None:
             return
@@ -113,6 +135,12 @@ class Rank:
         self._inner_optimizers.check(part, has_new_tensors=len(self._model.tensors) > known)
         limits = self._schedules.find_limits(optimizer)
         self._rates[name] = self._learning_rates.apply(optimizer, name, self._resume, limits)
+        if self._passes(part):
+            self.step.withhold_gradients(optimizer)
+
+    def _passes(self, part: Part) -> bool:
+        """Whether this call belongs to a step that the run has made without this script."""
+        return self._division.parts.passes(self._position + self._iterations.would_begin_step(part))
 
     def _find_part(self, optimizer: Optimizer) -> Part:
         number = self._optimizers[optimizer]
@@ -133,21 +161,21 @@ class Rank:
             self._empty_steps += 1
 
     def _begin(self, optimizer: Optimizer) -> None:
-        counted, own = count_steps(optimizer), self._position + self._empty_steps
+        counted = max(count_steps(optimizer), *(group.get(_POSITION, 0) for group in optimizer.param_groups))
+        own = self._position + self._empty_steps
         self._has_loaded_state = counted > own or (own == 0 and any(optimizer.state.values()))
         if counted > own:
             self._position = counted
-        if dist.is_available() and dist.is_initialized():
-            self._world = dist.get_rank(), dist.get_world_size()
         self._iterations = Iterations()
-        self._connection = MachineConnection(self._settings.address, self._world[0])
-        self._model = Model(self._modules, self._connection)
-        self._resumed_at = time.monotonic()
+        self._model = Model(self._modules, self._connect())
+        self._resumed_at = self._clock.now()
 
     def after_step(self, optimizer: Optimizer, *_: object) -> None:
         if optimizer is not self._outermost:
             self._learning_rates.restore(optimizer)
             return
+        if self._part is not None and self._is_linked:
+            self.sums.check(optimizer)
         self._end_step()
         if self._part is None or not self._is_linked:
             return
@@ -161,12 +189,14 @@ class Rank:
             self._iterations.on_call(part)
             if self._iterations.begins_step:
                 self._count_step()
+        if self._iterations.may_be_complete:
+            self._division.parts.position = self._position
         if self._connection is None or self._model is None:
             return
         self._has_ended_pass = False
-        if self._world[0] == 0:
+        if self._connection.rank == 0:
             self._connection.publish_steps(self._steps)
-        is_due = self._is_last or self._steps >= (self._resume.steps or 0)
+        is_due = self._is_last or self.sums.needs_meeting or self._steps >= (self._resume.steps or 0)
         if is_due and self._iterations.can_exchange(is_last=self._is_last):
             self._meet(self._model)
         if self._iterations.may_be_complete:
@@ -184,6 +214,32 @@ class Rank:
         if self._in_backward and not self.backward.depth and not has_failed:
             parts, self._in_backward = self._in_backward, {}
             self._after_updates(parts)
+        if self._is_linked and not (self.backward.depth or has_failed) and get_worker_info() is None:
+            self.step.after_backward(lambda: self.backward.loss)
+
+    # What the adapters of frameworks tell
+
+    def announce(self, number: int, *, is_last: bool) -> None:
+        """The step with this number begins. ``is_last``: the script evaluates, saves or ends after it."""
+        self._announced, self._division.parts.position = (number, is_last), number - 1
+
+    def pass_step(self) -> None:
+        """Count a step that the framework makes without its optimizer."""
+        if (optimizer := self._latest()) is not None:
+            self.step_with_scaler(optimizer, lambda: None)
+
+    def propose_end(self) -> bool:
+        """Call :meth:`end_pass` if all ranks are here. Return False if they are not."""
+        if self._connection is None or not self._can_end_pass():
+            return True
+        is_agreed = self._connection.propose(Proposal(self._connection.ranks, self._position))
+        if is_agreed:
+            self.end_pass()
+        return is_agreed
+
+    def _can_end_pass(self) -> bool:
+        is_between_steps = self._model is not None and self._is_linked and self._outermost is None
+        return is_between_steps and not (self._has_ended_pass or self._division.parts.passes(self._position))
 
     def on_zero_grad(self) -> None:
         """A library that skips the step that ``--steps`` names only drops the gradients."""
@@ -192,7 +248,7 @@ class Rank:
 
     def end_pass(self) -> None:
         """Exchange between two steps, if the last one was skipped or could not know that it was the last."""
-        if self._model is not None and self._is_linked and not self._has_ended_pass and self._outermost is None:
+        if self._model is not None and self._can_end_pass():
             self._model.edits.compare()
             self._is_last = True
             self._meet(self._model)
@@ -205,7 +261,7 @@ class Rank:
             return False
         before, self._attempts = self._attempts, self._position + self.backward.skipped_steps
         is_reached = max(before, self._position) < last == self._attempts
-        return is_reached and self._connection.propose(Proposal(self._world[1], self._position))
+        return is_reached and self._connection.propose(Proposal(self._connection.ranks, self._position))
 
     def step_with_scaler(self, optimizer: Optimizer, step: Callable[[], T]) -> T:
         """Return ``step()``, of a ``GradScaler``. A step that it skips counts too, as it does for the script."""
@@ -217,7 +273,13 @@ class Rank:
         return result
 
     def _count_step(self) -> None:
-        self._position += 1
+        parts, (number, is_announced) = self._division.parts, self._announced or (self._position + 1, False)
+        made = max(1, number - self._position) if self._has_arrived else 1  # (DeepSpeed skips steps unseen)
+        if parts.are_shared:
+            self.step.end()
+        self._position, parts.position = number, number - 1
+        self._announced = None
+        self.on_step()
         self.backward.count_step()
         self._division.on_step()
         self._schedules.on_step()
@@ -227,44 +289,56 @@ class Rank:
         if self._has_loaded_state and not self._has_arrived:
             self._division.on_resume(self._position)
         if not (self._has_arrived or self._steps):  # (the first step warms up, and is not timed)
-            self._resumed_at = time.monotonic()
+            self._resumed_at = self._clock.now()
         elif self._follows_pass and not self._steps:
-            self._pause_seconds = time.monotonic() - self._resumed_at
+            self._pause_seconds = self._clock.now() - self._resumed_at
         was_postponed = self._is_last and self._steps > 0
         is_named = self._attempts_last_step() or self._position == self._settings.options.last_step
-        self._is_last = was_postponed or self._division.ends_pass or is_named
-        self._steps += 1
+        self._is_last = (was_postponed or is_named or is_announced or self._ends_pass()) and not parts.passes(number)
+        self._steps += made
+
+    def _ends_pass(self) -> bool:
+        """Short passes need no round each, if the framework tells when it needs the shared weights."""
+        parts = self._division.parts
+        is_short = parts.are_shared and parts.recipe.counts_steps and self._division.steps_per_pass < _SHORT_PASS
+        return self._division.ends_pass and not is_short
 
     def _meet(self, model: Model) -> None:
-        arrival, arrived_at = self._describe(), time.monotonic()
-        resume = model.meet(arrival, list(self._optimizers))
-        if self._has_arrived:
-            self._waited_seconds += time.monotonic() - arrived_at
+        arrival = self._describe()
+        with self._clock.stopped():
+            resume = model.meet(arrival, list(self._optimizers), self.backward.scaler)
+        if not self._has_arrived:
+            self._waited_at_start = self._clock.waited
+        self.sums.follow(resume.sums_gradients)
         self._follows_pass, self._pause_seconds = arrival.is_last, 0.0
         # A machine with one batch more or less may call a further optimizer, and meet again. Then this one must, too.
         meets_again = self._iterations.may_go_on and self._settings.options.strategy is None
         self._has_ended_pass = self._is_last and not meets_again
-        self._has_arrived, self._steps, self._resumed_at = True, 0, time.monotonic()
+        self._has_arrived, self._steps, self._resumed_at = True, 0, self._clock.now()
         if resume.steps is None:
             self._is_linked = False
         else:
             self._resume, self._position = resume, resume.position
+            self._division.parts.position = resume.position
+            self._division.parts.follow(resume.deals, resume.passes_until)
             self._division.on_meeting(resume.data, resume.shortfall)
 
     def _describe(self) -> Arrival:
         rates = {name: [None if lr is None else float(lr) for lr in found] for name, found in self._rates.items()}
         loss = self.backward.loss  # (before the clock is read: what the device still computes belongs to the steps)
         return Arrival(
-            rank=self._world[0],
-            ranks=self._world[1],
+            rank=self._connect().rank,
+            ranks=self._connect().ranks,
             position=self._position,
             steps=self._steps,
-            seconds=time.monotonic() - self._resumed_at,
+            seconds=self._clock.now() - self._resumed_at,
             is_last=self._is_last,
             loss=loss,
             used_rate=self._learning_rates.take_used(),
             pause_seconds=self._pause_seconds,
-            waited_seconds=self._waited_seconds,
+            waited_seconds=self._clock.waited - self._waited_at_start if self._has_arrived else 0.0,
+            work=self._clock.describe(),
+            hides_gradients=self.sums.are_hidden,
             rates=rates,
             data=self._division.describe(),
             has_loaded_state=self._has_loaded_state,

@@ -95,7 +95,7 @@ class Schedules:
                 clock.is_driven = clock.is_driven or scheduler.last_epoch != count
                 self._check_resume(scheduler, clock)
                 _check_regular(scheduler, clock)
-            if clock.ticks_per_step > 0 and self._division.is_divided:
+            if clock.ticks_per_step > 0 and self._division.is_divided and not self._division.parts.are_shared:
                 self._divide(scheduler, clock, ticks)
             clock.epoch, clock.count = epoch, scheduler.last_epoch
         if self._is_divided and self._steps == _CHECKED_STEP and not self._has_effect():

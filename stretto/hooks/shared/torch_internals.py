@@ -77,6 +77,6 @@ def count_writes(x: Tensor) -> int:
     return 0 if x.is_inference() else x._version
 
 
-def never_compiled(function: Callable[..., None]) -> Callable[..., None]:
+def never_compiled(function: Callable[..., Any]) -> Callable[..., Any]:
     """Return ``torch.compiler.disable(function)``, but import the compiler only at the first call."""
     return _disable_dynamo(lambda *args, **kwargs: function(*args, **kwargs))  # noqa: PLW0108  (it takes no method)

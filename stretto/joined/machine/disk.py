@@ -87,6 +87,11 @@ class ThisDisk(Disk):
             if self._launch.resumes:
                 raise UsageError(f"no machine has a saved state of {self._launch.resumes[0]}; leave --resume out")
             return None
+        if header.record.machines != self._launch.machines and not header.record.shares_steps:
+            raise UsageError(
+                f"the saved run has divided its epochs among {header.record.machines} machines, and continues only "
+                "with that number. With --min-machines, fewer of them may begin"
+            )
         self._machine = own.header.machine if own is not None else None
         self.adopt(Extras(header.names, header.buffers))
         self._say(f"the run continues from its saved state, after step {header.state.position:,}")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from stretto.hooks.messages import Arrival, Order, ReadFollowers, WriteFollowers
+from stretto.hooks.messages import Follower, Order, ReadFollowers, WriteFollowers
 from stretto.joined.protocol.layout import Slot
 
 
@@ -20,12 +20,10 @@ def find_replicas(holders: Mapping[Slot, Sequence[int]]) -> list[list[int]]:
 class RankFollowers:
     """The first rank of each group of ``replicas`` offers its followers, and all its ranks get the result."""
 
-    def __init__(self, arrivals: Sequence[Arrival], replicas: Sequence[Sequence[int]]) -> None:
+    def __init__(self, by_rank: Mapping[int, Sequence[Follower]], replicas: Sequence[Sequence[int]]) -> None:
         self._replicas = replicas
         self.offered = [
-            replace(x, name=f"{number} {x.name}")
-            for number, ranks in enumerate(replicas)
-            for x in arrivals[ranks[0]].followers
+            replace(x, name=f"{number} {x.name}") for number, ranks in enumerate(replicas) for x in by_rank[ranks[0]]
         ]
 
     def orders(self, offsets: Mapping[str, int], *, writes: bool) -> dict[int, Order]:

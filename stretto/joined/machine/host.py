@@ -94,8 +94,8 @@ class ThisHost:
 
     def _keep_run(self, machine: int | None, record: Record) -> None:
         """A later resume must know how the data of this folder's checkpoints was divided."""
-        working_folder.save_machines(record.machines)
-        if machine is not None:
+        working_folder.save_machines(1 if record.shares_steps else record.machines)
+        if machine is not None and not record.shares_steps:
             self._speeds.keep(machine, record, 0.0)
 
     def remove_mark(self) -> None:

@@ -17,6 +17,7 @@ from stretto.checkpoint.state_tree import dtype_named, flatten
 from stretto.core.devices import accelerator_in_use
 from stretto.core.storages import byte_view, own_storage
 from stretto.errors import NetworkError, TurnedAway
+from stretto.joined.machine.gradients import GradientBuffer
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.updates import Updates, divide
 from stretto.joined.protocol.followers import Parcel
@@ -61,6 +62,7 @@ class Model:
         self._has_returned = False
         """Whether the last exchange has already done what :meth:`join` does."""
         self.updates = Updates(memory, self._parameters, self.shared_tensors)
+        self.gradients = GradientBuffer(agent, memory)
 
     def shared_tensors(self) -> dict[int, Tensor]:
         return self._agent.loop.local_steps.shared_tensors()
@@ -270,7 +272,8 @@ class Model:
 
     def begin_exchanging(self, slots: Sequence[Slot], *, equalizes: bool) -> None:
         record = self.record
-        strategy = record.options.strategy or default_strategy(len(self._parameters), equalizes=equalizes)
+        named = None if record.is_default else record.options.strategy
+        strategy = named or default_strategy(len(self._parameters), equalizes=equalizes)
         self.publish(replace(record, strategy=record.strategy or strategy, stages=[*record.stages, list(slots)]))
         if record.stages:
             self._add_to_module()
@@ -341,6 +344,10 @@ class Model:
         else:
             steps = min(steps, self.steps_to_exchange)
         written, received = self._unite_written(exchange), loop.states_received
+        if exchange.is_exact and written and not exchange.admits:  # (nothing is left to exchange)
+            with torch.no_grad():
+                loop.local_steps.script.share(written)
+            written, order = [], ExchangeOrder(range(0))
         try:
             is_together = loop.exchange(self._clock, steps, exchange.share, order, written=written)
             if is_together and exchange.is_last and order is None:

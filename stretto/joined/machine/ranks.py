@@ -12,12 +12,14 @@ from collections import deque
 from collections.abc import Mapping
 from contextlib import suppress
 from multiprocessing.connection import Connection, wait
-from typing import Final
+from typing import Final, TypeVar
 
 from stretto.errors import UsageError
 from stretto.hooks.encoding import decode, encode
+from stretto.hooks.gradient_messages import Gradients, Proceed
 from stretto.hooks.messages import Arrival, Order, Proposal, Refuse, Resume
 
+T = TypeVar("T", Arrival, Gradients)
 _PATIENCE: Final = 600.0
 """Seconds that the first rank at a meeting waits for the last one. They have just averaged their gradients."""
 _PROPOSAL_SECONDS: Final = 10.0
@@ -38,6 +40,7 @@ class Ranks:
     Attributes:
         address: of the Unix socket, in the abstract namespace.
         have_ended: whether a rank has ended after a meeting. The other ranks then train on by themselves.
+        answers: of each rank to its latest order.
     """
 
     def __init__(self, memory_file: int) -> None:
@@ -52,7 +55,8 @@ class Ranks:
         """Those of a world that has lost a rank."""
         self._lifelines: list[int] = []
         """A pipe to each rank. The kernel kills the rank when its pipe is closed."""
-        self._arrivals: dict[int, Arrival] = {}
+        self._arrivals: dict[int, Arrival | Gradients] = {}
+        self.answers: dict[int, bytes] = {}
         self._first_arrived_at = 0.0
         self._proposals: dict[Connection, Proposal] = {}
         self._proposed_at = 0.0
@@ -62,8 +66,16 @@ class Ranks:
 
     @property
     def arrivals(self) -> list[Arrival] | None:
-        """What each rank has sent, if all ranks are waiting."""
-        found = [self._arrivals[rank] for rank in sorted(self._arrivals)]
+        """What each rank has sent, if all ranks wait for a round."""
+        return self._find_all(Arrival)
+
+    @property
+    def gradients(self) -> list[Gradients] | None:
+        """What each rank has sent, if all ranks wait for a sum."""
+        return self._find_all(Gradients)
+
+    def _find_all(self, kind: type[T]) -> list[T] | None:
+        found = [x for rank in sorted(self._arrivals) if isinstance(x := self._arrivals[rank], kind)]
         return found if found and len(found) == found[0].ranks else None
 
     def poll(self, seconds: float) -> None:
@@ -78,12 +90,14 @@ class Ranks:
             assert isinstance(ready, Connection)
             self._receive(ready)
         self._answer_proposals()
-        if self._arrivals and self.arrivals is None and time.monotonic() - self._first_arrived_at > _PATIENCE:
+        is_complete = self.arrivals or self.gradients
+        if self._arrivals and not is_complete and time.monotonic() - self._first_arrived_at > _PATIENCE:
             first = next(iter(self._arrivals.values()))
-            missing = min(set(range(first.ranks)) - set(self._arrivals))
+            missing = min(rank for rank in range(first.ranks) if type(self._arrivals.get(rank)) is not type(first))
             raise UsageError(
                 f"rank {first.rank} has waited for {_PATIENCE:g} s in optimizer step {first.position:,}, which rank "
-                f"{missing} has not reached; stretto join needs all ranks to call optimizer.step() equally often"
+                f"{missing} has not reached; stretto join needs all ranks to call backward() and "
+                "optimizer.step() equally often"
             )
 
     def _answer_proposals(self) -> None:
@@ -114,7 +128,7 @@ class Ranks:
         if connection.closed:
             return
         try:
-            arrival: Arrival | Proposal = decode(connection.recv_bytes())
+            arrival: Arrival | Gradients | Proposal = decode(connection.recv_bytes())
         except (OSError, EOFError):
             self._drop(connection)
             return
@@ -122,12 +136,18 @@ class Ranks:
             _send(connection, Resume(None))
         elif isinstance(arrival, Proposal):
             self._proposals[connection], self._proposed_at = arrival, time.monotonic()
-        elif self._connections[connection] is None and not self._admits(arrival):
+        elif isinstance(arrival, Gradients) and self._connections[connection] is None and self._has_trained(arrival):
+            _send(connection, Proceed(has_sum=False))
+        elif isinstance(arrival, Arrival) and self._connections[connection] is None and not self._admits(arrival):
             _send(connection, Refuse(_SECOND_TRAINING))
         else:
             self._first_arrived_at = self._first_arrived_at if self._arrivals else time.monotonic()
             self._connections[connection], self._arrivals[arrival.rank] = arrival.rank, arrival
             self.have_ended = False
+
+    def _has_trained(self, gradients: Gradients) -> bool:
+        """Whether another process has been this rank."""
+        return self.have_ended or gradients.rank in self._connections.values()
 
     def _admits(self, arrival: Arrival) -> bool:
         is_taken = arrival.rank in self._connections.values()
@@ -150,22 +170,22 @@ class Ranks:
     def order(self, orders: Mapping[int, Order], seconds: float) -> bool:
         """Let the waiting ranks carry out these orders side by side. Return False if one has not answered in time."""
         by_rank = {rank: connection for connection, rank in self._connections.items()}
-        asked = [(by_rank[rank], order) for rank, order in orders.items() if rank in by_rank]
-        for connection, order in asked:
-            _send(connection, order)
+        asked = {by_rank[rank]: rank for rank in orders if rank in by_rank}
+        for connection, rank in asked.items():
+            _send(connection, orders[rank])
         ended = []
-        for connection, _ in asked:
+        for connection, rank in asked.items():
             try:
                 if not connection.poll(seconds):
                     return False
-                connection.recv_bytes()
+                self.answers[rank] = connection.recv_bytes()
             except (OSError, EOFError):
                 ended.append(connection)
         for connection in ended:
             self._drop(connection)
         return True
 
-    def release(self, order: Resume | Refuse) -> None:
+    def release(self, order: Resume | Proceed | Refuse) -> None:
         """End the meeting."""
         for connection, rank in self._connections.items():
             if rank in self._arrivals:

@@ -7,12 +7,26 @@ import signal
 import statistics
 import time
 from collections import deque
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import Final
 
 from stretto.core.logging import logger
 from stretto.errors import UsageError
-from stretto.hooks.messages import Add, Arrival, Buffer, Follower, Order, Read, RestoreStatistics, Resume, Write
+from stretto.hooks.encoding import decode
+from stretto.hooks.gradient_messages import CopyGradients, Gradients, Proceed
+from stretto.hooks.messages import (
+    Add,
+    Arrival,
+    Buffer,
+    Follower,
+    ListMoments,
+    Order,
+    Read,
+    RestoreStatistics,
+    Resume,
+    Write,
+)
 from stretto.hooks.settings import Settings
 from stretto.joined.launch import Launch
 from stretto.joined.machine import working_folder
@@ -40,15 +54,16 @@ class RunningScript:
     """Trains one share of the data.
 
     Attributes:
+        record: with which each start of the command begins.
         report: what its ranks have sent, while they wait in an optimizer step.
         exit_code: of the command, if it has ended.
         buffers: the latest copies, which each start of the command gets back.
     """
 
     def __init__(self, launch: Launch, record: Record, machine: int, memory: SharedMemory) -> None:
-        self.machine, self._launch, self._record, self._memory = machine, launch, record, memory
+        self.machine, self._launch, self.record, self._memory = machine, launch, record, memory
         self.folder = os.getcwd()
-        self._followers = RankFollowers([], [])
+        self._followers = RankFollowers({}, [])
         self._restarts = RestartPolicy(launch.restarts)
         self._restart_at: float | None = None
         self._is_given_up = False
@@ -63,11 +78,14 @@ class RunningScript:
         port = 0 if self._launch.gpus is None else find_free_port()
         settings = Settings(
             machine=self.machine,
-            machines=self._record.machines,
-            shares=self._record.shares,
-            options=self._record.options,
+            machines=self.record.machines,
+            shares=self.record.shares,
+            options=self.record.options,
             address=self._ranks.address,
             store_port=port,
+            division=self.record.division,
+            parts=self.record.first_parts,
+            sums_gradients=self.record.may_sum_gradients,
         )
         self._memory.reset_steps()
         self._command = Command(self._launch, settings)
@@ -124,7 +142,7 @@ class RunningScript:
             time.sleep(seconds)
             return
         self._poll(0.0)
-        while self.state == state and (left := deadline - time.monotonic()) > 0:
+        while self.state == state and not self._ranks.gradients and (left := deadline - time.monotonic()) > 0:
             self._poll(min(left, _POLL_SECONDS))
         if self._memory.steps != self._seen_steps:
             self._seen_steps, self._stepped_at = self._memory.steps, time.monotonic()
@@ -172,7 +190,8 @@ class RunningScript:
         elif (timed := first.steps - is_first) > 0:
             self._step_seconds.append(first.seconds / timed)
         distinct = arrivals if any(slot.part for slot in found) else [first]
-        self._followers = RankFollowers(arrivals, find_replicas(self._holders) if first.is_last else [])
+        followers = {arrival.rank: arrival.followers for arrival in arrivals}
+        self._followers = RankFollowers(followers, find_replicas(self._holders) if first.is_last else [])
         before = Effort() if is_first else self._effort
         self._effort = Effort(before.steps + first.steps, before.working + first.seconds, first.waited_seconds)
         losses = [arrival.loss for arrival in arrivals if arrival.loss is not None]
@@ -194,6 +213,8 @@ class RunningScript:
             data=first.data,
             frozen=frozen.pack(arrival.frozen for arrival in distinct) if is_first else b"",
             has_loaded_state=any(arrival.has_loaded_state for arrival in arrivals),
+            work=first.work,
+            hides_gradients=any(arrival.hides_gradients for arrival in arrivals),
             former_machines=working_folder.load_machines() if is_first else 0,
         )
 
@@ -234,6 +255,16 @@ class RunningScript:
         """Let the ranks write these followers into the shared memory, or read them."""
         self._order(self._followers.orders(offsets, writes=writes))
 
+    def list_moments(self) -> list[Follower]:
+        """Return the state of the optimizers. From now on, :meth:`copy_followers` copies that."""
+        replicas = find_replicas(self._holders)
+        self._order({rank: ListMoments() for ranks in replicas for rank in ranks})
+        if not self.is_waiting:
+            return []
+        found = {ranks[0]: decode(self._ranks.answers[ranks[0]]).found for ranks in replicas}
+        self._followers = RankFollowers(found, replicas)
+        return self._followers.offered
+
     def _order(self, orders: Mapping[int, Order]) -> None:
         """A rank that hangs while it copies could write into the shared memory at any time, so it is killed."""
         seconds = _COPY_SECONDS + self._memory.size / _COPY_RATE
@@ -251,6 +282,31 @@ class RunningScript:
         """Let the script train on."""
         self.report, self._seen_steps, self._stepped_at = None, 0, time.monotonic()
         self._memory.reset_steps()
+        self._ranks.release(order)
+
+    # In a sum of gradients
+
+    @property
+    def gradients(self) -> Gradients | None:
+        """What the ranks have sent, in one, while they wait for a sum."""
+        if (sent := self._ranks.gradients) is None:
+            return None
+        are_equal = len({(x.numel, x.content) for x in sent}) == 1
+        return replace(
+            sent[0],
+            ranks=1 if are_equal else len(sent),
+            numel=max(x.numel for x in sent),
+            origin=sum(x.origin for x in sent),
+            loss=sum(x.loss for x in sent) / len(sent),
+        )
+
+    def copy_gradients(self, offsets: Sequence[int], *, writes: bool) -> None:
+        """If there is only one offset, the first rank writes, and all ranks read."""
+        ranks = range(len(self._ranks.gradients or ()))[: len(offsets) if writes else None]
+        self._order({rank: CopyGradients(offsets[rank % len(offsets)], writes) for rank in ranks})
+
+    def proceed(self, order: Proceed) -> None:
+        self._stepped_at = time.monotonic()
         self._ranks.release(order)
 
     # Failures

@@ -27,7 +27,7 @@ def remove_mark(name: str) -> None:
 
 
 def save_machines(count: int) -> None:
-    """Record how many machines write the checkpoints of this folder."""
+    """Record among how many machines the epochs of the checkpoints in this folder are divided."""
     with suppress(OSError):  # (a resume then warns that the number is not known)
         _record().parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         _record().write_text(str(count), encoding="ascii")

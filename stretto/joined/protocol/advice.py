@@ -13,14 +13,16 @@ _WORTH_SAYING: Final = 0.15
 _REPLACE: Final = "Replace a lost machine soon, or add a spare in advance, with stretto add or stretto invite"
 
 
-def advise(rows: Sequence[MachineRow], *, away: float, pausing: float, is_divided: bool) -> str:
+def advise(
+    rows: Sequence[MachineRow], *, away: float, pausing: float, is_divided: bool, shares_steps: bool = False
+) -> str:
     """Return advice against the largest waste; empty if all are small.
 
     Args:
         away: the part of the machines' time in which they were lost, or their scripts did not run.
         pausing: the part that scripts have spent beyond their usual steps.
     """
-    timed = [row for row in rows if row.waiting is not None]
+    timed = [row for row in rows if row.waiting is not None and row.share]
     waiting = [row.waiting or 0.0 for row in timed] or [0.0]
     wastes = [
         (away, "machines that were lost or restarting", _REPLACE),
@@ -29,7 +31,9 @@ def advise(rows: Sequence[MachineRow], *, away: float, pausing: float, is_divide
     ]
     if timed:
         slowest = timed[waiting.index(min(waiting))]
-        remedy = _suggest_shares(rows) if is_divided else "Give it smaller batches"
+        remedy = _suggest_shares(rows) if is_divided and not shares_steps else "Give it smaller batches"
+        if shares_steps:
+            remedy = "More and smaller batches in a step can be dealt more evenly"
         wastes.append((fmean(waiting) - min(waiting), f"waiting for machine {slowest.name}", remedy))
     part, cause, remedy = max(wastes)
     return f"{part:.0%} of the machines' time went to {cause}. {remedy}" if part >= _WORTH_SAYING else ""

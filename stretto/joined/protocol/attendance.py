@@ -25,12 +25,28 @@ def find_awaited(statuses: Sequence[Status], state: RunState) -> list[Status]:
     """Return the machines without which no round begins. The first round waits for all, also after a resume."""
     has_begun = any(not s.report.is_first if s.report else s.state in _TRAINED for s in statuses)
     states = ("stepping",) if state.round and has_begun else ("stepping", "starting")
-    return [s for s in statuses if s.state in states and not state.of(s.machine).is_late]
+    awaited = [s for s in statuses if s.state in states and not (s.gradients or state.of(s.machine).is_late)]
+    if any(is_level(s, state) for s in statuses):
+        return [s for s in awaited if not state.of(s.machine).is_passing]
+    return awaited
+
+
+def is_level(status: Status, state: RunState) -> bool:
+    """Return whether a script has been training with the run since the last round."""
+    own, has_met = state.of(status.machine), not status.report.is_first if status.report else status.state in _TRAINED
+    return has_met and own.round == state.round and not own.is_passing and (bool(status.report) or not own.is_late)
+
+
+def find_done(statuses: Sequence[Status]) -> set[int | None]:
+    """Return the machines whose scripts make no further step, and have not failed so far."""
+    return {status.machine for status in statuses if status.state in ("ending", "finished")}
 
 
 def find_late(statuses: Sequence[Status], state: RunState) -> list[Status]:
     """Return the machines for which the others have waited long enough."""
-    waiting = [(s.quiet_seconds, s.report.step_seconds) for s in statuses if s.report]
+    level = [s for s in statuses if is_level(s, state) and state.sharing.deals] or statuses
+    waiting = [(s.quiet_seconds, s.report.step_seconds) for s in level if s.report]
+    waiting += [(s.quiet_seconds, s.gradients.seconds) for s in level if s.gradients]
     if not waiting:
         return []
     waited, step_seconds = map(max, zip(*waiting, strict=True))
@@ -94,6 +110,8 @@ def find_ended(statuses: Sequence[Status], state: RunState) -> list[Status]:
     overrunning, last = find_overrunning(statuses, state), state.of(final.machine)
 
     def lags(status: Status) -> bool:
+        if state.of(status.machine).is_passing and not last.is_passing:
+            return status.state in ("starting", "stepping", "waiting") and status.position < final.position
         if status.report is None:
             return status.state == "starting"
         own = state.of(status.machine)
@@ -111,7 +129,7 @@ def is_over(statuses: Sequence[Status], state: RunState) -> bool:
 
 def _is_given_up(status: Status, statuses: Sequence[Status], state: RunState) -> bool:
     ended = [other.quiet_seconds for other in statuses if other.state in ("finished", "failed")]
-    if not ended or status.report:
+    if not ended or status.report or status.gradients:
         return False
     waited = min(status.quiet_seconds, *ended)
     if state.of(status.machine).is_late:

@@ -9,6 +9,7 @@ from typing import Final
 from stretto.errors import Disagreement
 from stretto.joined.protocol import frozen
 from stretto.joined.protocol.layout import Slot, find_difference
+from stretto.joined.protocol.run_state import Record
 from stretto.joined.protocol.status import Report, Training
 
 _SAME_LAYOUT: Final = "Give all machines the same model and options, and with a sharded model the same number of ranks"
@@ -53,6 +54,14 @@ def find_misfit(one: Training, slots: Collection[Slot], frozen_of_run: bytes) ->
     if is_comparable and (problem := frozen.find_difference(frozen_of_run, report.frozen)):
         return f"{both} have different frozen weights: {problem}. {_SAME_FROZEN}"
     return None
+
+
+def find_other_steps(one: Training, record: Record) -> str | None:
+    """Return why a script that has just started cannot share the steps of the run; None if it can."""
+    shape = one.report.data.recipe.shape
+    if not (record.shares_steps and one.report.is_first) or shape == record.shape:
+        return None
+    return f"the run has {record.shape}, and machine {one.machine} has {shape}. Make them equal, and start it again"
 
 
 def find_lack_of_memory(slots: Collection[Slot], free: int, machines: int) -> str | None:

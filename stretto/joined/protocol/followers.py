@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from stretto.hooks.messages import Follower
@@ -33,15 +33,23 @@ def plan_parcels(offers: Mapping[int, Sequence[Follower]], scripts: Mapping[int,
     for label, followers in offers.items():
         for x in followers:
             by_name.setdefault(x.name, {})[label] = x
-    parcels: dict[tuple[tuple[int, ...], str], list[Parcel]] = {}
+    traveling = []
     for versions in by_name.values():
         first, are_equal = next(iter(versions.values())), len({x.checksum for x in versions.values()}) == 1
         if not are_equal or len(versions) < len(offers):
             least = min(lost[label] for label in versions)
             sound = tuple(label for label in versions if lost[label] == least)
             sources = sound[: None if first.is_averaged and not are_equal else 1]
-            alike = parcels.setdefault((sources, first.dtype), [])
-            if not alike or alike[-1].nbytes >= _PARCEL_BYTES:
-                alike.append(Parcel(sources, []))
-            alike[-1].followers.append(first)
+            traveling.append((sources, first))
+    return pack_parcels(traveling)
+
+
+def pack_parcels(followers: Iterable[tuple[tuple[int, ...], Follower]]) -> list[Parcel]:
+    """Each follower comes with its sources."""
+    parcels: dict[tuple[tuple[int, ...], str], list[Parcel]] = {}
+    for sources, x in followers:
+        alike = parcels.setdefault((sources, x.dtype), [])
+        if not alike or alike[-1].nbytes >= _PARCEL_BYTES:
+            alike.append(Parcel(sources, []))
+        alike[-1].followers.append(x)
     return [parcel for alike in parcels.values() for parcel in alike]

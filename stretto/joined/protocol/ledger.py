@@ -114,12 +114,14 @@ def commit(
         counted: the machines whose steps since their last committed report are in the shared weights.
     """
     if not ledger.origins:
-        ledger = replace(ledger, origins=tuple(sorted(set(map(_origin, started.values())))))
+        ledger = replace(ledger, origins=tuple(sorted(set(map(origin_of, started.values())))))
     is_beginning, entered = ledger.first is None, []
     for machine, reading in sorted(readings.items()):
         share = ledger.shares.get(machine, Share())
         if machine in started:
-            reader = Reader(is_fresh=_origin(started[machine]) in ledger.origins, may_skip=not share.reader.ends_early)
+            reader = Reader(
+                is_fresh=origin_of(started[machine]) in ledger.origins, may_skip=not share.reader.ends_early
+            )
             share = replace(share, reader=reader)
         if reading is not None:
             if share.reader.offset is None:
@@ -165,7 +167,7 @@ def shortfall_for(ledger: Ledger, machine: int) -> Shortfall | None:
     return Shortfall(epoch=epoch - own.reader.offset, gaps=tuple(gaps), vacant=frozenset(vacant))
 
 
-def _origin(checksums: list[int]) -> int:
+def origin_of(checksums: list[int]) -> int:
     return zlib.crc32(repr(sorted(checksums)).encode())
 
 

@@ -3,7 +3,8 @@
 1. The machine waits until its script has made its steps (:mod:`~stretto.joined.protocol.meetings`).
 2. All machines gather their statuses, and see whether the run goes on, and with whom
    (:mod:`~stretto.joined.protocol.attendance`).
-3. A round takes what the machines offer (:mod:`~stretto.joined.protocol.rounds`).
+3. A round takes what the machines offer (:mod:`~stretto.joined.protocol.rounds`), or the machines sum the gradients of
+   a step (:mod:`~stretto.joined.protocol.gradients`).
 """
 
 from __future__ import annotations
@@ -15,10 +16,12 @@ from typing import Final
 from msgspec.structs import replace
 
 from stretto.errors import Disagreement, NetworkError, ScriptFailed, StrettoError, UsageError
-from stretto.joined.protocol import agreement, attendance, checks, data_checks, equal_inputs, shares
+from stretto.hooks.gradient_messages import Proceed
+from stretto.joined.protocol import agreement, attendance, checks, data_checks, equal_inputs, shares, summing
 from stretto.joined.protocol.disk import Disk, Extras
 from stretto.joined.protocol.divisions import division_of
 from stretto.joined.protocol.gathering import CutOff, gather
+from stretto.joined.protocol.gradients import GradientSums, is_asked
 from stretto.joined.protocol.history import History
 from stretto.joined.protocol.meetings import Meetings
 from stretto.joined.protocol.notices import Notices
@@ -52,12 +55,14 @@ class Machine:
         self._progress = Progress(host.now, host.show)
         self._start = Start(host, group, weights, self._say)
         self._rounds = Rounds(host, group, weights, self._notices)
+        self._sums = GradientSums(host, group, weights)
         self._meetings: Meetings | None = None
         self._lacks_state = False
         self._informed: set[int] = set()
         """The labels of the last gather. Any other member has just joined, and waits for the state."""
         self._others_wait = True
         """Whether a round may be waiting for this machine's status."""
+        self._is_awaited = False
         self.state = RunState()
         self.is_stopping = False
 
@@ -147,7 +152,10 @@ class Machine:
         """Only the machines that all others wait for take their time. The others wait in the gather."""
         if not self._informed.issuperset(self._group.labels):
             return 0.0
-        if script.state == "stepping" and not (self.state.of(script.machine).is_late or self._lacks_state):
+        own = self.state.of(script.machine)
+        if own.is_passing and script.state == "stepping":
+            return _IDLE_SECONDS * (self._is_awaited or not self._others_wait)
+        if script.state == "stepping" and not (own.is_late or self._lacks_state):
             return _STEPPING_SECONDS
         return _IDLE_SECONDS if script.state in RUNNING and not self._others_wait else 0.0
 
@@ -157,20 +165,28 @@ class Machine:
         while any(status.lacks_state for status in statuses):
             statuses = self._share_state(statuses)
         self._informed = {status.label for status in statuses}
-        statuses = self._follow_assignment(statuses)
+        statuses = [*map(self._drop_stray_gradients, self._follow_assignment(statuses))]
         for status in statuses:
             if status.error:
                 raise UsageError(status.error)
             if status.state in ("finished", "failed") and not self._weights.slots:
                 raise ended_early(status)
-        if self.state.intervals <= agreement.FIRST_INTERVALS:
+        if self.state.intervals <= agreement.FIRST_INTERVALS and not self._weights.record.shares_steps:
             data_checks.check_updates(statuses)
         self.state = agreement.measure(self.state, statuses)
         late = attendance.find_late(statuses, self.state)
         self.state = attendance.check_leader(statuses, attendance.mark_late(self.state, late), self._weights.record)
-        self._notices.on_statuses(statuses, late, self.state)
+        self._notices.on_statuses(statuses, late, self.state, self._weights.record)
         self._progress.on_statuses(statuses, self.state, self._weights.record)
         return statuses
+
+    def _drop_stray_gradients(self, status: Status) -> Status:
+        """A script that starts or lags keeps its own gradients, until a round has told it where the run is."""
+        if status.gradients is None or is_asked(status, self.state):
+            return status
+        if status.label == self._group.label and self.script is not None:
+            self.script.proceed(Proceed(has_sum=False, meets=True))
+        return replace(status, gradients=None)
 
     def _share_state(self, statuses: Sequence[Status]) -> list[Status]:
         """The oldest machine that has the state sends it. Return the statuses of the machines that are left."""
@@ -191,6 +207,8 @@ class Machine:
     def _follow_assignment(self, statuses: Sequence[Status]) -> list[Status]:
         """Start the command if this machine has got a share of the data. Return the statuses with these shares."""
         record, script = self._weights.record, self.script
+        if (count := division_of(record).count_machines(self.state, statuses)) != record.machines:
+            self._weights.publish(record := replace(record, machines=count))
         assigned = shares.assign_machines(statuses, record.machines)
         machine = self._share = assigned.get(self._group.label)
         statuses = [_with_share(status, assigned.get(status.label)) for status in statuses]
@@ -208,27 +226,33 @@ class Machine:
     def _train(self, statuses: Sequence[Status]) -> None:
         awaited, ended = attendance.find_awaited(statuses, self.state), attendance.find_ended(statuses, self.state)
         offers = [status for status in statuses if status not in ended]
-        training = find_training(offers, self.state)
+        training = division_of(self._weights.record).select(self.state, statuses, find_training(offers, self.state))
+        has_gradients = any(status.gradients for status in statuses)
+        self._is_awaited = any(status.label == self._group.label for status in awaited)
         is_starting = any(status.state == "starting" for status in awaited)
-        self._others_wait = bool(self.state.round and (awaited or training)) and not is_starting
-        if awaited and (training or any(status.state == "finished" for status in statuses)):
+        self._others_wait = bool(self.state.round and (awaited or training or has_gradients)) and not is_starting
+        if awaited and (training or has_gradients or any(status.state == "finished" for status in statuses)):
             self._notices.on_waiting(awaited)
-        if awaited or not training:
+        if has_gradients and not awaited:
+            self.state = self._sums.run(self.state, statuses, self.script)
+        if awaited or has_gradients or not training:
             return
         if self._weights.slots:
             training = [one for one in training if self._fits(one)]
         elif not self._start.check(statuses, training, self.script):
             self._close_script()
+            self.state = RunState(delay=self.state.delay)
             return
         if training:
             if self.script is not None:
                 self.script.restart_if_failed()
             before = self.state
             self.state = self._disk.advance(lambda: self._rounds.run(self.state, statuses, training, self._meetings))
-            self._progress.on_round(statuses, before, self.state)
+            self._progress.on_round(statuses, before, self.state, self._weights.record)
 
     def _fits(self, one: Training) -> bool:
         problem = checks.find_misfit(one, self._weights.slots, self._weights.record.frozen)
+        problem = problem or checks.find_other_steps(one, self._weights.record)
         if problem and self._meetings is not None and self._meetings.script.machine == one.machine:
             self._host.warn(f"{problem}. The others continue without it")
             self._meetings.withdraw()
@@ -240,12 +264,16 @@ class Machine:
         record, state, final = self._weights.record, self.state, attendance.find_final(statuses, self.state)
         if final is not None:
             equal_inputs.check(state.inputs)
-        lines = [division_of(record).describe(statuses, state), *describe_end(statuses, state, record)]
+        division = division_of(record)
+        lines = [division.describe(statuses, state), *describe_end(statuses, state, record)]
+        if record.shares_steps and final is not None:
+            lines[0] += f"; {summing.describe_result(state, record)}"
         if final is None:
             self._progress.fail(lines)
         else:
             included = replace(state, data=(final.state_of_script or state).data)
-            lines += self._progress.finish(statuses, included, record, lines, agreement.advise(state, record))
+            advice = division.warn_of_loss(statuses, state) or agreement.advise(state, record)
+            lines += self._progress.finish(statuses, included, record, lines, advice)
         for line in lines:
             self._say(line)
         own = next(status for status in statuses if status.label == self._group.label)
@@ -266,5 +294,5 @@ class Machine:
 def _with_share(status: Status, machine: int | None) -> Status:
     if machine == status.machine:
         return status
-    status = replace(status, report=None, norm=None, is_released=False)
+    status = replace(status, report=None, gradients=None, norm=None, is_released=False)
     return replace(status, machine=machine, state="spare" if machine is None else "starting")

@@ -88,6 +88,7 @@ class Meetings:
         if self.report is not None:
             status = replace(status, report=self.report, norm=self._norm, is_released=self.is_released)
             return replace(status, state="waiting", position=self._position)
+        status = replace(status, gradients=script.gradients)
         if script.state == "finished":
             is_shared = self._has_shared_weights and not script.has_stepped
             status = replace(status, state_of_script=self._state_of_script, has_shared_weights=is_shared)
@@ -98,7 +99,7 @@ class Meetings:
 
     def find_idle(self, state: RunState) -> set[Slot]:
         """A script that lags has no update for slots that the run has frozen."""
-        lags = state.of(self.script.machine).missed
+        lags = state.of(self.script.machine).missed and not state.of(self.script.machine).is_passing
         return {slot for slot in self.script.slots if slot.tensor in state.idle} if lags else set()
 
     def _take(self, blocks: Iterable[Block], left_out: Collection[Slot]) -> None:

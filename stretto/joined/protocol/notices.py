@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
-from stretto.joined.protocol import attendance, rates
+from stretto.joined.protocol import attendance, rates, summing
 from stretto.joined.protocol.advice import advise_shares
 from stretto.joined.protocol.cadence import Costs
+from stretto.joined.protocol.divisions import can_catch_up, division_of
 from stretto.joined.protocol.plan import Plan, is_current
 from stretto.joined.protocol.run_state import MIN_INTERVAL, Cadence, Record, RunState
 from stretto.joined.protocol.status import Status, Training
@@ -25,18 +26,16 @@ class Notices:
         self._next_notice = _FIRST_NOTICE_SECONDS
         self._slow_steps: dict[int, int] = {}
         self._said: set[object] = set()
+        self._has_peaked = False
         self._present: dict[int, Status] | None = None
 
-    def on_statuses(self, statuses: Sequence[Status], late: Sequence[Status], state: RunState) -> None:
+    def on_statuses(self, statuses: Sequence[Status], late: Sequence[Status], state: RunState, record: Record) -> None:
         """Say which shares of the data have lost their machine or their script, and which have got a machine."""
         before, self._present = self._present, {s.machine: s for s in statuses if s.machine is not None}
         if before is None:
             return
         for machine in before.keys() - self._present.keys():
-            self._say(
-                f"machine {before[machine].name} has left the run or is lost. Its share of the data is not trained "
-                "until it returns or is replaced: by stretto add HOST under --hosts, or else with the invitation"
-            )
+            self._say(f"machine {before[machine].name} has left the run or is lost. {division_of(record).vacancy}")
         for machine in before.keys() & self._present.keys():
             if (lost := before[machine]).label != (spare := self._present[machine]).label:
                 self._say(f"machine {lost.name} has left the run or is lost. A spare takes over as {spare.name}")
@@ -47,12 +46,22 @@ class Notices:
                 f"the script of machine {status.name} has made no step for {status.quiet_seconds:.0f} s, so the others "
                 f"go on without it. It may return until {attendance.LAST_PATIENCE_SECONDS:g} s after their end"
             )
+        if record.shares_steps:
+            self._name_unplaced(statuses, state)
+            return
         for status in (s for s in statuses if s.state == "finished" and s.machine != state.leader):
             if 0 < state.of(status.machine).round < state.of(state.leader).round and not _is_trained(status, state):
                 self._say_once(
                     f"the script of machine {status.name} has ended early, after step {status.position:,}. The others "
                     "go on without its share of the data"
                 )
+
+    def _name_unplaced(self, statuses: Sequence[Status], state: RunState) -> None:
+        for status in (s for s in statuses if s.report and not can_catch_up(s.report, s.position, state)):
+            self._say_once(
+                f"the script of machine {status.name} cannot catch up, because it has loaded weights without the state "
+                "of their optimizer, which tells the step. It trains only if no other script is left"
+            )
 
     def on_waiting(self, awaited: Sequence[Status]) -> None:
         """Other scripts have finished, or wait in an optimizer step for those of these machines."""
@@ -66,10 +75,11 @@ class Notices:
     def on_different_weights(self, source: Status) -> None:
         self._say(f"the scripts begin with different weights; all get those of machine {source.machine}")
 
-    def on_start(self, present: int, record: Record, weights: int) -> None:
+    def on_start(self, present: int, record: Record, weights: int, state: RunState) -> None:
         count = f"{present} of {record.machines}" if present < record.machines else present
         strategy = "" if record.is_default else f", with {record.strategy}"
-        self._say(f"{count} machines train {weights:,} weights together{strategy}")
+        result = f"; {summing.describe_start(state, record)}" if record.shares_steps else ""
+        self._say(f"{count} machines train {weights:,} weights together{strategy}{result}")
 
     def on_cheap_outer_step(self) -> None:
         self._say_once(
@@ -86,15 +96,20 @@ class Notices:
 
     def on_round(self, before: RunState, plan: Plan, record: Record, speeds: Mapping[int, float]) -> None:
         self._next_notice, state = _FIRST_NOTICE_SECONDS, plan.state
-        if text := rates.describe_factor(record, is_divided=plan.training[0].report.data.is_divided):
+        may_have_factor = record.options.lr_factor is not None or not (record.shares_steps or state.last_step)
+        if may_have_factor and (
+            text := rates.describe_factor(record, is_divided=plan.training[0].report.data.is_divided)
+        ):
             self._say_once(text)
-        if before.round and before.leader != state.leader:
+        if before.round and state.leader not in (None, before.leader):
             self._say(f"machine {state.leader} leads from now on, so its files are the result")
-        if plan.written:
+        if plan.written and not plan.is_exact:
             self._say_once("a script has loaded or edited weights; after each such edit, they travel uncompressed once")
         for one in plan.training:
             own = state.of(one.machine)
-            if own.missed and one.machine not in plan.weights and not is_current(before, one.machine, one.report):
+            if record.shares_steps and one.machine not in plan.weights:
+                self._describe_passing(one, plan)
+            elif own.missed and one.machine not in plan.weights and not is_current(before, one.machine, one.report):
                 self._say(
                     f"machine {one.machine} has the current weights. Its script is {own.missed:,} steps behind, so it "
                     "trains with the learning rates of the furthest machine"
@@ -106,8 +121,47 @@ class Notices:
                     key=pair,
                 )
         self._name_rejected(plan)
-        self._find_slow_machines(plan, speeds)
+        if record.shares_steps:
+            self._describe_changes(before, state, record)
+        else:
+            self._find_slow_machines(plan, speeds)
+            self._find_long_warm_up(before, plan)
         self._find_separate_models([one for one in plan.training if one.report.steps > 1])
+
+    def _describe_passing(self, one: Training, plan: Plan) -> None:
+        if one.machine in plan.admitted:
+            self._say(f"machine {one.machine} has caught up, and shares the steps after step {plan.state.position:,}")
+        elif one.report.is_first and one.position < plan.state.position:
+            how = "" if one.report.data.recipe.counts_steps else ". Its loop still computes a little, so it may never"
+            self._say(
+                f"machine {one.machine} passes through {plan.state.position - one.position:,} finished steps, and gets "
+                f"no work until it has caught up{how}"
+            )
+
+    def _describe_changes(self, before: RunState, state: RunState, record: Record) -> None:
+        if before.round and before.sums_gradients(record) and not state.sums_gradients(record):
+            self._say(f"from step {state.position + 1:,} on, {summing.describe_start(state, record)}")
+        old, new = before.sharing.deals[-1], state.sharing.deals[-1]
+        if new != old:
+            spares = [m for m, own in state.machines.items() if own.round == state.round and not new.part_of(m)]
+            self._say_once(
+                f"from step {new.start:,} on, the parts of a step are {' : '.join(f'{x:.0%}' for x in new.parts)}"
+                + "".join(f"; machine {machine} is a spare" for machine in spares if old.part_of(machine)),
+                key=tuple(round(4 * part / max(new.parts) + 0.49) for part in new.parts),
+            )
+
+    def _find_long_warm_up(self, before: RunState, plan: Plan) -> None:
+        """A plain loop does not tell its warm-up, but its rates show it."""
+        data = plan.training[0].report.data
+        pair = rates.differ(before.rates, plan.state.rates)
+        if pair and pair[0] < pair[1] and data.is_divided and not data.recipe.steps and not self._has_peaked:
+            if plan.state.position >= max(data.steps_per_pass, 2 * MIN_INTERVAL) and data.steps_per_pass:
+                self._say_once(
+                    "the learning rate still rises after a whole epoch. If the script warms up for a fixed number of "
+                    "steps, divide that number by the number of machines, or start again with --divide steps"
+                )
+        elif pair:
+            self._has_peaked = True
 
     def _name_rejected(self, plan: Plan) -> None:
         if plan.has_diverged:

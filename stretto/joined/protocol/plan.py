@@ -40,6 +40,10 @@ class Plan:
         state: after the round, apart from what depends on the exchange.
         rejected: the machines whose updates are not finite, or far out of line.
         has_diverged: whether that is all of them. They then keep their weights, as they would alone.
+        is_full: whether all scripts must wait, because others share the steps from now on.
+        admitted: the machines whose scripts have caught up.
+        is_exact: whether the scripts have summed their gradients, so that all of them have all updates.
+        has_outer_step: false if a single machine trains whole steps, as it does alone.
     """
 
     training: Sequence[Training]
@@ -50,6 +54,10 @@ class Plan:
     state: RunState
     rejected: frozenset[int] = frozenset()
     has_diverged: bool = False
+    is_full: bool = False
+    admitted: frozenset[int] = frozenset()
+    is_exact: bool = False
+    has_outer_step: bool = True
 
 
 def find_new_slots(training: Sequence[Training], known: Collection[Slot]) -> NewSlots:
@@ -69,7 +77,7 @@ def matching_slots(report: Report, new: NewSlots) -> set[Slot]:
 def is_current(state: RunState, machine: int, report: Report) -> bool:
     """Return whether a script has trained on from the weights of the last round."""
     own = state.of(machine)
-    return own.round == state.round and not (report.is_first or own.is_spoiled)
+    return own.round == state.round and not (report.is_first or own.is_spoiled or own.is_passing)
 
 
 def plan_round(state: RunState, record: Record, training: Sequence[Training], new: NewSlots) -> Plan:

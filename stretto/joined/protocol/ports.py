@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
+from stretto.hooks.gradient_messages import Gradients, Proceed
 from stretto.hooks.messages import Follower, Resume
 from stretto.joined.protocol.followers import Parcel
 from stretto.joined.protocol.layout import Slot
@@ -31,6 +32,7 @@ class Exchange(NamedTuple):
         is_last: all machines need the same weights afterward.
         admits: with the default strategy, waiting machines join.
         written: by label, the tensors whose mean becomes the shared weights exactly, without codec and momentum.
+        is_exact: these are all tensors.
     """
 
     steps: int
@@ -39,6 +41,7 @@ class Exchange(NamedTuple):
     outer: Collection[int] = ()
     is_last: bool = False
     admits: bool = False
+    is_exact: bool = False
     written: Mapping[int, frozenset[str]] = {}
 
 
@@ -49,6 +52,7 @@ class Script(Protocol):
     report: Report | None
     exit_code: int | None
     folder: str
+    record: Record
 
     @property
     def state(self) -> State: ...
@@ -68,6 +72,11 @@ class Script(Protocol):
     def checksum(self) -> int: ...
     @property
     def followers(self) -> list[Follower]: ...
+    @property
+    def gradients(self) -> Gradients | None: ...
+    def copy_gradients(self, offsets: Sequence[int], *, writes: bool) -> None: ...
+    def proceed(self, order: Proceed) -> None: ...
+    def list_moments(self) -> list[Follower]: ...
     def copy_followers(self, offsets: Mapping[str, int], *, writes: bool) -> None: ...
     def wait(self, seconds: float) -> None: ...
     def write(self, blocks: Iterable[Block], *, initial: bool = False) -> None: ...
@@ -90,6 +99,12 @@ class Updates(Protocol):
     def find_corrections(self) -> dict[Block, int]: ...
 
 
+class GradientBuffer(Protocol):
+    """See :class:`stretto.joined.machine.gradients.GradientBuffer`."""
+
+    def sum(self, script: Script | None, layout: Gradients, factor: float) -> list[int]: ...
+
+
 class Weights(Protocol):
     """The weights of the run. See :class:`stretto.joined.machine.model.Model`."""
 
@@ -97,6 +112,8 @@ class Weights(Protocol):
 
     @property
     def updates(self) -> Updates: ...
+    @property
+    def gradients(self) -> GradientBuffer: ...
     @property
     def slots(self) -> Collection[Slot]: ...
     @property

@@ -11,6 +11,8 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from stretto.joined.protocol.advice import advise
+from stretto.joined.protocol.attendance import is_level
+from stretto.joined.protocol.divisions import Division, division_of
 from stretto.joined.protocol.history import History
 from stretto.joined.protocol.plan import is_current
 from stretto.joined.protocol.run_state import Record, RunState
@@ -82,15 +84,17 @@ class Progress:
         if state.round:  # (the first weights travel only once)
             self._hourly.add(self._gathered_at, traffic.total)
         present = {status.machine: status for status in statuses}
-        total = sum(map(record.share_of, range(record.machines)))
+        division = division_of(record)
         for number in range(record.machines):
-            row = replace(self._rows.get(number, MachineRow(number=number)), share=record.share_of(number) / total)
-            self._rows[number] = _update(replace(row, sent=traffic.sent.get(number, 0)), present.get(number), state)
+            row = replace(self._rows.get(number, MachineRow(number=number)), share=division.part_of(state, number))
+            self._rows[number] = _update(
+                replace(row, sent=traffic.sent.get(number, 0)), present.get(number), state, division
+            )
         shown, roles = self._overview, (state.leader, [row.state for row in self._rows.values()])
         if roles != shown.roles or self._now() >= self._shown_at + shown.pause:
             self._publish(self._describe(statuses, state, record))
 
-    def on_round(self, statuses: Sequence[Status], before: RunState, state: RunState) -> None:
+    def on_round(self, statuses: Sequence[Status], before: RunState, state: RunState, record: Record) -> None:
         if state.round == before.round:
             return
         reports = {s.machine: s.report for s in statuses if s.machine is not None and s.report}
@@ -98,12 +102,17 @@ class Progress:
         self._add_losses(current if before.round else [*reports.values()], _count_steps(state))
         if state.leader is not None and state.leader in reports:
             self._rate = reports[state.leader].used_rate
-        trained = _count_trained(state)
-        work = sum(one.steps for one in current) if trained is None else trained - (_count_trained(before) or 0)
+        division = division_of(record)
+        _, trained, epoch = division.measure_extent(state)
+        earlier = division.measure_extent(before).trained or 0
+        work = sum(one.steps for one in current) if trained is None else trained - earlier
         if self._history.measured_at is None:
             self._history.is_resumed = before.round > 0
+        for number, report in reports.items():
+            if _is_timed(report) and (speed := division.measure_pace(state, report).alone):
+                self._speeds_alone[number] = speed
         self._add_times(work, reports)
-        self._add_moment(state, work)
+        self._add_moment(state, epoch, work)
 
     def _add_losses(self, reports: Sequence[Report], step: int) -> None:
         """The last batch of a pass may be tiny, so it counts only if the pass had no other round."""
@@ -129,7 +138,7 @@ class Progress:
         now, history, rows = self._now(), self._history, self._rows.values()
         has_lost_one, pauses = bool(self._efforts.keys() - reports.keys()), self._measure_pauses(reports)
         seconds = now - (self._gathered_at if history.measured_at is None else history.measured_at)
-        if history.measured_at is not None and (fastest := self._find_fastest(reports)):
+        if history.measured_at is not None and (fastest := max(self._speeds_alone.values(), default=0.0)):
             history.alone += work / fastest + max(0.0, min(pauses))  # (what not all scripts spend is a disturbance)
             history.pausing += fmean(pauses)
         away = sum(row.share for row in rows if row.state not in ("training", "finished"))
@@ -139,25 +148,21 @@ class Progress:
         history.seconds += seconds
         history.measured_at = now
 
-    def _find_fastest(self, reports: Mapping[int, Report]) -> float:
-        """Return the speed of the fastest machine without Stretto."""
-        for number, report in reports.items():
-            if (speed := self._rows[number].speed) and (own := report.step_seconds - report.overhead.step) > 0:
-                self._speeds_alone[number] = speed * report.step_seconds / own
-        return max(self._speeds_alone.get(row.number, row.speed or 0.0) for row in self._rows.values())
-
-    def _add_moment(self, state: RunState, work: int) -> None:
+    def _add_moment(self, state: RunState, epoch: float | None, work: int) -> None:
         if state.round == 1:  # (scripts train on while it is set up, so the next round would seem too quick)
             return
         now, moments = self._now(), self._moments
         work += moments[-1].work if moments else 0
-        moments.append(_Moment(now, state.position, _find_epoch(state), work))
+        moments.append(_Moment(now, state.position, epoch, work))
         while len(moments) > 2 and moments[1].time < now - _RECENT_SECONDS:
             moments.popleft()
 
     def _describe(self, statuses: Sequence[Status], state: RunState, record: Record) -> Overview:
         rows, finite = list(self._rows.values()), [loss for loss in self._losses if abs(loss) < 1e300]
+        extent, last_step = division_of(record).measure_extent(state), record.options.last_step or state.last_step
+        interval = "every step" if state.sums_gradients(record) else f"every {state.cadence.interval} steps"
         overview = Overview(
+            shares_steps=record.shares_steps,
             machines=rows,
             spares=sum(status.machine is None for status in statuses),
             leader=state.leader,
@@ -165,17 +170,17 @@ class Progress:
             is_resumed=self._history.is_resumed,
             follows_saved_state=state.round > 0 and not self._history.overviews,
             round=state.round,
-            step=state.position if record.options.last_step else _count_steps(state),
-            last_step=record.options.last_step,
-            epoch=_find_epoch(state),
-            unit=state.data.first.unit if state.data.first else "steps",
-            trained=_count_trained(state),
+            step=state.position if last_step or record.shares_steps else _count_steps(state),
+            last_step=last_step,
+            epoch=extent.epoch,
+            unit=extent.unit,
+            trained=extent.trained,
             loss=fmean(finite) if finite else None,
             has_nonfinite_loss=len(finite) < len(self._losses),
             rate=self._rate,
             sent=self._history.traffic.total,
             sent_per_hour=self._hourly.estimate(),
-            strategy=f"every {state.cadence.interval} steps" if record.is_default else record.strategy,
+            strategy=interval if record.is_default else record.strategy,
             pause=max(1.0, self._history.seconds / _OVERVIEWS) * max(1.0, len(rows) / _MANY_MACHINES),
         )
         return self._with_estimates(self._with_pace(overview))
@@ -197,7 +202,13 @@ class Progress:
         if history.seconds < _MEASURED_SECONDS:
             return overview
         away, pausing = history.away / history.seconds, history.pausing / history.seconds
-        advice = advise(overview.machines, away=away, pausing=pausing, is_divided=overview.trained is not None)
+        advice = advise(
+            overview.machines,
+            away=away,
+            pausing=pausing,
+            is_divided=overview.trained is not None,
+            shares_steps=overview.shares_steps,
+        )
         return replace(overview, speedup=history.alone / history.seconds if history.alone > 0 else None, advice=advice)
 
     def _publish(self, overview: Overview) -> None:
@@ -228,29 +239,25 @@ class Progress:
         return f"{text}; from step {losses[0][0]:,} on, the loss in backward() was about {mean:.3g}"
 
 
-def _update(row: MachineRow, status: Status | None, state: RunState) -> MachineRow:
+def _update(row: MachineRow, status: Status | None, state: RunState, division: Division) -> MachineRow:
     if status is None:
         return row if row.state == "absent" else replace(row, state="lost")
     running: MachineState = "stalled" if state.of(row.number).is_late else "training"
+    if running == "training" and state.sharing.deals and not is_level(status, state):
+        is_near = state.position - status.position <= 2 * state.cadence.interval
+        running = "spare" if is_near else "catching up"
     row = replace(row, label=status.label, host=status.host, step=status.position)
     row = replace(row, state=_STATES.get(status.state, running))
-    if (report := status.report) is None or report.is_first or not (report.step_seconds and report.effort.working):
+    if (report := status.report) is None or not _is_timed(report):
         return row
-    effort, reading = report.effort, report.data.reading
-    speed = (reading.trained / effort.steps if reading else 1.0) / report.step_seconds
+    effort, speed = report.effort, division.measure_pace(state, report).joined
     return replace(row, speed=speed, waiting=round(effort.waiting / (effort.waiting + effort.working), 3))
+
+
+def _is_timed(report: Report) -> bool:
+    return not report.is_first and bool(report.step_seconds and report.effort.working)
 
 
 def _count_steps(state: RunState) -> int:
     """The step of the furthest script stands still after all scripts have restarted without a checkpoint."""
     return state.steps if state.steps > state.position + state.cadence.interval else state.position
-
-
-def _count_trained(state: RunState) -> int | None:
-    return sum(share.trained for share in state.data.shares.values()) if state.data.first else None
-
-
-def _find_epoch(state: RunState) -> float | None:
-    """Return how far the furthest share is."""
-    shares = state.data.shares.values()
-    return max((one.mark.epoch + one.mark.position / one.size for one in shares if one.mark and one.size), default=None)

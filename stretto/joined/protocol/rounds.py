@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from stretto.errors import StrettoError
 from stretto.hooks.messages import Follower
-from stretto.joined.protocol import agreement, cadence
+from stretto.joined.protocol import agreement, cadence, moments, summing
 from stretto.joined.protocol.divisions import Division, division_of
 from stretto.joined.protocol.followers import plan_parcels
 from stretto.joined.protocol.gathering import gather
@@ -75,8 +75,10 @@ class Rounds:
         training = furthest_first(training, state)
         new = find_new_slots(training, self._weights.slots)
         plan = self._division.plan(state, statuses, training, new)
+        if state.sums_gradients(self._weights.record):
+            plan = summing.make_exact(plan, (slot.tensor for slot in (*self._weights.slots, *new)))
         offers = [status for status in statuses if status.machine in {one.machine for one in training}]
-        if state.cadence.parts > 1 and not (plan.is_last or new or _has_newcomer(statuses)):
+        if state.cadence.parts > 1 and not (plan.is_last or plan.is_full or new or _has_newcomer(statuses)):
             return self._run_partial(state, plan, statuses, offers, own)
         if any(status.is_released for status in offers):
             if own is not None and own.is_released:
@@ -120,7 +122,8 @@ class Rounds:
             plan = dataclasses.replace(plan, steps=weights.steps_to_exchange)  # (their fewer steps are the interval)
         fragments, written, changed = self._find_extent(state, plan, statuses)
         if written:
-            plan = judge_updates(plan, self._take_updates(plan, written, new, own))
+            norms = self._take_updates(plan, written, new, own)
+            plan = judge_updates(summing.check_drift(plan, norms) if plan.is_exact else plan, norms)
         after, is_together = self._exchange(state, plan, statuses, fragments, own)
         has_read_all = False
         if own is not None and not (plan.has_diverged and own.script.machine in plan.rejected):
@@ -130,6 +133,9 @@ class Rounds:
             has_read_all = len(slots) == len(weights.slots)
         if is_together and plan.is_last:
             self._share_followers(plan, statuses, own)
+        if is_together:
+            script = None if own is None else own.script
+            after = moments.share_moments(self._group, weights, after, plan, statuses, script)
         after = self._adapt(state, after, plan, statuses, may_switch=is_together)
         if own is not None:
             steps = cadence.steps_after_full_round(after) if weights.record.is_default else weights.steps_to_exchange
@@ -153,7 +159,9 @@ class Rounds:
 
     def _only_compares(self, state: RunState, plan: Plan, statuses: Sequence[Status]) -> bool:
         """Return whether this is the first round of the default strategy, and has no reason to exchange updates."""
-        return self._weights.record.is_default and not (state.round or plan.is_last or _has_newcomer(statuses))
+        return self._weights.record.is_default and not (
+            state.round or plan.is_last or plan.is_full or _has_newcomer(statuses)
+        )
 
     def _find_extent(
         self, state: RunState, plan: Plan, statuses: Sequence[Status]
@@ -189,11 +197,13 @@ class Rounds:
             own.add_to_sketch(completes=fragments.stop == count)
         admits = weights.record.is_default and _has_newcomer(statuses)
         ages = state.ages if len(state.ages) == count else (0,) * count
+        aged = [fragment for fragment in fragments if ages[fragment] + plan.steps >= cadence.MIN_OUTER_STEPS]
         exchange = Exchange(
             steps=max(1, plan.steps),
             share=weight and weight * len(self._group.labels) / sum(plan.weights.values()),
             fragments=fragments,
-            outer=[] if admits else [f for f in fragments if ages[f] + plan.steps >= cadence.MIN_OUTER_STEPS],
+            outer=aged if plan.has_outer_step and not admits else [],
+            is_exact=plan.is_exact,
             is_last=plan.is_last,
             admits=admits,
             written={s.label: plan.written[s.machine] for s in statuses if s.machine in plan.written},
@@ -217,7 +227,7 @@ class Rounds:
         if is_timed and state.steps * min(one.report.step_seconds for one in training) >= _MEASURED_SECONDS:
             self.speeds = self._division.measure_speeds(training)
         self._notices.on_round(before, plan, record, self.speeds)
-        if not record.is_default:
+        if not record.is_default or state.sums_gradients(record):
             return state
         costs = cadence.measure(state, statuses, training, _count_weights(weights.slots))
         if may_switch and weights.equalizes and not _can_equalize(weights.slots, statuses, 2 * costs.step):
@@ -257,8 +267,8 @@ class Rounds:
         weights.begin_exchanging(slots, equalizes=equalizes)
         if is_start:
             self._host.remove_mark()
-            self._notices.on_start(len(training), weights.record, _count_weights(slots))
-        if weights.record.is_default and not equalizes:
+            self._notices.on_start(len(training), weights.record, _count_weights(slots), plan.state)
+        if weights.record.is_default and not (equalizes or plan.is_exact):
             self._notices.on_cheap_outer_step()
 
 

@@ -7,10 +7,12 @@ from typing import Final
 from msgspec import Struct
 
 from stretto.hooks.messages import Rates
-from stretto.hooks.settings import Options
+from stretto.hooks.settings import ALLREDUCE, Options
+from stretto.hooks.shared.recipes import EPOCHS
 from stretto.joined.protocol.equal_inputs import Comparison
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.ledger import Ledger
+from stretto.joined.protocol.sharing import Sharing, Sums
 
 MIN_INTERVAL: Final = 16
 """Of the default strategy: see ``Steady``."""
@@ -23,6 +25,9 @@ class Record(Struct, kw_only=True):
 
     Attributes:
         shares: each machine's part of the data; empty if all parts are equal.
+        has_given_shares: whether ``--share`` has set them.
+        division: empty until the scripts have shown what ``--divide`` means for them.
+        shape: of a shared step; see :class:`~stretto.hooks.shared.recipes.Recipe`.
         strategy: the first one.
         frozen: the packed description of the frozen weights; empty if it cannot be compared.
         stages: the first slots, and those that were added each time.
@@ -31,17 +36,34 @@ class Record(Struct, kw_only=True):
     options: Options
     machines: int
     shares: tuple[int, ...] = ()
+    has_given_shares: bool = False
+    division: str = ""
+    shape: str = ""
     strategy: str = ""
     frozen: bytes = b""
     stages: list[list[Slot]] = []
 
     @property
     def is_default(self) -> bool:
-        """Whether the user has named no strategy."""
-        return self.options.strategy is None
+        """Whether the user has named no strategy for the weights."""
+        return self.options.strategy in (None, ALLREDUCE)
+
+    @property
+    def shares_steps(self) -> bool:
+        return self.division not in ("", EPOCHS)
+
+    @property
+    def may_sum_gradients(self) -> bool:
+        return self.is_default and (self.division or self.options.divide) != EPOCHS
+
+    @property
+    def first_parts(self) -> tuple[float, ...]:
+        """Of a shared step, before any speed is measured."""
+        sizes = [self.share_of(machine) if self.has_given_shares else 1 for machine in range(self.machines)]
+        return tuple(size / sum(sizes) for size in sizes)
 
     def share_of(self, machine: int) -> int:
-        return self.shares[machine] if self.shares else 1
+        return self.shares[machine] if machine < len(self.shares) else min(self.shares, default=1)
 
 
 class Contribution(Struct, frozen=True, kw_only=True):
@@ -60,6 +82,7 @@ class Contribution(Struct, frozen=True, kw_only=True):
         is_spoiled: whether its last update was rejected, and its script has yet to get the shared weights.
         is_late: whether the others have stopped waiting for its script.
         was_late: whether they have done so since its script started.
+        is_passing: whether its script has no part of the shared steps, and passes through them behind the run.
     """
 
     round: int = -1
@@ -74,6 +97,7 @@ class Contribution(Struct, frozen=True, kw_only=True):
     is_spoiled: bool = False
     is_late: bool = False
     was_late: bool = False
+    is_passing: bool = False
 
     @property
     def steps_per_step(self) -> float:
@@ -119,6 +143,7 @@ class RunState(Struct, frozen=True, kw_only=True):
         delay: the seconds that a gather takes.
         usual_norm: the largest norm of an update lately.
         calls: how often the machines have called for a full round since the last round.
+        last_step: that the leader's framework has named.
     """
 
     round: int = 0
@@ -140,6 +165,12 @@ class RunState(Struct, frozen=True, kw_only=True):
     machines: dict[int, Contribution] = {}
     data: Ledger = Ledger()
     inputs: Comparison = Comparison()
+    last_step: int | None = None
+    sharing: Sharing = Sharing()
+    sums: Sums = Sums()
+
+    def sums_gradients(self, record: Record) -> bool:
+        return record.may_sum_gradients and self.sums.until is None
 
     def of(self, machine: int | None) -> Contribution:
         return Contribution() if machine is None else self.machines.get(machine, Contribution())

@@ -10,7 +10,9 @@ from msgspec.structs import replace
 
 from stretto.errors import StrettoError, UsageError
 from stretto.hooks.settings import Options
+from stretto.hooks.shared.recipes import Choice
 from stretto.joined.protocol import checks, data_checks, frozen, shares
+from stretto.joined.protocol.divisions import describe_division, settle_division
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.ports import Group, Host, Script, Weights
 from stretto.joined.protocol.run_state import RunState
@@ -26,6 +28,8 @@ class Start:
     def __init__(self, host: Host, group: Group, weights: Weights, say: Callable[[str], None]) -> None:
         self._host, self._group, self._weights, self._say = host, group, weights, say
         self._speeds: list[Speed] = []
+        self._reason = ""
+        """For the division."""
 
     def agree(self) -> RunState:
         """Adopt the options of the first machine, fix the shares, and return the first state of the run."""
@@ -33,11 +37,12 @@ class Start:
         found = gather(self._group, (record.options, self._host.find_speed()), tuple[Options, Speed])
         options = next(iter(found.values()))[0]
         self._speeds = [found[machine][1] if machine in found else Speed() for machine in range(record.machines)]
-        may_guess = options.strategy is None and options.data != "own"
+        may_guess = options.strategy is None and options.data != "own" and options.divide != "steps"
         sizes, source = shares.choose_shares(self._speeds, may_guess=may_guess)
         if sizes:
             self._say(f"the shares of the data are {_ratio(sizes)}, by {source}")
-        self._weights.publish(replace(record, options=options, shares=sizes))
+        is_given = any(speed.given for speed in self._speeds)
+        self._weights.publish(replace(record, options=options, shares=sizes, has_given_shares=is_given))
         return RunState(delay=self._measure_delay())
 
     def _measure_delay(self) -> float:
@@ -47,23 +52,42 @@ class Start:
         return statistics.median(gather(self._group, (self._host.now() - begun) / _TIMED_GATHERS, float).values())
 
     def check(self, statuses: Sequence[Status], training: Sequence[Training], script: Script | None) -> bool:
-        """Return whether the training can begin. If not, the commands must start again, with other shares.
+        """Return whether the training can begin. If not, the commands must start again, with another division.
 
         Raises:
             StrettoError: the scripts cannot train together.
         """
+        if not self._keeps_division(training):
+            return False
         record, first = self._weights.record, training[0].report
         is_resumed = any(one.report.has_loaded_state or one.report.data.is_resumed_inside_epoch for one in training)
-        if is_resumed and first.data.is_divided and not self._keeps_shares():
+        if is_resumed and first.data.is_divided and not (record.shares_steps or self._keeps_shares()):
             return False
         checks.check_first_reports(training)
-        if warning := data_checks.check_resume(training, record.machines):
+        if not record.shares_steps and (warning := data_checks.check_resume(training, record.machines)):
             self._say(warning)
         if any(frozen.find_difference(first.frozen, one.report.frozen) for one in training):
             self._say("the resumed scripts have different frozen weights. That is right only for a moving average")
         self._weights.publish(replace(record, frozen=b"" if first.has_loaded_state else first.frozen))
+        if line := describe_division(Choice(record.division, self._reason), record, training[0]):
+            self._say(line)
+        if script is not None:
+            script.record = record
         self._host.on_training_begun(None if script is None else script.machine, statuses, record)
         return True
+
+    def _keeps_division(self, training: Sequence[Training]) -> bool:
+        """A script may have taken the length of its loader before its framework has shown the recipe."""
+        choice, shape = settle_division(self._weights.record, training), training[0].report.data.recipe.shape
+        self._reason = choice.reason or self._reason
+        self._weights.publish(replace(self._weights.record, division=choice.division, shape=shape))
+        if all(one.report.data.division == choice.division for one in training):
+            return True
+        how = "share their steps" if self._weights.record.shares_steps else "divide their epochs"
+        self._say(
+            f"the scripts start again, to {how}. Next time, --divide {how.rsplit(maxsplit=1)[-1]} saves this restart"
+        )
+        return False
 
     def _keeps_shares(self) -> bool:
         """A script finds its place in the data and in its schedule by the length of its loader."""

@@ -9,7 +9,8 @@ from typing import Literal, TypeAlias
 from msgspec import Struct
 
 from stretto.hooks.data_messages import DataState
-from stretto.hooks.messages import Rates
+from stretto.hooks.gradient_messages import Gradients
+from stretto.hooks.messages import Rates, Work
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import RunState
 
@@ -67,6 +68,8 @@ class Report(Struct, frozen=True, kw_only=True, omit_defaults=True):
     frozen: bytes = b""
     has_loaded_state: bool = False
     former_machines: int = 0
+    work: Work | None = None
+    hides_gradients: bool = False
 
 
 class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -79,6 +82,7 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
         position: the steps of its script.
         quiet_seconds: for how long its script has made no step, or has been ended.
         report: if it is waiting.
+        gradients: if its script waits for their sum. ``ranks`` is the number of different vectors that it has.
         norm: of its update, if it has taken the fragments that are due from its script.
         is_released: whether its script has gone on since the report.
         lacks_state: whether it has just joined or returned.
@@ -103,6 +107,7 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
     exit_code: int = 0
     quiet_seconds: float = 0.0
     report: Report | None = None
+    gradients: Gradients | None = None
     norm: float | None = None
     is_released: bool = False
     lacks_state: bool = False

@@ -18,7 +18,7 @@ def describe_end(statuses: Sequence[Status], state: RunState, record: Record) ->
     by_machine = {status.machine: status for status in statuses}
     included = (final.state_of_script or state).machines
     lines = [f"the result is that of machine {final.name}, whose command has run in {final.folder}"]
-    for machine in range(machines):
+    for machine in () if record.shares_steps else range(machines):  # (the tally of shared steps has the rest)
         status, own = by_machine.get(machine), included.get(machine, Contribution())
         finished = status if status is not None and status.state == "finished" else None
         if finished is None and state.data.first is not None:
@@ -36,7 +36,7 @@ def describe_end(statuses: Sequence[Status], state: RunState, record: Record) ->
     holders = [status for status in ended if status is final or 0 != status.checksum == final.checksum]
     others = [status for status in ended if status not in holders]
     is_unnamed = record.options.last_step is None and state.data.first is None and not final.has_shared_weights
-    if others or (is_unnamed and len(holders) < machines):
+    if others or (is_unnamed and len(holders) < machines and not state.sums_gradients(record)):
         lines.append(_explain(final, others, record.options.last_step))
     if reach(final, state) < state.position and final.machine != state.leader:
         lines.append(f"a script that failed had come further, to step {state.position:,}")

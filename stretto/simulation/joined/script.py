@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import os
 import zlib
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
 
+from stretto.hooks.gradient_messages import Proceed
 from stretto.hooks.messages import Follower, Resume
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.ports import Block
+from stretto.joined.protocol.run_state import Record
 from stretto.joined.protocol.status import Report, State
 from stretto.launch.agent_process import RestartPolicy
 from stretto.simulation.joined.command import ToyCommand
@@ -131,6 +133,18 @@ class ToyScript:
         self.report, self.is_waiting = None, False
         if not self.has_exited:
             self.command.resume(order)
+
+    gradients = None
+    record: Record
+
+    def copy_gradients(self, offsets: Sequence[int], *, writes: bool) -> None:
+        raise AssertionError("a script that divides epochs offers no gradients")
+
+    def proceed(self, order: Proceed) -> None:
+        raise AssertionError("a script that divides epochs offers no gradients")
+
+    def list_moments(self) -> list[Follower]:
+        return []
 
     # Failures
 

@@ -47,8 +47,8 @@ def join(monkeypatch, tmp_path, capfd):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     monkeypatch.chdir(tmp_path)
 
-    def run(script, *options, machines=2, **arguments):
-        words = [sys.executable, SCRIPTS, script, "{machine}", *(f"{k}={v!r}" for k, v in arguments.items())]
+    def run(script, *options, machines=2, file=None, **arguments):
+        words = [sys.executable, file or SCRIPTS, script, "{machine}", *(f"{k}={v!r}" for k, v in arguments.items())]
         with pytest.raises(SystemExit) as ending:
             main(["join", f"--local={machines}", *options, "--", *words])
         said = capfd.readouterr().err

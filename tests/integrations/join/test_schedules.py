@@ -25,7 +25,9 @@ SCHEDULERS = {
 def train(make, steps, left_out=0, ticks=lambda step: 1, also=lambda optimizer, step: None):
     """Return the rates inside the steps, and the script's own. An epoch has five steps."""
     optimizer, rates = torch.optim.SGD([torch.zeros(1)], 1.0), LearningRates(None)
-    division = SimpleNamespace(left_out_steps=0, has_divided_loader=True, is_divided=True)
+    division = SimpleNamespace(
+        parts=SimpleNamespace(are_shared=False), left_out_steps=0, has_divided_loader=True, is_divided=True
+    )
     schedules = Schedules(Options(), division, pytest.fail)
     schedules.add(scheduler := make(optimizer))
     used, own = [], []
@@ -129,7 +131,13 @@ def divide(make, steps, kind=torch.optim.Adam):
     """Return what is said. ``make`` returns the schedulers, and a function that steps them."""
     optimizer, said = kind([weight := torch.zeros(1)], 1.0), []
     weight.grad = torch.ones(1)
-    division = SimpleNamespace(left_out_steps=0, has_divided_loader=False, is_divided=True, shortening=4)
+    division = SimpleNamespace(
+        parts=SimpleNamespace(are_shared=False),
+        left_out_steps=0,
+        has_divided_loader=False,
+        is_divided=True,
+        shortening=4,
+    )
     schedules = Schedules(Options(divides_schedule=True), division, said.append)
     *schedulers, tick = make(optimizer)
     for scheduler in schedulers:

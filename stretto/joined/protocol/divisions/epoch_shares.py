@@ -11,24 +11,37 @@ from stretto.hooks.messages import Resume
 from stretto.joined.protocol import data_checks, equal_inputs, ledger, rates
 from stretto.joined.protocol.attendance import find_final
 from stretto.joined.protocol.divisions import paces, tally
+from stretto.joined.protocol.divisions.interface import Extent, Pace
 from stretto.joined.protocol.plan import NewSlots, Plan, commit, plan_round
 from stretto.joined.protocol.run_state import Record, RunState
-from stretto.joined.protocol.status import RUNNING, Status, Training, furthest_first
+from stretto.joined.protocol.status import RUNNING, Report, Status, Training, furthest_first
 
 
 class EpochShares:
     """Implements :class:`~stretto.joined.protocol.divisions.interface.Division`."""
 
+    vacancy = (
+        "Its share of the data is not trained until it returns or is replaced: by stretto add HOST under --hosts, or "
+        "else with the invitation"
+    )
+
     def __init__(self, record: Record) -> None:
         self._record = record
+
+    def count_machines(self, state: RunState, statuses: Sequence[Status]) -> int:
+        return self._record.machines
+
+    def select(self, state: RunState, statuses: Sequence[Status], training: Sequence[Training]) -> list[Training]:
+        return list(training)
 
     def prepare(self, state: RunState, statuses: Sequence[Status], training: Sequence[Training]) -> RunState:
         state = paces.set_paces(state, training)
         data_checks.check_data(furthest_first(training, state), state)
         inputs = equal_inputs.compare(state.inputs, {one.machine: one.report.data for one in training})
         running = {status.machine for status in statuses if status.state in RUNNING}
+        last_step = training[0].report.data.recipe.last_step
         vacant = frozenset(range(self._record.machines)) - running
-        return replace(state, inputs=inputs, data=replace(state.data, vacant=vacant))
+        return replace(state, inputs=inputs, data=replace(state.data, vacant=vacant), last_step=last_step)
 
     def plan(self, state: RunState, statuses: Sequence[Status], training: Sequence[Training], new: NewSlots) -> Plan:
         return plan_round(state, self._record, training, new)
@@ -45,7 +58,8 @@ class EpochShares:
         return paces.slow_down(state, self._record, plan.training) if self._record.is_default else state
 
     def find_factor(self, state: RunState, plan: Plan) -> float:
-        if not rates.has_default_factor(self._record.options, is_divided=plan.training[0].report.data.is_divided):
+        is_divided = plan.training[0].report.data.is_divided
+        if state.last_step or not rates.has_default_factor(self._record.options, is_divided=is_divided):
             return 1.0
         return rates.default_factor(state, [*map(self._record.share_of, plan.weights)])
 
@@ -57,10 +71,36 @@ class EpochShares:
         return dataclasses.replace(order, data=data, shortfall=shortfall)
 
     def describe(self, statuses: Sequence[Status], state: RunState) -> str:
+        line = tally.describe(*self._find_result(statuses, state), has_own_data=self._record.options.data == "own")
+        return f"{line}; at first, the machines trained the same batches" if state.inputs.was_equal else line
+
+    def warn_of_loss(self, statuses: Sequence[Status], state: RunState) -> str:
+        if state.data.first is None:
+            return ""
+        trained, _, missed = tally.count(*self._find_result(statuses, state))
+        remedy = "With --divide steps, the others take over the work of a lost machine"
+        return tally.warn_of_untrained(missed / max(1, trained + missed), remedy)
+
+    def _find_result(self, statuses: Sequence[Status], state: RunState) -> tuple[ledger.Ledger, list[int], list[int]]:
+        """Return the arguments of :func:`tally.count`."""
         final, record = find_final(statuses, state), self._record
         included = ((final and final.state_of_script) or state).data
         level = [status for status in statuses if status is final or not state.of(status.machine).missed]
         finished = [status.machine for status in level if status.state == "finished" and status.machine is not None]
-        parts = [*map(record.share_of, range(record.machines))]
-        line = tally.describe(included, parts, finished, has_own_data=record.options.data == "own")
-        return f"{line}; at first, the machines trained the same batches" if state.inputs.was_equal else line
+        return included, [*map(record.share_of, range(record.machines))], finished
+
+    def measure_extent(self, state: RunState) -> Extent:
+        if state.data.first is None:
+            return Extent("steps", None, None)
+        shares = state.data.shares.values()
+        epochs = (one.mark.epoch + one.mark.position / one.size for one in shares if one.mark and one.size)
+        return Extent(state.data.first.unit, sum(share.trained for share in shares), max(epochs, default=None))
+
+    def measure_pace(self, state: RunState, report: Report) -> Pace:
+        reading = report.data.reading
+        speed = (reading.trained / report.effort.steps if reading else 1.0) / report.step_seconds
+        without_hooks = report.step_seconds - report.overhead.step
+        return Pace(speed, speed * report.step_seconds / without_hooks if without_hooks > 0 else speed)
+
+    def part_of(self, state: RunState, machine: int) -> float:
+        return self._record.share_of(machine) / sum(map(self._record.share_of, range(self._record.machines)))

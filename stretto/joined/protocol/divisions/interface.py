@@ -3,16 +3,43 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from stretto.hooks.messages import Resume
 from stretto.joined.protocol.plan import NewSlots, Plan
 from stretto.joined.protocol.run_state import RunState
-from stretto.joined.protocol.status import Status, Training
+from stretto.joined.protocol.status import Report, Status, Training
+
+
+class Extent(NamedTuple):
+    """How much the run has trained. What is not known is None."""
+
+    unit: str
+    trained: int | None
+    epoch: float | None
+
+
+class Pace(NamedTuple):
+    """The units that a machine trains in a second, and those that it would train alone. What is not known is None."""
+
+    joined: float | None
+    alone: float | None
 
 
 class Division(Protocol):
-    """Has no state but that of the run, so all machines get the same answers."""
+    """Has no state but that of the run, so all machines get the same answers.
+
+    Attributes:
+        vacancy: tells the user what becomes of the work of a lost machine.
+    """
+
+    vacancy: str
+
+    def count_machines(self, state: RunState, statuses: Sequence[Status]) -> int:
+        """Return how many machines run the command."""
+
+    def select(self, state: RunState, statuses: Sequence[Status], training: Sequence[Training]) -> list[Training]:
+        """Return the waiting scripts that take part in the next round. The others keep waiting."""
 
     def prepare(self, state: RunState, statuses: Sequence[Status], training: Sequence[Training]) -> RunState:
         """Check the scripts' data, and return the state from which a round is planned."""
@@ -37,3 +64,13 @@ class Division(Protocol):
 
     def describe(self, statuses: Sequence[Status], state: RunState) -> str:
         """Return the last line about the data."""
+
+    def warn_of_loss(self, statuses: Sequence[Status], state: RunState) -> str:
+        """Return the very last line if much of the data stayed untrained; else nothing."""
+
+    def measure_extent(self, state: RunState) -> Extent: ...
+
+    def measure_pace(self, state: RunState, report: Report) -> Pace: ...
+
+    def part_of(self, state: RunState, machine: int) -> float:
+        """Return a machine's part of the work, from 0 to 1."""

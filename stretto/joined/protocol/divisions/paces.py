@@ -58,7 +58,7 @@ def find_short(plan: Plan, record: Record) -> dict[int, int]:
     """
     contributing = [one for one in plan.training if one.machine in plan.weights]
     level = [one for one in contributing if not plan.state.of(one.machine).missed] or contributing
-    ended, last_step = [one for one in level if one.report.is_last], record.options.last_step
+    ended, last_step = [one for one in level if one.report.is_last], record.options.last_step or plan.state.last_step
     if not ended or plan.written:
         return {}
     slowest = min(plan.state.of(one.machine).pace for one in level)

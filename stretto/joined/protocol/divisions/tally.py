@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from stretto.joined.protocol.ledger import Ledger, Mark, Share
+
+_HARMFUL: Final = 0.03
 
 
 class Tally(NamedTuple):
@@ -57,3 +59,10 @@ def describe(ledger: Ledger, parts: Sequence[int], finished: Collection[int], *,
         f"{ledger.first.loader} was divided {how}; up to the last exchange, {trained:,} {ledger.first.unit} were "
         f"trained, {repeated:,} repeated and {missed:,} missed{'' if is_exact else ', by a rough estimate'}"
     )
+
+
+def warn_of_untrained(part: float, remedy: str) -> str:
+    """Return a warning if this part of the data is large; else nothing."""
+    if part <= _HARMFUL:
+        return ""
+    return f"{part:.0%} of the data stayed untrained, so the model may be worse than on one machine. {remedy}"

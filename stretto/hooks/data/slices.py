@@ -1,0 +1,110 @@
+"""Cuts this machine's slice out of each batch of a shared step, before the samples are loaded.
+
+A loader is sliced only once it is known to train. So a pass that computes statistics or fills a cache gets all samples.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from torch import Tensor
+
+from ..shared.recipes import SLICES
+from .optional_numpy import HAS_NUMPY, np
+from .orders import Order
+from .passes import DataProgress, Pass
+from .shares import pass_on_state
+from .sources import Source
+from .step_parts import StepParts
+
+
+class Slices:
+    """``read_ahead``: the most steps by which a loader has been ahead of the script."""
+
+    def __init__(self, parts: StepParts, progress: DataProgress) -> None:
+        self._parts, self._progress = parts, progress
+        self._passes: dict[Source, Pass] = {}
+        self._sizes: dict[Source, int] = {}
+        self.read_ahead = 0
+
+    def on_start(self, current: Pass) -> None:
+        self._passes = {source: one for source, one in self._passes.items() if not one.finished}
+        self._passes[current.source] = current
+
+    def cut(self, source: Source, batches: Any, order: Order) -> Any:
+        """Return a batch sampler with the slices of these ``batches``."""
+        return _Sampler(batches, partial(self._cut, source, order)) if self._parts.are_shared else batches
+
+    def count_slices(self, source: Source) -> int:
+        """Return into how many the batches of a source can be cut; 0 if none has been seen that can."""
+        return self._sizes.get(source, 0)
+
+    def find_latest(self, count: int) -> list[float]:
+        """Return this machine's part of each of the last batches that the script has got; nothing if none was cut."""
+        current = self._progress.latest
+        end = 0 if current is None else current.discarded + current.drawn
+        found = [] if current is None else current.order.slices[end - count : end]
+        return found if len(found) == count and self._parts.division == SLICES else []
+
+    def _cut(self, source: Source, order: Order, batch: Any) -> Any:
+        if not _is_list_of_indices(batch):
+            return batch
+        current = self._passes.get(source)
+        size = self._sizes.setdefault(source, (current.batch_size if current is not None else 0) or len(batch))
+        if self._parts.division != SLICES:
+            order.slices.append(1.0)
+            return batch
+        number, ahead = self._locate(current, order)
+        self.read_ahead = max(self.read_ahead, ahead)
+        step = self._parts.position + 1 + ahead
+        part = self._parts.find(step, self._parts.recipe.batches)
+        if not source.trains:
+            order.slices.append(part.of_batch)
+            return batch
+        own = part.slice(len(batch), size, number) if part.batches else range(0)
+        order.slices.append(len(own) / len(batch))
+        return batch[own.start : own.stop] if own else batch[:2]  # (the script needs a batch, and batch norm a pair)
+
+    def _locate(self, current: Pass | None, order: Order) -> tuple[int, int]:
+        """Return the number of the next batch in its epoch, and the steps that come before the step of that batch."""
+        number = waiting = len(order.slices)
+        if current is not None and current.order is order:
+            number += current.skipped - current.discarded
+            waiting -= current.discarded + current.drawn_at_last_step
+        elif current is not None:  # (an endless loader reads on into the next epoch)
+            waiting += (current.length or 0) - current.drawn_at_last_step
+        batches = max(self._parts.recipe.batches, self._progress.batches_per_step)
+        return number, max(0, waiting) // batches * self._progress.steps_per_batch
+
+
+def _is_list_of_indices(batch: Any) -> bool:
+    if isinstance(batch, Tensor) or (HAS_NUMPY and isinstance(batch, np.ndarray)):
+        return bool(batch.ndim and len(batch))
+    return isinstance(batch, (list, range)) and len(batch) > 0
+
+
+@dataclass
+class _Sampler:
+    batches: Any
+    cut: Callable[[Any], Any]
+
+    def __len__(self) -> int:
+        return len(self.batches)
+
+    def __iter__(self) -> Iterator[Any]:
+        return _Iterator(iter(self.batches), self.cut)
+
+
+class _Iterator:
+    def __init__(self, batches: Iterator[Any], cut: Callable[[Any], Any]) -> None:
+        self._batches, self._cut = batches, cut
+        pass_on_state(self, batches)
+
+    def __iter__(self) -> _Iterator:
+        return self
+
+    def __next__(self) -> Any:
+        return self._cut(next(self._batches))

@@ -1,0 +1,64 @@
+"""The messages by which the ranks of a script get the gradients of a whole shared step.
+
+A rank sends :class:`Gradients` after a backward pass, and follows orders until it gets :class:`Proceed`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from .encoding import Message
+
+
+@dataclass(frozen=True, kw_only=True)
+class Gradients(Message):
+    """A rank has computed its machine's part of a step.
+
+    Attributes:
+        position, turn: the number of the step, and of the sum within that step.
+        numel, is_double: of what the rank would write.
+        origin: in its first sum, a checksum of its weights and of the shape of its steps.
+        content: a checksum of its gradients, if the machine has several ranks.
+        part: of the step.
+        others: the batches of the step that it has not computed, if it still can.
+        loss: its summand of the step's loss.
+        seconds: that it has computed since the last exchange.
+    """
+
+    rank: int = 0
+    ranks: int = 1
+    position: int
+    turn: int = 0
+    numel: int
+    is_double: bool = False
+    origin: int = 0
+    content: int = 0
+    part: float
+    others: tuple[int, ...] = ()
+    loss: float = 0.0
+    seconds: float = 0.0
+
+
+@dataclass(frozen=True)
+class CopyGradients(Message):
+    """Write the gradients to this offset of the shared memory, or overwrite them with what is there."""
+
+    offset: int
+    writes: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class Proceed(Message):
+    """Go on with the step.
+
+    Attributes:
+        has_sum: if false, keep this machine's own gradients, and send none until the next meeting.
+        batches: first compute these too, which another machine has left, and send the gradients again.
+        loss: of the whole step.
+        meets: arrive after this step.
+    """
+
+    has_sum: bool = True
+    batches: tuple[int, ...] = ()
+    loss: float = 0.0
+    meets: bool = False

@@ -1,0 +1,177 @@
+"""The adapter of a script's own loop around ``Accelerator.accumulate()``.
+
+The script computes whatever its loader yields, so the loader yields only this machine's batches. That is right only for
+a loop that leaves the counting of batches to Accelerate. So the first step is whole, and shows what the loop does.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any, Final
+
+import torch
+from torch.optim.lr_scheduler import LRScheduler
+
+from ...data.digests import length_of
+from ...data.sources import dataset_of
+from ...shared.errors import UsageError
+from ...shared.recipes import Recipe
+from .loop import Hand, Loop, counts_batches_itself
+from .patching import replace
+
+_NAME: Final = "Accelerate"
+_LOAD, _ACCUMULATE, _BACKWARD, _ASK, _OTHER = "l", "a", "b", "s", "x"
+"""The script asks Accelerate whether to step through ``optimizer.step()`` or ``sync_gradients``."""
+_REGULAR_STEP: Final = re.compile("(labs)*la(bs?)?")
+_MISSED_STEPS: Final = 4
+_SAVING: Final = ("save_state", "save_model", "get_state_dict")
+_ENDING: Final = ("wait_for_everyone", "unwrap_model", "save")
+"""Some scripts call these in each step, so they exchange weights only after the loop."""
+
+
+class AccelerateAdapter:
+    def __init__(self, loop: Loop) -> None:
+        self._loop = loop
+        self._accelerator: Any = None
+        self._events: str | None = ""
+        """Of the first step; None after it."""
+        self._dataset: object = None
+        self._is_dealing = self._is_in_loop = False
+        self._hand: Hand | None = None
+        self._steps = self._missed_steps = 0
+        self._lone_calls: set[str] = set()
+        """The methods that only some ranks have called."""
+
+    def patch(self, module: Any) -> None:
+        kind, loaders = module.Accelerator, sys.modules["accelerate.data_loader"]
+        if not self._loop.knows(_NAME, *((kind, name) for name in ("_do_sync", *_SAVING, *_ENDING))):
+            return
+        replace(kind, "__init__", self._construct)
+        replace(kind, "_do_sync", self._accumulate)
+        replace(kind, "backward", partial(self._note_call, _BACKWARD))
+        replace(module.AcceleratedOptimizer, "step", partial(self._note_call, _ASK))
+        asks = kind.sync_gradients
+        kind.sync_gradients = asks.getter(partial(self._note_call, _ASK, asks.fget))
+        replace(LRScheduler, "step", partial(self._note_call, _OTHER))
+        for name in (*_SAVING, *_ENDING, "end_training"):
+            replace(kind, name, partial(self._share_weights, name))
+        for loader in (loaders.DataLoaderShard, loaders.DataLoaderDispatcher):
+            replace(loader, "__iter__", self._iterate)
+        self._loop.rank.on_step = self._on_step
+
+    def _construct(self, original: Callable[..., None], accelerator: Any, /, *args: Any, **kwargs: Any) -> None:
+        original(accelerator, *args, **kwargs)
+        batches = accelerator.gradient_accumulation_steps
+        is_free = self._events is not None and not self._loop.has_trainer
+        if is_free and batches > 1 and not counts_batches_itself(accelerator):
+            self._accelerator = accelerator
+            self._loop.division.on_recipe(Recipe(framework=_NAME, batches=batches))
+
+    # The first step
+
+    def _note(self, event: str) -> None:
+        if self._events is not None and (event != _ASK or self._events.endswith(_BACKWARD)):
+            self._events += event
+
+    def _note_call(self, event: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        result = original(*args, **kwargs)
+        self._note(event)
+        return result
+
+    def _accumulate(self, original: Callable[..., None], accelerator: Any, /, *args: Any, **kwargs: Any) -> None:
+        original(accelerator, *args, **kwargs)
+        self._note(_ACCUMULATE)
+        if not self._loop.has_trainer:
+            self._loop.step.accumulates = not accelerator.sync_gradients
+
+    def _on_step(self) -> None:
+        events, self._events = self._events, None
+        if events is None or self._loop.parts.recipe.framework != _NAME:
+            return
+        if _REGULAR_STEP.fullmatch(events) and self._accelerator.sync_gradients:
+            self._is_dealing = self._loop.parts.are_shared
+        else:
+            self._loop.say_once(
+                "Accelerate's batches cannot be dealt. That needs one prepared loader, accumulate() and one "
+                "accelerator.backward() for each batch, and optimizers and schedulers that step when Accelerate says"
+            )
+            self._loop.division.on_recipe(Recipe())
+
+    # The loader
+
+    def _iterate(self, original: Callable[..., Iterator[Any]], loader: Any) -> Iterator[Any]:
+        if self._loop.has_trainer or not torch.is_grad_enabled():
+            return original(loader)
+        return self._deal(original(loader), loader)
+
+    def _deal(self, batches: Iterator[Any], loader: Any) -> Iterator[Any]:
+        if self._events is not None and not (self._is_in_loop and self._events.endswith(_LOAD)):
+            self._events, self._dataset = "", dataset_of(loader)
+        if dataset_of(loader) is not self._dataset:
+            for batch in batches:
+                self._note(_OTHER)
+                yield batch
+            return
+        self._is_in_loop, self._hand = True, self._hand if self._accelerator and self._slot else None
+        try:
+            for number, batch in enumerate(batches):
+                self._note(_LOAD)
+                yield from self._choose(batch, loader, number) if self._is_dealing else [batch]
+        finally:
+            self._is_in_loop = False
+
+    @property
+    def _slot(self) -> int:
+        """The number of the next batch in its step."""
+        return int(self._accelerator.step % self._accelerator.gradient_accumulation_steps)
+
+    def _choose(self, batch: Any, loader: Any, number: int) -> Iterator[Any]:
+        """Accelerate counts the other machines' batches too, and so steps when it does alone."""
+        accelerator, counted = self._accelerator, self._accelerator.step
+        left = accelerator.gradient_accumulation_steps - self._slot
+        ends_with_pass = accelerator.gradient_state.sync_with_dataloader
+        ends_pass = ends_with_pass and loader.end_of_dataloader
+        if self._hand is None:
+            length = length_of(loader) if ends_with_pass else None
+            self._hand = Hand(self._loop.step, left if length is None else max(1, min(left, length - number)))
+        hand, ends_step = self._hand, left == 1 or ends_pass
+        self._hand = None if ends_step else hand
+        for own in hand.take(batch, ends_step=ends_step):
+            position = self._loop.parts.position
+            yield own
+            if ends_step and accelerator.step != counted and accelerator.distributed_type != "DEEPSPEED":
+                self._check_step(was_made=self._loop.parts.position > position)
+            if accelerator.step == counted and not ends_pass:
+                self._loop.say_once(
+                    "the script has read its training loader outside accumulate(), and got only this machine's "
+                    "batches. If that loop evaluates, put it inside torch.no_grad()"
+                )
+        accelerator.step = 0 if ends_pass else counted + 1
+
+    def _check_step(self, *, was_made: bool) -> None:
+        """A script may leave out a step now and then, as after a loss that is not finite."""
+        self._steps += 1
+        self._missed_steps += not was_made
+        if self._missed_steps >= max(_MISSED_STEPS, self._steps / _MISSED_STEPS):
+            raise UsageError(
+                "the script does not step when Accelerate says so, and so its batches cannot be dealt; call "
+                "optimizer.step() whenever accelerator.sync_gradients is true, or add --divide epochs"
+            )
+
+    # Checkpoints and the end
+
+    def _share_weights(self, name: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        loop = self._loop
+        has_ended = name == "end_training" or (self._dataset is not None and not self._is_in_loop)
+        is_due = has_ended or (name in _SAVING and loop.parts.are_shared)
+        if is_due and not loop.has_trainer and name not in self._lone_calls and not loop.rank.propose_end():
+            self._lone_calls.add(name)
+            if name in _SAVING and not loop.rank.sums.are_due:
+                loop.say_once(
+                    f"only some ranks call {name}(), so what it saves lacks the other machines' steps since the last "
+                    "exchange. Call it on all ranks to avoid that"
+                )
+        return original(*args, **kwargs)

@@ -1,0 +1,183 @@
+"""The adapter of Lightning's ``Trainer``. Its loop goes through all batches, and computes only this machine's."""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace as replace_fields
+from typing import Any, Final
+
+import torch
+
+from ...settings import ALLREDUCE
+from ...shared.recipes import Recipe
+from .loop import Hand, Loop
+from .patching import replace, replaced
+
+_NAME: Final = "Lightning"
+_MONITORS: Final = {"Checkpoint", "EarlyStopping"}
+"""The callbacks that must not see a step that the run has made without this script."""
+
+
+class LightningAdapter:
+    def __init__(self, loop: Loop) -> None:
+        self._loop = loop
+        self._calls: Any = None
+
+    def patch(self, module: Any) -> None:
+        if self._loop.knows(_NAME, (module.Trainer, "_run"), (module, "call")):
+            self._calls = module.call
+            replace(module.Trainer, "_run", self._run)
+
+    def _run(self, original: Callable[..., Any], trainer: Any, model: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if trainer.state.fn != "fit" or self._loop.has_trainer or not self._knows(trainer):
+            return original(trainer, model, *args, **kwargs)
+        with self._loop.run_by_trainer(), _Fit(self._loop, trainer, model).follow(self._calls):
+            return original(trainer, model, *args, **kwargs)
+
+    def _knows(self, trainer: Any) -> bool:
+        return self._loop.knows(
+            _NAME,
+            (trainer.fit_loop.epoch_loop, "_should_check_val_fx"),
+            (getattr(trainer.fit_loop.epoch_loop, "automatic_optimization", None), "_make_zero_grad_fn"),
+            (trainer.fit_loop, "_should_accumulate"),
+            (self._calls, "_call_callback_hooks"),
+            (self._calls, "_call_lightning_module_hook"),
+        )
+
+
+def _is_one_of(callback: object, names: set[str]) -> bool:
+    return any(kind.__name__ in names for kind in type(callback).__mro__)
+
+
+class _Fit:
+    """One call of ``fit()``. It patches classes, because scripts copy and pickle models that refer to their trainer."""
+
+    def __init__(self, loop: Loop, trainer: Any, model: Any) -> None:
+        self._loop, self._step, self._trainer = loop, loop.step, trainer
+        self._is_automatic = model.automatic_optimization and not trainer.strategy.handles_gradient_accumulation
+        self._hand: Hand | None = None
+        self._is_first_batch = True
+        self._computed: tuple[Any, Any] | None = None
+        """The latest outputs, with their batch."""
+
+    @contextmanager
+    def follow(self, calls: Any) -> Iterator[None]:
+        trainer, epochs = self._trainer, self._trainer.fit_loop.epoch_loop
+        self._loop.division.on_recipe(self._read_recipe())
+        optimization = type(epochs.automatic_optimization)
+        with (
+            replaced(optimization, run=self._train_batch),
+            replaced(sys.modules[optimization.__module__].Closure, closure=self._compute),
+            replaced(type(epochs), _should_check_val_fx=self._should_validate),
+            replaced(type(epochs.val_loop), run=self._with_shared_weights),
+            replaced(type(trainer.fit_loop), on_run_end=self._end),
+            replaced(type(trainer), save_checkpoint=self._with_shared_weights),
+            replaced(calls, _call_callback_hooks=self._call_hook, _call_lightning_module_hook=self._call_hook),
+        ):
+            yield
+
+    def _read_recipe(self) -> Recipe:
+        trainer = self._trainer
+        if not self._is_automatic:
+            return Recipe()
+        ends_by_steps = trainer.max_steps > 0 and trainer.max_epochs in (None, -1) and not self._loop.parts.position
+        last_step = trainer.max_steps if ends_by_steps else None
+        return Recipe(framework=_NAME, batches=trainer.accumulate_grad_batches, last_step=last_step, counts_steps=True)
+
+    def _judge_checkpoint(self) -> None:
+        """A run that has divided its epochs has made fewer steps than these epochs have."""
+        trainer, parts = self._trainer, self._loop.parts
+        if trainer.ckpt_path and trainer.current_epoch and parts.are_shared and trainer.num_training_batches < math.inf:
+            steps = trainer.current_epoch * (trainer.num_training_batches // trainer.accumulate_grad_batches)
+            if trainer.global_step < 0.75 * steps:
+                self._loop.division.on_recipe(replace_fields(parts.recipe, checkpoint="divided"))
+
+    def _train_batch(self, original: Callable[..., Any], owner: Any, optimizer: Any, index: int, inputs: Any) -> Any:
+        trainer = self._trainer
+        if owner.trainer is not trainer or not self._is_automatic:
+            return original(owner, optimizer, index, inputs)
+        if self._is_first_batch:
+            self._is_first_batch = False
+            self._judge_checkpoint()
+        self._loop.announce(trainer.global_step + 1, is_last=trainer.global_step + 1 == trainer.max_steps)
+        if not self._loop.parts.are_shared:
+            return original(owner, optimizer, index, inputs)
+        left = trainer.accumulate_grad_batches - index % trainer.accumulate_grad_batches
+        hand = self._hand or Hand(self._step, min(left, trainer.num_training_batches - index))
+        ends_step = not trainer.fit_loop._should_accumulate()
+        self._hand, self._step.accumulates = None if ends_step else hand, True
+        for own in [] if self._can_pass() else hand.take(inputs, ends_step=ends_step):
+            self._computed = original(owner, optimizer, index, own), next(iter(own.values()))
+            return self._computed[0]
+        if (zero_grad := owner._make_zero_grad_fn(index, optimizer)) is not None:
+            zero_grad()
+        if ends_step:
+            owner.optim_progress.optimizer.step.increment_ready()
+            self._loop.rank.pass_step()
+            owner.optim_progress.optimizer.step.increment_completed()
+        return {}
+
+    def _can_pass(self) -> bool:
+        """The last step of an epoch computes a batch, because the hooks that follow expect what it logs."""
+        trainer = self._trainer
+        return self._step.is_passed and not trainer.is_last_batch
+
+    def _compute(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Lightning unscales and clips after its closure, which runs inside the step of the optimizer."""
+        result = original(*args, **kwargs)
+        if self._step.accumulates and self._hand is None:
+            self._step.complete(0.0 if result.loss is None else result.loss.sum())
+            if self._step.is_passed:
+                for p in self._trainer.lightning_module.parameters():
+                    p.grad = None if self._trainer.scaler is None else p.grad
+        return result
+
+    def _call_hook(self, original: Callable[..., Any], trainer: Any, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        if trainer is not self._trainer or not self._loop.parts.are_shared:
+            return original(trainer, name, *args, **kwargs)
+        if name == "on_train_batch_end" and self._is_automatic:
+            if self._computed is None:
+                return None
+            args = (*self._computed, *args[2:])
+        if not self._is_quiet():
+            return original(trainer, name, *args, **kwargs)
+        callbacks = trainer.callbacks
+        trainer.callbacks = [one for one in callbacks if not _is_one_of(one, _MONITORS)]
+        try:
+            return original(trainer, name, *args, **kwargs)
+        finally:
+            trainer.callbacks = callbacks
+
+    def _is_quiet(self) -> bool:
+        trainer = self._trainer
+        is_last_epoch = 0 < (trainer.max_epochs or 0) <= trainer.current_epoch + trainer.is_last_batch
+        return self._loop.has_passed and trainer.global_step != trainer.max_steps and not is_last_epoch
+
+    def _should_validate(self, original: Callable[..., bool], /, *args: Any, **kwargs: Any) -> bool:
+        """A scheduler that waits for a plateau fails without its metric."""
+        is_due, trainer = original(*args, **kwargs), self._trainer
+        if not (is_due and self._is_quiet()):
+            return is_due
+        if any(getattr(callback, "monitor", None) for callback in trainer.callbacks):
+            self._loop.warn_of_best_model()
+        if any(config.reduce_on_plateau for config in trainer.lr_scheduler_configs):
+            return True
+        if self._loop.options.strategy == ALLREDUCE:  # (the next order follows from what these iterators draw)
+            validation = trainer.fit_loop.epoch_loop.val_loop
+            validation.setup_data()
+            with torch.no_grad():
+                for loader in validation._combined_loader.flattened:
+                    iter(loader)
+        return False
+
+    def _with_shared_weights(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if self._loop.parts.are_shared and not self._trainer.interrupted:
+            self._loop.rank.propose_end()
+        return original(*args, **kwargs)
+
+    def _end(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        self._loop.rank.end_pass()
+        return original(*args, **kwargs)

@@ -1,0 +1,128 @@
+"""The shared step in progress: which of its batches this rank computes, and how much each backward pass counts.
+
+With local steps, the gradients are a mean over this machine's part, so they have the scale that they have alone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from ..data import Division
+from ..shared.deals import Part
+from .gradient_sums import GradientSums
+from .gradients import parameters_of
+
+
+class SharedStep:
+    """A framework's adapter deals the batches. In a plain loop, any backward pass may be the last one of its step.
+
+    Attributes:
+        accumulates: set by an adapter while the end of a backward pass is no reason for a sum.
+    """
+
+    def __init__(self, division: Division, sums: GradientSums) -> None:
+        self._parts, self._slices, self._sums = division.parts, division.slices, sums
+        self._part: Part | None = None
+        self._count, self._scale = 1, 1.0
+        self._withheld: list[tuple[Tensor, Tensor | None]] = []
+        self.accumulates = False
+
+    @property
+    def _number(self) -> int:
+        return self._parts.position + 1
+
+    @property
+    def is_passed(self) -> bool:
+        """Whether the run has made this step without this script."""
+        return self._parts.passes(self._number)
+
+    def deal(self, count: int) -> range:
+        """Return the batches to compute, of a step that has this many.
+
+        A machine that gets none repeats another machine's batch, because its script must make the step too.
+        """
+        if not self._parts.position:
+            self._sums.clock.lap()
+        self._part, self._count = self._parts.find(self._number, count), count
+        return self._part.batches or range(count - 1, count)
+
+    def find_slices(self, count: int) -> list[float]:
+        """Return this machine's part of each of the last batches that the loader has yielded."""
+        assert self._part is not None
+        return self._slices.find_latest(count) or [self._part.of_batch] * count
+
+    def begin_batch(self, sliced: float) -> None:
+        """The script computes a dealt batch, of which it has this part."""
+        assert self._part is not None
+        self._sums.clock.begin_batch()
+        if self._sums.are_due:
+            self._scale = sliced if self._part.batches else 0.0
+        else:
+            self._scale = self._count / max(1, len(self._part.batches))
+
+    @property
+    def scale(self) -> float:
+        """The factor on the loss of the present backward pass."""
+        if self._part is not None or not self._sums.are_due:
+            return self._scale
+        sliced, average = self._slices.find_latest(1), self._parts.average(self._number)
+        is_only_sliced = self._parts.recipe.batches == 1
+        return sliced[0] / average if sliced and average and is_only_sliced else 1.0
+
+    def after_backward(self, wait_for_device: Callable[[], object]) -> None:
+        self._sums.clock.end_batch()
+        if self._sums.are_due and not (self.accumulates or self.is_passed) and self._sums.has_gradients:
+            wait_for_device()
+            self.complete()
+
+    def complete(
+        self, loss: Tensor | float = 0.0, compute: Callable[[Sequence[int]], Tensor] | None = None
+    ) -> Tensor | float:
+        """Sum the gradients if the run does so, and return the loss of the step.
+
+        Args:
+            loss: the sum of this rank's scaled losses.
+            compute: computes further batches, and returns the sum of their losses.
+        """
+        if not self._sums.are_due or self.is_passed:
+            return loss
+        if self._part is None:
+            average = self._parts.average(self._number)
+            self._sums.exchange(weight=average, part=average)
+            return loss
+        done, can_compute = set(self._part.batches), compute is not None and not self._slices.find_latest(1)
+        while True:
+            part = len(done) / self._count * self._part.of_batch
+            others = tuple(n for n in range(self._count) if n not in done) if can_compute else ()
+            answer = self._sums.exchange(weight=float(part > 0), part=part, loss=float(loss), others=others)
+            if compute is None or not answer.batches:
+                return answer.loss if answer.has_sum else loss / (part or 1)
+            self._scale = 1.0
+            loss = loss + compute(answer.batches)
+            done.update(answer.batches)
+
+    def withhold_gradients(self, optimizer: Optimizer) -> None:
+        """Without gradients, an optimizer changes neither the weights nor its state."""
+        for p in parameters_of([optimizer]):
+            self._withheld.append((p, p.grad))
+            p.grad = None
+
+    def return_gradients(self) -> None:
+        while self._withheld:
+            p, gradient = self._withheld.pop()
+            p.grad = gradient
+
+    def end(self) -> None:
+        """Call this before the step is counted."""
+        if self._part is None:
+            part = self._parts.average(self._number)
+        else:
+            part = max(1, len(self._part.batches)) * self._part.of_batch / self._parts.recipe.batches
+        self._sums.clock.end_step(0.0 if self.is_passed else part)
+        self.cancel()
+
+    def cancel(self) -> None:
+        self._part, self._scale = None, 1.0

@@ -1,0 +1,126 @@
+"""Which batches and samples of a shared step belong to which machine. All machines compute the same.
+
+If a step has at least as many batches as there are machines, each machine gets whole batches. Otherwise the machines
+form *groups*. Each group gets whole batches, and each of its machines a slice of them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from fractions import Fraction
+from functools import lru_cache
+from itertools import accumulate
+from typing import Final
+
+from ..encoding import Message
+
+_GOLDEN: Final = Fraction(610, 987)
+"""Its multiples spread evenly, so an odd batch goes to each machine in turn."""
+
+
+@dataclass(frozen=True)
+class Deal(Message):
+    """From step ``start`` on, the machines train these ``parts`` of each step. The parts add up to 1."""
+
+    start: int
+    parts: tuple[float, ...]
+
+    def part_of(self, machine: int) -> float:
+        return self.parts[machine] if machine < len(self.parts) else 0.0
+
+
+def deal_at(deals: Sequence[Deal], step: int) -> Deal:
+    return next((deal for deal in reversed(deals) if deal.start <= step), deals[0])
+
+
+@dataclass(frozen=True)
+class Part:
+    """What one machine trains of a step.
+
+    Attributes:
+        batches: their numbers in the step. A step may be too short for all machines.
+        group, place: the parts of the machines that slice these batches, and which of them is this machine's.
+    """
+
+    batches: range = range(0)
+    group: tuple[float, ...] = (1.0,)
+    place: int = 0
+
+    @property
+    def of_batch(self) -> float:
+        """The part that this machine has of each of its batches, on average."""
+        return self.group[self.place] / sum(self.group)
+
+    def slice(self, samples: int, batch_size: int, turn: int) -> range:
+        """Return this machine's samples of a batch, which may be shorter than ``batch_size``."""
+        return _cut(samples, self.group, self.place, turn, least_slice(batch_size, len(self.group)))
+
+
+def least_slice(batch_size: int, machines: int) -> int:
+    """Batch norm refuses a single sample, so a slice has two if the batches are large enough."""
+    return 2 if batch_size >= 2 * machines else 1
+
+
+def find_part(deal: Deal, machine: int, step: int, batches: int, usual: int) -> Part:
+    """Return a machine's part of a step with this number of ``batches``. A whole step has the ``usual`` number.
+
+    >>> [len(find_part(Deal(0, (1 / 3,) * 3), 0, step, 8, 8).batches) for step in range(1, 7)]
+    [3, 2, 3, 3, 2, 3]
+    """
+    if not deal.part_of(machine):
+        return Part()
+    groups = _form_groups(deal.parts, usual)
+    own = next(group for group in groups if machine in group)
+    sizes = tuple(math.fsum(deal.parts[m] for m in group) for group in groups)
+    place = groups.index(own)
+    if step % 2:  # (a sampler may sort the batches of a step by length)
+        sizes, place = sizes[::-1], len(groups) - 1 - place
+    return Part(_cut(batches, sizes, place, step // 2), tuple(deal.parts[m] for m in own), own.index(machine))
+
+
+def fit(speeds: Sequence[float], batches: int, batch_size: int) -> tuple[float, ...]:
+    """Return the parts that come closest to these speeds. Each machine with a speed has something in each step.
+
+    >>> fit([10, 10, 1, 0], 4, 1)
+    (0.375, 0.375, 0.25, 0.0)
+    """
+    groups, parts = _form_groups(speeds, batches), [0.0] * len(speeds)
+    quotas = _find_quotas(batches, tuple(math.fsum(speeds[m] for m in group) for group in groups), 1)
+    for group, quota in zip(groups, quotas, strict=True):
+        slices = _find_quotas(batch_size, tuple(speeds[m] for m in group), least_slice(batch_size, len(group)))
+        for machine, samples in zip(group, slices, strict=True):
+            parts[machine] = float(quota * samples / (batches * batch_size))
+    return tuple(parts)
+
+
+def _form_groups(parts: Sequence[float], batches: int) -> list[list[int]]:
+    machines = [machine for machine, part in enumerate(parts) if part]
+    size = math.ceil(len(machines) / batches)
+    return [machines[first : first + size] for first in range(0, len(machines), size)]
+
+
+def _cut(count: int, sizes: tuple[float, ...], place: int, turn: int, least: int = 1) -> range:
+    takers = min(len(sizes), max(1, count // least))
+    if place >= takers:
+        return range(0)
+    edges = _find_edges(count, sizes[:takers], min(least, count))
+    shift = (turn * _GOLDEN + Fraction(1, 2)) % 1
+    return range(int(edges[place] + shift), int(edges[place + 1] + shift))
+
+
+@lru_cache(256)
+def _find_edges(count: int, sizes: tuple[float, ...], least: int) -> list[Fraction]:
+    return [Fraction(0), *accumulate(_find_quotas(count, sizes, least))]
+
+
+def _find_quotas(count: int, sizes: tuple[float, ...], least: int) -> list[Fraction]:
+    """Divide ``count`` in proportion. Fractions are exact, so every version of Python rounds them alike."""
+    exact, quotas = [Fraction(size) for size in sizes], {}
+    left, total = Fraction(count), sum(exact)
+    for place in sorted(range(len(sizes)), key=sizes.__getitem__):
+        quotas[place] = max(Fraction(least), left * exact[place] / total)
+        left -= quotas[place]
+        total -= exact[place]
+    return [quotas[place] for place in range(len(sizes))]

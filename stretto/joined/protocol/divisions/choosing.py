@@ -1,0 +1,87 @@
+"""Fixes the division of a run by what its scripts have shown in their first steps, and explains it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from stretto.errors import Disagreement, UsageError
+from stretto.hooks.data_messages import DataState
+from stretto.hooks.shared.recipes import BATCHES, EPOCHS, Choice, choose
+from stretto.joined.protocol.run_state import Record
+from stretto.joined.protocol.status import Training
+
+_LONG_WARM_UP: Final = 0.2
+_REMEDY: Final = "--divide steps keeps the recipe"
+
+
+def settle_division(record: Record, training: Sequence[Training]) -> Choice:
+    """Return the division of the run.
+
+    Raises:
+        StrettoError: the user has asked for shared steps, and these scripts cannot share them.
+    """
+    wanted, first = record.division or record.options.divide, training[0]
+    choices = [choose(wanted, one.report.data.recipe, record.machines) for one in training]
+    choice = next((choice for choice in choices if choice.division == EPOCHS), choices[0])
+    if choice.division == EPOCHS:
+        return choice
+    recipe = first.report.data.recipe
+    if (other := next((one for one in training if one.report.data.recipe.shape != recipe.shape), None)) is not None:
+        problem = (
+            f"machine {first.machine} has {recipe.shape}, and machine {other.machine} has "
+            f"{other.report.data.recipe.shape}"
+        )
+        if record.options.divide == "auto":
+            return Choice(EPOCHS, problem)
+        raise Disagreement(f"{problem}, so they cannot share their steps; make them equal, or use --divide epochs")
+    if wanted == "auto" and not recipe.checkpoint and any(map(_resumes_divided_epochs, training)):
+        return Choice(EPOCHS, "the scripts resume in a folder whose last run did so")
+    if recipe.batches * recipe.slices < 2:
+        raise UsageError(
+            "the machines cannot share the steps of this script. That needs a framework that accumulates batches, or "
+            "a DataLoader that draws several samples by index for each batch. Use --divide epochs, with local steps"
+        )
+    return choice
+
+
+def _resumes_divided_epochs(one: Training) -> bool:
+    return one.report.former_machines > 1 and (one.report.has_loaded_state or one.report.data.is_resumed_inside_epoch)
+
+
+def describe_division(choice: Choice, record: Record, first: Training) -> str:
+    """Return the line that says what was chosen and why; nothing if there was no choice, and no harm is known."""
+    data, why = first.report.data, f", since {choice.reason}" if choice.reason else ""
+    if choice.division == EPOCHS:
+        harm = _describe_harm(data, record) if data.is_divided else ""
+        return harm and f"the machines divide each epoch{why}. {harm}"
+    if choice.division == BATCHES:
+        line = f"the machines share the batches of each step{why}. The script keeps its steps and its learning rates"
+    else:
+        line = (
+            f"the machines share each step by slicing its batches{why}. Slices change batch norm, and a loss that sums "
+            "or compares samples. On a GPU, a slice may take almost as long as its batch"
+        )
+    if data.recipe.batches > 1 and not data.recipe.counts_steps:
+        line += ". Its loop gets only this machine's batches, so what it counts or sums over batches is smaller"
+    if first.report.has_loaded_state and not (data.recipe.checkpoint or first.report.former_machines):
+        line += ". If its checkpoint is of a run that has divided epochs, stop, and add --divide epochs"
+    return line
+
+
+def _describe_harm(data: DataState, record: Record) -> str:
+    recipe, machines = data.recipe, record.machines
+    remedy = _REMEDY if recipe.batches * recipe.slices > 1 else f"accumulating {machines} batches lets them share steps"
+    if recipe.last_step:
+        return (
+            f"Each script still makes its {recipe.last_step:,} steps, so the training ends no sooner, and sees "
+            f"{machines} times the data. Set {-(-recipe.last_step // machines):,} steps instead, or: {remedy}"
+        )
+    if recipe.steps and (part := recipe.warm_up * machines / recipe.steps) > _LONG_WARM_UP:
+        return (
+            f"The warm-up then takes {min(1.0, part):.0%} of the training. Set {max(1, recipe.warm_up // machines):,} "
+            f"warm-up steps instead, or: {remedy}"
+        )
+    if record.options.divide == "auto":
+        return f"That changes a limit, a warm-up or a moving average that counts steps; {remedy}"
+    return ""

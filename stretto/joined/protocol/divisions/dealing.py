@@ -1,0 +1,93 @@
+"""Chooses the machines' parts of a shared step by their speeds."""
+
+from __future__ import annotations
+
+import heapq
+import statistics
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from stretto.hooks.shared.deals import fit
+from stretto.joined.protocol.status import Training
+
+_GAIN, _GAIN_SECONDS = 1.08, 0.03
+"""Other parts must make a step this many times as fast, and this much shorter. Smaller gains may be noise."""
+_REMEMBERED_STEPS: Final = 512
+"""A machine that was too slow for any part is tried again after these."""
+
+
+def update_speeds(
+    speeds: Mapping[int, tuple[float, int]], training: Sequence[Training], position: int
+) -> dict[int, tuple[float, int]]:
+    """Return the whole steps that each machine would make in a second, with the step of that measurement."""
+    found = {machine: speed for machine, speed in speeds.items() if position - speed[1] < _REMEMBERED_STEPS}
+    for one in training:
+        if one.report.is_first:
+            found.pop(one.machine, None)
+        elif (work := one.report.work) is not None and work.seconds > 0:
+            found[one.machine] = work.part / work.seconds, position
+    return found
+
+
+@dataclass(frozen=True, kw_only=True)
+class Dealer:
+    """Deals a step of ``batches``, each of which can be cut into ``slices``.
+
+    Attributes:
+        machines: the length of a deal.
+        is_synchronous: whether each step waits for all machines. Then it does not help to take turns with an odd batch.
+    """
+
+    batches: int
+    slices: int
+    machines: int
+    is_synchronous: bool = False
+
+    def by_shares(self, shares: Mapping[int, float]) -> tuple[float, ...]:
+        return self._fit(shares, self._rank(shares, ()))
+
+    def by_speeds(
+        self, ready: Collection[int], measured: Mapping[int, float], present: tuple[float, ...]
+    ) -> tuple[float, ...]:
+        """Return the parts of the ``ready`` machines. The ``present`` parts stay, unless others are clearly better."""
+        usual = statistics.median(measured.values() or [1.0])
+        speeds = {machine: measured.get(machine, usual) for machine in sorted(ready)}
+        holders = [machine for machine, part in enumerate(present) if part]
+        ranked = self._rank(speeds, holders)
+        best = self._fit(dict.fromkeys(ranked, 1.0), ranked)
+        if set(holders) <= set(ready) and len(holders) == len(ranked):
+            best = present
+        for count in range(len(ranked), 0, -1):
+            parts = present if set(holders) == set(ranked[:count]) else best
+            for other in (parts, self._fit(speeds, ranked[:count])):
+                seconds = _find_seconds(other, speeds)
+                if _find_seconds(best, speeds) > max(_GAIN * seconds, seconds + _GAIN_SECONDS):
+                    best = other
+        return best
+
+    def _rank(self, speeds: Mapping[int, float], holders: Collection[int]) -> list[int]:
+        """Return the fastest machines, as many as a step can feed."""
+        ranked = sorted(speeds, key=lambda machine: (-speeds[machine] * (_GAIN if machine in holders else 1), machine))
+        return ranked[: self.batches * self.slices]
+
+    def _fit(self, speeds: Mapping[int, float], chosen: Sequence[int]) -> tuple[float, ...]:
+        sizes = {machine: speeds[machine] for machine in chosen}
+        if self.is_synchronous and len(chosen) <= self.batches and len(set(sizes.values())) > 1:
+            sizes = _count_out(self.batches, sizes)
+        return fit([sizes.get(machine, 0.0) for machine in range(self.machines)], self.batches, self.slices)
+
+
+def _count_out(batches: int, speeds: Mapping[int, float]) -> dict[int, float]:
+    """Give each machine one batch, and each further batch to the machine that would finish it first."""
+    counts = dict.fromkeys(speeds, 1.0)
+    finishing = sorted((2 / speed, machine) for machine, speed in speeds.items())
+    for _ in range(batches - len(speeds)):
+        machine = finishing[0][1]
+        counts[machine] += 1
+        heapq.heapreplace(finishing, ((counts[machine] + 1) / speeds[machine], machine))
+    return counts
+
+
+def _find_seconds(parts: Sequence[float], speeds: Mapping[int, float]) -> float:
+    return max(part / speeds[machine] for machine, part in enumerate(parts) if part)

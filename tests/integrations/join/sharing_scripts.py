@@ -1,0 +1,193 @@
+"""Trainings that run alone and joined: ``python sharing_scripts.py LOOP MACHINE NAME=VALUE...``."""
+
+import ast
+import os
+import signal
+import sys
+import time
+from pathlib import Path
+
+import torch
+from torch import nn
+from torch.utils.data import DataLoader
+
+SAMPLES = 150
+
+
+class Net(nn.Module):
+    """Notes its samples. One layer is never used, and one only by the first sample."""
+
+    def __init__(self, dies_at=None, returns=True):
+        super().__init__()
+        torch.manual_seed(0)
+        self.x = torch.randn(SAMPLES, 8)
+        self.body = nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Linear(16, 1))
+        self.unused, self.rare = nn.Parameter(torch.ones(1)), nn.Parameter(torch.ones(1))
+        self.dies_at, self.returns, self.batches = dies_at, returns, []
+        self.is_back = MACHINE == "1" and Path("died").exists()
+        if self.is_back and not returns:
+            sys.exit(1)
+
+    def forward(self, index):
+        if self.training:
+            self._meet_fate()
+            self.batches.append(index.tolist())
+        errors = (self.body(self.x[index]).squeeze(1) - self.x[index, 0].sin()).square()
+        if 0 in index and self.dies_at is None:
+            errors = errors + (index == 0) * self.rare
+        return {"loss": errors.mean()}
+
+    def _meet_fate(self):
+        """The others slow down until the script that has died has its weights, so that some steps are left for it."""
+        if MACHINE == "1" and len(self.batches) == self.dies_at and not self.is_back:
+            Path("died").touch()
+            os._exit(1)
+        if self.is_back and len(self.batches) > 8:
+            Path("back").touch()
+        if self.returns and not self.is_back and Path("died").exists() and not Path("back").exists():
+            time.sleep(0.05)
+
+    def save(self, **values):
+        torch.save({"weights": self.state_dict(), "batches": self.batches, **values}, f"{MACHINE}.pt")
+
+
+def make_optimizer(model, steps):
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01, eps=1e-5)
+    return optimizer, torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, steps)
+
+
+def plain(epochs=2, batch=7, accumulate=1, workers=0, by_hand=False, scaled=False, **fate):
+    model = Net(**fate)
+    loader = DataLoader(range(SAMPLES), batch, shuffle=True, num_workers=workers)
+    optimizer, schedule = make_optimizer(model, epochs * len(loader))
+    scaler = torch.amp.GradScaler("cpu", enabled=scaled)
+    cached = sorted(torch.cat(list(loader)).tolist())
+    for _ in range(epochs):
+        for number, index in enumerate(loader, 1):
+            loss = scaler.scale(model(index)["loss"] * (torch.inf if scaled and 9 in index else 1))
+            if by_hand:
+                [model.body[0].weight.grad] = torch.autograd.grad(loss, model.body[0].weight)
+            else:
+                loss.backward()
+            if number % accumulate == 0:
+                scaler.unscale_(optimizer)
+                nn.utils.clip_grad_norm_(model.parameters(), 0.3)
+                scaler.step(optimizer)
+                scaler.update()
+                optimizer.zero_grad()
+                schedule.step()
+        with torch.no_grad():
+            list(DataLoader(range(20), 5))
+    model.save(steps=schedule.last_epoch, cached=cached)
+
+
+def gan(epochs=2):
+    model, critic = Net(), nn.Embedding(SAMPLES, 1, sparse=True)
+    first, second = torch.optim.SparseAdam(critic.parameters(), eps=1e-5), make_optimizer(model, 1)[0]
+    for _ in range(epochs):
+        for index in DataLoader(range(SAMPLES), 7, shuffle=True):
+            first.zero_grad()
+            (critic(index) - model.body(model.x[index]).detach()).square().mean().backward()
+            first.step()
+            second.zero_grad()
+            (model(index)["loss"] + (critic(index) * model.body(model.x[index])).mean()).backward()
+            second.step()
+    model.save(steps=0)
+
+
+def trainer(epochs=2, batch=2, accumulate=5, steps=-1, resume=None, peeks=False, **fate):
+    import transformers
+
+    model = Net(**fate)
+    arguments = transformers.TrainingArguments(
+        f"out-{MACHINE}",
+        per_device_train_batch_size=batch,
+        gradient_accumulation_steps=accumulate[int(MACHINE)] if isinstance(accumulate, tuple) else accumulate,
+        num_train_epochs=epochs,
+        max_steps=steps,
+        warmup_steps=3,
+        learning_rate=0.01,
+        adam_epsilon=1e-5,
+        max_grad_norm=0.3,
+        save_steps=11,
+        logging_steps=10,
+        report_to=[],
+        disable_tqdm=True,
+        use_cpu=True,
+    )
+    data = [{"index": index} for index in range(SAMPLES)]
+    length = len(DataLoader(data, batch, shuffle=True)) if peeks else None
+    training = transformers.Trainer(model, arguments, train_dataset=data)
+    training.train(resume)
+    logged = [entry["loss"] for entry in training.state.log_history if "loss" in entry]
+    model.save(steps=training.state.global_step, logged=logged, length=length)
+
+
+def accelerate(epochs=2, batch=2, accumulate=4, steps=None, counts_itself=False, **fate):
+    from accelerate import Accelerator
+
+    accelerator, model = Accelerator(gradient_accumulation_steps=accumulate, cpu=True), Net(**fate)
+    loader = DataLoader(range(SAMPLES), batch, shuffle=True)
+    model, loader, optimizer, schedule = accelerator.prepare(model, loader, *make_optimizer(model, len(loader)))
+    made = 0
+    for _ in range(epochs):
+        for number, index in enumerate(loader, 1):
+            with accelerator.accumulate(model):
+                accelerator.backward(model(index)["loss"])
+                if number % accumulate == 0 if counts_itself else accelerator.sync_gradients:
+                    accelerator.clip_grad_norm_(model.parameters(), 0.3)
+                    optimizer.step()
+                    schedule.step()
+                    optimizer.zero_grad()
+                    made += 1
+            if made == steps:
+                break
+    accelerator.wait_for_everyone()
+    model.save(steps=made)
+
+
+def lightning(epochs=2, batch=2, accumulate=4, steps=-1, **fate):
+    import lightning as pl
+
+    class Module(pl.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.net = Net(**fate)
+
+        def training_step(self, index, _):
+            return self.net(index) | {"index": index}
+
+        def on_train_batch_end(self, outputs, index, _):
+            assert torch.equal(outputs["index"], index)
+
+        def validation_step(self, index, _):
+            self.log("held_out", self.net(index)["loss"])
+
+        def configure_optimizers(self):
+            optimizer, schedule = make_optimizer(self, self.trainer.estimated_stepping_batches)
+            return [optimizer], [{"scheduler": schedule, "interval": "step"}]
+
+    module = Module()
+    training = pl.Trainer(
+        max_epochs=epochs,
+        max_steps=steps,
+        accumulate_grad_batches=accumulate,
+        gradient_clip_val=0.3,
+        callbacks=[pl.pytorch.callbacks.ModelCheckpoint(f"out-{MACHINE}", monitor="held_out")],
+        logger=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+    )
+    training.fit(module, DataLoader(range(SAMPLES), batch, shuffle=True), DataLoader(range(20), 10))
+    module.net.save(steps=training.global_step)
+
+
+if __name__ == "__main__":
+    MACHINE = sys.argv[2]
+    if "FORKED" in os.environ and MACHINE != "alone":  # (a fork runs no sitecustomize)
+        from stretto.hooks.script.install import install
+
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        install()
+    options = dict(option.split("=") for option in sys.argv[3:])
+    globals()[sys.argv[1]](**{name: ast.literal_eval(value) for name, value in options.items()})

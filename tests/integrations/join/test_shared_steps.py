@@ -1,0 +1,165 @@
+"""Joined machines that share each step, beside the same script alone."""
+
+import sys
+from functools import partial
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from support import forked
+from test_joined_runs import join as join
+
+pytestmark = [pytest.mark.network, pytest.mark.slow]
+SCRIPTS = str(Path(__file__).with_name("sharing_scripts.py"))
+SUMMED = "--strategy=allreduce"
+LOCAL = "--strategy=diloco(8)", "--divide=auto"
+SAME_MODEL = "so the model is that of one machine"
+
+
+@pytest.fixture
+def share(join):
+    assert pytest.importorskip("transformers").Trainer  # (forks then need not import these)
+    pytest.importorskip("lightning")
+    return partial(join, file=SCRIPTS)
+
+
+def alone(loop, **arguments):
+    words = [sys.executable, SCRIPTS, loop, "alone", *(f"{k}={v!r}" for k, v in arguments.items())]
+    assert forked.ForkedPopen(words).wait() == 0
+    return torch.load("alone.pt")
+
+
+def samples_of(*results):
+    return sorted(index for result in results for batch in result["batches"] for index in batch)
+
+
+def assert_same_training(joined, expected):
+    assert joined["steps"] == expected["steps"]
+    torch.testing.assert_close(joined["weights"], expected["weights"], atol=2e-5, rtol=0)
+
+
+@pytest.mark.sampled(4, among="{}")
+@pytest.mark.parametrize(
+    ("loop", "arguments"),
+    [
+        *((loop, {}) for loop in ("trainer", "accelerate", "lightning", "plain")),
+        *((loop, {"accumulate": 2, "batch": 7}) for loop in ("trainer", "accelerate", "lightning", "plain")),
+        *((loop, {"accumulate": 1, "batch": 7}) for loop in ("trainer", "accelerate", "lightning")),
+        ("trainer", {"accumulate": 37}),
+        ("plain", {"workers": 2}),
+        ("plain", {"scaled": True}),
+        ("gan", {"epochs": 2}),
+    ],
+    ids=str,
+)
+def test_summed_gradients_train_the_model_of_one_machine(share, loop, arguments):
+    expected, ended = alone(loop, **arguments), share(loop, SUMMED, machines=3, **arguments)
+    assert ended.code == 0 and ended.has_one_model(3) and SAME_MODEL in ended.said
+    assert_same_training(joined := ended.saved(0), expected)
+    assert len(samples_of(joined)) < 0.45 * len(samples_of(expected))
+    assert joined.get("logged", []) == pytest.approx(expected.get("logged", []), abs=1e-4)
+    assert joined.get("cached") == expected.get("cached")
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("returns", [True, False])
+def test_under_trainer_a_failure_changes_nothing(share, returns):
+    arguments = {"epochs": 6, "dies_at": 30, "returns": returns}
+    expected, ended = alone("trainer", **arguments), share("trainer", SUMMED, **arguments)
+    assert ended.code == 0 and SAME_MODEL in ended.said and "missed no sample" in ended.said
+    for machine in range(1 + returns):
+        assert_same_training(ended.saved(machine), expected)
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("options", [(SUMMED,), (LOCAL[0], "--divide=steps"), ("--divide=steps",)], ids=str)
+@pytest.mark.parametrize("loop", ["plain", "trainer", "accelerate", "lightning"])
+def test_a_restarted_script_catches_up_and_ends_with_the_final_model(share, loop, options):
+    expected, ended = alone(loop, epochs=12), share(loop, *options, epochs=12, dies_at=45)
+    assert ended.code == 0 and "machine 1 has caught up" in ended.said and ended.has_one_model()
+    assert ended.saved(1)["steps"] == expected["steps"] and "same place" not in ended.said
+    assert ("missed about" in ended.said and SAME_MODEL not in ended.said) or loop == "trainer"
+
+
+def test_with_local_steps_each_batch_is_dealt_once_and_checkpoints_have_the_shared_weights(share):
+    expected, ended = alone("trainer", steps=27), share("trainer", *LOCAL, steps=27)
+    assert "since Trainer accumulates 5 batches" in ended.said and "local steps" in ended.said
+    first, second = ended.saved(0), ended.saved(1)
+    assert sorted(first["batches"] + second["batches"]) == sorted(expected["batches"])
+    assert abs(len(first["batches"]) - len(second["batches"])) <= 3
+    assert first["logged"][0] == pytest.approx(expected["logged"][0], rel=0.3)
+    for step in (11, 22, 27):
+        files = (load_file(f"out-{machine}/checkpoint-{step}/model.safetensors") for machine in (0, 1))
+        torch.testing.assert_close(*files, atol=0, rtol=0)
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("divide", ["auto", "epochs"])
+@pytest.mark.parametrize("loop", ["trainer", "accelerate", "lightning"])
+def test_a_framework_names_its_last_step(share, loop, divide):
+    ended = share(loop, LOCAL[0], f"--divide={divide}", epochs=1, steps=7)
+    assert ended.has_one_model() and "all machines have the final model, after 7 steps" in ended.said
+
+
+def test_a_checkpoint_moves_from_one_machine_to_several_and_back(share):
+    expected = alone("trainer")
+    assert_same_training(share("trainer", SUMMED, resume="out-alone/checkpoint-11").saved(0), expected)
+    assert_same_training(alone("trainer", resume="out-1/checkpoint-22"), expected)
+
+
+@pytest.mark.proof
+def test_a_resume_that_would_skip_epochs_is_refused(share):
+    alone("trainer", accumulate=1)
+    arguments = {"accumulate": 1, "resume": "out-alone/checkpoint-88"}
+    assert (ended := share("trainer", **arguments)).code and "add --divide steps" in ended.said
+    assert share("trainer", "--divide=steps", **arguments).saved(0)["steps"] == 150
+
+
+@pytest.mark.proof
+def test_a_checkpoint_of_divided_epochs_keeps_its_division(share):
+    steps = share("trainer", "--divide=epochs").saved(0)["steps"]
+    ended = share("trainer", resume="out-{machine}/checkpoint-11")
+    assert "the checkpoint is of a run that did so" in ended.said and ended.saved(0)["steps"] == steps
+
+
+@pytest.mark.proof
+def test_a_script_that_has_taken_a_divided_length_starts_again(share):
+    ended = share("trainer", peeks=True)
+    assert "start again" in ended.said and (ended.saved(0)["length"], ended.saved(0)["steps"]) == (75, 30)
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize(
+    ("loop", "arguments", "reason"),
+    [
+        ("accelerate", {"counts_itself": True}, "cannot be dealt"),
+        ("trainer", {"accumulate": (2, 4)}, "machine 1 has batch size 2, accumulation 4"),
+        ("trainer", {"accumulate": 1, "steps": 20}, "ends no sooner"),
+        ("plain", {}, "no framework accumulates"),
+    ],
+    ids=str,
+)
+def test_the_default_divides_epochs_where_it_cannot_deal_and_says_why(share, loop, arguments, reason):
+    ended = share(loop, **arguments)
+    assert ended.code == 0 and "divide each epoch" in ended.said and reason in ended.said
+
+
+@pytest.mark.proof
+def test_gradients_that_cannot_be_reached_are_not_summed(share):
+    assert (ended := share("plain", SUMMED, by_hand=True)).code and "cannot sum the gradients" in ended.said
+    ended = share("plain", "--divide=steps", by_hand=True)
+    assert ended.has_one_model() and "they made local steps, so" in ended.said
+
+
+@pytest.mark.proof
+def test_a_step_of_one_sample_cannot_be_shared(share):
+    assert (ended := share("plain", "--divide=steps", batch=1)).code and "cannot share the steps" in ended.said
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("option", [SUMMED, "--divide=steps"])
+def test_a_machine_beyond_what_a_step_can_feed_is_a_spare(share, option):
+    ended = share("trainer", option, machines=3, batch=1, accumulate=2)
+    assert ended.code == 0 and "machine 2 is a spare" in ended.said and "missed no sample" in ended.said
+    assert ended.has_one_model()
