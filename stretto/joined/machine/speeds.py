@@ -28,7 +28,7 @@ from stretto.launch.state_folder import state_folder
 
 _RANKS: Final = re.compile(r"--(?:nproc[-_]per[-_]node|num[-_]processes|num_gpus)[= ](\d+)")
 _VISIBLE: Final = re.compile(r"CUDA_VISIBLE_DEVICES=([\w,-]*)(?:[ ;]|$)")
-_ALL_GPUS: Final = re.compile(r"--nproc[-_]per[-_]node[= ](?:gpu|auto)\b|--multi[-_]gpu\b")
+_ALL_GPUS: Final = re.compile(r"--nproc[-_]per[-_]node[=\s](?:gpu|auto)\b|--multi[-_]gpu\b")
 _PYTHON: Final = re.compile(r"python[\d.]*")
 _LAUNCHERS: Final = ("torchrun", "accelerate", "deepspeed")
 _PATIENCE: Final = 60.0
