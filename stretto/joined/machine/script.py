@@ -32,6 +32,7 @@ from stretto.joined.launch import Launch
 from stretto.joined.machine import working_folder
 from stretto.joined.machine.command import Command, find_free_port, names_machine
 from stretto.joined.machine.followers import RankFollowers, find_replicas
+from stretto.joined.machine.life_cycle import LifeCycle
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.ranks import Ranks
 from stretto.joined.protocol import frozen
@@ -39,7 +40,6 @@ from stretto.joined.protocol.layout import Slot, find_slots, optimizer_of
 from stretto.joined.protocol.ports import Block
 from stretto.joined.protocol.run_state import Record
 from stretto.joined.protocol.status import Effort, Overhead, Report, State
-from stretto.launch.agent_process import RestartPolicy
 
 _POLL_SECONDS: Final = 0.1
 _SEARCH_SECONDS: Final = 1.0
@@ -56,7 +56,6 @@ class RunningScript:
     Attributes:
         record: with which each start of the command begins.
         report: what its ranks have sent, while they wait in an optimizer step.
-        exit_code: of the command, if it has ended.
         buffers: the latest copies, which each start of the command gets back.
     """
 
@@ -64,10 +63,7 @@ class RunningScript:
         self.machine, self._launch, self.record, self._memory = machine, launch, record, memory
         self.folder = os.getcwd()
         self._followers = RankFollowers({}, [])
-        self._restarts = RestartPolicy(launch.restarts)
-        self._restart_at: float | None = None
-        self._is_given_up = False
-        self._failed_at = -1
+        self._life = LifeCycle(machine, launch.restarts, time.monotonic)
         self.names: dict[str, str] = {}
         self.buffers: dict[str, Buffer] = {}
         self._step_seconds = deque[float](maxlen=_MEASURED_ROUNDS)
@@ -89,24 +85,23 @@ class RunningScript:
         )
         self._memory.reset_steps()
         self._command = Command(self._launch, settings)
-        self._started_at, self._restart_at = time.monotonic(), None
-        self._search_at = self._started_at
+        self._life.on_start()
+        self._search_at = time.monotonic()
         self._holders: dict[Slot, list[int]] = {}
         self._position = 0
         self._effort = Effort()
-        self._seen_steps, self._stepped_at = 0, self._started_at
         self.report: Report | None = None
-        self.exit_code: int | None = None
 
     @property
     def state(self) -> State:
-        if self.exit_code is not None and self._restart_at is None:
-            return "failed" if self.exit_code or (self._restarts.deaths and not self._holders) else "finished"
-        if self.report is not None:
-            return "waiting"
-        if self._restart_at is not None or not self._holders:
-            return "starting"
-        return "ending" if self._ranks.have_ended else "stepping"
+        return self._life.find_state(
+            has_arrived=bool(self._holders), has_report=self.report is not None, have_ranks_ended=self._ranks.have_ended
+        )
+
+    @property
+    def exit_code(self) -> int | None:
+        """Of the command, if it has ended."""
+        return self._life.exit_code
 
     @property
     def position(self) -> int:
@@ -144,13 +139,11 @@ class RunningScript:
         self._poll(0.0)
         while self.state == state and not self._ranks.gradients and (left := deadline - time.monotonic()) > 0:
             self._poll(min(left, _POLL_SECONDS))
-        if self._memory.steps != self._seen_steps:
-            self._seen_steps, self._stepped_at = self._memory.steps, time.monotonic()
+        self._life.see_steps(self._memory.steps)
 
     @property
     def quiet_seconds(self) -> float:
-        """For how long the script has made no step, or has been ended."""
-        return time.monotonic() - self._stepped_at
+        return self._life.quiet_seconds
 
     def _poll(self, seconds: float) -> None:
         self._ranks.poll(seconds)
@@ -161,7 +154,7 @@ class RunningScript:
             self.report = None
             self._memory.reset_steps(has_stepped=True)
         if (code := self._command.exit_code) is not None:
-            self.exit_code, self._stepped_at = code, time.monotonic()
+            self._life.on_exit(code)
             self._ranks.close()
             if code:
                 self._command.kill()
@@ -270,8 +263,7 @@ class RunningScript:
         seconds = _COPY_SECONDS + self._memory.size / _COPY_RATE
         if not self._ranks.order(orders, seconds):
             logger.warning(f"the script of machine {self.machine} has not copied its weights in {seconds:.0f} s")
-            self.close()
-            self.report, self.exit_code = None, 128 + signal.SIGKILL
+            self._kill(128 + signal.SIGKILL)
 
     @property
     def is_waiting(self) -> bool:
@@ -280,7 +272,8 @@ class RunningScript:
 
     def resume(self, order: Resume) -> None:
         """Let the script train on."""
-        self.report, self._seen_steps, self._stepped_at = None, 0, time.monotonic()
+        self.report = None
+        self._life.on_release()
         self._memory.reset_steps()
         self._ranks.release(order)
 
@@ -306,14 +299,14 @@ class RunningScript:
         self._order({rank: CopyGradients(offsets[rank % len(offsets)], writes) for rank in ranks})
 
     def proceed(self, order: Proceed) -> None:
-        self._stepped_at = time.monotonic()
+        self._life.on_release(self._memory.steps)
         self._ranks.release(order)
 
     # Failures
 
     def _mention_shared_files(self) -> None:
-        is_imitated, is_first_failure = self._launch.gpus is not None, not (self._restarts.deaths or self._is_given_up)
-        if is_imitated and is_first_failure and not names_machine(self._launch.command):
+        is_imitated = self._launch.gpus is not None
+        if is_imitated and self._life.is_first_failure and not names_machine(self._launch.command):
             logger.warning(
                 f"the command of machine {self.machine} has failed. If it works alone, the likely cause is that with "
                 "--local, all machines write the same files; put {machine} into its output path, as in out-{machine}"
@@ -321,31 +314,27 @@ class RunningScript:
 
     def restart_if_failed(self) -> None:
         """Other scripts are training, so this one can rejoin them. If all scripts fail, none is restarted."""
-        if self.state != "failed" or self._is_given_up or not self.exit_code:
-            return
-        is_stuck, self._failed_at = self.position <= self._failed_at, max(self._failed_at, self.position)
-        self._restarts = self._restarts.after_death(time.monotonic() - self._started_at, by_error=is_stuck)
-        event = f"the command of machine {self.machine} ended with exit code {self.exit_code}"
-        if refusal := self._restarts.refusal:
-            self._is_given_up = True
-            logger.warning(f"{event}; {refusal}, and the others continue without it")
-        else:
-            self._restart_at = time.monotonic() + self._restarts.delay
-            logger.warning(f"{event}; {self._restarts}")
+        if warning := self._life.plan_restart(self.position):
+            logger.warning(warning)
             self._start_if_due()
 
     def _start_if_due(self) -> None:
-        if self._restart_at is not None and time.monotonic() >= self._restart_at:
+        if self._life.is_start_due:
             self._start()
 
     def give_up(self, exit_code: int) -> None:
         """End the command for good."""
+        self._life.give_up()
+        self._kill(exit_code)
+
+    def _kill(self, exit_code: int) -> None:
         self.close()
-        self.report, self.exit_code, self._is_given_up = None, exit_code, True
+        self.report = None
+        self._life.on_exit(exit_code)
 
     def terminate(self, number: int) -> None:
         """Ask the command to end for good, with this signal. Any thread may call this."""
-        self._is_given_up, self._restart_at = True, None
+        self._life.give_up()
         self._command.terminate(number)
 
     @property

@@ -50,12 +50,13 @@ class Script(Protocol):
 
     machine: int
     report: Report | None
-    exit_code: int | None
     folder: str
     record: Record
 
     @property
     def state(self) -> State: ...
+    @property
+    def exit_code(self) -> int | None: ...
     @property
     def position(self) -> int: ...
     @property

@@ -56,7 +56,7 @@ class ToyCommand:
         self.cells = list(self.start.cells)
         self.report: Report | None = None
         self.exit_code: int | None = None
-        self.started_at = self.active_at = self.hangs_until = self._clock.now
+        self.hangs_until = self._clock.now
         self._order, self._size = Resume(FIRST_STEPS), training.batches[machine]
         self._epoch, self._batch, self.new_steps = self.start.epoch, min(self.start.batch, self._size), 0
         self._left_out = 0
@@ -69,12 +69,12 @@ class ToyCommand:
         return zlib.crc32(self.weights.tobytes())
 
     def resume(self, order: Resume) -> None:
-        self._order, self.report, self.new_steps, self.active_at = order, None, 0, self._clock.now
+        self._order, self.report, self.new_steps = order, None, 0
         self._go_on(self._training.step_seconds[self.machine])
 
     def end(self, exit_code: int) -> None:
         if self.exit_code is None:
-            self.exit_code, self.report, self.active_at = exit_code, None, self._clock.now
+            self.exit_code, self.report = exit_code, None
             self._on_change()
 
     def _go_on(self, seconds: float) -> None:
@@ -119,7 +119,7 @@ class ToyCommand:
             self.weights[:COUNTING], self.computes_nan = np.nan, False
         self._all_steps.append(Step(self.machine, self._epoch, self._batch))
         self.cells.append(cell)
-        self._batch, self.new_steps, self.active_at = self._batch + 1, self.new_steps + 1, self._clock.now
+        self._batch, self.new_steps = self._batch + 1, self.new_steps + 1
 
     def _arrive(self) -> None:
         slots, is_last = self._training.slots[: COUNTING if self._is_frozen else None], self._batch == self._size

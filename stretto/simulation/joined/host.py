@@ -56,7 +56,7 @@ class ToyHost:
         return Speed(given=self._observer.training.shares[self._process.label])
 
     def start_script(self, machine: int, record: Record) -> ToyScript:
-        self.script = ToyScript(partial(self._start_command, machine), self._memory, self._timer)
+        self.script = ToyScript(machine, partial(self._start_command, machine), self._memory, self._timer)
         return self.script
 
     def _start_command(self, machine: int) -> ToyCommand:

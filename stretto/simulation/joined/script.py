@@ -12,12 +12,12 @@ from numpy.typing import NDArray
 
 from stretto.hooks.gradient_messages import Proceed
 from stretto.hooks.messages import Follower, Resume
+from stretto.joined.machine.life_cycle import LifeCycle
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.ports import Block
 from stretto.joined.protocol.run_state import Record
 from stretto.joined.protocol.status import Report, State
-from stretto.launch.agent_process import RestartPolicy
 from stretto.simulation.joined.command import ToyCommand
 from stretto.simulation.joined.timer import Timer
 
@@ -34,26 +34,30 @@ class ToyScript:
         orders_left: if positive, the command dies in the middle of this order.
     """
 
-    def __init__(self, start: Callable[[], ToyCommand], memory: SharedMemory, timer: Timer) -> None:
+    def __init__(self, machine: int, start: Callable[[], ToyCommand], memory: SharedMemory, timer: Timer) -> None:
         self._start_command, self._memory, self._timer = start, memory, timer
-        self._restarts, self._is_given_up, self.orders_left = RestartPolicy(), False, 0
+        self._life = LifeCycle(machine, None, lambda: timer.now)
+        self.machine, self.folder, self.orders_left = machine, "/", 0
         self._start()
-        self.machine, self.folder = self.command.machine, "/"
 
     def _start(self) -> None:
         self.command, self.is_waiting = self._start_command(), False
+        self._life.on_start()
         self.slots: Collection[Slot] = ()
         self.report: Report | None = None
-        self.exit_code: int | None = None
-        self._restart_at: float | None = None
+
+    def _start_if_due(self) -> None:
+        if self._life.is_start_due:
+            self._start()
 
     @property
     def state(self) -> State:
-        if self._restart_at is not None:
-            return "starting"
-        if self.exit_code is not None:
-            return "failed" if self.exit_code else "finished"
-        return "waiting" if self.report else "stepping" if self.slots else "starting"
+        has_report = self.report is not None
+        return self._life.find_state(has_arrived=bool(self.slots), has_report=has_report, have_ranks_ended=False)
+
+    @property
+    def exit_code(self) -> int | None:
+        return self._life.exit_code
 
     @property
     def position(self) -> int:
@@ -61,7 +65,7 @@ class ToyScript:
 
     @property
     def quiet_seconds(self) -> float:
-        return self._timer.now - self.command.active_at
+        return self._life.quiet_seconds
 
     @property
     def has_stepped(self) -> bool:
@@ -81,11 +85,13 @@ class ToyScript:
         return [Follower("buffer", "torch.float32", len(raw), zlib.crc32(raw), is_averaged=True)]
 
     def wait(self, seconds: float) -> None:
-        if self._restart_at is not None and self._timer.now >= self._restart_at:
-            self._start()
+        self._start_if_due()
         command = self.command
         self._timer.sleep(seconds, lambda: command.report is not self.report or command.exit_code != self.exit_code)
-        self.report, self.exit_code, self.slots = command.report, command.exit_code, command.rows
+        if command.exit_code is not None and self.exit_code is None:
+            self._life.on_exit(command.exit_code)
+        self._life.see_steps(command.new_steps)
+        self.report, self.slots = command.report, command.rows
         self.is_waiting = self.report is not None
 
     # In a round
@@ -131,6 +137,7 @@ class ToyScript:
     def resume(self, order: Resume) -> None:
         assert self.report is not None, f"machine {self.machine} resumes a script that trains"
         self.report, self.is_waiting = None, False
+        self._life.on_release()
         if not self.has_exited:
             self.command.resume(order)
 
@@ -149,18 +156,19 @@ class ToyScript:
     # Failures
 
     def restart_if_failed(self) -> None:
-        if self.state == "failed" and not self._is_given_up:
-            self._restarts = self._restarts.after_death(self._timer.now - self.command.started_at)
-            self._is_given_up = self._restarts.refusal is not None
-            self._restart_at = None if self._is_given_up else self._timer.now + self._restarts.delay
+        if warning := self._life.plan_restart(self.position):
+            self.command.process.log_message(warning)
+            self._start_if_due()
 
     def give_up(self, exit_code: int) -> None:
         self.close()
         self.command.exit_code = exit_code
-        self.report, self.exit_code, self._is_given_up = None, exit_code, True
+        self.report = None
+        self._life.give_up()
+        self._life.on_exit(exit_code)
 
     def terminate(self, number: int) -> None:
-        self._is_given_up, self._restart_at = True, None
+        self._life.give_up()
         self.command.end(128 + number)
 
     def close(self) -> None:
