@@ -9,6 +9,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,8 @@ from stretto.transport import connector
 from stretto.transport.addresses import join, split
 from stretto.transport.connector import Connector
 from stretto.transport.event_loop import EventLoop, Task
+from stretto.transport.gateway import serve_gateway
+from stretto.transport.gateway_lines import GatewayLines
 from stretto.transport.handshake import Claim, Handshake, Purpose, authenticate
 from stretto.transport.lanes import LANES, Gauge
 from stretto.transport.mesh import Mesh
@@ -321,6 +324,22 @@ def test_messages_stay_whole_and_in_order_while_either_side_adds_lanes(crowd, si
     agents[0].mesh.send_goodbye()
     run(agents, lambda: not ends[1].is_open)
     assert ends[1].said_goodbye
+
+
+@pytest.mark.parametrize("is_relayed", [False, True])
+def test_lanes_pass_through_the_one_port_of_a_gateway(gather, is_relayed, monkeypatch, tmp_path) -> None:
+    inbox, listener, agents = f"\0{hash(tmp_path)}-", listen_tcp("127.0.0.1"), gather(True, True)
+    monkeypatch.setattr("stretto.transport.connector._DIRECT_SECONDS", 0)
+    monkeypatch.setattr("stretto.transport.gateway_lines.inbox_address", lambda uid: f"{inbox}{uid}")
+    monkeypatch.setattr("stretto.transport.gateway.inbox_address", lambda uid: f"{inbox}{0 if is_relayed else uid}")
+    monkeypatch.setattr(Gauge, "is_crowded", lambda *_: True)
+    with serve_gateway(listener, SECRET), ExitStack() as stack:
+        for one in agents:
+            gateways = one.connector._gateways = [join(*listener.getsockname())].copy
+            lines = GatewayLines(one.member.uid, SECRET, gateways, lambda _, s, one=one: one.connector.accept_call(s))
+            stack.enter_context(closing(lines)).start()
+            run(agents, lines.shared)
+        exchange_until(agents, lambda: all(agents[r].mesh.connection_to(2 - r).lanes == LANES for r in (0, 1)))
 
 
 @pytest.mark.parametrize("allowed", [0, 2])
