@@ -1,4 +1,4 @@
-"""Measures what the hooks of ``stretto join`` add to a step that has no exchange.
+"""Measures what the hooks of ``stretto join`` add to a step that has no exchange, and what their copies take.
 
     python -m benchmarks.launch.join_hooks
 
@@ -15,14 +15,18 @@ import os
 import re
 import subprocess
 import sys
+import time
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 from typing import Final
 
+import torch
+
 from benchmarks import pages
 from benchmarks.rounds.busy import MODELS
 from stretto.experiments.benchmarks.tables import Section, machine
+from stretto.hooks.script import copies
 
 SCRIPT: Final = """
 import json, statistics, sys, time, torch
@@ -59,6 +63,24 @@ def _measure(launcher: tuple[str, ...], sizes: list[int], dtype: str) -> float:
     return median(map(float, re.findall(r"milliseconds (\S+)", said)))
 
 
+def _measure_copies(numel: int) -> Section:
+    shared = torch.randn(numel)
+    weights = [shared.to(dtype, copy=True) for dtype in (torch.float32, torch.bfloat16)]
+    times: dict[str, list[float]] = {}
+    for own in 21 * weights:
+        pieces, begun = [copies.Piece(own, (), own, shared)], time.thread_time_ns()
+        copies.write(pieces, keeps_precision=True)
+        for piece, values in copies.read(pieces):
+            piece.own.copy_(values)
+        times.setdefault(str(own.dtype), []).append((time.thread_time_ns() - begun) / numel)
+    return Section(
+        title="CPU time of the copies in a full round",
+        about=f"Medians of 21 interleaved rounds, with {numel:,} weights in CPU memory.",
+        headers=("dtype", "nanoseconds for a weight"),
+        cells=tuple((dtype, f"{median(found):.2f}") for dtype, found in times.items()),
+    )
+
+
 def main() -> None:
     options, where, rows = pages.parse(pages.make_parser(__doc__)), machine(), []
     for name, (sizes, dtype) in [*CASES.items()][: 1 if options.quick else None]:
@@ -70,7 +92,8 @@ def main() -> None:
         headers=("model", "tensors", "alone", "under stretto join", "added"),
         cells=tuple(rows),
     )
-    pages.write(options.folder, "join-hooks", "The hooks of stretto join", "", [table], where)
+    sections = [table, _measure_copies(100_000 if options.quick else 25_000_000)]
+    pages.write(options.folder, "join-hooks", "The hooks of stretto join", "", sections, where)
 
 
 if __name__ == "__main__":

@@ -10,6 +10,7 @@ from torch import nn
 
 from stretto.hooks.messages import Add, Arrival, Read, Resume, Write
 from stretto.hooks.script import copies
+from stretto.hooks.script.gradients import FlatGradients
 from stretto.hooks.script.model import Model
 from stretto.hooks.script.modules import Modules
 
@@ -90,3 +91,20 @@ def test_the_copies_of_a_large_tensor_need_little_memory_on_the_device():
     with standin.count() as counts:
         rank.meet(Write(rank.offsets), Add(rank.offsets), Read(rank.offsets))
     assert 0 < counts.peak <= 16 * copies._BATCH_NUMEL
+
+
+@standin_only
+@in_fork
+def test_a_sum_of_gradients_waits_once():
+    from support import standin
+
+    weights = [nn.Parameter(torch.ones(rows, 2).to(DEVICE, torch.bfloat16)) for rows in range(20)]
+    for p in weights:
+        p.grad = p.detach() * len(p)
+    flat, before = FlatGradients([torch.optim.SGD(weights)]), flatten(p.grad for p in weights)
+    memory = torch.zeros(flat.numel).view(torch.uint8)
+    with standin.count() as counts:
+        flat.write(memory, 0, 0.5)
+        flat.read(memory, 0)
+    assert (counts.calls["wait"], counts.calls["pageable"]) == (1, 0)
+    assert flatten(p.grad for p in weights).equal(before / 2)

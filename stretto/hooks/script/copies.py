@@ -19,7 +19,7 @@ Region: TypeAlias = tuple[slice, ...]
 """A range in each of the first dimensions of a tensor."""
 
 _BATCH_NUMEL: Final = 1 << 23
-_CACHED_NUMEL: Final = 1 << 17
+_CACHED_NUMEL: Final = 1 << 18
 """The CPU converts this many elements at once, so that the intermediate results stay in its cache."""
 
 

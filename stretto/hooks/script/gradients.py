@@ -10,6 +10,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from ..shared.checksum import checksum
+from . import copies
+from .copies import Piece
 from .parts import local_part
 
 
@@ -43,13 +45,16 @@ class FlatGradients:
     def write(self, memory: Tensor, offset: int, weight: float) -> None:
         flat = self._view(memory, offset)
         *pieces, flags = flat.split(self._sizes)
-        kinds: list[int] = []
+        kinds, dense = list[int](), list[Piece]()
         for p, x, piece in zip(self.parameters, self._weights, pieces, strict=True):
             if p.grad is None:
                 piece.zero_()
-            else:
+            elif p.grad.is_sparse:
                 piece.view(x.shape).copy_(_dense(p.grad))
+            else:
+                dense.append(Piece(p, (), local_part(p.grad), piece.view(x.shape)))
             kinds += [0, 0] if p.grad is None else [not p.grad.is_sparse, p.grad.is_sparse]
+        copies.write(dense, keeps_precision=False)
         flags.copy_(torch.tensor(kinds, dtype=flat.dtype, device="cpu"))
         if not weight:  # (a product would keep NaN)
             flat.zero_()
@@ -59,14 +64,17 @@ class FlatGradients:
     def read(self, memory: Tensor, offset: int) -> None:
         """A parameter that no machine has used keeps no gradient, so that the optimizer leaves it alone."""
         *pieces, flags = self._view(memory, offset).split(self._sizes)
+        dense = []
         for p, piece, (is_dense, is_sparse) in zip(self.parameters, pieces, flags.view(-1, 2).tolist(), strict=True):
             if is_dense:
                 if p.grad is None or p.grad.is_sparse:
                     p.grad = torch.zeros_like(p)
                 own = local_part(p.grad)
-                own.copy_(piece.view(own.shape))
+                dense.append(Piece(p, (), own, piece.view(own.shape)))
             else:
                 p.grad = piece.view(p.shape).to_sparse(1).to(p.device, p.dtype) if is_sparse else None
+        for part, values in copies.read(dense):
+            part.own.copy_(values)
 
     def _view(self, memory: Tensor, offset: int) -> Tensor:
         dtype = torch.float64 if self.is_double else torch.float32
