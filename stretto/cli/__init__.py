@@ -23,7 +23,7 @@ _GROUPS = {
     "Train an unchanged script on several machines": {
         "join": "Run your unchanged training on several machines.",
         "invite": "Print an invitation for stretto join.",
-        "weights": "Write the weights of an unfinished run of stretto join.",
+        "weights": "Write the trained weights of a run of stretto join.",
     },
     "Follow and control a run": {
         "watch": "Show the live state of a run.",
