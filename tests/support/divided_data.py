@@ -83,7 +83,7 @@ def run_all(script, machines=2, **options):
 
 
 def disagreements(first, second):
-    mine, theirs = first.division.fingerprints(), second.division.fingerprints()
+    mine, theirs = first.division.comparisons.fingerprints(), second.division.comparisons.fingerprints()
     assert mine.keys() & theirs.keys()
     return sorted(key for key in mine.keys() & theirs.keys() if mine[key] != theirs[key])
 

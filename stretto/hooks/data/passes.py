@@ -177,6 +177,11 @@ class DataProgress:
         ahead = (last.drawn_at_first_step - 1) // self.batches_per_step
         return self.steps - last.last_step in (self.steps_per_batch - 1, ahead)
 
+    def find_beginning(self, used: list[Pass]) -> list[Pass]:
+        """Return the divided ones of these passes, if one of them or the leading pass has just fed its first step."""
+        divided = [each for each in used if each.divided]
+        return divided if self.leading and any(each.steps <= 1 for each in (self.leading, *divided)) else []
+
     def has_ended(self, current: Pass) -> bool:
         """Whether this is the leading pass, and all ranks have just got all its batches in the thread that steps."""
         is_stepping = get_ident() == self._stepping_thread

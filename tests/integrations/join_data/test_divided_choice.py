@@ -247,7 +247,7 @@ def test_two_loaders_that_train_together_are_both_divided():
 
     ranks = run_all(script)
     assert_each_sample_once_per_epoch(ranks, range(100))
-    assert "the order of epoch 1 (training loader 2)" in ranks[0].division.fingerprints()
+    assert "the order of epoch 1 (training loader 2)" in ranks[0].division.comparisons.fingerprints()
 
 
 def test_a_new_dataset_of_the_same_kind_and_size_in_each_epoch_is_announced_once():
@@ -270,7 +270,7 @@ def test_own_data_is_not_divided_and_its_passes_end():
         assert [rank.train(loader), rank.train(loader)] == [DATA, DATA]
 
     rank = run(script, choice="own")
-    assert (rank.ends, rank.said, rank.division.fingerprints()) == ([5, 10], [], {})
+    assert (rank.ends, rank.said, rank.division.comparisons.fingerprints()) == ([5, 10], [], {})
 
 
 def test_a_sampler_that_repeats_its_batches_is_refused():

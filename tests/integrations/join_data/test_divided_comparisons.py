@@ -21,7 +21,9 @@ from stretto.joined.protocol.run_state import RunState
 
 
 def compare(ranks):
-    states = [DataState(probes=rank.division.probes, samples=rank.division.samples) for rank in ranks]
+    states = [
+        DataState(probes=rank.division.comparisons.probes, samples=rank.division.comparisons.samples) for rank in ranks
+    ]
     reports = [SimpleNamespace(data=state) for state in states]
     check_data([SimpleNamespace(machine=m, position=2, report=one) for m, one in enumerate(reports)], RunState())
 
@@ -77,7 +79,7 @@ def test_reading_the_samples_changes_no_random_number():
 
 def test_a_dataset_with_workers_is_never_read_in_the_training_process():
     read = []
-    assert run(reading(lambda index: read.append(index) or index, workers=1)).division.probes
+    assert run(reading(lambda index: read.append(index) or index, workers=1)).division.comparisons.probes
     assert not read
 
 
@@ -144,7 +146,7 @@ def test_each_worker_opens_its_own_file_if_the_dataset_opens_it_lazily(tmp_path)
     (tmp_path / "data").write_bytes(bytes(range(48)))
     ranks = run_all(lambda rank: [rank.train(DataLoader(Computed(read), 4, shuffle=True, num_workers=2))])
     assert_each_sample_once_per_epoch(ranks, range(48))
-    assert ranks[0].division.probes
+    assert ranks[0].division.comparisons.probes
 
 
 def test_a_later_dataset_is_compared_only_if_it_begins_a_new_training(warned):
@@ -186,7 +188,7 @@ def test_equal_slices_stop_the_run_despite_dropout_but_random_and_constant_input
     unfinished = compare(ranks(lambda step: step))
     with pytest.raises(Disagreement, match="get the same batches"):
         equal_inputs.check(unfinished)
-    monkeypatch.setattr("stretto.hooks.data.inputs._SECONDS", 0)
+    monkeypatch.setattr("stretto.hooks.data.checks.inputs._SECONDS", 0)
     compare(ranks(lambda step: step if step < 30 else torch.randint(40, (4,))))
     compare(ranks(lambda step: torch.randint(40, (4,))))
     compare(ranks(lambda step: slice(None)))

@@ -172,7 +172,7 @@ def test_data_workers_draw_other_random_numbers_on_each_machine(choice):
 
     first, second = run_all(script, choice=choice)
     assert not any(a == b for a, b in zip(first.batches, second.batches, strict=True))
-    assert "" != first.division.samples != second.division.samples
+    assert "" != first.division.comparisons.samples != second.division.comparisons.samples
 
 
 def test_machines_whose_own_data_is_the_same_have_the_same_digest_of_samples():
@@ -181,7 +181,7 @@ def test_machines_whose_own_data_is_the_same_have_the_same_digest_of_samples():
             for _ in DataLoader(data, 4, shuffle=True):
                 rank.step()
 
-        return {rank.division.samples for rank in run_all(script, choice="own")}
+        return {rank.division.comparisons.samples for rank in run_all(script, choice="own")}
 
     (same,) = digests(torch.arange(100).view(50, 2))
     assert same

@@ -47,7 +47,7 @@ def test_machines_train_each_sample_once_per_epoch_in_a_new_order_and_know_the_l
     due = [50 * share / sum(shares) for share in shares] or [50 / 3] * 3
     assert [len(rank.result[0]) for rank in ranks] == pytest.approx(due, abs=4)
     assert_each_sample_once_per_epoch(ranks, DATA)
-    assert "the order of epoch 2" in ranks[0].division.fingerprints()
+    assert "the order of epoch 2" in ranks[0].division.comparisons.fingerprints()
     assert disagreements(ranks[0], ranks[2]) == []
     assert len(ranks[0].said) == 1
     assert ranks[0].said[0].startswith("Dividing loader 1 (")

@@ -14,9 +14,9 @@ from typing import Any, Final
 import torch
 from torch.utils.data import ConcatDataset, DataLoader, Dataset, Subset
 
-from ..data_messages import Measure
-from .optional_numpy import HAS_NUMPY, np
-from .random_streams import CommonState, RandomStreams
+from ...data_messages import Measure
+from ..optional_numpy import HAS_NUMPY, np
+from ..random_streams import CommonState, RandomStreams
 
 _SAMPLES, _FIELDS, _PARTS = 12, 8, 4
 _TOLERANCE: Final = 0.03

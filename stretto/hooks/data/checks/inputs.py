@@ -11,7 +11,7 @@ import torch
 from torch.nn.modules.module import register_module_forward_hook, register_module_forward_pre_hook
 from torch.utils.hooks import RemovableHandle
 
-from .digests import arrays_in, digest
+from ..digests import arrays_in, digest
 
 _STEPS: Final = 3
 _FIRST_END: Final = 16

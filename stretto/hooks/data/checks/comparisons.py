@@ -1,0 +1,117 @@
+"""What the machines compare of their datasets, their orders and their batches."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from torch.utils.data import DataLoader
+
+from ...data_messages import Probe
+from ..digests import split_digest
+from ..orders import Order
+from ..passes import DataProgress, Pass
+from ..random_streams import is_main_thread
+from ..shares import Seat
+from ..sources import Source, dataset_of
+from .inputs import ModelInputs
+from .probes import has_position, probe
+
+_KEPT_EPOCHS: Final = 3
+_PROBED_MEETINGS: Final = 4
+"""A probe is sent this often, since another machine may reach its dataset a little later."""
+
+
+class Comparisons:
+    """Owns the probes and the fingerprints."""
+
+    def __init__(self, seat: Seat, progress: DataProgress, say: Callable[[str], None], *, is_trusted: bool) -> None:
+        self._seat, self._progress, self._say, self._is_trusted = seat, progress, say, is_trusted
+        self.inputs = ModelInputs(is_enabled=not is_trusted)
+        self._probes: dict[str, Probe] = {}
+        self._probed = self._meetings_since_probe = 0
+        self._resumed = False
+        self._compared: dict[int, list[tuple[str | None, Order]]] = {}
+        """The split and the order of each training loader, in the last epochs."""
+
+    def on_step(self, used: list[Pass]) -> None:
+        leading = self._progress.leading
+        self.inputs.on_step(self._progress.steps, has_loader=leading is not None)
+        self._keep_probes([each.source for each in used if each.source.probe])
+        divided = self._progress.find_beginning(used)
+        if leading is not None and divided and self._progress.epoch not in self._compared:
+            self._keep_fingerprints(leading, [each for each in divided if each.source is not leading.source])
+
+    def on_meeting(self) -> None:
+        self._meetings_since_probe += 1
+        self._probes = {subject: one for subject, one in self._probes.items() if not one.may_differ}  # (one warning)
+
+    def on_adopted_seed(self) -> None:
+        self._resumed = True
+
+    @property
+    def samples(self) -> str:
+        """A digest of some early training batches, which must differ among machines. Empty while it is unknown."""
+        return "" if self._seat.parts.are_shared else self._progress.samples
+
+    @property
+    def probes(self) -> dict[str, Probe]:
+        """Samples of new training data, which must be equal on all machines, by a phrase for an error message."""
+        return self._probes if self._meetings_since_probe < _PROBED_MEETINGS else {}
+
+    def fingerprints(self) -> dict[str, str]:
+        """Return digests that must be equal on the first ranks of all machines, by a phrase for an error message."""
+        found: dict[str, str | None] = {}
+        for epoch, loaders in self._compared.items():
+            for index, (split, order) in enumerate(loaders):
+                when = f"epoch {epoch + 1}" + (f" (training loader {index + 1})" if index else "")
+                found |= {f"the split of the training data in {when}": split, f"the order of {when}": order.digest}
+                found |= {f"batch {at}, read by a thread in {when},": one for at, one in order.later_digests.items()}
+        return {phrase: value for phrase, value in found.items() if value is not None}
+
+    def on_divide(self, source: Source, loader: DataLoader[Any]) -> None:
+        """Before the first pass, note what the machines compare of a dataset."""
+        if source.split is not None:
+            return
+        source.split = split_digest(dataset_of(loader))
+        if not source.is_stream and not self._is_trusted and (obstacle := self._probe(source, loader)):
+            self._say(f"The machines do not compare the samples of a {source.kind}, because {obstacle}.")
+
+    def _probe(self, source: Source, loader: DataLoader[Any]) -> str | None:
+        """Return what prevents the probe, if anything does."""
+        if not source.is_of_set_up:
+            return "the script has made it during the training"
+        if not is_main_thread():
+            return "a thread reads it"
+        if has_position(dataset_of(loader)):
+            return "it holds an iterator, an open file or a queue"
+        try:
+            source.probe = Probe(probe(loader, self._seat.streams), source.may_be_generated)
+        except Exception as e:  # the dataset may need other keys than numbers
+            return f"reading them by number raises {type(e).__name__}. If a reading uses a sample up, add --trust-data"
+        return None if any(source.probe.samples.values()) else "they are random, or of an unknown type"
+
+    def _keep_probes(self, sources: list[Source]) -> None:
+        if sources:
+            self._probes, self._meetings_since_probe = dict(self.probes), 0
+        for source in dict.fromkeys(sources):
+            self._probed += 1  # (the loaders' numbers differ if one machine makes more loaders)
+            subject = f"training dataset {self._probed} ({source.kind})"
+            self._probes[subject], source.probe = source.probe or Probe({}), None
+        for subject in list(self._probes)[:-_PROBED_MEETINGS]:
+            del self._probes[subject]
+
+    def _keep_fingerprints(self, leading: Pass, others: list[Pass]) -> None:
+        """After a resume, only a sampler's ``set_epoch()`` says which epoch an order belongs to."""
+        if not self._compared:
+            self._resumed = self._seat.streams.restored or leading.restored or leading.skipped + leading.first_epoch > 0
+        self._compared[self._progress.epoch] = [
+            (
+                each.source.split,
+                Order() if each.restored or (self._resumed and not each.sampler_knows_epoch) else each.order,
+            )
+            for each in (leading, *others)
+            if not each.finished or each is leading
+        ]
+        if len(self._compared) > _KEPT_EPOCHS:
+            del self._compared[min(self._compared)]
