@@ -19,6 +19,7 @@ from stretto.monitoring import Run
 pytestmark = [pytest.mark.network, pytest.mark.slow]
 SCRIPTS = str(Path(__file__).with_name("joined_scripts.py"))
 EXACT = "--strategy=local_sgd(4)"
+BOTH_STRATEGIES = pytest.mark.parametrize("strategy", [EXACT, "--strategy=auto"])
 
 
 @dataclass
@@ -146,7 +147,7 @@ def test_weights_that_the_script_swaps_in_for_an_evaluation_reach_nobody(join):
     ended = join("rolling_back", "--steps=24", swaps_back=True)
     assert ended.code == 0 and ended.has_one_model()
     assert float(ended.saved(1)["weights"]["0.weight"].abs().max()) < 1
-    assert "loaded other weights" not in ended.said and "lacks" not in ended.said
+    assert "loaded or edited weights" not in ended.said and "lacks" not in ended.said
 
 
 def test_master_weights_that_are_swapped_into_the_optimizer_reach_the_model(join):
@@ -181,8 +182,9 @@ def test_the_first_machine_s_weights_win(join):
 
 
 @pytest.mark.proof
-def test_after_a_stop_the_furthest_checkpoint_wins(join):
-    ended = join("resuming", EXACT, "--steps=52")
+@BOTH_STRATEGIES
+def test_after_a_stop_the_furthest_checkpoint_wins(join, strategy):
+    ended = join("resuming", strategy, "--steps=52")
     assert ended.code == 0
     assert "machine 1 has the final model, after 52 steps" in ended.said
     assert ended.saved(1)["weights"].tolist() == pytest.approx([40, 40], abs=0.1)
@@ -212,19 +214,25 @@ def test_a_run_that_cannot_work_ends_with_its_cause(join, script, arguments, cod
 @pytest.mark.parametrize(
     "arguments", [{}, {"kills": "machine"}, {"kills": "machine", "victim": 0, "add_at": 4}], ids=str
 )
-def test_a_machine_that_fails_rejoins_with_the_rates_of_the_others_and_supplies_no_final_model(join, arguments):
-    ended, victim = join("failing", EXACT, machines=3, **arguments), arguments.get("victim", 1)
+@BOTH_STRATEGIES
+def test_a_machine_that_fails_rejoins_with_the_rates_of_the_others_and_supplies_no_final_model(
+    join, strategy, arguments
+):
+    ended, victim = join("failing", strategy, "--steps=400", machines=3, **arguments), arguments.get("victim", 1)
     others = [machine for machine in range(3) if machine != victim]
     assert ended.code == 0
     back = torch.load("back.pt")
     assert back["weights"][others[0]] > 3  # (it has the others' progress)
-    assert back["moves"].count(0.25) >= 6 and 1.0 not in back["moves"][2:]  # (its own schedule says 1)
+    assert (
+        back["moves"].count(pytest.approx(0.25, abs=1e-3)) >= 6 and 1.0 not in back["moves"][2:]
+    )  # (its own schedule says 1)
     assert not Path(f"{victim}.pt").exists() and "no metrics" not in ended.said
     if arguments.get("kills") == "machine":
         assert f"machine {victim} has left the run or is lost" in ended.said
         assert f"machine {victim} has joined the run" in ended.said
     assert torch.equal(ended.saved(others[0])["weights"], ended.saved(others[1])["weights"])
-    assert float(ended.saved(others[0])["weights"].sum()) == pytest.approx(14 + 386 * 0.25, abs=2.5)
+    further = float(ended.saved(others[0])["weights"].sum()) - (14 + 386 * 0.25)
+    assert further > -2.5 and (further < 2.5 or strategy != EXACT)  # (the outer momentum goes further)
     assert f"machines {others[0]}, {others[1]} have the final model" in ended.said
     assert f"on the data of machine {victim}, which failed or lagged" in ended.said
 
@@ -239,11 +247,13 @@ def test_a_stop_lets_each_script_finish_its_step_and_save(join, number):
 
 @pytest.mark.proof
 @pytest.mark.parametrize("at", [0, 10])
-def test_a_machine_that_was_paused_returns_without_pulling_the_weights_back(join, at):
-    ended = join("paused", EXACT, machines=3, at=at)
+@BOTH_STRATEGIES
+def test_a_machine_that_was_paused_returns_without_pulling_the_weights_back(join, strategy, at):
+    ended = join("paused", strategy, "--steps=300", machines=3, at=at)
     assert ended.code == 0
     weights = ended.saved(0)["weights"]
-    assert float(weights.sum()) == pytest.approx(300, abs=0.01) and weights[1] > 10
+    assert weights[1] > 10 and weights.sum() > 299.99
+    assert weights.sum() < 300.01 or strategy != EXACT  # (the outer momentum goes further)
     assert "machines 0, 2 have the final model" in ended.said
 
 

@@ -14,6 +14,7 @@ from transformers import Trainer, TrainingArguments
 from transformers.trainer_utils import get_last_checkpoint
 
 SAMPLES, SECONDS = int(sys.argv[1]), float(sys.argv[2])
+BATCHES = int(sys.argv[3]) if sys.argv[3:] else 1
 
 
 class Classifier(nn.Module):
@@ -38,6 +39,8 @@ arguments = TrainingArguments(
     "out",
     num_train_epochs=1,
     per_device_train_batch_size=16,
+    gradient_accumulation_steps=BATCHES,
+    disable_tqdm=True,
     learning_rate=3e-3,
     save_steps=50,
     save_total_limit=2,

@@ -1,9 +1,11 @@
 """Joined runs on hosts with separate disks, which lose power or are replaced. ``pytest -rP`` shows the figures."""
 
 import json
+import os
 import re
 import shutil
 import signal
+import subprocess
 import sys
 import time
 from collections import Counter
@@ -20,6 +22,14 @@ BATCH = 16
 
 def command(samples):
     return ("--", sys.executable, SCRIPT.name, str(samples), "0.25")
+
+
+def train_alone(folder, samples, accumulated):
+    """Return the held-out loss."""
+    (home := folder / "alone").mkdir()
+    words = [sys.executable, SCRIPT, str(samples), "0", str(accumulated)]
+    subprocess.run(words, cwd=home, env=os.environ | {"HOME": str(home)}, check=True)
+    return json.loads((home / "out/loss.json").read_text())
 
 
 def batches(lab, name):
@@ -74,13 +84,66 @@ def test_a_trainer_survives_the_replacement_of_each_host_and_a_power_cut(tmp_pat
         print(f"{seconds:.0f} s, loss {loss:.4f}; of {samples} samples, {repeated} were repeated and {missed} missed")
         print(f"{len(seen) - len(kept)} of the missed ones were computed between the last save and the power cut")
         told = re.search(r"([\d,]+) samples were trained, ([\d,]+) repeated and ([\d,]+) missed", lab.output)
-        assert repeated <= 0.03 * samples and ("continues from its saved state" in lab.output) != is_calm
+        assert max(repeated, missed) <= (0 if is_calm else 0.03 * samples)
+        assert loss <= (1.01 if is_calm else 1.05) * train_alone(tmp_path, samples, 1)
+        assert ("continues from its saved state" in lab.output) != is_calm
         # The run counts what its weights have. The notes also have two steps before each of six restarted scripts got
         # the weights, and what each of six lost ones had not exchanged: up to an interval of 16 steps.
         in_weights, twice, lacking = (int(text.replace(",", "")) for text in told.groups())
         print(f"by the run's tally, {twice} were repeated and {lacking} missed")
         assert 0 <= lacking - missed <= (0 if is_calm else 6 * (2 + 16) * BATCH)
         assert twice <= repeated and in_weights + lacking == samples
+
+
+def sharing(hosts, samples):
+    script = (sys.executable, SCRIPT.name, str(samples), "0.05", "8")
+    return ("join", f"--hosts={hosts}", "--folder=~/work", "--copy", "--output=out"), ("--", *script)
+
+
+def check_shared_result(lab, folder, samples, names, tolerance):
+    loss, alone = json.loads((lab.hosts.work("laptop") / "out/loss.json").read_text()), train_alone(folder, samples, 8)
+    seen = Counter(number for name in names for line in batches(lab, name) for number in line.split()[1:])
+    repeated, missed = seen.total() - len(seen), samples - len(seen)
+    print(f"loss {loss:.4f}, alone {alone:.4f}; of {samples} samples, {repeated} were repeated and {missed} missed")
+    assert loss <= 1.01 * alone and missed <= tolerance * samples and repeated <= 2 * tolerance * samples
+
+
+@pytest.mark.parametrize("strategy", ["auto", "allreduce"])
+def test_shared_steps_go_from_two_hosts_to_four_and_to_one_and_through_a_power_cut(tmp_path, strategy):
+    samples = 900 * 8 * BATCH
+    with open_lab(tmp_path, "abcd") as lab:
+        shutil.copy(SCRIPT, lab.hosts.work("laptop"))
+        join, script = sharing("a,b", samples)
+        words = (*join, f"--strategy={strategy}", *script)
+        lab.start(*words)
+        wait_for_steps(lab, "ab", 40)
+        lab.ask("add", "c,d", "--copy")
+        wait_for_steps(lab, "cd", 40)
+        for name in "abc":
+            lab.hosts.power_off(name)
+            lab.ask("remove", name)
+            wait_for_steps(lab, "d", 100)
+        cut_power(lab, ("laptop", "d"))
+        assert lab.start(*words).wait(4 * PATIENCE) == 0
+        assert "continues from its saved state" in lab.output
+        check_shared_result(lab, tmp_path, samples, "abcd", tolerance=0.03)
+
+
+@pytest.mark.parametrize("later", ["", "a,b", "a,b,c,d"])
+def test_shared_steps_repeat_and_miss_nothing_or_continue_on_another_number_of_hosts(tmp_path, later):
+    samples = 300 * 8 * BATCH
+    with open_lab(tmp_path, "abcd") as lab:
+        shutil.copy(SCRIPT, lab.hosts.work("laptop"))
+        join, script = sharing("a,b,c", samples)
+        launcher = lab.start(*join, *script)
+        if later:
+            wait_for_steps(lab, "abc", 200)
+            lab.ask("stop")
+            launcher.wait(PATIENCE)
+            launcher = lab.start(*sharing(later, samples)[0], "--resume", *script)
+            wait_for_steps(lab, later.split(","), 100)
+        assert launcher.wait(2 * PATIENCE) == 0
+        check_shared_result(lab, tmp_path, samples, "abcd", tolerance=0.05 if later else 0)
 
 
 def test_invited_containers_continue_after_a_power_cut_and_a_stop_and_the_model_comes_home(tmp_path):
