@@ -125,6 +125,7 @@ class Arrival(Message):
         is_elastic_restart: whether torchrun has restarted the ranks.
         work: once enough shared steps are measured.
         hides_gradients: whether its optimizers use gradients that the machines cannot sum.
+        flaw: why it may not train as it does alone, even with summed gradients.
     """
 
     rank: int
@@ -153,6 +154,7 @@ class Arrival(Message):
     is_elastic_restart: bool = False
     work: Work | None = None
     hides_gradients: bool = False
+    flaw: str = ""
 
 
 @dataclass(frozen=True)
@@ -239,6 +241,8 @@ class Resume(Message):
         shortfall: of the script's present epoch.
         deals: of the shared steps.
         passes_until: up to this step, pass through the steps without training, since the run has made them.
+        is_level: whether the script has the weights of that step, and so evaluates and saves after it.
+        ended_pass: the latest step after which the level scripts have ended a pass.
         sums_gradients: in each step.
     """
 
@@ -251,6 +255,8 @@ class Resume(Message):
     shortfall: Shortfall | None = None
     deals: tuple[Deal, ...] = ()
     passes_until: int = 0
+    is_level: bool = True
+    ended_pass: int = 0
     sums_gradients: bool = False
 
 

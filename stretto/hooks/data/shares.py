@@ -285,7 +285,7 @@ def restored_batches(iterator: object) -> int:
 
 
 class _RepeatedGroups:
-    """Refuses a sampler that repeats samples within a batch and then repeats the batch, as GRPO's does.
+    """Refuses a sampler that repeats its batches, as those of GRPO and of on-policy distillation do.
 
     Its script uses only some of the repeats, so machines that take turns would train the same samples.
     """
@@ -297,9 +297,9 @@ class _RepeatedGroups:
     def check(self, batch: object) -> None:
         if len(self._seen) > 64 or not isinstance(batch, list) or len(batch) < 2:
             return
-        if not isinstance(batch[0], int) or batch[0] != batch[1]:
+        if not isinstance(batch[0], int):
             return
-        if batch in self._seen:
+        if self._seen == [batch] or (batch[0] == batch[1] and batch in self._seen):
             raise UsageError(
                 f"{self._name} repeats its batches, so it cannot be divided among machines. Add --data own, and give "
                 "each machine its own files, or its own seed and its part of the steps: {machine} in the command is "

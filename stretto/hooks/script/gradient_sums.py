@@ -14,6 +14,7 @@ from ..gradient_messages import CopyGradients, Gradients, Proceed
 from ..messages import Order
 from ..settings import ALLREDUCE, Settings
 from ..shared.errors import UsageError
+from ..shared.torch_internals import has_process_group, local_tensor, multiply_all
 from .connection import MachineConnection
 from .gradients import FlatGradients, parameters_of
 from .work import WorkClock
@@ -25,6 +26,7 @@ class GradientSums:
     Attributes:
         are_hidden: whether it has used other gradients.
         needs_meeting: whether the run wants the rank to arrive after this step.
+        flaw: why an adapter doubts that the script trains as it does alone.
     """
 
     def __init__(
@@ -39,6 +41,7 @@ class GradientSums:
         self._summed: set[int] | None = None
         self._place = 0, 0
         self.are_hidden = self.needs_meeting = False
+        self.flaw = ""
         self.clock = WorkClock()
 
     @property
@@ -47,7 +50,8 @@ class GradientSums:
 
     @property
     def has_gradients(self) -> bool:
-        return any(p.grad is not None for p in parameters_of(self._optimizers))
+        """Equal on all ranks, although a rank may have no shard with a gradient."""
+        return any(p.grad is not None or has_process_group() for p in parameters_of(self._optimizers))
 
     def follow(self, is_wanted: bool) -> None:
         self._is_wanted, self.needs_meeting, self._place = is_wanted, False, (0, 0)
@@ -86,13 +90,16 @@ class GradientSums:
             )
             answer = connection.offer(offer, obey)
             if not answer.has_sum and part not in (0, weight):
-                for gradient in flat.gradients:
-                    gradient.mul_(weight / part)
+                self.multiply(weight / part)
         if not answer.batches:
             self._place, self._is_wanted = (position, turn), answer.has_sum
             self._summed = (self._summed or set()) | {id(p) for p in flat.parameters if p.grad is not None}
         self.needs_meeting |= answer.meets
         return answer
+
+    @torch.no_grad()
+    def multiply(self, factor: float) -> None:
+        multiply_all([local_tensor(p.grad) for p in parameters_of(self._optimizers) if p.grad is not None], factor)
 
     def _find_origin(self, flat: FlatGradients) -> int:
         return crc32(self._division.recipe.shape.encode(), flat.digest_weights()) if self._summed is None else 0

@@ -30,7 +30,7 @@ from .final_model import FinalModel
 from .followers import Followers
 from .frozen import FrozenWeights
 from .modules import Modules, unwrapped
-from .moments import Moments
+from .moments import Companions, Moments
 from .optimizer_states import OptimizerStates, WeightKeys
 from .overhead import Stopwatch
 from .tensors import TrainedTensors
@@ -52,7 +52,7 @@ class Model:
         self._arriving, self._copying = Stopwatch(), Stopwatch()
         self._moments: Moments | None = None
 
-    def meet(self, arrival: Arrival, optimizers: Sequence[Optimizer], scaler: object = None) -> Resume:
+    def meet(self, arrival: Arrival, optimizers: Sequence[Optimizer], companions: Companions | None = None) -> Resume:
         """Complete the arrival, and follow the orders of the machine process."""
         with torch.inference_mode(False), torch.no_grad():
             with self._arriving:
@@ -61,7 +61,9 @@ class Model:
                     self._masters = MasterWeights(list(self.tensors.living.values()))
                 self._masters.find(optimizers)
                 self._weight_keys.find(optimizers)
-            resume = self._connection.meet(arrival, partial(self._obey, optimizers, scaler, set(arrival.written)))
+            resume = self._connection.meet(
+                arrival, partial(self._obey, optimizers, companions or Companions(), set(arrival.written))
+            )
             self._masters.check()
         is_usual = not (arrival.new or arrival.is_last)
         self._arriving.end_lap(is_usual)
@@ -102,10 +104,10 @@ class Model:
         return {name: unwrapped(paths[id(p)]) for name, p in self.tensors.living.items() if id(p) in paths}
 
     def _obey(
-        self, optimizers: Sequence[Optimizer], scaler: object, written: set[str], order: Order, memory: Tensor
+        self, optimizers: Sequence[Optimizer], companions: Companions, written: set[str], order: Order, memory: Tensor
     ) -> ListMoments | None:
         if isinstance(order, ListMoments):
-            self._moments = Moments(optimizers, self.tensors.living, scaler)
+            self._moments = Moments(optimizers, self.tensors.living, companions)
             return ListMoments(self._moments.describe())
         with self._copying:
             self._copy(optimizers, written, order, memory)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
+import re
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch import Tensor
@@ -12,31 +14,49 @@ from torch.optim import Optimizer
 from ..messages import Follower
 from .parts import local_part, plain_parts
 
-_SCHEDULED: Final = ("params", "lr", "momentum", "weight_decay")
+_SCHEDULED: Final = ("lr", "momentum", "weight_decay")
 """The script has yet to pass some steps, in which its own schedule sets these."""
+
+
+_ENTRY: Final = re.compile(r"state of (\S+ \S+) (\w+)(?: torch\.(\w+) (\[.*\]))?")
+
+
+class Companions(NamedTuple):
+    """What decides about an optimizer's steps, and depends on steps or evaluations that a script has passed."""
+
+    scaler: Any = None
+    plateaus: Sequence[Any] = ()
 
 
 class Moments:
     """Lasts for one meeting. ``trained``: the tensors of the optimizers, by name."""
 
-    def __init__(self, optimizers: Sequence[Optimizer], trained: Mapping[str, Tensor], scaler: Any) -> None:
+    def __init__(self, optimizers: Sequence[Optimizer], trained: Mapping[str, Tensor], companions: Companions) -> None:
+        scaler, plateaus = companions
+        self._owners: dict[str, tuple[Optimizer, dict[str, Any], Tensor]] = {}
         self._tensors: dict[str, Tensor] = {}
         self._numbers: dict[str, tuple[dict[Any, Any], Any]] = {}
         self._scaler, self._scaler_state = scaler, {} if scaler is None else scaler.state_dict()
         self._add("scaler", self._scaler_state)
+        for number, scheduler in enumerate(plateaus):
+            self._add(f"scheduler {number}", vars(scheduler))
+            for index, group in enumerate(scheduler.optimizer.param_groups):
+                self._add(f"group {index} of scheduler {number}", group)
         names = {id(p): name for name, p in trained.items()}
         for optimizer in optimizers:
             for group in optimizer.param_groups:
                 held = {f"{type(optimizer).__name__} {names[id(p)]}": p for p in group["params"] if id(p) in names}
                 for name, p in held.items():
+                    if type(optimizer).__module__.startswith("torch."):  # (others may keep more than tensors)
+                        self._owners[name] = optimizer, group, p
                     self._add(name, optimizer.state.get(p, {}))
                 if held:
-                    self._add(f"group of {min(held)}", group)
+                    self._add(f"group of {min(held)}", group, left_out=_SCHEDULED)
 
-    def _add(self, owner: str, state: dict[Any, Any]) -> None:
+    def _add(self, owner: str, state: dict[Any, Any], left_out: Sequence[str] = ()) -> None:
         for key, value in state.items():
             name = f"state of {owner} {key}"
-            if key in _SCHEDULED and "params" in state:
+            if key in left_out:
                 continue
             if type(value) in (int, float):
                 self._tensors[name] = torch.tensor(value, dtype=torch.float64, device="cpu")
@@ -52,7 +72,25 @@ class Moments:
         for name in offsets.keys() & self._tensors.keys():
             self._view(memory, offsets[name], name).copy_(self._tensors[name])
 
+    def _create(self, owner: str, key: str, dtype: str | None, shape: str) -> None:
+        """An optimizer has no state for a parameter whose first steps had no gradient, or have overflowed."""
+        optimizer, group, p = self._owners[owner]
+        state = optimizer.state[p]
+        if key in state:
+            return
+        if dtype is None:
+            state[key] = 0
+        elif (sizes := json.loads(shape)) == list(local_part(p).shape) and key != "step":
+            state[key] = torch.zeros_like(p, dtype=None if p.is_complex() else getattr(torch, dtype))
+        else:
+            is_on_cpu = key == "step" and not (group.get("fused") or group.get("capturable"))
+            state[key] = torch.zeros(sizes, dtype=getattr(torch, dtype), device="cpu" if is_on_cpu else p.device)
+        self._add(owner, state, left_out=[other for other in state if other != key])
+
     def read(self, memory: Tensor, offsets: Mapping[str, int]) -> None:
+        for entry in filter(None, map(_ENTRY.fullmatch, sorted(offsets.keys() - self._tensors.keys()))):
+            if entry[1] in self._owners:
+                self._create(*entry.groups())
         for name in offsets.keys() & self._tensors.keys():
             x = self._tensors[name].copy_(self._view(memory, offsets[name], name))
             if name in self._numbers:

@@ -22,6 +22,7 @@ from .iterations import Iterations, Part
 from .learning_rates import LearningRates
 from .model import Model
 from .modules import Modules
+from .moments import Companions
 from .optimizer_states import count_steps
 from .refusals import InnerOptimizers, UpdatesByHand
 from .schedules import Schedules
@@ -80,6 +81,7 @@ class Rank:
         self._schedules = schedules
         self.sums = GradientSums(settings, division, self._optimizers, self._connect)
         self.step = SharedStep(division, self.sums)
+        self.plateaus = WeakKeyDictionary[Any, None]()
         self.on_step: Callable[[], None] = lambda: None
         self._position = 0
         self._clock = self.sums.clock
@@ -239,7 +241,13 @@ class Rank:
 
     def _can_end_pass(self) -> bool:
         is_between_steps = self._model is not None and self._is_linked and self._outermost is None
-        return is_between_steps and not (self._has_ended_pass or self._division.parts.passes(self._position))
+        has_ended_pass = self._has_ended_pass or (self._position == self._resume.ended_pass and not self._is_last)
+        return is_between_steps and not (has_ended_pass or self.has_passed)
+
+    @property
+    def has_passed(self) -> bool:
+        """Whether the run has made the latest step without this script, which lacks the weights of that step."""
+        return 0 < self._position <= self._resume.passes_until - self._resume.is_level
 
     def on_zero_grad(self) -> None:
         """A library that skips the step that ``--steps`` names only drops the gradients."""
@@ -306,7 +314,7 @@ class Rank:
     def _meet(self, model: Model) -> None:
         arrival = self._describe()
         with self._clock.stopped():
-            resume = model.meet(arrival, list(self._optimizers), self.backward.scaler)
+            resume = model.meet(arrival, list(self._optimizers), Companions(self.backward.scaler, list(self.plateaus)))
         if not self._has_arrived:
             self._waited_at_start = self._clock.waited
         self.sums.follow(resume.sums_gradients)
@@ -338,6 +346,7 @@ class Rank:
             pause_seconds=self._pause_seconds,
             waited_seconds=self._clock.waited - self._waited_at_start if self._has_arrived else 0.0,
             work=self._clock.describe(),
+            flaw=self.sums.flaw,
             hides_gradients=self.sums.are_hidden,
             rates=rates,
             data=self._division.describe(),

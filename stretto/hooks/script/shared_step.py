@@ -27,6 +27,8 @@ class SharedStep:
         self._parts, self._slices, self._sums = division.parts, division.slices, sums
         self._part: Part | None = None
         self._count, self._scale = 1, 1.0
+        self._late_factor = self._weight = 1.0
+        """On the gradients of the whole step: with local steps, and in a sum."""
         self._withheld: list[tuple[Tensor, Tensor | None]] = []
         self.accumulates = False
 
@@ -54,14 +56,20 @@ class SharedStep:
         assert self._part is not None
         return self._slices.find_latest(count) or [self._part.of_batch] * count
 
-    def begin_batch(self, sliced: float) -> None:
-        """The script computes a dealt batch, of which it has this part."""
+    def begin_batch(self, sliced: float, *, scales_loss: bool) -> None:
+        """The script computes a dealt batch, of which it has this part.
+
+        Args:
+            scales_loss: whether :meth:`complete` cannot scale the gradients. That is safer, since a factor on the
+                loss counts twice in a backward pass with two stages.
+        """
         assert self._part is not None
         self._sums.clock.begin_batch()
         if self._sums.are_due:
             self._scale = sliced if self._part.batches else 0.0
         else:
-            self._scale = self._count / max(1, len(self._part.batches))
+            factor = self._count / max(1, len(self._part.batches))
+            self._scale, self._late_factor = (factor, 1.0) if scales_loss else (1.0, factor)
 
     @property
     def scale(self) -> float:
@@ -87,8 +95,10 @@ class SharedStep:
             loss: the sum of this rank's scaled losses.
             compute: computes further batches, and returns the sum of their losses.
         """
+        if self._late_factor != 1:
+            self._sums.multiply(self._late_factor)
         if not self._sums.are_due or self.is_passed:
-            return loss
+            return loss * self._late_factor
         if self._part is None:
             average = self._parts.average(self._number)
             self._sums.exchange(weight=average, part=average)
@@ -97,8 +107,10 @@ class SharedStep:
         while True:
             part = len(done) / self._count * self._part.of_batch
             others = tuple(n for n in range(self._count) if n not in done) if can_compute else ()
-            answer = self._sums.exchange(weight=float(part > 0), part=part, loss=float(loss), others=others)
+            answer = self._sums.exchange(weight=self._weight * (part > 0), part=part, loss=float(loss), others=others)
             if compute is None or not answer.batches:
+                if part:  # (after a further backward pass, the sum so far must not be summed again)
+                    self._scale, self._weight = self._scale * self._weight / part, part
                 return answer.loss if answer.has_sum else loss / (part or 1)
             self._scale = 1.0
             loss = loss + compute(answer.batches)
@@ -125,4 +137,5 @@ class SharedStep:
         self.cancel()
 
     def cancel(self) -> None:
-        self._part, self._scale = None, 1.0
+        self._part = None
+        self._scale = self._late_factor = self._weight = 1.0

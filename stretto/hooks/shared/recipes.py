@@ -60,7 +60,7 @@ def choose(wanted: str, recipe: Recipe, machines: int) -> Choice:
     if wanted != "auto":
         return Choice(wanted, "")
     if recipe.checkpoint == "divided":
-        return Choice(EPOCHS, "the checkpoint is of a run that did so")
+        return Choice(EPOCHS, "the epochs of the checkpoint had fewer steps, as divided ones have")
     if has_batches:
         return Choice(BATCHES, f"{recipe.framework} accumulates {recipe.batches} batches")
     if not recipe.framework:

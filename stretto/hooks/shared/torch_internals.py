@@ -80,3 +80,9 @@ def count_writes(x: Tensor) -> int:
 def never_compiled(function: Callable[..., Any]) -> Callable[..., Any]:
     """Return ``torch.compiler.disable(function)``, but import the compiler only at the first call."""
     return _disable_dynamo(lambda *args, **kwargs: function(*args, **kwargs))  # noqa: PLW0108  (it takes no method)
+
+
+def multiply_all(tensors: list[Tensor], factor: float) -> None:
+    """Multiply in place, with few kernels."""
+    if tensors:
+        torch._foreach_mul_(tensors, factor)

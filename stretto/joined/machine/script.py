@@ -207,6 +207,7 @@ class RunningScript:
             frozen=frozen.pack(arrival.frozen for arrival in distinct) if is_first else b"",
             has_loaded_state=any(arrival.has_loaded_state for arrival in arrivals),
             work=first.work,
+            flaw=first.flaw,
             hides_gradients=any(arrival.hides_gradients for arrival in arrivals),
             former_machines=working_folder.load_machines() if is_first else 0,
         )

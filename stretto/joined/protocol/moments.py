@@ -41,7 +41,7 @@ def share_moments(
     offered = gather(group, own if label == group.label else [], list[Follower]).get(label, [])
     for parcel in pack_parcels(((label,), x) for x in offered):
         weights.share(parcel, script, 1.0)
-    is_equal = script is None or (set(own) == set(offered) and script.is_waiting)
+    is_equal = script is None or (set(script.list_moments()) == set(offered) and script.is_waiting)
     found = gather(group, is_equal, bool)
     state = replace(state, sums=replace(state.sums, are_apart=False))
     if label in found and all(found.values()):

@@ -14,6 +14,7 @@ class Sharing(Struct, frozen=True, kw_only=True):
         deals: the earliest one first. Empty before the first round.
         machines: how many have got a number.
         first: the step after which the run has begun.
+        ended_pass: the step of the latest round after which a script could evaluate or save.
         settled: for each machine, the step up to which its part is in the shared weights, or counted as missed.
         missed: in steps.
         samples: of a step on average; 0 if that is not known.
@@ -28,6 +29,7 @@ class Sharing(Struct, frozen=True, kw_only=True):
     deals: tuple[Deal, ...] = ()
     machines: int = 0
     first: int = 0
+    ended_pass: int = 0
     settled: dict[int, int] = {}
     missed: float = 0.0
     samples: float = 0.0

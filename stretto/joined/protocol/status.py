@@ -70,6 +70,7 @@ class Report(Struct, frozen=True, kw_only=True, omit_defaults=True):
     former_machines: int = 0
     work: Work | None = None
     hides_gradients: bool = False
+    flaw: str = ""
 
 
 class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):

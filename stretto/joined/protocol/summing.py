@@ -23,7 +23,7 @@ TOLERATED: Final = 1.1
 CLEARLY_SLOWER: Final = 1.5
 """The same for a probe, and for the first few timings."""
 _TIMINGS, _FEW_TIMINGS = 15, 3
-_DRIFT: Final = 0.01
+_DRIFT: Final = 0.001
 """Updates whose norms differ by this part are not just rounded differently."""
 
 
@@ -67,6 +67,9 @@ def make_exact(plan: Plan, tensors: Iterable[str]) -> Plan:
         state = with_obstacle(state, "the optimizer's gradients cannot be reached")
     if plan.admitted and not plan.weights:
         state = with_flaw(state, "all scripts were restarted, and no optimizer state was saved", are_apart=True)
+    for one in (one for one in plan.training if one.machine in plan.weights):
+        has_other_rates = state.of(one.machine).follows_rates
+        state = with_flaw(state, "the scripts chose different learning rates" if has_other_rates else one.report.flaw)
     if state.sharing.is_rough:
         state = with_flaw(state, "the scripts were not always at the same place in the data")
     if state.sums.obstacle:
@@ -102,5 +105,5 @@ def describe_result(state: RunState, record: Record) -> str:
     slices = ", what slices change" if record.division == SLICES else ""
     return (
         "they summed their gradients in each step, so the model is that of one machine, apart from rounding"
-        f"{slices} and random numbers"
+        f"{slices}, running statistics and random numbers"
     )

@@ -12,6 +12,13 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 SAMPLES = 150
+PLATEAU = {
+    "lr_scheduler_type": "reduce_lr_on_plateau",
+    "lr_scheduler_kwargs": {"patience": 0, "factor": 0.7, "threshold": 0.5},
+    "eval_strategy": "steps",
+    "eval_steps": 4,
+    "label_names": ["index"],
+}
 
 
 class Net(nn.Module):
@@ -33,7 +40,7 @@ class Net(nn.Module):
             self._meet_fate()
             self.batches.append(index.tolist())
         errors = (self.body(self.x[index]).squeeze(1) - self.x[index, 0].sin()).square()
-        if 0 in index and self.dies_at is None:
+        if 0 in index:
             errors = errors + (index == 0) * self.rare
         return {"loss": errors.mean()}
 
@@ -95,7 +102,7 @@ def gan(epochs=2):
     model.save(steps=0)
 
 
-def trainer(epochs=2, batch=2, accumulate=5, steps=-1, resume=None, peeks=False, **fate):
+def trainer(epochs=2, batch=2, accumulate=5, steps=-1, resume=None, peeks=False, plateau=False, **fate):
     import transformers
 
     model = Net(**fate)
@@ -114,16 +121,17 @@ def trainer(epochs=2, batch=2, accumulate=5, steps=-1, resume=None, peeks=False,
         report_to=[],
         disable_tqdm=True,
         use_cpu=True,
+        **(PLATEAU if plateau else {}),
     )
     data = [{"index": index} for index in range(SAMPLES)]
     length = len(DataLoader(data, batch, shuffle=True)) if peeks else None
-    training = transformers.Trainer(model, arguments, train_dataset=data)
+    training = transformers.Trainer(model, arguments, train_dataset=data, eval_dataset=data[:8])
     training.train(resume)
     logged = [entry["loss"] for entry in training.state.log_history if "loss" in entry]
     model.save(steps=training.state.global_step, logged=logged, length=length)
 
 
-def accelerate(epochs=2, batch=2, accumulate=4, steps=None, counts_itself=False, **fate):
+def accelerate(epochs=2, batch=2, accumulate=4, steps=None, counts_itself=False, penalty=0, **fate):
     from accelerate import Accelerator
 
     accelerator, model = Accelerator(gradient_accumulation_steps=accumulate, cpu=True), Net(**fate)
@@ -134,6 +142,8 @@ def accelerate(epochs=2, batch=2, accumulate=4, steps=None, counts_itself=False,
         for number, index in enumerate(loader, 1):
             with accelerator.accumulate(model):
                 accelerator.backward(model(index)["loss"])
+                if penalty and made > 3:
+                    accelerator.backward(penalty * model.body(model.x[index]).mean())
                 if number % accumulate == 0 if counts_itself else accelerator.sync_gradients:
                     accelerator.clip_grad_norm_(model.parameters(), 0.3)
                     optimizer.step()

@@ -47,6 +47,7 @@ def assert_same_training(joined, expected):
         *((loop, {"accumulate": 2, "batch": 7}) for loop in ("trainer", "accelerate", "lightning", "plain")),
         *((loop, {"accumulate": 1, "batch": 7}) for loop in ("trainer", "accelerate", "lightning")),
         ("trainer", {"accumulate": 37}),
+        ("accelerate", {"penalty": 0.1}),
         ("plain", {"workers": 2}),
         ("plain", {"scaled": True}),
         ("gan", {"epochs": 2}),
@@ -63,9 +64,9 @@ def test_summed_gradients_train_the_model_of_one_machine(share, loop, arguments)
 
 
 @pytest.mark.sampled(1)
-@pytest.mark.parametrize("returns", [True, False])
-def test_under_trainer_a_failure_changes_nothing(share, returns):
-    arguments = {"epochs": 6, "dies_at": 30, "returns": returns}
+@pytest.mark.parametrize(("returns", "plateau"), [(True, False), (True, True), (False, False)])
+def test_under_trainer_a_failure_changes_nothing(share, returns, plateau):
+    arguments = {"epochs": 6, "dies_at": 30, "returns": returns, "plateau": plateau}
     expected, ended = alone("trainer", **arguments), share("trainer", SUMMED, **arguments)
     assert ended.code == 0 and SAME_MODEL in ended.said and "missed no sample" in ended.said
     for machine in range(1 + returns):
@@ -120,7 +121,7 @@ def test_a_resume_that_would_skip_epochs_is_refused(share):
 def test_a_checkpoint_of_divided_epochs_keeps_its_division(share):
     steps = share("trainer", "--divide=epochs").saved(0)["steps"]
     ended = share("trainer", resume="out-{machine}/checkpoint-11")
-    assert "the checkpoint is of a run that did so" in ended.said and ended.saved(0)["steps"] == steps
+    assert "the checkpoint had fewer steps" in ended.said and ended.saved(0)["steps"] == steps
 
 
 @pytest.mark.proof

@@ -10,13 +10,14 @@ import re
 import sys
 from collections.abc import Callable, Iterator
 from functools import partial
+from pathlib import Path
 from typing import Any, Final
 
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 
 from ...data.digests import length_of
-from ...data.sources import dataset_of
+from ...data.sources import sampler_of
 from ...shared.errors import UsageError
 from ...shared.recipes import Recipe
 from .loop import Hand, Loop, counts_batches_itself
@@ -26,7 +27,7 @@ _NAME: Final = "Accelerate"
 _LOAD, _ACCUMULATE, _BACKWARD, _ASK, _OTHER = "l", "a", "b", "s", "x"
 """The script asks Accelerate whether to step through ``optimizer.step()`` or ``sync_gradients``."""
 _REGULAR_STEP: Final = re.compile("(labs)*la(bs?)?")
-_MISSED_STEPS: Final = 4
+_MISSED_STEPS, _IDLE_STEPS = 4, 8
 _SAVING: Final = ("save_state", "save_model", "get_state_dict")
 _ENDING: Final = ("wait_for_everyone", "unwrap_model", "save")
 """Some scripts call these in each step, so they exchange weights only after the loop."""
@@ -38,8 +39,10 @@ class AccelerateAdapter:
         self._accelerator: Any = None
         self._events: str | None = ""
         """Of the first step; None after it."""
-        self._dataset: object = None
-        self._is_dealing = self._is_in_loop = False
+        self._sampler: object = None
+        self._is_dealing = self._is_in_loop = self._has_batch = self._reads_sync = self._is_after_backward = False
+        self._rates: list[float] | None = None
+        self._idle_steps = 0
         self._hand: Hand | None = None
         self._steps = self._missed_steps = 0
         self._lone_calls: set[str] = set()
@@ -54,7 +57,7 @@ class AccelerateAdapter:
         replace(kind, "backward", partial(self._note_call, _BACKWARD))
         replace(module.AcceleratedOptimizer, "step", partial(self._note_call, _ASK))
         asks = kind.sync_gradients
-        kind.sync_gradients = asks.getter(partial(self._note_call, _ASK, asks.fget))
+        kind.sync_gradients = asks.getter(partial(self._read_sync, asks.fget))
         replace(LRScheduler, "step", partial(self._note_call, _OTHER))
         for name in (*_SAVING, *_ENDING, "end_training"):
             replace(kind, name, partial(self._share_weights, name))
@@ -72,7 +75,14 @@ class AccelerateAdapter:
 
     # The first step
 
+    def _read_sync(self, original: Callable[[Any], bool], accelerator: Any) -> bool:
+        """Between the backward pass and the next batch, only the script reads it."""
+        self._reads_sync |= self._is_after_backward
+        self._note(_ASK)
+        return original(accelerator)
+
     def _note(self, event: str) -> None:
+        self._is_after_backward = event == _BACKWARD or (self._is_after_backward and event in (_ASK, _OTHER))
         if self._events is not None and (event != _ASK or self._events.endswith(_BACKWARD)):
             self._events += event
 
@@ -84,14 +94,32 @@ class AccelerateAdapter:
     def _accumulate(self, original: Callable[..., None], accelerator: Any, /, *args: Any, **kwargs: Any) -> None:
         original(accelerator, *args, **kwargs)
         self._note(_ACCUMULATE)
-        if not self._loop.has_trainer:
-            self._loop.step.accumulates = not accelerator.sync_gradients
+        if self._loop.has_trainer:
+            return
+        self._loop.step.accumulates = not accelerator.sync_gradients
+        if self._is_dealing and not self._has_batch:
+            raise UsageError(
+                "the script trains batches that do not come from its loader, as with itertools.cycle(), so they "
+                "cannot be dealt; loop over the loader again, or add --divide epochs"
+            )
+        self._has_batch = False
+        self._watch_rates(accelerator)
+
+    def _watch_rates(self, accelerator: Any) -> None:
+        """A rate that changes inside a step is set by a count of batches. One that stays 0 is past its schedule."""
+        groups = (group for optimizer in vars(accelerator).get("_optimizers", ()) for group in optimizer.param_groups)
+        before, self._rates = self._rates, [group["lr"] for group in groups if isinstance(group.get("lr"), float)]
+        if before is not None and before != self._rates:
+            self._note(_OTHER)
+        self._idle_steps = self._idle_steps + accelerator.sync_gradients if set(self._rates) == {0} else 0
+        if self._idle_steps == _IDLE_STEPS:
+            self._doubt("trains on with a learning rate of 0")
 
     def _on_step(self) -> None:
         events, self._events = self._events, None
         if events is None or self._loop.parts.recipe.framework != _NAME:
             return
-        if _REGULAR_STEP.fullmatch(events) and self._accelerator.sync_gradients:
+        if _REGULAR_STEP.fullmatch(events) and self._accelerator.gradient_state.sync_gradients:
             self._is_dealing = self._loop.parts.are_shared
         else:
             self._loop.say_once(
@@ -108,20 +136,36 @@ class AccelerateAdapter:
         return self._deal(original(loader), loader)
 
     def _deal(self, batches: Iterator[Any], loader: Any) -> Iterator[Any]:
+        """A loader is dealt once it has fed a step. A resumed loader has the sampler of the whole one."""
+        sampler, parts = sampler_of(loader), self._loop.parts
         if self._events is not None and not (self._is_in_loop and self._events.endswith(_LOAD)):
-            self._events, self._dataset = "", dataset_of(loader)
-        if dataset_of(loader) is not self._dataset:
-            for batch in batches:
-                self._note(_OTHER)
-                yield batch
-            return
-        self._is_in_loop, self._hand = True, self._hand if self._accelerator and self._slot else None
+            self._events, self._sampler, self._rates = "", sampler, None
+        if sampler is self._sampler and self._is_dealing and not self._slot:
+            self._hand = None
+        position = parts.position
         try:
             for number, batch in enumerate(batches):
-                self._note(_LOAD)
-                yield from self._choose(batch, loader, number) if self._is_dealing else [batch]
+                if parts.position > position and not self._is_in_loop:
+                    self._sampler = sampler
+                trains = sampler is self._sampler
+                self._is_in_loop |= trains
+                self._has_batch = True
+                self._note(_LOAD if trains else _OTHER)
+                yield from self._choose(batch, loader, number) if trains and self._is_dealing else [batch]
+        except GeneratorExit:
+            if sampler is self._sampler and parts.position > position and not self._reads_sync:
+                self._doubt("has left its loop without ever reading sync_gradients")
+            raise
         finally:
-            self._is_in_loop = False
+            self._is_in_loop &= sampler is not self._sampler
+
+    def _doubt(self, sign: str) -> None:
+        if self._is_dealing:
+            self._loop.rank.sums.flaw = "the script seems to count batches, of which each machine gets fewer"
+            self._loop.say_once(
+                f"the script {sign}. If it ends after a number of batches, it makes more steps than alone, since it "
+                "gets only this machine's batches; let it count when accelerator.sync_gradients is true"
+            )
 
     @property
     def _slot(self) -> int:
@@ -136,7 +180,9 @@ class AccelerateAdapter:
         ends_pass = ends_with_pass and loader.end_of_dataloader
         if self._hand is None:
             length = length_of(loader) if ends_with_pass else None
-            self._hand = Hand(self._loop.step, left if length is None else max(1, min(left, length - number)))
+            self._hand = Hand(
+                self._loop.step, left if length is None else max(1, min(left, length - number)), scales_loss=True
+            )
         hand, ends_step = self._hand, left == 1 or ends_pass
         self._hand = None if ends_step else hand
         for own in hand.take(batch, ends_step=ends_step):
@@ -164,8 +210,10 @@ class AccelerateAdapter:
     # Checkpoints and the end
 
     def _share_weights(self, name: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        loop = self._loop
-        has_ended = name == "end_training" or (self._dataset is not None and not self._is_in_loop)
+        loop, folder = self._loop, next(iter(args[1:]), kwargs.get("output_dir"))
+        if name == "save_state" and loop.rank.has_passed and folder and any(Path(folder).glob("random_states_*")):
+            return folder  # (that checkpoint has the weights of its step, which this script lacks)
+        has_ended = name == "end_training" or (self._sampler is not None and not self._is_in_loop)
         is_due = has_ended or (name in _SAVING and loop.parts.are_shared)
         if is_due and not loop.has_trainer and name not in self._lone_calls and not loop.rank.propose_end():
             self._lone_calls.add(name)

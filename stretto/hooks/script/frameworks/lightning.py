@@ -106,7 +106,7 @@ class _Fit:
         if not self._loop.parts.are_shared:
             return original(owner, optimizer, index, inputs)
         left = trainer.accumulate_grad_batches - index % trainer.accumulate_grad_batches
-        hand = self._hand or Hand(self._step, min(left, trainer.num_training_batches - index))
+        hand = self._hand or Hand(self._step, min(left, trainer.num_training_batches - index), scales_loss=False)
         ends_step = not trainer.fit_loop._should_accumulate()
         self._hand, self._step.accumulates = None if ends_step else hand, True
         for own in [] if self._can_pass() else hand.take(inputs, ends_step=ends_step):
@@ -154,7 +154,7 @@ class _Fit:
     def _is_quiet(self) -> bool:
         trainer = self._trainer
         is_last_epoch = 0 < (trainer.max_epochs or 0) <= trainer.current_epoch + trainer.is_last_batch
-        return self._loop.has_passed and trainer.global_step != trainer.max_steps and not is_last_epoch
+        return self._loop.rank.has_passed and trainer.global_step != trainer.max_steps and not is_last_epoch
 
     def _should_validate(self, original: Callable[..., bool], /, *args: Any, **kwargs: Any) -> bool:
         """A scheduler that waits for a plateau fails without its metric."""

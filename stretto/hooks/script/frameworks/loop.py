@@ -59,11 +59,6 @@ class Loop:
         if self.parts.are_shared or self.options.last_step is None:
             self.rank.announce(number + self._offset, is_last=is_last)
 
-    @property
-    def has_passed(self) -> bool:
-        """Whether the run has made the latest step without this script."""
-        return self.parts.position > 0 and self.parts.passes(self.parts.position)
-
     def warn_of_best_model(self) -> None:
         self.say_once(
             "this script skips the evaluations that the run has made. If it supplies the result, its best checkpoint "
@@ -77,7 +72,8 @@ class Hand:
     A framework averages over its ranks and steps with the last batch, so this machine's last batch waits until then.
     """
 
-    def __init__(self, step: SharedStep, count: int) -> None:
+    def __init__(self, step: SharedStep, count: int, *, scales_loss: bool) -> None:
+        self._scales_loss = scales_loss
         self._step, self._own, self._seen = step, step.deal(count), 0
         self._held: tuple[Any, float] | None = None
 
@@ -91,7 +87,7 @@ class Hand:
             if number in self._own:
                 self._held = batch, sliced
             return []
-        self._step.begin_batch(sliced)
+        self._step.begin_batch(sliced, scales_loss=self._scales_loss)
         return [batch]
 
 

@@ -141,7 +141,7 @@ class _Training:
             return sum((original(model, self._batches[n], *args, **kwargs) * scale for n in numbers), self._zero())
 
         if (number := self._turns.pop(0)) is not None:
-            self._step.begin_batch(self._slices[number])
+            self._step.begin_batch(self._slices[number], scales_loss=self._trainer.is_deepspeed_enabled)
             self._loss += compute([number])
         if self._turns or number is None:
             return self._zero()
@@ -152,10 +152,12 @@ class _Training:
         trainer, control, loop = self._trainer, self._trainer.control, self._loop
         if control.should_training_stop or (loop.parts.are_shared and (control.should_save or control.should_evaluate)):
             loop.rank.end_pass()
-        if loop.has_passed and not control.should_training_stop:
+        if loop.rank.has_passed and not control.should_training_stop:
             if control.should_evaluate and trainer.args.metric_for_best_model:
                 loop.warn_of_best_model()
-            control.should_log = control.should_evaluate = control.should_save = False
+            control.should_evaluate = control.should_save = False
+        if trainer.state.global_step and loop.parts.passes(loop.parts.position):
+            control.should_log = False
             vars(trainer)["_globalstep_last_logged"] = trainer.state.global_step
             args[0].zero_()  # (the sum of the losses since that step)
         return original(*args, **kwargs)

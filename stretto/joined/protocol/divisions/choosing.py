@@ -63,7 +63,7 @@ def describe_division(choice: Choice, record: Record, first: Training) -> str:
             "or compares samples. On a GPU, a slice may take almost as long as its batch"
         )
     if data.recipe.batches > 1 and not data.recipe.counts_steps:
-        line += ". Its loop gets only this machine's batches, so what it counts or sums over batches is smaller"
+        line += ". Its loop gets only this machine's batches, so it must count its steps by sync_gradients"
     if first.report.has_loaded_state and not (data.recipe.checkpoint or first.report.former_machines):
         line += ". If its checkpoint is of a run that has divided epochs, stop, and add --divide epochs"
     return line

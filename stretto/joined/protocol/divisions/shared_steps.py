@@ -91,6 +91,7 @@ class SharedSteps:
         ready = [one for one in training if one.machine in level or position - one.position < near]
         delay = state.cadence.stride if any(status.is_released for status in statuses) else 0
         sharing = self._deal(state, ready, position, delay) if ready else state.sharing
+        sharing = replace(sharing, ended_pass=position) if plan.is_last else sharing
         horizon = max(position + 1, sharing.deals[-1].start)
         members = {
             one.machine
@@ -160,13 +161,16 @@ class SharedSteps:
         sharing, behind = state.sharing, max(0, state.position - order.position)
         if state.of(machine).is_passing:
             steps = max(1, behind)
-            return Resume(steps, order.position, deals=sharing.deals, passes_until=order.position + steps)
+            return Resume(
+                steps, order.position, deals=sharing.deals, passes_until=order.position + steps, is_level=False
+            )
         epoch, seed = sharing.seeds.get(machine, (0, None))
         return dataclasses.replace(
             order,
             steps=(order.steps or 0) + behind,
             deals=sharing.deals,
             passes_until=sharing.settled.get(machine, 0) if sharing.settled.get(machine, 0) > order.position else 0,
+            ended_pass=sharing.ended_pass,
             sums_gradients=state.sums_gradients(self._record),
             data=None if seed is None else DataOrder(epoch=epoch, seed=seed),
         )
