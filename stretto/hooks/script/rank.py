@@ -341,7 +341,7 @@ class Rank:
             steps=self._steps,
             seconds=self._clock.now() - self._resumed_at,
             is_last=self._is_last,
-            loss=loss,
+            loss=loss and loss * self._division.parts.recipe.batches,  # (a framework has divided it by their number)
             used_rate=self._learning_rates.take_used(),
             pause_seconds=self._pause_seconds,
             waited_seconds=self._clock.waited - self._waited_at_start if self._has_arrived else 0.0,
