@@ -20,6 +20,8 @@ from stretto.launch.hosts.launcher import attach, find_run
 from stretto.launch.hosts.run import Run
 from stretto.launch.hosts.run_folder import known_runs
 from stretto.launch.process_poller import LineHandler
+from stretto.monitoring.events import Event, parse_event
+from stretto.monitoring.follow import read_event
 
 _Command = Callable[..., Any]
 _LAST_EVENTS_SECONDS = 2.0
@@ -139,3 +141,13 @@ def _has_whole_run(client: RunClient) -> bool:
 
 def _write(file: IO[bytes], lines: list[tuple[int, str]]) -> None:
     file.write("".join(f"{line}\n" for _, line in lines).encode())
+
+
+def read_events(client: RunClient) -> list[Event]:
+    """Returns the known events of all hosts, the earliest first."""
+    lines = [line for found in catch_up(client) for _, line in found]
+    events = []
+    for event in filter(None, (read_event(line.encode()) for line in lines)):
+        with contextlib.suppress(ValueError):
+            events.append(parse_event(event))
+    return sorted(filter(None, events), key=lambda event: event.wall)

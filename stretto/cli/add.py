@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 import click
 
 from stretto.cli import _options, _runs_on_hosts
@@ -9,7 +11,12 @@ from stretto.errors import UsageError
 from stretto.joined.launcher import launch_of
 from stretto.launch.gpus import with_counts
 from stretto.launch.hosts import launcher
+from stretto.launch.hosts.client import RunClient
 from stretto.launch.hosts.installing import install_where_missing
+from stretto.launch.hosts.run import Run
+from stretto.monitoring.events import Training
+
+_RECENT_BYTES: Final = 1 << 18
 
 
 @click.command()
@@ -54,4 +61,19 @@ def add(
     found = launcher.add_hosts(found, added, ssh, copies=copy, say=_runs_on_hosts.say)
     size = sum(found.hosts[index].agents for index in {*found.present, *range(len(found.hosts))[-len(added) :]})
     kind = "machines" if found.job.command else "agents"
-    _runs_on_hosts.say(f"{found.name} has {size} {kind} now; stretto status shows when the new ones train")
+    _runs_on_hosts.say(f"{found.name} has {size} {kind} now; {_describe_newcomers(found, size, ssh)}")
+
+
+def _describe_newcomers(run: Run, size: int, ssh: str | None) -> str:
+    when = "stretto status shows when the new ones train"
+    if not run.job.command or size <= (machines := launch_of(run).machines):
+        return when
+    with RunClient(run, ssh, stream="events.jsonl", offset=-_RECENT_BYTES, waits_for_all=False) as client:
+        overviews = [event.overview for event in _runs_on_hosts.read_events(client) if isinstance(event, Training)]
+    if any(overview.shares_steps for overview in overviews):
+        return f"{when}. Machines beyond what a step can feed are spares"
+    condition = "since" if any(overview.round for overview in overviews) else "if"
+    return (
+        f"{condition} it divides its epochs among {machines} machines, any further one is a spare, which trains only "
+        "in place of a lost one"
+    )

@@ -48,6 +48,13 @@ from stretto.launch.wording import without_echoes
 _MACHINES: Final = click.IntRange(2, invitations.MAX_MACHINES)
 
 
+_GROUPS: Final = {
+    "Common options": ("hosts", "machines", "local", "install", "copy", "output", "resume"),
+    "The training": ("divide", "strategy", "steps", "share", "data", "trust_data", "lr_factor", "divide_schedule"),
+    "Failures": ("restarts", "min_machines", "resume_from"),
+}
+
+
 class _CommandAfterDashes(click.Command):
     """Everything after ``--`` is the user's command, so that Stretto's options can stand around the invitation."""
 
@@ -60,6 +67,13 @@ class _CommandAfterDashes(click.Command):
         if rest:  # (click would repeat them, and one may be the invitation)
             raise UsageError("only one invitation and Stretto's options may stand before --; see stretto join --help")
         return rest
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        records = {one.name: record for one in self.get_params(ctx) if (record := one.get_help_record(ctx))}
+        groups = {title: [records.pop(name) for name in names] for title, names in _GROUPS.items()}
+        for title, rows in (groups | {"Hosts, network and more": [*records.values()]}).items():
+            with formatter.section(title):
+                formatter.write_dl(rows)
 
     def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
         return [*super().collect_usage_pieces(ctx), "-- COMMAND..."]
@@ -95,13 +109,14 @@ class _CommandAfterDashes(click.Command):
 @click.option(
     "--trust-data",
     is_flag=True,
-    help="Read no samples to check that all machines have the same dataset, and do not compare the model's inputs.",
+    help="Skip four checks: that all machines have the same samples, that their models get different inputs, that the "
+    "loaders named by --data train, and that a resumed batch sampler repeats nothing.",
 )
 @click.option(
     "--steps",
     type=click.IntRange(1),
     metavar="N",
-    help="The script's last optimizer step, if it does not end with a pass over the data. That step exchanges weights.",
+    help="The last optimizer step of a plain loop that does not end with an epoch. That step exchanges weights.",
 )
 @click.option(
     "--divide-schedule",
@@ -174,8 +189,8 @@ class _CommandAfterDashes(click.Command):
 def join(invitation: str | None, **given: Any) -> None:
     """Run COMMAND, a training for one machine, unchanged on several machines that train one model together.
 
-    Each machine runs the whole command on its share of the data. Stretto exchanges the weights inside optimizer steps,
-    and restarts a command that fails.
+    Each machine runs the whole command on its part of the data. Stretto exchanges the gradients or the weights, and
+    restarts a command that fails.
 
     \b
     stretto join --machines 3 -- accelerate launch train.py    on the first machine; prints the invitation

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import re
 import time
 from datetime import datetime
@@ -18,8 +17,7 @@ from stretto.launch.hosts import launcher
 from stretto.launch.hosts.client import Contact, RunClient
 from stretto.launch.hosts.run import Run
 from stretto.launch.hosts.run_folder import Line, known_runs, may_be_running
-from stretto.monitoring.events import Event, Host, HostBack, HostLost, Pulse, Training, parse_event
-from stretto.monitoring.follow import read_event
+from stretto.monitoring.events import Event, Host, HostBack, HostLost, Pulse, Training
 from stretto.monitoring.host_changes import HostChanges
 from stretto.monitoring.joined_run import JoinedRun, end_machines
 
@@ -45,7 +43,7 @@ def status(run: str | None, hosts: str | None, ssh: str | None, json: str | None
     found = launcher.find_run(run, hosts, ssh)
     size = _TIMELINE_BYTES if found.job.command else _RECENT_BYTES
     with RunClient(found, ssh, stream="events.jsonl", offset=-size, waits_for_all=False) as client:
-        events = _parse([line for lines in _runs_on_hosts.catch_up(client) for _, line in lines])
+        events = _runs_on_hosts.read_events(client)
     pulse = next((event for event in reversed(events) if isinstance(event, Pulse)), None)
     found, console = client.run, _output.console(json)
     state, description = _state(client)
@@ -59,6 +57,7 @@ def status(run: str | None, hosts: str | None, ssh: str | None, json: str | None
         loss = f", loss {pulse.loss:.4g}" if pulse.loss is not None else ""
         console.print(f"step {pulse.step:,}{loss}, at {_clock(pulse.wall)}")
     rows = [_row(found, index, contact) for index, contact in client.contacts.items() if index not in found.removed]
+    _name_machine_states(rows, events)
     table = Table("host", "state", box=None, pad_edge=False)
     for row in rows:
         agents = ", ".join(
@@ -71,6 +70,19 @@ def status(run: str | None, hosts: str | None, ssh: str | None, json: str | None
     if others := [other.name for other in known_runs() if may_be_running(other) and other.name != found.name]:
         console.print(f"other runs that may be running: {', '.join(others)}")
     _output.write_json(json, {"name": found.name, "state": state, "step": step, "hosts": rows})
+
+
+def _name_machine_states(rows: list[dict[str, Any]], events: list[Event]) -> None:
+    """A supervisor takes each running machine of ``stretto join`` for one that trains."""
+    now = next(
+        (event.overview for event in reversed(events) if isinstance(event, Training) and event.overview.round), None
+    )
+    if now is None:
+        return
+    states = {machine.label: machine.state for machine in now.machines}
+    for agents in (row["agents"] for row in rows):
+        for label in (label for label, doing in agents.items() if doing == "training"):
+            agents[label] = states.get(label, "spare" if now.spares else "starting")
 
 
 def _show_training(console: Console, events: list[Event], state: str) -> tuple[int, float]:
@@ -160,12 +172,3 @@ def _explain_waiting(run: Run, ssh: str | None, since: float) -> list[str]:
         return [f"{stall}. No host reports a problem, so the script may be busy; see stretto logs"]
     messages = [f"  {run.hosts[index].name}: {text}" for index in sorted(said) for text in said[index]]
     return [f"{stall}. The latest messages:", *messages]
-
-
-def _parse(lines: list[str]) -> list[Event]:
-    """Returns the known events, the earliest first."""
-    events = []
-    for event in filter(None, (read_event(line.encode()) for line in lines)):
-        with contextlib.suppress(ValueError):
-            events.append(parse_event(event))
-    return sorted(filter(None, events), key=lambda event: event.wall)

@@ -279,7 +279,7 @@ class Machine:
         own = next(status for status in statuses if status.label == self._group.label)
         if own.state in RUNNING:
             self._host.say(f"the command of machine {own.machine} is ended, because the training is over")
-        if final is not None and own.machine is not None and (speed := self._rounds.speeds.get(own.machine)):
+        if final is not None and own.machine is not None and (speed := self._rounds.best_speeds.get(own.machine)):
             self._host.keep_speed(own.machine, record, speed)
         if final is not None:
             self._close_script()

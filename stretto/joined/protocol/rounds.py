@@ -47,12 +47,14 @@ class Rounds:
 
     Attributes:
         speeds: of all machines, once they are measured.
+        best_speeds: the highest of these so far, which a passing slowdown does not change.
     """
 
     def __init__(self, host: Host, group: Group, weights: Weights, notices: Notices) -> None:
         self._host, self._group, self._weights, self._notices = host, group, weights, notices
         self._exchange_seconds = deque[float](maxlen=_MEASURED_ROUNDS)
         self.speeds: Mapping[int, float] = {}
+        self.best_speeds: dict[int, float] = {}
 
     @property
     def exchange_seconds(self) -> float:
@@ -226,6 +228,7 @@ class Rounds:
         is_timed = state.steps >= 2 * MIN_INTERVAL and len(training) == record.machines
         if is_timed and state.steps * min(one.report.step_seconds for one in training) >= _MEASURED_SECONDS:
             self.speeds = self._division.measure_speeds(training)
+            self.best_speeds |= {m: max(speed, self.best_speeds.get(m, 0.0)) for m, speed in self.speeds.items()}
         self._notices.on_round(before, plan, record, self.speeds)
         if not record.is_default or state.sums_gradients(record):
             return state
