@@ -15,6 +15,7 @@ from stretto.errors import Disagreement
 from stretto.hooks.gradient_messages import Gradients, Proceed
 from stretto.joined.protocol import summing
 from stretto.joined.protocol.attendance import find_done
+from stretto.joined.protocol.divisions import can_catch_up
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.ports import Group, Host, Script, Weights
 from stretto.joined.protocol.run_state import RunState
@@ -57,6 +58,7 @@ class GradientSums:
         timing = Timing(seconds + state.delay, {machine: x.seconds for machine, x in offers.items()})
         after = summing.add_timing(after, timing, self._weights.record)
         meets = after.machines != state.machines or bool(after.sums.obstacle)
+        meets |= any(_asks_for_round(status, after) for status in statuses)
         _answer(script, Proceed(loss=sum(x.loss for x in offers.values()) / (part or 1.0), meets=meets))
         return after
 
@@ -107,6 +109,17 @@ def _answer(script: Script | None, order: Proceed) -> None:
         script.proceed(order)
 
 
+def _asks_for_round(status: Status, state: RunState) -> bool:
+    """A round costs about as much as a sum, so a machine that joins or catches up need not wait for the next one.
+
+    A spare has passed through one interval each time, and does not ask.
+    """
+    if (report := status.report) is None:
+        return status.sees_newcomer
+    is_placed = status.position <= state.sums.step and can_catch_up(report, status.position, state)
+    return is_placed and (report.is_first or report.steps > state.cadence.interval)
+
+
 def _deal_rest(offers: Mapping[int, Gradients]) -> dict[int, tuple[int, ...]]:
     """Return who computes the batches that no script has computed. Faster machines come first."""
     rest = sorted(set.intersection(*(set(x.others) for x in offers.values())))
@@ -117,7 +130,7 @@ def _deal_rest(offers: Mapping[int, Gradients]) -> dict[int, tuple[int, ...]]:
 def _note_gaps(state: RunState, step: int, part: float, present: set[int | None]) -> RunState:
     """A script that has missed a sum must catch up."""
     absent = {m: replace(own, is_passing=True) for m, own in state.machines.items() if m not in present}
-    state = replace(state, machines=state.machines | absent)
+    state = replace(state, machines=state.machines | absent, sums=replace(state.sums, step=step))
     if part == 1 or step == state.sums.short_step:
         return state
     sharing = replace(state.sharing, missed=state.sharing.missed + max(0.0, 1 - part))

@@ -63,6 +63,8 @@ class Machine:
         self._others_wait = True
         """Whether a round may be waiting for this machine's status."""
         self._is_awaited = False
+        self._has_asked_again = False
+        """Whether the machines have repeated a gather since the last round."""
         self.state = RunState()
         self.is_stopping = False
 
@@ -117,6 +119,7 @@ class Machine:
         self._disk.advance(RunState)  # (the weights that come belong to no state that this machine knows)
         self._weights.join()
         self.state, self._lacks_state, self._others_wait = RunState(), True, True
+        self._has_asked_again = False
 
     def _close_script(self) -> None:
         if self._meetings is not None:
@@ -237,6 +240,9 @@ class Machine:
             self.state = self._sums.run(self.state, statuses, self.script)
         if awaited or has_gradients or not training:
             return
+        self._has_asked_again = not self._has_asked_again and self._may_have_caught_up(statuses)
+        if self._has_asked_again:
+            return
         if self._weights.slots:
             training = [one for one in training if self._fits(one)]
         elif not self._start.check(statuses, training, self.script):
@@ -249,6 +255,14 @@ class Machine:
             before = self.state
             self.state = self._disk.advance(lambda: self._rounds.run(self.state, statuses, training, self._meetings))
             self._progress.on_round(statuses, before, self.state, self._weights.record)
+
+    def _may_have_caught_up(self, statuses: Sequence[Status]) -> bool:
+        """A machine that nobody awaits has sent its status right after the last round, so that status is old.
+
+        Overlapped rounds follow each other soon, and have no time for a further gather.
+        """
+        has_time = bool(self.state.sharing.deals) and self.state.cadence.parts == 1
+        return has_time and any(status.state in ("starting", "stepping") for status in statuses)
 
     def _fits(self, one: Training) -> bool:
         problem = checks.find_misfit(one, self._weights.slots, self._weights.record.frozen)

@@ -29,21 +29,37 @@ def is_affordable(plan: Plan, statuses: Sequence[Status]) -> bool:
 def share_moments(
     group: Group, weights: Weights, state: RunState, plan: Plan, statuses: Sequence[Status], script: Script | None
 ) -> RunState:
-    """Copy the state to the scripts that have caught up, or to all if they must be equal and are not."""
+    """Copy the state to the scripts that have caught up, or to all if they must be equal and are not.
+
+    If the sender fails, the next script whose update has counted takes its place.
+    """
     level = [one.machine for one in plan.training if not state.of(one.machine).is_passing]
-    source = next(iter(plan.weights or level), None)
-    takers = set(level if plan.is_exact and state.sums.are_apart else plan.admitted) - {source}
-    if not (takers and is_affordable(plan, statuses)):
+    takers = set(level if plan.is_exact and state.sums.are_apart else plan.admitted)
+    sources = list(plan.weights or level)
+    if not (takers.difference(sources[:1]) and is_affordable(plan, statuses)):
         return state
-    label = next(status.label for status in statuses if status.machine == source)
-    script = script if script is not None and script.machine in (source, *takers) else None
-    own = [] if script is None else script.list_moments()
-    offered = gather(group, own if label == group.label else [], list[Follower]).get(label, [])
-    for parcel in pack_parcels(((label,), x) for x in offered):
-        weights.share(parcel, script, 1.0)
-    is_equal = script is None or (set(script.list_moments()) == set(offered) and script.is_waiting)
-    found = gather(group, is_equal, bool)
     state = replace(state, sums=replace(state.sums, are_apart=False))
-    if label in found and all(found.values()):
-        return state
+    for source in sources:
+        label = next(status.label for status in statuses if status.machine == source)
+        own = script if script is not None and script.machine in (source, *takers) else None
+        fitting = _copy(group, weights, label, own)
+        if label in fitting:
+            if all(fitting.values()):
+                return state
+            break
     return summing.with_flaw(state, f"a part of the optimizer state could not be copied in step {state.position:,}")
+
+
+def _copy(group: Group, weights: Weights, sender: int, script: Script | None) -> dict[int, bool]:
+    """Return whether each script that has outlived the copy has the same kinds of state as the sender, by label."""
+    own = _list(script)
+    offered = gather(group, own if sender == group.label else [], list[Follower]).get(sender, [])
+    for parcel in pack_parcels(((sender,), x) for x in offered):
+        weights.share(parcel, script, 1.0)
+    own = _list(script)
+    fits = [set(own) == set(offered)] if script is not None and script.is_waiting else []
+    return {label: found[0] for label, found in gather(group, fits, list[bool]).items() if found}
+
+
+def _list(script: Script | None) -> list[Follower]:
+    return script.list_moments() if script is not None and script.is_waiting else []

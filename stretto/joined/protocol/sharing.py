@@ -66,6 +66,7 @@ class Sums(Struct, frozen=True, kw_only=True):
         until: the last step with a sum, after that change.
         flaw: the first reason why the model is not the one that a single machine would train.
         are_apart: whether the optimizers may have different states.
+        step: the latest one with a sum.
         short_step: the latest one that lacked a part.
     """
 
@@ -74,4 +75,5 @@ class Sums(Struct, frozen=True, kw_only=True):
     until: int | None = None
     flaw: str = ""
     are_apart: bool = False
+    step: int = 0
     short_step: int = 0

@@ -7,6 +7,7 @@ processors have rounded differently, and lets other scripts in.
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from statistics import fmean, median
 from typing import Final
@@ -66,7 +67,7 @@ def make_exact(plan: Plan, tensors: Iterable[str]) -> Plan:
     if any(one.report.hides_gradients for one in plan.training):
         state = with_obstacle(state, "the optimizer's gradients cannot be reached")
     if plan.admitted and not plan.weights:
-        state = with_flaw(state, "all scripts were restarted, and no optimizer state was saved", are_apart=True)
+        state = with_flaw(state, "all scripts that had the latest optimizer state were lost", are_apart=True)
     for one in (one for one in plan.training if one.machine in plan.weights):
         has_other_rates = state.of(one.machine).follows_rates
         state = with_flaw(state, "the scripts chose different learning rates" if has_other_rates else one.report.flaw)
@@ -74,15 +75,14 @@ def make_exact(plan: Plan, tensors: Iterable[str]) -> Plan:
         state = with_flaw(state, "the scripts were not always at the same place in the data")
     if state.sums.obstacle:
         state = replace(state, sums=replace(state.sums, until=state.position if state.sums.timings else 0))
-    weights, written = dict.fromkeys(plan.weights, 1.0), dict.fromkeys(plan.weights, names)
-    return dataclasses.replace(
-        plan, state=state, weights=weights, written=written, is_exact=True, is_full=True, has_outer_step=False
-    )
+    written = dict.fromkeys(plan.weights, names)
+    return dataclasses.replace(plan, state=state, written=written, is_exact=True, is_full=True, has_outer_step=False)
 
 
 def check_drift(plan: Plan, norms: Mapping[int, float]) -> Plan:
     """The mean repairs the weights. After a real difference, the optimizers must be made equal too."""
-    if len(norms) < 2 or min(norms.values()) >= (1 - _DRIFT) * max(norms.values()):
+    finite = [norm for norm in norms.values() if math.isfinite(norm)]
+    if not finite or (len(finite) == len(norms) and min(finite) >= (1 - _DRIFT) * max(finite)):
         return plan
     flaw = f"the machines' weights had drifted apart by step {plan.state.position:,}, and were averaged"
     return dataclasses.replace(plan, state=with_flaw(plan.state, flaw, are_apart=True))
@@ -100,8 +100,8 @@ def describe_result(state: RunState, record: Record) -> str:
     if not state.sums_gradients(record):
         after = f" after step {state.sums.until:,}" if state.sums.until else ""
         return f"they made local steps{after}, so the model differs from that of one machine"
-    if state.sums.flaw:
-        return f"they summed their gradients, but the model is not quite that of one machine: {state.sums.flaw}"
+    if flaw := state.sums.flaw or (state.sharing.missed and "the updates of some steps were lost or not finite"):
+        return f"they summed their gradients, but the model is not quite that of one machine: {flaw}"
     slices = ", what slices change" if record.division == SLICES else ""
     return (
         "they summed their gradients in each step, so the model is that of one machine, apart from rounding"

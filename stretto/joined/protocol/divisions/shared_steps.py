@@ -87,8 +87,10 @@ class SharedSteps:
         plan, level = plan_round(state, self._record, training, new), _find_level(state, statuses, training)
         position = plan.state.position
         steps = min(plan.steps, max(1, position - state.position))
-        near = 0 if level and any(s.sees_newcomer for s in statuses) else _NEAR * max(MIN_INTERVAL, steps)
-        ready = [one for one in training if one.machine in level or position - one.position < near]
+        near = -1 if level and any(s.sees_newcomer for s in statuses) else _NEAR * max(MIN_INTERVAL, steps)
+        ready = [one for one in training if one.machine in level or position - one.position <= near]
+        if not level and _is_finished(statuses, state, position):
+            ready = []
         delay = state.cadence.stride if any(status.is_released for status in statuses) else 0
         sharing = self._deal(state, ready, position, delay) if ready else state.sharing
         sharing = replace(sharing, ended_pass=position) if plan.is_last else sharing
@@ -98,7 +100,7 @@ class SharedSteps:
             for one in ready
             if sharing.work(one.machine, position if one.machine in level else horizon - 1, horizon)
         }
-        weights = {m: sharing.work(m, position - steps, position) for m in sorted(level) if m in plan.weights}
+        weights = {m: self._weigh(state, m, position - steps, position) for m in sorted(level) if m in plan.weights}
         weights = {machine: weight for machine, weight in weights.items() if weight}
         after = _seat(plan.state, level, members, find_done(statuses))
         return dataclasses.replace(
@@ -113,6 +115,12 @@ class SharedSteps:
             admitted=frozenset(members - level),
             has_outer_step=len(weights) > 1,
         )
+
+    def _weigh(self, state: RunState, machine: int, after: int, until: int) -> float:
+        """An update has its machine's work since each fragment was sent. With sums, each update has all work."""
+        if state.sums_gradients(self._record):
+            return 1.0
+        return state.sharing.work(machine, min(after, state.sharing.settled.get(machine, after)), until)
 
     def _deal(self, state: RunState, ready: Sequence[Training], position: int, delay: int) -> Sharing:
         """A new deal begins beyond all steps that the scripts make or load before they get it."""
@@ -214,6 +222,13 @@ def _origin(report: Report) -> int:
 def _count_lead(report: Report) -> int:
     """A loader that reads ahead may reach one step further than it has so far."""
     return report.data.read_ahead + bool(report.data.read_ahead)
+
+
+def _is_finished(statuses: Sequence[Status], state: RunState, position: int) -> bool:
+    """Return whether a script has trained up to this step, and has ended well. Then no other one takes its place."""
+    return any(
+        s.state == "finished" and s.position >= position and not state.of(s.machine).is_passing for s in statuses
+    )
 
 
 def _find_level(state: RunState, statuses: Sequence[Status], training: Sequence[Training]) -> set[int]:

@@ -18,12 +18,12 @@ def settle(state: RunState, plan: Plan, survivors: Collection[int | None]) -> Sh
     """Return the count after a round. The sums of gradients count their own gaps."""
     sharing, positions = state.sharing, {one.machine: one.position for one in plan.training}
     settled, missed = {}, sharing.missed
-    is_complete = plan.is_exact and any(machine in survivors for machine in plan.weights)
+    has_sums = plan.is_exact and any(machine in survivors for machine in plan.weights)
     for machine in range(sharing.machines):
         before, own = sharing.settled.get(machine, state.position), state.of(machine)
-        if is_complete:
-            settled[machine] = state.position
-        elif machine in plan.weights and machine in survivors:
+        if has_sums:
+            before = max(before, min(state.sums.step, state.position))
+        if machine in plan.weights and machine in survivors:
             settled[machine] = max(before, min(own.reached, positions[machine]))
         else:
             settled[machine] = state.position
