@@ -30,7 +30,7 @@ from stretto.simulation import (
     run_many,
     trace_run,
 )
-from stretto.simulation.search import JOINED, Subject
+from stretto.simulation.search import JOINED, SHARED_STEPS, Subject
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):
@@ -66,6 +66,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
 @click.option(
     "--joined", is_flag=True, help="Test the machines of stretto join, at least two. Their scripts fail, too."
 )
+@click.option("--shared-steps", is_flag=True, help="With --joined: the machines share each step, and change speed.")
 @click.option("--agents", default="1..5", show_default=True, help="Range of the number of agents.")
 @click.option("--servers", default=0, show_default=True, help="Number of parameter servers. They can fail, too.")
 @click.option("--seed", default=0, show_default=True, help="First seed.")
@@ -79,6 +80,7 @@ def simulate(
     strategy: str | None,
     codecs: bool,
     joined: bool,
+    shared_steps: bool,
     agents: str,
     servers: int,
     seed: int,
@@ -99,7 +101,11 @@ def simulate(
     options = _simulation_options(faults, agents, servers)
     if joined and (strategy is not None or codecs or servers or options.most < 2):
         raise UsageError("--joined needs two or more --agents, and takes no --strategy, --codecs or --servers")
-    chosen: Sequence[Subject] = [JOINED] if joined else _choose_strategies(strategy, codecs=codecs)
+    if shared_steps and not joined:
+        raise UsageError("--shared-steps tests the machines of stretto join; add --joined")
+    machines: Subject = SHARED_STEPS if shared_steps else JOINED
+    flags = "--joined --shared-steps" if shared_steps else "--joined"
+    chosen: Sequence[Subject] = [machines] if joined else _choose_strategies(strategy, codecs=codecs)
     console = _output.console(json)
     if traced:
         if len(chosen) > 1:
@@ -110,7 +116,7 @@ def simulate(
         raise UsageError("give --seeds and --jobs 1 or more")
     command = f"stretto simulate --faults {faults} --seeds {seeds} --agents {agents} --seed {seed}"
     command += f" --servers {servers}" if servers else ""
-    command += f" --strategy '{strategy}'" if strategy else " --codecs" if codecs else " --joined" if joined else ""
+    command += f" --strategy '{strategy}'" if strategy else " --codecs" if codecs else f" {flags}" if joined else ""
     started, runs = time.monotonic(), seeds * len(chosen)
     tallies = []
     with Live(console=console, transient=True) as live:
@@ -133,7 +139,7 @@ def simulate(
         Path(page).write_text(_page(result, _ABOUT_JOINED if joined else ABOUT), encoding="utf-8")
     if result.failures:
         first = result.failures[0]
-        subject = "--joined" if joined else f"--strategy '{first.strategy}'"
+        subject = flags if joined else f"--strategy '{first.strategy}'"
         raise StrettoError(
             f"{len(result.failures)} of {runs} runs violated a guarantee; look at one with: stretto simulate --faults "
             f"{faults} --agents {agents}{f' --servers {servers}' if servers else ''} {subject} "

@@ -10,7 +10,7 @@ from stretto.core import FIRST_SERVER
 from stretto.errors import UnknownName
 from stretto.membership.messages import COORDINATOR_LABEL
 
-_JoinedKind: TypeAlias = Literal["crash", "trip", "hang", "nan", "replace", "add", "blackout", "late", "split"]
+_JoinedKind: TypeAlias = Literal["crash", "trip", "hang", "nan", "replace", "add", "blackout", "late", "split", "slow"]
 Kind: TypeAlias = Literal[
     "kill", "fall", "power", "restart", "leave", "cut", "stop", "snap", "sever", "suspect", _JoinedKind
 ]
@@ -46,8 +46,9 @@ DESCRIPTIONS: Final[dict[Kind, str]] = {
     "trip": "its script dies while it copies weights for this number of times",
     "hang": "its script makes no step",
     "nan": "its script computes NaN",
+    "slow": "its script takes this many times as long as at first",
     "replace": "an empty machine takes its place",
-    "add": "a spare machine joins",
+    "add": "a further machine joins",
     "blackout": "all machines die, and begin again from their disks",
     "late": "has not arrived, and the others begin with --min-machines",
     "split": "is cut off for long, and each part goes on with --min-machines 1",
@@ -127,6 +128,20 @@ def draw_joined_faults(rng: random.Random, mix: str, machines: int) -> tuple[Fau
         part = tuple(rng.sample(range(machines), rng.randint(1, machines // 2)))
         faults.append(Fault(rng.uniform(2, JOINED_SECONDS), "split", part, rng.uniform(0.5, 4) * JOINED_SECONDS))
     return tuple(sorted(faults, key=lambda fault: fault.time))
+
+
+def draw_changes(rng: random.Random, machines: int) -> list[Fault]:
+    """Draw what makes joined machines deal their shared steps anew, although nothing fails."""
+    changes = []
+    for _ in range(rng.randint(0, 2)):
+        at, labels = rng.uniform(1, 0.75 * JOINED_SECONDS), (rng.randrange(machines),)
+        if rng.random() < 0.3:
+            changes.append(Fault(at, "add", labels))
+            continue
+        changes.append(Fault(at, "slow", labels, pieces=rng.choice((2, 3, 8))))
+        if rng.random() < 0.5:
+            changes.append(Fault(at + rng.uniform(3, JOINED_SECONDS), "slow", labels, pieces=1))
+    return changes
 
 
 def _draw_fault(rng: random.Random, kind: Kind, at: float, labels: list[int]) -> Fault | None:

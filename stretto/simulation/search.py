@@ -17,11 +17,12 @@ from stretto.core import Strategy
 from stretto.core.registry import names, parse
 from stretto.errors import UnknownName
 from stretto.simulation.cluster import SimulatedCluster
-from stretto.simulation.faults import Fault, draw_faults, draw_joined_faults
+from stretto.simulation.faults import Fault, draw_changes, draw_faults, draw_joined_faults
 from stretto.simulation.joined.cluster import JoinedCluster
 
 JOINED: Final = "stretto join"
-Subject: TypeAlias = Strategy | Literal["stretto join"]
+SHARED_STEPS: Final = "stretto join --divide steps"
+Subject: TypeAlias = Strategy | Literal["stretto join", "stretto join --divide steps"]
 """What is tested: agents with this strategy, or joined machines."""
 FAULT_SECONDS: Final = 4.0
 """Most faults happen in the first seconds of a run, which takes about as long without faults."""
@@ -138,6 +139,12 @@ def draw_run(seed: int, setting: SimulationOptions, *, joined: bool = False) -> 
     return size, draw_faults(rng, setting.mix, size, FAULT_SECONDS, setting.servers)
 
 
+def _draw_run_of(subject: Subject, seed: int, setting: SimulationOptions) -> tuple[int, tuple[Fault, ...]]:
+    size, faults = draw_run(seed, setting, joined=isinstance(subject, str))
+    changes = draw_changes(random.Random(f"changes {seed}"), size) if subject == SHARED_STEPS and faults else []
+    return size, tuple(sorted([*faults, *changes], key=lambda fault: fault.time))
+
+
 def run_one(
     seed: int,
     strategy: Subject,
@@ -153,7 +160,7 @@ def run_one(
         InvariantError: a guarantee was violated.
     """
     world = (
-        JoinedCluster(seed, size, faults, log)
+        JoinedCluster(seed, size, faults, log, shares_steps=strategy == SHARED_STEPS)
         if isinstance(strategy, str)
         else SimulatedCluster(seed, strategy, size, faults, log, servers=servers)
     )
@@ -189,7 +196,7 @@ def run_seeds(seeds: range, strategy: Subject, setting: SimulationOptions) -> Ta
     breaks = []
     with _garbage_collection_off():
         for seed in seeds:
-            size, faults = draw_run(seed, setting, joined=strategy == JOINED)
+            size, faults = _draw_run_of(strategy, seed, setting)
             struck.update(fault.kind for fault in faults)
             try:
                 world = run_one(seed, strategy, size, faults, servers=setting.servers)
@@ -242,7 +249,7 @@ def _run_task(work: tuple[range, Subject, SimulationOptions]) -> Tally:
 
 def trace_run(seed: int, strategy: Subject, setting: SimulationOptions, say: Callable[[str], None]) -> Exception | None:
     """Simulate one seed and pass each event to ``say``. If it fails, only with the faults that are needed for it."""
-    size, faults = draw_run(seed, setting, joined=strategy == JOINED)
+    size, faults = _draw_run_of(strategy, seed, setting)
     if find_error(seed, strategy, size, faults, setting.servers) is not None:
         faults = shrink(seed, strategy, size, faults, setting.servers)
     for fault in faults:

@@ -24,7 +24,7 @@ from stretto.simulation.joined.last_lines import check_last_lines
 from stretto.simulation.joined.machine import SimulatedMachine
 from stretto.simulation.joined.observer import Observer
 from stretto.simulation.joined.script import KILLED
-from stretto.simulation.joined.training import ToyTraining, draw_training
+from stretto.simulation.joined.training import ToyTraining, draw_shared_training, draw_training
 from stretto.simulation.process import SimulatedProcess
 from stretto.strategies import local_sgd
 
@@ -46,8 +46,11 @@ class JoinedCluster(SimulatedCluster):
         faults: Sequence[Fault],
         log: Callable[[str], None] | None = None,
         training: ToyTraining | None = None,
+        *,
+        shares_steps: bool = False,
     ) -> None:
-        self.observer = Observer(training or draw_training(random.Random(f"training {seed}"), size, JOINED_SECONDS))
+        draw = draw_shared_training if shares_steps else draw_training
+        self.observer = Observer(training or draw(random.Random(f"training {seed}"), size, JOINED_SECONDS))
         self.files = defaultdict[int, Files](Files)
         """By label."""
         kinds = [fault.kind for fault in faults]
@@ -107,6 +110,8 @@ class JoinedCluster(SimulatedCluster):
                 script.command.hangs_until = self.clock.now + (fault.seconds or math.inf)
             case "nan":
                 script.command.computes_nan = True
+            case "slow":
+                script.command.slowdown = fault.pieces
 
     def check_finished(self) -> None:
         """Halt the clock if no member is left. Machines that are cut off at the end never learn of it."""
@@ -121,7 +126,8 @@ class JoinedCluster(SimulatedCluster):
             if not (self.faults and _EXPECTED_ERRORS.search(str(error))):
                 raise InvariantError(f"{process} has ended with {type(error).__name__}: {error}") from error
         ended = [machine for machine in machines.values() if machine.exit_code is not None]
-        finals = {check_last_lines(machine.lines, self.observer, is_calm=not self.faults) for machine in ended}
+        harmful = sum(fault.kind != "slow" for fault in self.faults)
+        finals = {check_last_lines(machine.lines, self.observer, harmful) for machine in ended}
         models = {final.checksum for final in finals if final is not None}
         if len(models) > 1 + sum("without a majority" in text for agent in self.agents for text in agent.notices):
             raise InvariantError("machines name different final models")

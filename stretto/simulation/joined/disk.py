@@ -25,9 +25,11 @@ class Checkpoint(NamedTuple):
     """What a toy command saves by itself."""
 
     weights: NDArray[np.float32]
+    position: int = 0
     cells: tuple[int, ...] = ()
     epoch: int = 0
     batch: int = 0
+    moment: float = 0.0
 
 
 @dataclass(slots=True)
@@ -52,9 +54,12 @@ class ToyDisk(Disk):
 
     def advance(self, change: Callable[[], RunState]) -> RunState:
         state = change()
-        if state.round and self._random.random() < _SAVED_ROUNDS:
+        if self._is_due(state):
             self._files[self._group.label].run = self._copy(self._model.snapshot(state))
         return state
+
+    def _is_due(self, state: RunState) -> bool:
+        return state.round > 0 and self._random.random() < _SAVED_ROUNDS
 
     def has_output(self, machine: int, leader: Status | None) -> bool:
         self._machine, share_of = machine, self._model.record.share_of

@@ -13,8 +13,10 @@ from stretto.joined.protocol.status import Status
 from stretto.monitoring.overview import Overview
 from stretto.simulation.joined.command import ToyCommand
 from stretto.simulation.joined.disk import Files
+from stretto.simulation.joined.epoch_loop import EpochLoop
 from stretto.simulation.joined.observer import Observer
 from stretto.simulation.joined.script import ToyScript
+from stretto.simulation.joined.step_loop import StepLoop
 from stretto.simulation.joined.timer import Timer
 from stretto.simulation.process import SimulatedProcess
 
@@ -56,15 +58,16 @@ class ToyHost:
         return Speed(given=self._observer.training.shares[self._process.label])
 
     def start_script(self, machine: int, record: Record) -> ToyScript:
-        self.script = ToyScript(machine, partial(self._start_command, machine), self._memory, self._timer)
+        self.script = ToyScript(machine, record, partial(self._start_command, machine), self._memory, self._timer)
         return self.script
 
-    def _start_command(self, machine: int) -> ToyCommand:
-        observer = self._observer
-        observer.commands.append(
-            ToyCommand(self._process, observer.training, machine, observer.steps, self._files, self._timer.notify)
-        )
-        return observer.commands[-1]
+    def _start_command(self, machine: int, record: Record) -> ToyCommand:
+        training, steps = self._observer.training, self._observer.steps
+        command = ToyCommand(self._process, training, machine, self._files, self._timer.notify)
+        loop = StepLoop(command, steps, training.shared, record) if training.shared else EpochLoop(command, steps)
+        command.run(loop.run())
+        self._observer.commands.append(command)
+        return command
 
     def keep_speed(self, machine: int, record: Record, measured: float) -> None:
         """No later run reads it."""

@@ -10,11 +10,12 @@ import numpy as np
 from stretto.joined.protocol.run_state import FIRST_STEPS
 from stretto.simulation.checks import InvariantError
 from stretto.simulation.joined.command import ToyCommand
-from stretto.simulation.joined.observer import ROUNDING, Observer
-from stretto.simulation.joined.training import COUNTING
+from stretto.simulation.joined.observer import Observer
+from stretto.simulation.joined.shared_samples import check_shared_steps
+from stretto.simulation.joined.training import COUNTING, ROUNDING
 
 
-def check_last_lines(lines: Sequence[str], observer: Observer, *, is_calm: bool) -> ToyCommand | None:
+def check_last_lines(lines: Sequence[str], observer: Observer, faults: int) -> ToyCommand | None:
     """Return the command that has the final model; None if the lines say that there is none.
 
     After faults, the lines may claim less than the model has: a lost machine's last update may have arrived.
@@ -23,15 +24,20 @@ def check_last_lines(lines: Sequence[str], observer: Observer, *, is_calm: bool)
         InvariantError: a line is missing or not true.
     """
     text = re.sub(r"(?<=\d),(?=\d{3})", "", "\n".join(lines))
+    is_calm, training = not faults, observer.training
     if "no script has finished" in text and not is_calm:
         return None
     final = _command_of(observer, _find(r"the result is that of machine \d+ \(process (\d+)\).*", text)[1])
     _check_holders(text, observer, final)
-    if observer.training.is_exact and np.isfinite(final.weights).all():
+    is_finite = np.isfinite(final.weights).all()
+    if training.shared and is_finite:
+        check_shared_steps(text, observer, final, training.shared, faults)
+    elif training.is_exact and is_finite:
         _check_lacking_steps(text, observer, final, is_calm=is_calm)
-        if observer.training.is_divided:
+        if training.is_divided:
             _check_tally(text, observer, final, is_calm=is_calm)
-    if is_calm and observer.training.is_divided and ("lacks" in text or "all machines have" not in text):
+    has_spares = any(own.is_passing for own in observer.snapshots[-1].state.machines.values())
+    if is_calm and training.is_divided and not has_spares and ("lacks" in text or "all machines have" not in text):
         raise InvariantError("nothing has failed, but not all machines have a model with all steps")
     return final
 
@@ -53,9 +59,9 @@ def _check_holders(text: str, observer: Observer, final: ToyCommand) -> None:
     line = _find(r"(.*) the final model, after (\d+) steps?( on each)?", text)
     equal = [command for command in observer.commands if command.exit_code == 0 and command.checksum == final.checksum]
     named = [_command_of(observer, uid) for uid in re.findall(r"process (\d+)", line[1])]
-    if not (set(named) <= set(equal) if named else len({c.machine for c in equal}) == len(observer.training.shares)):
+    if not (set(named) <= set(equal) if named else len({c.machine for c in equal}) >= len(observer.training.shares)):
         raise InvariantError(f"'{line[0]}', but only {[command.machine for command in equal]} have it")
-    if (steps := {len(command.cells) for command in (equal if line[3] else [final])}) != {int(line[2])}:
+    if (steps := {command.position for command in (equal if line[3] else [final])}) != {int(line[2])}:
         raise InvariantError(f"'{line[0]}', but the steps were {sorted(steps)}")
 
 

@@ -52,11 +52,12 @@ class _WatchedModel(Model):
     def exchange(self, exchange: Exchange) -> bool:
         before, slots, name = self.copy_shared(), list(self.slots), self._host.name
         rows = [row for block in self.blocks_of(exchange.fragments) if (row := slots.index(block.slot)) < COUNTING]
-        if exchange.share and rows:
+        if exchange.share and rows and not exchange.is_exact:
             own = np.array([self.slots[slots[row]].numpy() for row in rows])
             self.observer.before_exchange(name, rows, own - before[rows])
         is_together = super().exchange(exchange)
-        self.observer.after_exchange(name, before, self.copy_shared())
+        check = self.observer.after_exact_exchange if exchange.is_exact else self.observer.after_exchange
+        check(name, before, self.copy_shared())
         return is_together
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -11,12 +11,10 @@ from numpy.typing import NDArray
 from stretto.joined.protocol.run_state import RunState
 from stretto.simulation.checks import InvariantError
 from stretto.simulation.joined.command import ToyCommand
-from stretto.simulation.joined.training import COUNTING, Step, ToyTraining
+from stretto.simulation.joined.training import COUNTING, ROUNDING, Step, ToyTraining
 
-ROUNDING: Final = 1e-4
-"""A cell with less than this is empty."""
 _IDLE_GATHERS, _IDLE_SECONDS = 40, 20.0
-"""Machines that gather so often in this time, and make no round, are in a busy loop."""
+"""Machines that gather so often in this time, and make neither a round nor a sum, are in a busy loop."""
 
 
 class Snapshot(NamedTuple):
@@ -54,9 +52,9 @@ class Observer:
         own = self._by_machine.setdefault(snapshot.name, [])
         if not np.isfinite(snapshot.shared).all():
             raise InvariantError(f"the shared weights of {snapshot.name} are not finite")
-        if len(own) >= _IDLE_GATHERS:
-            earlier = own[-_IDLE_GATHERS]
-            if earlier.state.round == snapshot.state.round and snapshot.time - earlier.time < _IDLE_SECONDS:
+        if len(own) >= _IDLE_GATHERS and snapshot.time - own[-_IDLE_GATHERS].time < _IDLE_SECONDS:
+            progress = {(x.state.round, x.state.sums.step) for x in own[-_IDLE_GATHERS:]}
+            if len(progress) == 1:
                 raise InvariantError(f"{snapshot.name} gathers without a pause after round {snapshot.state.round}")
         own.append(snapshot)
         self.snapshots.append(snapshot)
@@ -96,3 +94,8 @@ class Observer:
             weights = {self.steps[cell].machine: float(after[row, cell]) for cell in np.flatnonzero(changed[row])}
             if abs(sum(weights.values()) - 1) > ROUNDING:
                 raise InvariantError(f"{name} takes a mean in which the machines have the weights {weights}")
+
+    def after_exact_exchange(self, name: str, before: NDArray[np.float32], after: NDArray[np.float32]) -> None:
+        """Scripts that sum their gradients all send the same steps. The earlier ones stay as they are."""
+        if (wrong := ((abs(after - before) > ROUNDING) & (before > ROUNDING)).any(0)).any():
+            raise InvariantError(f"the shared weights of {name} count {self.steps[wrong.argmax()]} wrongly")

@@ -5,12 +5,12 @@ from __future__ import annotations
 import os
 import zlib
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import Final
+from typing import Final, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
-from stretto.hooks.gradient_messages import Proceed
+from stretto.hooks.gradient_messages import Gradients, Proceed
 from stretto.hooks.messages import Follower, Resume
 from stretto.joined.machine.life_cycle import LifeCycle
 from stretto.joined.machine.memory import SharedMemory
@@ -21,6 +21,7 @@ from stretto.joined.protocol.status import Report, State
 from stretto.simulation.joined.command import ToyCommand
 from stretto.simulation.joined.timer import Timer
 
+_Row: TypeAlias = NDArray[np.float32]
 KILLED: Final = 137
 """The exit code after SIGKILL, which ``signal`` lacks on Windows."""
 
@@ -34,17 +35,21 @@ class ToyScript:
         orders_left: if positive, the command dies in the middle of this order.
     """
 
-    def __init__(self, machine: int, start: Callable[[], ToyCommand], memory: SharedMemory, timer: Timer) -> None:
+    def __init__(
+        self, machine: int, record: Record, start: Callable[[Record], ToyCommand], memory: SharedMemory, timer: Timer
+    ) -> None:
         self._start_command, self._memory, self._timer = start, memory, timer
+        self.record = record
         self._life = LifeCycle(machine, None, lambda: timer.now)
         self.machine, self.folder, self.orders_left = machine, "/", 0
         self._start()
 
     def _start(self) -> None:
-        self.command, self.is_waiting = self._start_command(), False
+        self.command, self.is_waiting = self._start_command(self.record), False
         self._life.on_start()
         self.slots: Collection[Slot] = ()
         self.report: Report | None = None
+        self.gradients: Gradients | None = None
 
     def _start_if_due(self) -> None:
         if self._life.is_start_due:
@@ -61,7 +66,7 @@ class ToyScript:
 
     @property
     def position(self) -> int:
-        return len(self.command.cells)
+        return self.command.position
 
     @property
     def quiet_seconds(self) -> float:
@@ -87,52 +92,69 @@ class ToyScript:
     def wait(self, seconds: float) -> None:
         self._start_if_due()
         command = self.command
-        self._timer.sleep(seconds, lambda: command.report is not self.report or command.exit_code != self.exit_code)
+        self._timer.sleep(seconds, self._has_news)
         if command.exit_code is not None and self.exit_code is None:
             self._life.on_exit(command.exit_code)
         self._life.see_steps(command.new_steps)
-        self.report, self.slots = command.report, command.rows
+        self.report, self.gradients, self.slots = command.report, command.offer, command.rows
         self.is_waiting = self.report is not None
+
+    def _has_news(self) -> bool:
+        command = self.command
+        return command.report is not self.report or command.exit_code != self.exit_code or command.offer is not None
 
     # In a round
 
     def write(self, blocks: Iterable[Block], *, initial: bool = False) -> None:
-        offsets = {self.command.rows[b.slot]: self._memory.offsets[b.slot] for b in blocks}
-        for row, offset in self._order(offsets, initial=initial):
-            os.pwrite(self._memory.file, row.tobytes(), offset)
+        weights = self.command.start.weights if initial else self.command.weights
+        self._copy([(weights[self.command.rows[b.slot]], self._memory.offsets[b.slot]) for b in blocks], writes=True)
 
     def read(self, slots: Iterable[Slot], *, repairs: bool = False) -> None:
-        for row, offset in self._order({self.command.rows[slot]: self._memory.offsets[slot] for slot in slots}):
-            row[:] = self._load(offset)
+        self._copy([(self._row(slot), self._memory.offsets[slot]) for slot in slots], writes=False)
+        if repairs:
+            self.command.moment[:] = 0
 
     def add(self, offsets: Mapping[Block, int]) -> None:
         assert self.report is not None
-        kept = {self.command.rows[b.slot]: at for b, at in offsets.items() if b.slot.tensor not in self.report.written}
+        kept = [(self._row(b.slot), at) for b, at in offsets.items() if b.slot.tensor not in self.report.written]
         for row, offset in self._order(kept):
-            row[:] += self._load(offset)
+            row[:] += self._load(row, offset)
+
+    def list_moments(self) -> list[Follower]:
+        moment = self.command.moment
+        self._order([(moment, 0)])
+        return [Follower("moment", "torch.float32", moment.nbytes, 0, is_averaged=False)] if self.is_waiting else []
 
     def copy_followers(self, offsets: Mapping[str, int], *, writes: bool) -> None:
-        for row, offset in self._order({-1: offsets["buffer"]}):
+        rows = {"buffer": self.command.weights[-1], "moment": self.command.moment}
+        self._copy([(rows[name], offset) for name, offset in offsets.items()], writes=writes)
+
+    def _row(self, slot: Slot) -> _Row:
+        return np.asarray(self.command.weights[self.command.rows[slot]])
+
+    def _copy(self, pairs: list[tuple[_Row, int]], *, writes: bool) -> None:
+        for row, offset in self._order(pairs):
             if writes:
                 os.pwrite(self._memory.file, row.tobytes(), offset)
             else:
-                row[:] = self._load(offset)
+                row[:] = self._load(row, offset)
 
-    def _load(self, offset: int) -> NDArray[np.float32]:
-        return np.frombuffer(os.pread(self._memory.file, self.command.weights[0].nbytes, offset), np.float32)
+    def _load(self, like: _Row, offset: int) -> _Row:
+        return np.frombuffer(os.pread(self._memory.file, like.nbytes, offset), np.float32)
 
-    def _order(self, offsets: Mapping[int, int], *, initial: bool = False) -> list[tuple[NDArray[np.float32], int]]:
-        """Return the rows that the command gets to copy, with their offsets."""
-        if not offsets:
+    def _order(self, pairs: list[tuple[_Row, int]]) -> list[tuple[_Row, int]]:
+        """Return those of these rows and offsets that the command gets to copy."""
+        if not pairs:
             return []
-        assert self.report is not None, f"machine {self.machine} gives an order to a script that trains"
-        weights = self.command.start.weights if initial else self.command.weights
-        pairs = [] if self.has_exited else [(weights[row], at) for row, at in offsets.items()]
+        has_exited = self.has_exited
+        assert self.report or self.gradients or has_exited, f"machine {self.machine} orders a script that trains"
         self.orders_left -= 1
         if not self.orders_left:
             self.command.end(KILLED)
-        self.is_waiting = not self.has_exited
-        return pairs if self.is_waiting else pairs[::2]
+        if not self.has_exited:
+            return pairs
+        self.is_waiting, self.gradients = False, None
+        return [] if has_exited else pairs[: len(pairs) // 2]
 
     def resume(self, order: Resume) -> None:
         assert self.report is not None, f"machine {self.machine} resumes a script that trains"
@@ -141,17 +163,17 @@ class ToyScript:
         if not self.has_exited:
             self.command.resume(order)
 
-    gradients = None
-    record: Record
+    # In a sum of gradients
 
     def copy_gradients(self, offsets: Sequence[int], *, writes: bool) -> None:
-        raise AssertionError("a script that divides epochs offers no gradients")
+        self._copy([(self.command.gradient, offsets[0])], writes=writes)
 
     def proceed(self, order: Proceed) -> None:
-        raise AssertionError("a script that divides epochs offers no gradients")
-
-    def list_moments(self) -> list[Follower]:
-        return []
+        assert self.gradients or self.has_exited, f"machine {self.machine} answers a script that waits for no sum"
+        self.gradients = None
+        self._life.on_release(self.command.new_steps)
+        if not self.has_exited:
+            self.command.proceed(order)
 
     # Failures
 

@@ -1,6 +1,8 @@
 """What the toy scripts of a run train.
 
 Each step of each script adds 1 to a *cell* of its own, in every tensor. So weights show which steps they contain.
+With shared steps, a cell stands for the samples that one script has computed of a step. The last tensor then gets
+another value than 1 if the optimizer has a wrong state.
 """
 
 from __future__ import annotations
@@ -9,23 +11,57 @@ import random
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from stretto.hooks.settings import Options
+from stretto.hooks.settings import ALLREDUCE, Options
+from stretto.hooks.shared.recipes import Recipe
 from stretto.joined.protocol.cadence import FRAGMENTS
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import MIN_INTERVAL, Record
 
 COUNTING: Final = FRAGMENTS
 """The tensors that only steps change. A script may edit one more, or begin to train it later."""
+ROUNDING: Final = 1e-4
+"""A cell with less than this is empty."""
 _EXACT: Final = f"streaming_diloco({MIN_INTERVAL}, {FRAGMENTS}, 0, outer=mean, codec=identity)"
 _SPARE_SCRIPTS: Final = 8
 
 
 class Step(NamedTuple):
-    """The batch that has filled a cell."""
+    """The batch that has filled a cell.
+
+    Attributes:
+        samples: of a shared step, by their numbers in that step.
+        basis: how many cells the weights had, with which these samples were computed.
+    """
 
     machine: int
     epoch: int
     batch: int
+    samples: tuple[int, ...] = ()
+    basis: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ToySteps:
+    """How a script shares its steps.
+
+    Attributes:
+        repeats_batches: whether it can compute the batches of a lost machine, as ``Trainer`` can.
+        read_ahead: the steps whose slices its loader cuts in advance.
+        passing_seconds: for a step that the run has made.
+        saves_only_weights: whether it begins with its first step again when it resumes.
+    """
+
+    recipe: Recipe
+    repeats_batches: bool = False
+    read_ahead: int = 0
+    passing_seconds: float = 0.005
+    hides_gradients: bool = False
+    saves_only_weights: bool = False
+
+    @property
+    def samples(self) -> int:
+        """Of a step."""
+        return self.recipe.batches * self.recipe.batch_size
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,9 +69,9 @@ class ToyTraining:
     """The command of a run.
 
     Attributes:
-        shares: each machine's value of ``--share``.
+        shares: each machine's value of ``--share``; 0 if it has none.
         batches: of a pass, on each machine.
-        step_seconds: on each machine.
+        step_seconds: of a whole step, on each machine.
         is_divided: whether the script has a loader. If not, ``--steps`` names its last step.
         is_exact: whether the exchanges are plain means without a codec, so that other cells stay as they are.
         strategy: the value of ``--strategy``.
@@ -43,6 +79,7 @@ class ToyTraining:
         has_buffer: whether the model has one.
         is_large: whether it is exchanged in pieces, as a large one is.
         saves_every: the steps between the checkpoints from which the script resumes; 0 if it has none.
+        shared: None if the machines divide the epochs.
     """
 
     shares: tuple[int, ...]
@@ -56,6 +93,7 @@ class ToyTraining:
     has_buffer: bool = False
     is_large: bool = False
     saves_every: int = 0
+    shared: ToySteps | None = None
 
     def steps_of(self, machine: int) -> int:
         return self.epochs * self.batches[machine]
@@ -71,8 +109,12 @@ class ToyTraining:
     @property
     def record(self) -> Record:
         """With which each machine starts."""
-        options = Options(strategy=self.strategy, last_step=None if self.is_divided else self.steps_of(0))
-        strategy = _EXACT if self.is_exact and self.strategy is None else ""
+        options = Options(
+            strategy=self.strategy,
+            last_step=None if self.is_divided else self.steps_of(0),
+            divide="steps" if self.shared else "epochs",
+        )
+        strategy = _EXACT if self.is_exact and self.strategy in (None, ALLREDUCE) else ""
         return Record(options=options, machines=len(self.shares), strategy=strategy)
 
 
@@ -94,4 +136,39 @@ def draw_training(rng: random.Random, machines: int, seconds: float) -> ToyTrain
         has_buffer=rng.random() < 0.25,
         is_large=rng.random() < 0.15,
         saves_every=rng.choice((0, 0, 0, 5, 12)),
+    )
+
+
+def draw_shared_training(rng: random.Random, machines: int, seconds: float) -> ToyTraining:
+    """The same with shared steps."""
+    strategy = rng.choices((None, ALLREDUCE, "local_sgd(8)"), (7, 2, 1))[0]
+    steps, epochs = rng.randint(20, 40) if strategy == ALLREDUCE else rng.randint(40, 72), rng.randint(1, 3)
+    speeds = [rng.randint(1, 3) for _ in range(machines)] if rng.random() < 0.4 else [1] * machines
+    shared = _draw_steps(rng, machines, seconds / steps, may_hide=strategy is None)
+    total = sum(sorted(speeds)[-shared.samples :])
+    return ToyTraining(
+        shares=tuple(speeds) if rng.random() < 0.15 else (0,) * machines,
+        batches=(steps // epochs,) * machines,
+        step_seconds=tuple(seconds / steps * total / speed for speed in speeds),
+        epochs=epochs,
+        is_exact=strategy is not None or rng.random() < 0.85,
+        strategy=strategy,
+        has_buffer=rng.random() < 0.15,
+        is_large=rng.random() < 0.05,
+        saves_every=rng.choice((0, 0, 7, 12)),
+        shared=shared,
+    )
+
+
+def _draw_steps(rng: random.Random, machines: int, step_seconds: float, *, may_hide: bool) -> ToySteps:
+    framework = rng.choice(("Trainer", "Trainer", "Lightning", ""))
+    batches = rng.choice((1, 2, machines, machines + 1, 2 * machines + 1)) if framework else 1
+    size = rng.choice((2, 8, 2 * machines)) if batches < machines else 1
+    return ToySteps(
+        recipe=Recipe(framework=framework, batches=batches, batch_size=size, slices=size, counts_steps=bool(framework)),
+        repeats_batches=framework == "Trainer",
+        read_ahead=rng.choice((0, 1, 4)),
+        passing_seconds=step_seconds * rng.choice((0.02, 0.02, 0.5, 1.5)),
+        hides_gradients=may_hide and rng.random() < 0.25,
+        saves_only_weights=not framework and rng.random() < 0.3,
     )

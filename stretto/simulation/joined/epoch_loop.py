@@ -1,0 +1,89 @@
+"""The loop of a toy command whose machines divide the epochs."""
+
+from __future__ import annotations
+
+from stretto.hooks.data_messages import DataState, Reading
+from stretto.joined.protocol.status import Effort, Report
+from stretto.simulation.joined.command import START_SECONDS, Pauses, ToyCommand
+from stretto.simulation.joined.disk import Checkpoint
+from stretto.simulation.joined.training import COUNTING, Step
+
+
+class EpochLoop:
+    """``steps``: those of all commands of the run, by cell. This loop appends its own."""
+
+    def __init__(self, command: ToyCommand, steps: list[Step]) -> None:
+        self._command, self._training, self._all_steps = command, command.training, steps
+        self._size = self._training.batches[command.machine]
+        self._seconds = self._training.step_seconds[command.machine]
+        self._middle = self._training.steps_of(command.machine) // 2
+        self._epoch, self._batch = command.start.epoch, min(command.start.batch, self._size)
+        self._left_out = 0
+        self._has_edited = False
+        self._is_frozen = self._training.twist == "unfreeze" and command.position <= self._middle
+
+    def run(self) -> Pauses:
+        command = self._command
+        yield START_SECONDS
+        while (self._epoch + 1, self._batch) != (self._training.epochs, self._size):
+            if command.is_checkpoint_due:
+                self._save()
+            self._find_batch()
+            self._step()
+            if command.new_steps == command.order.steps or self._batch == self._size:
+                yield from self._arrive()
+            yield self._seconds
+
+    def _save(self) -> None:
+        """The script has not noticed the batches that were left out."""
+        command = self._command
+        batch = self._batch if self._batch == self._size else self._batch - self._left_out
+        command.save(Checkpoint(command.weights.copy(), command.position, tuple(command.cells), self._epoch, batch))
+
+    def _find_batch(self) -> None:
+        """As with the hooks, a shortened pass keeps its first and its last batch."""
+        if self._batch == self._size:
+            self._epoch, self._batch, self._left_out = self._epoch + 1, 0, 0
+        elif (order := self._command.order.data) is not None and not self._left_out:
+            batch = min(self._size - 1, (order.epoch - self._epoch) * self._size + order.position)
+            self._batch, self._left_out = max(self._batch, batch), max(0, batch - self._batch)
+
+    def _step(self) -> None:
+        cell, command, training = len(self._all_steps), self._command, self._training
+        if command.position == self._middle:
+            self._is_frozen, self._has_edited = False, training.twist == "edit"
+            command.weights[COUNTING] *= 0.5 if self._has_edited else 1.0
+        command.weights[:, cell] += [1] * COUNTING + [not self._is_frozen, training.has_buffer]
+        self._all_steps.append(Step(command.machine, self._epoch, self._batch))
+        command.cells.append(cell)
+        command.count_step()
+        self._batch += 1
+
+    def _arrive(self) -> Pauses:
+        slots = self._training.slots[: COUNTING if self._is_frozen else None]
+        made = self._command.position - self._command.start.position
+        report = Report(
+            steps=self._command.new_steps,
+            step_seconds=self._seconds,
+            effort=Effort(made, made * self._seconds, self._command.waited),
+            is_last=self._batch == self._size,
+            written=frozenset([slots[-1].tensor] if self._has_edited else []),
+            data=self._describe_data() if self._training.is_divided else DataState(),
+        )
+        self._has_edited = False
+        return self._command.arrive(report, slots)
+
+    def _describe_data(self) -> DataState:
+        start = self._command.start
+        reading = Reading(
+            loader="the loader",
+            unit="batches",
+            epoch=self._epoch,
+            position=self._batch,
+            size=self._size,
+            trained=self._command.position - start.position,
+            order=str(self._epoch),
+            is_shortened=self._left_out > 0,
+            resumes_first_epoch=start.position > 0 and not self._epoch,
+        )
+        return DataState(is_divided=True, steps_per_pass=self._size, reading=reading)

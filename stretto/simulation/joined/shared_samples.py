@@ -1,0 +1,77 @@
+"""Compares what the last lines say about shared steps with the samples that the final model has."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from stretto.joined.protocol.cadence import MIN_OUTER_STEPS
+from stretto.simulation.checks import InvariantError
+from stretto.simulation.joined.command import ToyCommand
+from stretto.simulation.joined.observer import Observer
+from stretto.simulation.joined.training import COUNTING, ROUNDING, ToySteps
+
+ONE_MACHINE: Final = "so the model is that of one machine"
+_ROUGH: Final = "some samples replaced others"
+
+
+def check_shared_steps(text: str, observer: Observer, final: ToyCommand, toy: ToySteps, faults: int) -> None:
+    """Raise :class:`InvariantError` if a claim is not true, or if this number of faults has cost too much."""
+    line = re.search(r"have shared (\d+) steps(?:, and have missed .*?([\d.]+)% of the work)?.*", text)
+    if line is None:
+        raise InvariantError("the last lines have no tally")
+    if not faults and (line[2] or _ROUGH in text or "not quite" in text):
+        raise InvariantError(f"nothing has failed, but the machines {line[0]}")
+    if ONE_MACHINE in text and not observer.has_begun_anew:
+        _check_model_of_one_machine(observer, final, toy)
+    if _ROUGH in text and toy.saves_only_weights:
+        return
+    if observer.training.is_exact and not observer.has_begun_anew:
+        if int(line[1]) != final.position:
+            raise InvariantError(f"the machines {line[0]}, but the script has made {final.position}")
+        _check_tally(float(line[2] or 0) / 100 * final.position, observer, final, toy, faults)
+
+
+def count_samples(observer: Observer, toy: ToySteps, has_cell: NDArray[np.bool_]) -> NDArray[np.int_]:
+    """Return how many of these cells have each sample, with a row for each step."""
+    training = observer.training
+    counts = np.zeros((training.epochs, training.batches[0], toy.samples), int)
+    for step in (observer.steps[cell] for cell in np.flatnonzero(has_cell)):
+        counts[step.epoch, step.batch, list(step.samples)] += 1
+    return counts.reshape(-1, toy.samples)
+
+
+def _check_model_of_one_machine(observer: Observer, final: ToyCommand, toy: ToySteps) -> None:
+    claim, has_cell = "the last lines claim the model of one machine, but", final.weights[0] > ROUNDING
+    counts = count_samples(observer, toy, has_cell)
+    if (wrong := (counts != 1).any(1)).any():
+        raise InvariantError(f"{claim} it has the samples of step {wrong.argmax() + 1} {counts[wrong][0]} times")
+    errors = abs(final.weights[:-1] - has_cell) > ROUNDING
+    if errors.any():
+        cause = "factor" if errors[:COUNTING].any() else "optimizer state"
+        raise InvariantError(f"{claim} {observer.steps[errors.any(0).argmax()]} was applied with a wrong {cause}")
+    earlier: dict[tuple[int, int], int] = {}
+    steps = sorted((observer.steps[cell] for cell in np.flatnonzero(has_cell)), key=lambda x: (x.epoch, x.batch))
+    for number, step in enumerate(steps):
+        if earlier.setdefault((step.epoch, step.batch), number) != step.basis:
+            raise InvariantError(f"{claim} {step} was computed with other weights")
+
+
+def _check_tally(said: float, observer: Observer, final: ToyCommand, toy: ToySteps, faults: int) -> None:
+    """All amounts are in steps. The tally counts average parts, and a lost machine's last update may have arrived."""
+    has_cell = final.weights[:COUNTING] > ROUNDING
+    if (repeated := (count_samples(observer, toy, np.asarray(has_cell.any(0))) > 1).any(1)).any():
+        raise InvariantError(f"the final model has samples of step {repeated.argmax() + 1} twice")
+    counts = count_samples(observer, toy, np.asarray(has_cell.all(0)))
+    missed, gaps = (counts == 0).sum() / toy.samples, np.flatnonzero((counts == 0).any(1)) + 1
+    rounding = faults * 2 / max(2, toy.recipe.batches) if said else 0
+    interval = max(x.state.cadence.interval for x in observer.snapshots) + MIN_OUTER_STEPS
+    if not missed - rounding <= said <= missed + faults * interval:
+        raise InvariantError(
+            f"the tally has missed {said:.2f} steps, but the final model lacks {missed:.2f}, in {gaps}"
+        )
+    if len(gaps) > faults * (interval + toy.read_ahead):
+        raise InvariantError(f"{faults} faults have cost samples of {len(gaps)} steps: {gaps}")

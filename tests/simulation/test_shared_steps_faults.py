@@ -1,0 +1,157 @@
+"""Joined machines that share their steps go on correctly, and say the truth, whichever of them fails."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from joined_clusters import FAR, run
+
+from stretto.hooks.shared.recipes import Recipe
+from stretto.simulation import Fault, InvariantError
+from stretto.simulation.joined.script import ToyScript
+from stretto.simulation.joined.shared_samples import ONE_MACHINE, count_samples
+from stretto.simulation.joined.training import ROUNDING, ToySteps, ToyTraining
+
+pytestmark = pytest.mark.slow
+
+TRAINER = ToySteps(recipe=Recipe(framework="Trainer", batches=6, batch_size=1, counts_steps=True), repeats_batches=True)
+PLAIN = ToySteps(recipe=Recipe(batch_size=12, slices=12), read_ahead=2)
+
+
+def sharing(machines, shared=TRAINER, steps=24, strategy="allreduce"):
+    """A step takes a quarter of a second."""
+    return ToyTraining(
+        shares=(0,) * machines,
+        batches=(steps,) * machines,
+        step_seconds=(0.25 * machines,) * machines,
+        strategy=strategy,
+        shared=shared,
+    )
+
+
+def local(machines, shared=TRAINER, steps=48):
+    return sharing(machines, replace(shared, hides_gradients=True), steps, strategy=None)
+
+
+def said(cluster):
+    assert cluster.outcome == "ended"
+    return "\n".join(line for machine in cluster.machines.values() for line in machine.lines)
+
+
+def missed_steps(cluster):
+    final = next(command for command in cluster.observer.commands if command.exit_code == 0)
+    counts = count_samples(cluster.observer, cluster.observer.training.shared, final.weights[0] > ROUNDING)
+    return (counts == 0).mean(1).sum()
+
+
+def last_parts(cluster):
+    """The number of samples that each machine has computed of the last step."""
+    last = cluster.observer.training.batches[0] - 1
+    return {step.machine: len(step.samples) for step in cluster.observer.steps if step.batch == last}
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize(
+    "fault",
+    [
+        Fault(2.0, "kill", (0,)),
+        Fault(2.0, "crash", (0,)),
+        Fault(2.0, "trip", (1,), pieces=1),
+        Fault(2.0, "trip", (1,), pieces=2),
+        Fault(2.0, "cut", (1,), 5.0),
+        Fault(2.0, "hang", (0,), 75.0),
+    ],
+    ids=lambda fault: fault.kind,
+)
+def test_a_trainer_gets_the_model_of_one_machine_whichever_fails(fault):
+    assert ONE_MACHINE in said(run(sharing(2), fault))
+
+
+def test_a_lost_machine_costs_at_most_its_part_of_an_interval():
+    assert 0 < missed_steps(run(local(3), Fault(6.0, "kill", (1,)))) <= 16 / 3 + 1e-9
+
+
+@pytest.mark.parametrize("training", [sharing(2, steps=14), local(2, steps=40)], ids=["sums", "local steps"])
+def test_an_added_machine_gets_an_equal_part(training):
+    assert last_parts(run(training, Fault(1.5, "add", (0,)))) == {0: 2, 1: 2, 2: 2}
+
+
+@pytest.mark.parametrize("slowdown", [3, 20])
+def test_a_slow_machine_gets_fewer_samples_and_none_is_missed_while_rounds_overlap(slowdown):
+    cluster = run(local(2, PLAIN, 64), Fault(9.0, "slow", (1,), pieces=slowdown), seed=FAR)
+    assert any(snapshot.state.cadence.parts > 1 for snapshot in cluster.observer.snapshots)
+    assert last_parts(cluster)[0] > 7 and "missed no sample" in said(cluster)
+
+
+def test_a_script_that_restarts_far_behind_the_run_catches_up():
+    assert last_parts(run(local(2, steps=70), Fault(6.0, "crash", (1,)))) == {0: 3, 1: 3}
+
+
+def test_a_slow_link_ends_the_sums():
+    assert "they made local steps after step 3" in said(run(sharing(2, steps=8, strategy=None), seed=FAR))
+
+
+def test_a_spare_that_ends_last_does_not_spoil_the_result():
+    two_batches = replace(TRAINER, recipe=replace(TRAINER.recipe, batches=2))
+    assert ONE_MACHINE in said(run(sharing(3, two_batches, steps=6)))
+
+
+def test_a_machine_that_is_lost_before_the_first_round_is_in_the_tally():
+    assert "have missed about 6 samples" in said(run(local(2, steps=6), Fault(0.7, "kill", (1,))))
+
+
+def test_weights_that_were_not_finite_end_the_claim_of_one_machine():
+    assert "not quite" in said(run(sharing(2), Fault(2.0, "nan", (1,))))
+
+
+@pytest.mark.parametrize("machine", [0, 2], ids=["source", "taker"])
+def test_a_script_that_dies_while_optimizer_states_are_copied_does_no_harm(monkeypatch, machine):
+    list_moments, struck = ToyScript.list_moments, []
+
+    def die_in_copy(script):
+        if script.machine == machine and not struck:
+            script.orders_left = 2
+            struck.append(script)
+        return list_moments(script)
+
+    monkeypatch.setattr(ToyScript, "list_moments", die_in_copy)
+    assert ONE_MACHINE in said(run(sharing(3, steps=4), Fault(1.5, "crash", (2,)), epochs=3)) and struck
+
+
+def test_steps_that_are_lost_with_the_only_script_that_has_them_end_the_claim_of_one_machine(monkeypatch):
+    write, struck = ToyScript.write, []
+
+    def die_in_write(script, blocks, **options):
+        script.orders_left = int(script.machine == 0 and script.position > 4 and not struck)
+        struck.extend([script] * script.orders_left)
+        write(script, blocks, **options)
+
+    monkeypatch.setattr(ToyScript, "write", die_in_write)
+    assert "not quite" in said(run(sharing(2, steps=4), Fault(1.5, "crash", (1,)), epochs=3))
+
+
+@pytest.mark.parametrize("training", [sharing(2), local(2, steps=24)], ids=["sums", "local steps"])
+def test_after_a_power_cut_the_steps_between_the_saved_run_and_a_newer_checkpoint_are_in_the_tally(
+    monkeypatch, training
+):
+    monkeypatch.setattr("stretto.simulation.joined.disk.ToyDisk._is_due", lambda _, state: state.round == 1)
+    assert "50.00% of the work" in said(run(training, Fault(5.5, "blackout", (0,)), saves_every=12))
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize(
+    ("target", "planted", "training", "kind", "finding"),
+    [
+        ("moments.is_affordable", lambda *_: False, sharing(2), "crash", "wrong optimizer state"),
+        ("summing.describe_result", lambda *_: ONE_MACHINE, sharing(2, PLAIN), "kill", "has the samples of step"),
+        ("divisions.step_tally.count", lambda *_: (48, 0.0), local(2), "kill", "but the final model lacks"),
+        ("divisions.shared_steps._count_lead", lambda _: 0, local(2, PLAIN, 40), "add", "twice"),
+        ("divisions.shared_steps.SharedSteps._deal", lambda _, state, *__: state.sharing, local(2), "leave", "cost"),
+    ],
+)
+def test_a_planted_fault_is_found(monkeypatch, target, planted, training, kind, finding):
+    monkeypatch.setattr(f"stretto.joined.protocol.{target}", planted)
+    monkeypatch.setattr("stretto.joined.protocol.summing.check_drift", lambda plan, _: plan)
+    with pytest.raises(InvariantError, match=finding):
+        run(training, Fault(1.5, kind, (1,)))
