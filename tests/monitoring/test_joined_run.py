@@ -247,3 +247,9 @@ def test_the_traffic_includes_spares_and_what_a_machine_has_sent_before_its_rest
     for label, machine, sent in (0, 0, 70), (0, 0, 100), (0, 0, 5), (1, None, 20), (1, 0, 21):
         traffic = traffic.after([Status(label=label, machine=machine, state="stepping", host="a", sent=sent)])
     assert (traffic.sent[0], traffic.total) == (106, 126)
+
+
+def test_the_last_lines_of_imitated_machines_claim_no_speedup():
+    timed = TimedRun().train(30)
+    timed.statuses = [replace(status, host="") for status in timed.statuses]
+    assert timed.finish()[0].startswith("the scripts waited 0% of their time")

@@ -232,7 +232,9 @@ class Progress:
         if last.speedup is None:
             return ""
         waiting = fmean([row.waiting for row in last.machines if row.waiting is not None] or [0.0])
-        text = f"the data was trained {last.describe_speedup()}; the scripts waited {waiting:.0%} of their time"
+        text = f"the scripts waited {waiting:.0%} of their time"
+        if not last.is_imitated:  # (alone, a script would have all the cores that imitated machines share)
+            text = f"the data was trained {last.describe_speedup()}; {text}"
         if not (losses := self._history.losses):
             return text
         mean = sum(loss for _, loss in losses) / len(losses)
