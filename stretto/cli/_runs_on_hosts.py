@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import os
 import tempfile
 import threading
 import time
@@ -39,6 +40,16 @@ def finding_options(command: _Command) -> _Command:
     )
     ssh = click.option("--ssh", help="The ssh command, with its options. [default: the run's ssh command]")
     return hosts(ssh(command))
+
+
+def destination_option(command: _Command) -> _Command:
+    """Adds the option that names another folder for the result, as an absolute path."""
+    return click.option(
+        "--fetch-to",
+        metavar="DIR",
+        callback=lambda _, __, text: Path(os.path.abspath(os.path.expanduser(text))) if text else None,
+        help="For a run of join --hosts: the folder on this machine that gets the result. [default: that of --output]",
+    )(command)
 
 
 @contextlib.contextmanager

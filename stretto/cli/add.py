@@ -9,6 +9,7 @@ import click
 from stretto.cli import _options, _runs_on_hosts
 from stretto.errors import UsageError
 from stretto.joined.launcher import launch_of
+from stretto.joined.result.preparing import check_added
 from stretto.launch.gpus import with_counts
 from stretto.launch.hosts import launcher
 from stretto.launch.hosts.client import RunClient
@@ -57,7 +58,8 @@ def add(
     added = launcher.parse_hosts(counted, pythons, folders, outer, say=_runs_on_hosts.say)
     if install:
         needs_gpu = launch_of(found).exchange_gpu is not None
-        added = install_where_missing(added, ssh or found.ssh, needs_gpu=needs_gpu, say=_runs_on_hosts.say)
+        added = install_where_missing(added, ssh or found.ssh, needs_gpu=needs_gpu, copies=copy, say=_runs_on_hosts.say)
+    check_added(found, added, ssh)
     found = launcher.add_hosts(found, added, ssh, copies=copy, say=_runs_on_hosts.say)
     size = sum(found.hosts[index].agents for index in {*found.present, *range(len(found.hosts))[-len(added) :]})
     kind = "machines" if found.job.command else "agents"

@@ -29,12 +29,13 @@ from stretto.joined.launch import Launch
 from stretto.joined.launcher import (
     check_options,
     check_unchanged,
-    launch_of,
     make_job,
     mention_unfinished,
     resuming,
     run_imitated,
 )
+from stretto.joined.result import collecting, preparing
+from stretto.joined.result.places import check_place, folder_of
 from stretto.launch.cluster_file import DEFAULT_PORT
 from stretto.launch.hosts import launcher
 from stretto.launch.hosts.installing import install_where_missing
@@ -175,6 +176,7 @@ class _CommandAfterDashes(click.Command):
     metavar="DIR",
     help="The folder that the command writes. A replacement gets a copy of it, and at the end so does this machine.",
 )
+@_runs_on_hosts.destination_option
 @click.option("--resume", is_flag=True, help="Continue the run that was stopped last in this working folder.")
 @click.option("--resume-from", metavar="RUN", help="Continue an earlier run. RUN is part of its name.")
 @click.option("--ssh", help="The ssh command for --hosts, with its options. [default: ssh]")
@@ -215,10 +217,11 @@ def join(invitation: str | None, **given: Any) -> None:
 
 
 _OPTIONS_OF_RUN: Final = ("divide", "strategy", "data", "trust_data", "steps", "lr_factor", "divide_schedule")
+_OPTIONS_OF_SSH: Final = ("ssh", "python", "folder", "copy", "install", "detach", "fetch_to")
 _OPTIONS_OF_WAY: Final = {
     "invitation": ("machine", "port", "address", "resume"),
     "machines": ("resume", "port", "address", *_OPTIONS_OF_RUN),
-    "hosts": ("port", "address", "ssh", "python", "folder", "copy", "install", "detach", "resume", *_OPTIONS_OF_RUN),
+    "hosts": ("port", "address", "resume", *_OPTIONS_OF_SSH, *_OPTIONS_OF_RUN),
     "local": _OPTIONS_OF_RUN,
 }
 
@@ -236,7 +239,7 @@ def _find_way(given: dict[str, Any]) -> str:
             if name in _OPTIONS_OF_RUN:
                 raise UsageError(f"the first machine chooses --{name.replace('_', '-')} for all; leave it out here")
             way = "an invitation" if ways[0] == "invitation" else f"--{ways[0]}"
-            raise UsageError(f"--{name} does not work with {way}; leave it out")
+            raise UsageError(f"--{name.replace('_', '-')} does not work with {way}; leave it out")
     return ways[0]
 
 
@@ -248,8 +251,7 @@ def _make_launch(command: tuple[str, ...], given: dict[str, Any]) -> Launch:
         strategy = check_strategy(given["strategy"])
     if (factor := given["lr_factor"]) is not None and not 0 < factor < math.inf:
         raise UsageError(f"--lr-factor {factor:g}: give a number above 0; 1 keeps the script's learning rates")
-    if (output := given["output"] or "") and Path.cwd().is_relative_to(Path(output).expanduser().resolve()):
-        raise UsageError(f"--output {output} contains the working folder; name a folder that has only the results")
+    output = given["output"] or ""
     data = check_choice(given["data"] or "auto")
     options = Options(
         strategy=strategy,
@@ -305,6 +307,8 @@ def _imitate(launch: Launch, given: dict[str, Any]) -> int:
     launch = replace(
         launch, machines=machines, threads=threads, gpus=_find_gpus(), shares=_parse_shares(given["share"], machines)
     )
+    if launch.output:
+        check_place(folder_of(launch, 0))
     return run_imitated(launch, machines, _launch_options(machines, given), _begin_event_log(launch))
 
 
@@ -365,11 +369,17 @@ def _run_on_hosts(launch: Launch, given: dict[str, Any]) -> int:
         )
     options = dataclasses.replace(_launch_options(machines, given), ports=given["port"] and str(given["port"]))
     launch = replace(launch, machines=machines, shares=_parse_shares(given["share"], machines))
+    destination = _find_destination(launch, given["fetch_to"])
     former = on_hosts.find_former_run(
         launch, hosts, given["ssh"], resumes=given["resume"], name=given["resume_from"] or ""
     )
     if former is not None and former.outcome is None:
         return _return_to(former, launch, given)
+    if former is not None and former.outcome is not None and on_hosts.is_awaited(former, launch):
+        say(f"{former.name} {launcher.describe_outcome(former)}")
+        if on_hosts.finish(former.name, given["ssh"], given["fetch_to"]):
+            say("nothing was trained now, since this command had finished before. To train again, repeat it")
+            return former.outcome.exit_code
     if given["resume"]:
         if former is None or not on_hosts.is_unfinished(former):
             raise UsageError("--resume: this machine knows no such unfinished run on these hosts; leave the option out")
@@ -378,13 +388,27 @@ def _run_on_hosts(launch: Launch, given: dict[str, Any]) -> int:
             say(f"changed since that run began: {', '.join(changed)}")
     elif former is not None and former.outcome is not None and former.outcome.kind == "stopped":
         mention_unfinished(former)
-    job = make_job(launch, options)
+    on_hosts.finish_others(hosts, given["ssh"])
+    job = replace(make_job(launch, options), outputs=preparing.find_outputs(launch, hosts, destination))
     if given["install"]:
-        hosts = install_where_missing(hosts, given["ssh"] or "ssh", needs_gpu=launch.exchange_gpu is not None, say=say)
+        hosts = install_where_missing(
+            hosts, given["ssh"] or "ssh", needs_gpu=launch.exchange_gpu is not None, copies=given["copy"], say=say
+        )
     planned = launcher.plan_run(job, hosts, given["ssh"] or "ssh", copies=given["copy"], say=say)
+    preparing.prepare(planned, destination, copies=given["copy"])
     if (tie := launcher.describe_tie(planned, is_attached=not given["detach"])) is not None:
         say(tie)
     return _follow(replace(planned, launcher_files=checksums_of_command(launch.command)), given, is_new=True)
+
+
+def _find_destination(launch: Launch, named: Path | None) -> Path | None:
+    if not launch.output:
+        if named is not None:
+            raise UsageError("--fetch-to needs --output, the folder that the command writes on the hosts")
+        return None
+    destination = named or Path(os.path.abspath(folder_of(launch, 0)))
+    check_place(destination, "name another folder for this machine with --fetch-to DIR")
+    return destination
 
 
 def _return_to(run: Run, launch: Launch, given: dict[str, Any]) -> int:
@@ -401,10 +425,9 @@ def _follow(run: Run, given: dict[str, Any], *, is_new: bool) -> int:
     if given["detach"]:
         launcher.start_detached(run, given["ssh"])
         say(f"{run.name} is running; see stretto status, logs, attach and stop")
-        if launch_of(run).output:
-            say(on_hosts.describe_unfetched(run))
+        collecting.mention_unfetched(run)
         return 0
     say(f"{run.name} is starting. Ctrl-C stops it; closing this terminal does not")
     code = _runs_on_hosts.follow(run, without_echoes(print_line), given["ssh"], is_new=is_new)
-    on_hosts.fetch_output(run.name, given["ssh"])
+    on_hosts.finish(run.name, given["ssh"], given["fetch_to"])
     return code

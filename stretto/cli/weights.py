@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tempfile
 from pathlib import Path
 
 import click
@@ -9,34 +10,30 @@ import click
 from stretto.checkpoint.tensor_file import write_tensors
 from stretto.cli._runs_on_hosts import say
 from stretto.errors import DataError, UsageError
-from stretto.joined.saved_run import read_run
-from stretto.launch.hosts.run_folder import saved_states
+from stretto.joined.result.weights import find_weights
 
 
 @click.command()
 @click.argument("file", type=click.Path(path_type=Path))
 @click.argument("run", default="", required=False)
-def weights(file: Path, run: str) -> None:
-    """Write the latest trained weights of an unfinished RUN of `stretto join` to FILE, as safetensors.
+@click.option("--ssh", help="The ssh command, with its options. [default: the run's ssh command]")
+def weights(file: Path, run: str, ssh: str | None) -> None:
+    """Write the latest trained weights of a RUN of `stretto join` to FILE, as safetensors.
 
-    Run it on a machine that has trained. RUN is part of the run's name; the default is the newest run with weights.
+    Run it where you have started the run, or on a machine that has trained. RUN is part of the run's name; the default
+    is the newest run with weights.
     """
     if file.exists():
         raise UsageError(f"{file} exists; name a new file")
-    found = {name: paths for name, paths in saved_states().items() if run in name}
-    if not found:
-        raise DataError(
-            f"this machine has no weights of a run{run and f' named {run!r}'}; use a machine that has trained. A "
-            "finished run keeps none, since its script has saved them"
-        )
-    saved = max(map(read_run, found[max(found)]), key=lambda one: one.header.state.steps)
-    named = saved.named_weights()
     try:
-        write_tensors(file, named, {"format": "pt"})
+        with tempfile.TemporaryDirectory(dir=file.parent, prefix=".stretto-", ignore_cleanup_errors=True) as scratch:
+            found, saved = find_weights(run, ssh, Path(scratch))
+            named = saved.named_weights()
+            write_tensors(file, named, {"format": "pt"})
     except OSError as e:
         raise DataError(f"cannot write {file}: {e.strerror}; name another place") from e
     say(
-        f"{file} has the trained tensors of {max(found)} after step {saved.header.state.position:,}. It lacks frozen "
+        f"{file} has the trained tensors of {found} after step {saved.header.state.position:,}. It lacks frozen "
         "weights, and constant or large buffers, so load it with strict=False"
     )
     if unnamed := [name for name in named if "@" in name]:

@@ -22,7 +22,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from stretto.errors import NetworkError, Refused, ScriptFailed, UsageError
-from stretto.joined.invitation import VARIABLE, Invitation, read_invitation
+from stretto.joined.invitation import VARIABLE, Invitation, read_invitation, with_port
 from stretto.joined.launch import Launch
 from stretto.joined.launcher import (
     check_options,
@@ -37,6 +37,8 @@ from stretto.joined.launcher import (
     say,
 )
 from stretto.joined.on_hosts import is_unfinished
+from stretto.joined.result.handover import survey
+from stretto.joined.result.places import check_place, folder_of
 from stretto.joined.terminal import Terminal
 from stretto.launch.agent_process import RestartPolicy
 from stretto.launch.cluster_file import DEFAULT_PORT
@@ -113,17 +115,6 @@ def invitation_line(run: Run) -> str:
     return shlex.join(["stretto", "join", current_invitation(run).text, "--", *run.job.command])
 
 
-def with_port(address: str, port: int) -> str:
-    """Add the port to an address that has none.
-
-    >>> with_port("a", 1), with_port("a:2", 1), with_port("fd00::1", 1)
-    ('a:1', 'a:2', '[fd00::1]:1')
-    """
-    with suppress(UsageError):
-        return addresses.join(*addresses.split(address))
-    return addresses.join(address.strip("[]"), port)
-
-
 def take_part(request: Request) -> int:
     """Run this machine until its part ends, and return the exit code."""
     while True:
@@ -131,7 +122,13 @@ def take_part(request: Request) -> int:
             former = _claim_former_place(request, claims)
             if former is not None and former.folder.is_running and not former.folder.read_note("exit"):
                 say(f"{former.run.name} is running on this machine already; this is its output")
-                return Terminal(former.folder, -RECENT_BYTES).follow()
+                return _follow(former.folder, -RECENT_BYTES)
+            if former is not None and _has_finished_unseen(request, former):
+                code = _follow(former.folder, -RECENT_BYTES)
+                say(
+                    f"nothing was trained now, since {former.run.name} had finished. To train again, repeat the command"
+                )
+                return code
             if former is not None and _is_done(request, former.run):
                 say(f"{former.run.name} has finished this command. To train again, make a new invitation")
                 return 0
@@ -149,8 +146,27 @@ def attach(run: Run) -> int:
     """Follow this machine's part of a run again, and return the exit code."""
     for index, folder in host_folders(run.name).items():
         if run.hosts[index].machine == socket.gethostname() and (run.outcome is not None or folder.is_running):
-            return Terminal(folder, -RECENT_BYTES).follow()
+            return _follow(folder, -RECENT_BYTES)
     raise UsageError(f"{run.name} is not running on this machine; repeat its stretto join command with --resume")
+
+
+def _follow(folder: RunFolder, offset: int) -> int:
+    """The run stays open until a terminal has shown its end."""
+    code = Terminal(folder, offset).follow()
+    folder.is_open &= folder.is_running
+    return code
+
+
+def _has_finished_unseen(request: Request, former: _Place) -> bool:
+    is_same = request.invitation is None and not changed_files(former.run.files)
+    return is_same and former.folder.is_open and not is_unfinished(former.run)
+
+
+def _check_output(launch: Launch, machine: int, runs: tuple[str, ...]) -> None:
+    """Refuse a folder that cannot be used, or that another run than these is using."""
+    if launch.output:
+        check_place(folder_of(launch, machine))
+        survey(folder_of(launch, machine), runs)
 
 
 def _is_done(request: Request, former: Run) -> bool:
@@ -257,6 +273,7 @@ def _find_run(invitation: Invitation, *, waits: bool) -> tuple[str, Admission] |
 
 def _begin(request: Request, resumed: Run | None) -> _Place:
     launch = replace(request.launch if resumed is None else resuming(resumed, request.launch), is_home=True)
+    _check_output(launch, 0, launch.resumes)
     job, given = make_job(launch, request.options), request.invitation
     named = tuple(given.addresses.split(",")) if given else ()
     port = request.port or (addresses.split(named[0])[1] if named else DEFAULT_PORT)
@@ -296,6 +313,8 @@ def _enter(request: Request, former: _Place | None, address: str, answer: Admiss
         return _return_to(request, _Place(own, former.index))
     if former is not None and former.run.name in launch_of(run).resumes and former.index in run.vacant:
         index = former.index
+    launch = launch_of(_with_own_job(run, request, is_home=False))
+    _check_output(launch, min(run.vacant, default=0) if index is None else index, (run.name, *launch.resumes))
     is_local = addresses.is_loopback(addresses.split(address)[0])
     host = _this_host(request.port, request.outer or ("127.0.0.1",) * is_local)
     answer = peers.apply(address, run.invitation, Application(host, index))
@@ -322,6 +341,7 @@ def _return_to(request: Request, former: _Place) -> _Place:
     say(f"this machine returns to {former.run.name}{hint}")
     mention_other_command(former.run, request.launch.command)
     run = _with_own_job(former.run.with_host(former.index, host), request, is_home=launch.is_home)
+    _check_output(launch_of(run), former.index, (run.name, *launch.resumes))
     return _Place(run, former.index)
 
 
@@ -364,7 +384,8 @@ def _run(place: _Place, claims: ExitStack, *, invites: bool) -> int:
     remove_old_runs(but=(run.name, *run.job.resumes))
     folder.create()
     claims.enter_context(folder.lock("terminal"))
-    terminal = Terminal(folder, folder.read("output.log", -1)[1])
+    offset = folder.read("output.log", -1)[1]
+    folder.is_open = True
     with folder.lock(waits=True) as lock:
         assert lock is not None
         folder.write_note("identity", place.host.identity, lasts=True)
@@ -381,4 +402,4 @@ def _run(place: _Place, claims: ExitStack, *, invites: bool) -> int:
         )
         say(f"{use}. The line contains the secret of the run:")
         print_line(f"\n    {invitation_line(run)}\n", False)
-    return terminal.follow()
+    return _follow(folder, offset)

@@ -36,3 +36,6 @@ class Launch(Struct, frozen=True, kw_only=True):
     resumes: tuple[str, ...] = ()
     output: str = ""
     is_home: bool = False
+
+    def output_of(self, machine: int) -> str:
+        return self.output.replace("{machine}", str(machine)).replace("{machines}", str(self.machines))

@@ -1,24 +1,20 @@
-"""What ``stretto join --hosts`` does beyond ``stretto run --hosts``: it finds its earlier run, and gets the output."""
+"""What ``stretto join --hosts`` does beyond ``stretto run --hosts``: it finds earlier runs, and finishes them."""
 
 from __future__ import annotations
 
-import shlex
-import subprocess
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final
 
-from stretto.errors import DataError
-from stretto.joined import output_folder
+from stretto.errors import DataError, UsageError
 from stretto.joined.launch import Launch
 from stretto.joined.launcher import check_unambiguous, is_same_training, launch_of, say
-from stretto.joined.machine.command import fill_in
-from stretto.launch.hosts import ssh
+from stretto.joined.result import collecting
 from stretto.launch.hosts.client import RunClient
+from stretto.launch.hosts.folders import place_of
+from stretto.launch.hosts.launcher import describe_outcome
 from stretto.launch.hosts.run import Host, Run
 from stretto.launch.hosts.run_folder import known_runs
-
-_KEEP_ALIVE: Final = " -o ServerAliveInterval=15"
+from stretto.launch.hosts.script_files import changed_files
 
 
 def find_former_run(
@@ -31,10 +27,10 @@ def find_former_run(
         resumes: whether the run may have had another command, and only one of the hosts.
         name: a part of its name.
     """
-    places = [(host.name, host.folder) for host in hosts]
+    places = [place_of(host) for host in hosts]
 
     def is_meant(run: Run) -> bool:
-        own = [(host.name, host.folder) for host in run.hosts]
+        own = [place_of(host) for host in run.hosts]
         if resumes:
             return name in run.name and not set(own).isdisjoint(places)
         return own[: len(places)] == places and is_same_training(launch_of(run), launch)
@@ -59,41 +55,35 @@ def _ask_hosts(run: Run, command: str | None) -> Run | None:
     return client.run if any(contact.is_current for contact in client.contacts.values()) else None
 
 
-def fetch_output(name: str, command: str | None) -> None:
-    """Copy the ``--output`` of a finished run from the host of the final model, or say why it stays there.
+def finish(name: str, command: str | None, destination: Path | None = None) -> bool:
+    """Bring the result of a run home, or say why it stays on the hosts. Return whether the run has a final model.
 
     Raises:
-        DataError: that has failed.
+        DataError: the result has not come.
     """
     run = next((run for run in known_runs() if run.name == name and run.job.command), None)
-    if run is None or not launch_of(run).output:
-        return
-    if run.outcome is None or run.outcome.first_host is None:
-        if run.outcome is not None and run.outcome.kind == "finished":  # (the host of the result was lost at the end)
-            raise DataError(describe_unfetched(run))
-        say(describe_unfetched(run))
-        return
-    launch, index, command = launch_of(run), run.outcome.first_host, command or run.ssh
-    host, folder = run.hosts[index], Path(fill_in([launch.output], 0, launch.machines)[0]).expanduser()
-    script = f"exec {ssh.quote(host.python)} -P -m {output_folder.__name__} {shlex.quote(name)} {index}"
-    words, destination = ssh.login(command + _KEEP_ALIVE * ssh.is_openssh(command), host.name)
-    words = ["sh", "-c", script] if ssh.is_here(run, index) else [*words, destination, ssh.in_shell(script)]
-    try:
-        with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as sender:
-            assert sender.stdin is not None and sender.stdout is not None
-            say(f"fetched the result from {host.name}: {output_folder.receive(folder, sender.stdout, sender.stdin)}")
-    except OSError as e:
-        raise DataError(
-            f"the files of {host.name} have not come ({e}). If that host is gone, stretto status says if others have "
-            f"the final model. To try again: stretto attach {name}"
-        ) from e
+    if run is None or not collecting.collect(run, command, destination):
+        return False
+    collecting.mention_release(run)
+    return True
 
 
-def describe_unfetched(run: Run) -> str:
-    """Return how the user gets the ``--output`` of a run that has no result."""
-    if run.outcome is None:
-        return f"--output stays on the hosts. Once the run has finished, fetch it with: stretto attach {run.name}"
-    return (
-        f"--output was not fetched. If you need what is in {launch_of(run).output}, "
-        "copy it from the hosts before you release them"
-    )
+def is_awaited(former: Run, launch: Launch) -> bool:
+    """Return whether this command has ended before, and the user has yet to get its result."""
+    is_same = is_same_training(launch_of(former), launch) and not changed_files(former.launcher_files)
+    return is_same and collecting.is_open(former)
+
+
+def finish_others(hosts: Sequence[Host], command: str | None) -> None:
+    """Before a new run, fetch the results that wait on its hosts. One that does not come stays there, and open."""
+    names = {host.name for host in hosts}
+    for known in reversed(known_runs()):
+        if not collecting.is_open(known) or names.isdisjoint(host.name for host in known.hosts):
+            continue
+        run = known if known.outcome is not None else _ask_hosts(known, command)
+        if run is not None and run.outcome is not None and collecting.is_open(run):
+            say(f"the earlier run {run.name} {describe_outcome(run)}")
+            try:
+                collecting.collect(run, command)
+            except (DataError, UsageError) as e:
+                say(str(e))

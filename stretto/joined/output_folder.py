@@ -1,7 +1,8 @@
-"""Copies the folder of ``--output`` over a stream. As a program, it sends the result of a host through ssh.
+"""Copies the folder of ``--output`` over a stream.
 
-The sender lists its files with their checksums, one a line. The receiver names those that it lacks, and gets their
-bytes. It puts them in place only when it has all of them.
+The sender lists its entries with their checksums, one a line. The receiver names the files that it lacks, and gets
+their bytes in chunks, each after a line with its length. It puts the files in place only when it has all of them.
+In place of any line, the sender may tell why it has failed.
 """
 
 from __future__ import annotations
@@ -10,135 +11,200 @@ import hashlib
 import io
 import os
 import shutil
-import sys
+import stat
 import tempfile
 import time
-from collections.abc import Callable, Iterator
-from contextlib import suppress
+from collections.abc import Callable, Container, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, Final, TypeAlias
+from typing import IO, Final, Literal, TypeAlias
 
 import msgspec
 from msgspec import Struct
 
-from stretto.launch.hosts.run_folder import RunFolder
+from stretto.joined.copy_progress import CopyProgress
+from stretto.joined.output_files import (
+    OWN,
+    REPLACED,
+    Look,
+    describe_replaced,
+    list_files,
+    look_between_checkpoints,
+    megabytes,
+    name_some,
+)
 
-_OWN: Final = ".stretto-"
-"""Begins the names of what is never sent."""
-_INCOMING: Final = f"{_OWN}incoming"
-REPLACED: Final = f"{_OWN}replaced"
+_INCOMING: Final = f"{OWN}incoming"
 _GREETING: Final = b"stretto output "
+_FAILURE: Final = b"stretto failure "
 _CHUNK_BYTES: Final = 1 << 20
-_MAX_LOOKS: Final = 20
 
-_Stream: TypeAlias = IO[bytes] | io.BufferedIOBase
-_Listing: TypeAlias = dict[Path, tuple[int, int]]
+Stream: TypeAlias = IO[bytes] | io.BufferedIOBase
 
 
-class _File(Struct, frozen=True):
+class _Entry(Struct, frozen=True):
+    """``target``: of a link, relative to the folder. ``reason``: why an entry is skipped or unreadable."""
+
     path: bytes
-    size: int
-    modified: int
-    mode: int
-    digest: str
+    size: int = 0
+    modified: int = 0
+    mode: int = 0
+    digest: str = ""
+    kind: Literal["file", "folder", "link", "skipped", "unreadable"] = "file"
+    target: bytes = b""
+    reason: str = ""
 
 
-def send(folder: Path, reader: _Stream, writer: _Stream, wait_for_step: Callable[[], object] = lambda: None) -> None:
-    """Send the files of a folder. Of its links, only those to files in it are followed.
+@dataclass(frozen=True, slots=True)
+class Copy:
+    """What has arrived.
+
+    Attributes:
+        names: of the sender's entries that the folder has now.
+        skipped: why each other entry cannot be copied, by name.
+        summary: a sentence for the user.
+    """
+
+    names: frozenset[bytes]
+    skipped: dict[bytes, str]
+    summary: str
+
+
+# The sender
+
+
+def send(
+    folder: Path,
+    reader: Stream,
+    writer: Stream,
+    wait_for_step: Callable[[], object] = lambda: None,
+    without: Container[bytes] = (),
+) -> None:
+    """Send the entries of a folder, or the reason why that fails. No link is followed out of the folder.
 
     Args:
         wait_for_step: returns when the script has been in an optimizer step, where it writes no checkpoint.
+        without: the names that are not sent.
 
     Raises:
-        OSError: the connection has broken, or a file has changed.
+        OSError: the connection has broken.
     """
-    folder.mkdir(parents=True, exist_ok=True)
-    with tempfile.NamedTemporaryFile(dir=folder, prefix=_OWN) as mark:  # (the receiver may have the same folder)
-        _write_line(writer, b"\n" + _GREETING + os.fsencode(Path(mark.name).name))
-        if _read_line(reader) != b"list":
-            return
-    files = []
-    for file in _describe(folder.resolve(), wait_for_step):
-        files.append(file)
-        _write_line(writer, msgspec.json.encode(file))
-    _write_line(writer, b"")
-    for index in msgspec.json.decode(_read_line(reader), type=list[int]):
-        with (folder / os.fsdecode(files[index].path)).open("rb") as source:
-            writer.writelines(_chunks(source, files[index].size))
-    writer.flush()
+    with telling_failure(writer):
+        folder = Path(os.path.realpath(folder))
+        with _mark(folder) as mark:
+            greet(writer, mark)
+            if _read_line(reader) != b"list":
+                return
+        looks = [look for look in look_between_checkpoints(folder, wait_for_step) if look.name not in without]
+        for look in looks:
+            _write_line(writer, msgspec.json.encode(_describe(folder, look)))
+        _write_line(writer, b"")
+        for index in msgspec.json.decode(_read_line(reader), type=list[int]):
+            with looks[index].open() as source:
+                send_bytes(source, looks[index].size, writer)
 
 
-def _describe(folder: Path, wait_for_step: Callable[[], object]) -> Iterator[_File]:
-    listing, logs = _list_between_checkpoints(folder, wait_for_step)
-    for path, (size, modified) in sorted(listing.items()):
-        digest, now = _digest(path, size), path.stat()
-        if path not in logs and now.st_mtime_ns != modified:
-            raise OSError(f"{path} has changed")
-        yield _File(os.fsencode(path.relative_to(folder)), size, modified, now.st_mode, digest)
+@contextmanager
+def _mark(folder: Path) -> Iterator[bytes]:
+    """Yield the name of a file by which the receiver notices that it has the same folder."""
+    with ExitStack() as stack:
+        name = f"{OWN}no-mark"
+        with suppress(OSError):  # (a full disk can still send)
+            folder.mkdir(parents=True, exist_ok=True)
+            name = stack.enter_context(tempfile.NamedTemporaryFile(dir=folder, prefix=OWN)).name
+        yield os.fsencode(Path(name).name)
 
 
-def _list_between_checkpoints(folder: Path, wait_for_step: Callable[[], object]) -> tuple[_Listing, set[Path]]:
-    """Return the files when they have stayed as they are across a step, and the logs, which change in every step."""
-    before, logs = _list(folder), set[Path]()
-    for _ in range(_MAX_LOOKS):
-        wait_for_step()
-        now = _list(folder)
-        changed = {path for path, _ in before.items() ^ now.items()}
-        if changed <= logs:
-            return now, changed
-        before, logs = now, changed
-    raise OSError(f"{folder} gets new files in every step")
+def _describe(folder: Path, look: Look) -> _Entry:
+    if look.error:
+        return _Entry(look.name, kind="unreadable", reason=look.error)
+    if stat.S_ISDIR(look.mode):
+        return _Entry(look.name, kind="folder")
+    if stat.S_ISLNK(look.mode):
+        target = os.fsencode(os.path.relpath(os.path.realpath(look.path), folder))
+        if _is_inner(target):
+            return _Entry(look.name, kind="link", target=target)
+        return _Entry(look.name, kind="skipped", reason=f"a link out of the folder, to {os.readlink(look.path)!r}")
+    if not stat.S_ISREG(look.mode):
+        return _Entry(look.name, kind="skipped", reason="not a regular file")
+    with look.open() as source:
+        digest = _digest(source, look.size)
+    if not look.is_valid():
+        raise OSError(f"{look.path} has changed")
+    return _Entry(look.name, look.size, look.modified, look.mode, digest)
 
 
-def _list(folder: Path) -> _Listing:
-    found = {}
-    for parent, folders, names in os.walk(folder):
-        folders[:] = [name for name in folders if not name.startswith(_OWN)]
-        for path in (Path(parent, name) for name in names if not name.startswith(_OWN)):
-            with suppress(FileNotFoundError):
-                if path.is_file() and path.resolve().is_relative_to(folder):
-                    found[path] = path.stat().st_size, path.stat().st_mtime_ns
-    return found
+# The receiver
 
 
-def receive(folder: Path, reader: _Stream, writer: _Stream) -> str:
-    """Add the sender's files to a folder, and return a sentence about that. What is in their way is moved aside.
+def receive(
+    folder: Path,
+    reader: Stream,
+    writer: Stream,
+    progress: CopyProgress,
+    make_room: Callable[[], object] = lambda: None,
+) -> Copy:
+    """Add the sender's entries to a folder. What is in their way is moved aside.
+
+    Args:
+        make_room: is called first, unless the sender has the same folder.
 
     Raises:
         OSError: the copy is not complete. The next attempt keeps the files that have arrived.
     """
-    while not (line := _read_line(reader)).startswith(_GREETING):  # (a login shell may print something)
-        pass
-    is_shared = (folder / os.fsdecode(line.removeprefix(_GREETING))).exists()
+    is_shared = (folder / os.fsdecode(read_greeting(reader))).exists()
     _write_line(writer, b"" if is_shared else b"list")
     if is_shared:
-        return f"{folder} is the same folder here"
-    files = [msgspec.json.decode(line, type=_File) for line in iter(lambda: _read_line(reader), b"")]
+        return Copy(frozenset(list_files(folder)), {}, f"{folder} is the same folder here")
+    make_room()
+    entries = [msgspec.json.decode(line, type=_Entry) for line in iter(lambda: _read_line(reader), b"")]
     incoming = _own_folder(folder / _INCOMING)
-    new = {i: file for i, file in enumerate(files) if not _has(folder / _inner_path(file), file)}
-    wanted = [i for i, file in new.items() if not _has(incoming / _staged_name(file), file)]
+    new = {i: entry for i, entry in enumerate(entries) if not entry.reason and not _is_in_place(folder, entry)}
+    wanted = [i for i, entry in new.items() if entry.kind == "file" and not _has(_staged(folder, entry), entry)]
     _write_line(writer, msgspec.json.encode(wanted))
+    progress.expect(sum(entries[index].size for index in wanted))
     for index in wanted:
-        _store(reader, incoming / _staged_name(files[index]), files[index])
+        _store(reader, _staged(folder, entries[index]), entries[index], progress)
     aside = folder / REPLACED / f"{time.strftime('%Y%m%d-%H%M%S')}-{os.urandom(3).hex()}"
-    for file in new.values():
-        _make_way(folder, _inner_path(file), aside)
-        (incoming / _staged_name(file)).rename(folder / _inner_path(file))
+    for entry in sorted(new.values(), key=lambda entry: entry.kind == "link"):  # (some disks cannot have links)
+        _put_in_place(folder, entry, aside)
     shutil.rmtree(incoming)
-    size = sum(file.size for file in files) / 1e6
-    moved = f"; former files with the same names are in {aside}, until you delete them" if aside.exists() else ""
-    return f"{folder} on this machine has a copy ({size:,.1f} MB){moved}"
+    if unreadable := {entry.path: entry.reason for entry in entries if entry.kind == "unreadable"}:
+        raise OSError(f"the sender cannot read {name_some(unreadable)}; all other files have come")
+    return _summarize(folder, entries, aside)
 
 
-def _inner_path(file: _File) -> Path:
-    path = Path(os.fsdecode(file.path))
-    if path.is_absolute() or not path.parts or any(part == ".." or part.startswith(_OWN) for part in path.parts):
+def _summarize(folder: Path, entries: list[_Entry], aside: Path) -> Copy:
+    names = frozenset(entry.path for entry in entries if not entry.reason)
+    summary = f"{folder} on this machine has a copy ({megabytes(sum(entry.size for entry in entries))})"
+    if others := list_files(folder).keys() - names:
+        summary += f", beside files that were here before: {name_some(others)}"
+    if aside.exists():
+        summary += f". Former files with the same names are in {aside}"
+    if aside.parent.exists():
+        summary += f". {describe_replaced(aside.parent)}"
+    return Copy(names, {entry.path: entry.reason for entry in entries if entry.reason}, summary)
+
+
+def _is_inner(name: bytes) -> bool:
+    path = Path(os.fsdecode(name))
+    return not path.is_absolute() and not any(part == ".." or part.startswith(OWN) for part in path.parts)
+
+
+def _inner_path(entry: _Entry) -> Path:
+    path = Path(os.fsdecode(entry.path))
+    if not (path.parts and _is_inner(entry.path) and _is_inner(entry.target)):
         raise OSError(f"{str(path)!r} is not a file of the folder")
     return path
 
 
-def _staged_name(file: _File) -> str:
-    return hashlib.sha256(file.path).hexdigest()
+def _link_text(entry: _Entry) -> str:
+    return os.path.relpath(Path(os.fsdecode(entry.target)), _inner_path(entry).parent)
+
+
+def _staged(folder: Path, entry: _Entry) -> Path:
+    return folder / _INCOMING / hashlib.sha256(entry.path).hexdigest()
 
 
 def _own_folder(path: Path) -> Path:
@@ -148,19 +214,39 @@ def _own_folder(path: Path) -> Path:
     return path
 
 
-def _has(path: Path, file: _File) -> bool:
-    return path.is_file() and path.stat().st_size == file.size and _digest(path, file.size) == file.digest
+def _is_in_place(folder: Path, entry: _Entry) -> bool:
+    """What lies behind a link does not count, since the same copy may replace it."""
+    inner = _inner_path(entry)
+    if any((folder / parent).is_symlink() for parent in inner.parents[:-1]):
+        return False
+    if (path := folder / inner).is_symlink():
+        return entry.kind == "link" and os.readlink(path) == _link_text(entry)
+    return path.is_dir() if entry.kind == "folder" else _has(path, entry)
 
 
-def _store(reader: _Stream, path: Path, file: _File) -> None:
-    path.unlink(missing_ok=True)
-    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, file.mode & 0o777), "wb") as target:
-        target.writelines(_chunks(reader, file.size))
-        target.flush()
-        os.fsync(target.fileno())
-    os.utime(path, ns=(file.modified, file.modified))  # (scripts look for their newest checkpoint)
-    if not _has(path, file):
-        raise OSError(f"{_inner_path(file)} has changed while it was sent")
+def _has(path: Path, entry: _Entry) -> bool:
+    if not path.is_file() or path.stat().st_size != entry.size:
+        return False
+    with path.open("rb") as source:
+        return _digest(source, entry.size) == entry.digest
+
+
+def _store(reader: Stream, path: Path, entry: _Entry, progress: CopyProgress) -> None:
+    receive_bytes(reader, path, entry.size, progress, entry.mode)
+    os.utime(path, ns=(entry.modified, entry.modified))  # (scripts look for their newest checkpoint)
+    if not _has(path, entry):
+        raise OSError(f"{_inner_path(entry)} has changed while it was sent")
+
+
+def _put_in_place(folder: Path, entry: _Entry, aside: Path) -> None:
+    inner = _inner_path(entry)
+    _make_way(folder, inner, aside)
+    if entry.kind == "folder":
+        (folder / inner).mkdir()
+    elif entry.kind == "link":
+        (folder / inner).symlink_to(_link_text(entry))
+    else:
+        _staged(folder, entry).rename(folder / inner)
 
 
 def _make_way(folder: Path, inner: Path, aside: Path) -> None:
@@ -169,38 +255,76 @@ def _make_way(folder: Path, inner: Path, aside: Path) -> None:
         path = folder / part
         if path.is_symlink() or (path.exists() and (part == inner or not path.is_dir())):
             _own_folder(aside.parent)
-            path.rename(_own_folder((aside / part).parent) / part.name)
+            for parent in reversed(part.parents):
+                _own_folder(aside / parent)
+            path.rename(aside / part)
     (folder / inner).parent.mkdir(parents=True, exist_ok=True)
 
 
-def _digest(path: Path, size: int) -> str:
+# The stream
+
+
+def greet(writer: Stream, text: bytes) -> None:
+    """Write the first line of an answer."""
+    _write_line(writer, _GREETING + text)
+
+
+def read_greeting(reader: Stream) -> bytes:
+    while not (line := _read_line(reader)).startswith(_GREETING):  # (a login shell may print something)
+        pass
+    return line.removeprefix(_GREETING)
+
+
+@contextmanager
+def telling_failure(writer: Stream) -> Iterator[None]:
+    """Let the other side raise an ``OSError`` of this side."""
+    try:
+        yield
+    except OSError as e:
+        _write_line(writer, _FAILURE + " ".join(str(e).split()).encode(errors="replace"))
+
+
+def send_bytes(source: Stream, size: int, writer: Stream) -> None:
+    for chunk in _chunks(source, size):
+        writer.write(b"%d\n" % len(chunk) + chunk)
+    writer.flush()
+
+
+def receive_bytes(reader: Stream, path: Path, size: int, progress: CopyProgress, mode: int = 0o600) -> None:
+    path.unlink(missing_ok=True)
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode & 0o777), "wb") as target:
+        while target.tell() < size:
+            if not (length := _read_line(reader)).isdigit():
+                raise OSError("the sender has another version of Stretto")
+            target.writelines(_chunks(reader, int(length)))
+            progress.advance(int(length))
+        target.flush()
+        os.fsync(target.fileno())
+
+
+def _digest(source: Stream, size: int) -> str:
     digest = hashlib.sha256()
-    with path.open("rb") as source:
-        for chunk in _chunks(source, size):
-            digest.update(chunk)
+    for chunk in _chunks(source, size):
+        digest.update(chunk)
     return digest.hexdigest()
 
 
-def _chunks(source: _Stream, size: int) -> Iterator[bytes]:
+def _chunks(source: Stream, size: int) -> Iterator[bytes]:
     while size > 0:
         if not (chunk := source.read(min(size, _CHUNK_BYTES))):
-            raise OSError("a file has ended early")
+            raise ConnectionError("a file has ended early")
         size -= len(chunk)
         yield chunk
 
 
-def _read_line(reader: _Stream) -> bytes:
+def _read_line(reader: Stream) -> bytes:
     if not (line := reader.readline()).endswith(b"\n"):
-        raise OSError("the connection has ended")
+        raise ConnectionError("the connection has ended")
+    if line.startswith(_FAILURE):
+        raise OSError(line[len(_FAILURE) : -1].decode(errors="replace"))
     return line[:-1]
 
 
-def _write_line(writer: _Stream, line: bytes) -> None:
+def _write_line(writer: Stream, line: bytes) -> None:
     writer.write(line + b"\n")
     writer.flush()
-
-
-if __name__ == "__main__":
-    if not os.path.isdir(result := RunFolder(sys.argv[1], int(sys.argv[2])).read_note("result")):
-        sys.exit(f"the command has written no folder {result}")
-    send(Path(result), sys.stdin.buffer, sys.stdout.buffer)

@@ -12,9 +12,10 @@ from typing import Any, Final
 import msgspec
 import torch
 from msgspec import Struct
+from msgspec.structs import replace
 from torch import Tensor
 
-from stretto.checkpoint import checksum, unflatten
+from stretto.checkpoint import checksum, flatten, unflatten
 from stretto.checkpoint.safetensors_file import DTYPE_CODES
 from stretto.checkpoint.tensor_file import read_tensors, write_tensors
 from stretto.errors import DataError, UsageError
@@ -61,6 +62,10 @@ class SavedRun:
 
     def outer_state(self) -> Any:
         return unflatten(self.header.outer.encode(), self.tensors[len(self.header.blocks) :])
+
+    def without_momentum(self) -> SavedRun:
+        header = replace(self.header, buckets=[], outer=flatten({}).metadata.decode())
+        return SavedRun(header, self.tensors[: len(header.blocks)])
 
     def weights(self) -> dict[Slot, Tensor]:
         slots = [slot for stage in self.header.record.stages for slot in stage]

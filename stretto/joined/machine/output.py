@@ -12,8 +12,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from stretto.core.logging import logger
 from stretto.errors import NetworkError
 from stretto.joined import output_folder
+from stretto.joined.copy_progress import CopyProgress
+from stretto.joined.output_folder import Copy
 from stretto.membership.standing import load_gateways
 from stretto.transport.addresses import split
 from stretto.transport.dialing import call
@@ -61,23 +64,27 @@ class OutputService:
                 with sock.makefile("rwb") as stream:
                     output_folder.send(folder, stream, stream, self._wait_for_step)
 
-    def fetch(self, source: Callable[[], int], folder: Path) -> str:
-        """Copy the folder of the machine whose label ``source`` returns. Return a sentence about the copy.
+    def fetch(self, source: Callable[[], int], folder: Path, make_room: Callable[[], object] = lambda: None) -> Copy:
+        """Copy the folder of the machine whose label ``source`` returns. See :func:`output_folder.receive`.
 
         Raises:
             OSError: several attempts have failed.
         """
-        for attempt in range(1, _ATTEMPTS):
-            with suppress(OSError):
-                return self._fetch_once(source(), folder)
+        causes = []
+        for attempt in range(_ATTEMPTS):
             time.sleep(attempt / 2)
-        return self._fetch_once(source(), folder)
+            try:
+                return self._fetch_once(source(), folder, make_room)
+            except OSError as e:
+                causes.append(str(e))
+        raise OSError("; ".join(dict.fromkeys(causes)))
 
-    def _fetch_once(self, label: int, folder: Path) -> str:
-        with self._connect(label) as sock, sock.makefile("rwb") as stream:
+    def _fetch_once(self, label: int, folder: Path, make_room: Callable[[], object]) -> Copy:
+        progress = CopyProgress(f"fetching {folder}", logger.info)
+        with self._connect(label) as sock, sock.makefile("rwb") as stream, progress:
             configure(sock)
             sock.settimeout(_SILENT_SECONDS)
-            return output_folder.receive(folder, stream, stream)
+            return output_folder.receive(folder, stream, stream, progress, make_room)
 
     def _connect(self, label: int) -> socket.socket:
         claim = Claim(Purpose.LINK, 0, self._uid, self._uid_of(label))

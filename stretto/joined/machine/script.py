@@ -57,6 +57,7 @@ class RunningScript:
         record: with which each start of the command begins.
         report: what its ranks have sent, while they wait in an optimizer step.
         buffers: the latest copies, which each start of the command gets back.
+        released_at: when its ranks last went on after a meeting, by ``time.monotonic``.
     """
 
     def __init__(self, launch: Launch, record: Record, machine: int, memory: SharedMemory) -> None:
@@ -64,6 +65,7 @@ class RunningScript:
         self.folder = os.getcwd()
         self._followers = RankFollowers({}, [])
         self._life = LifeCycle(machine, launch.restarts, time.monotonic)
+        self.released_at = time.monotonic()
         self.names: dict[str, str] = {}
         self.buffers: dict[str, Buffer] = {}
         self._step_seconds = deque[float](maxlen=_MEASURED_ROUNDS)
@@ -276,6 +278,7 @@ class RunningScript:
         self.report = None
         self._life.on_release()
         self._memory.reset_steps()
+        self.released_at = time.monotonic()
         self._ranks.release(order)
 
     # In a sum of gradients

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from stretto.hooks.messages import Buffer
@@ -42,5 +42,13 @@ class Disk:
         """Return whether the command for this share may start. It may need the files of the leader first."""
         return True
 
-    def deliver(self, final: Status, machine: int | None) -> None:
-        """Bring the files of the final model to the user. All machines call it, each with its own share."""
+    def deliver(self, holders: Sequence[Status], machine: int | None, state: RunState) -> bool:
+        """Bring the files of the final model to the user. All machines call it, each with its own share.
+
+        Args:
+            holders: the machines that have the final model, the leader first.
+
+        Returns:
+            Whether a launcher fetches a saved model, so that the files of the other machines do not matter.
+        """
+        return False

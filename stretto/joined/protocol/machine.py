@@ -31,7 +31,7 @@ from stretto.joined.protocol.rounds import Rounds
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.start import Start, ended_early
 from stretto.joined.protocol.status import RUNNING, Status, Training, find_training
-from stretto.joined.protocol.summary import describe_end
+from stretto.joined.protocol.summary import describe_end, find_holders
 
 _STEPPING_SECONDS: Final = 10.0
 """A machine whose script takes longer for its steps tells the others that it is still there."""
@@ -297,8 +297,15 @@ class Machine:
             self._host.keep_speed(own.machine, record, speed)
         if final is not None:
             self._close_script()
+            is_ahead = attendance.reach(own, state) > attendance.reach(final, state)
             with suppress(CutOff):
-                self._disk.deliver(final, own.machine)
+                is_saved = self._disk.deliver(find_holders(statuses, final), own.machine, state)
+                if is_saved and own.state == "failed" and not is_ahead:
+                    self._host.warn(
+                        f"the command of machine {own.machine} has failed with exit code {own.exit_code}, but "
+                        f"machine {final.name} has saved the final model"
+                    )
+                    return 0
         elif own.state in RUNNING:
             return ScriptFailed.exit_code
         is_outlived = final is not None and attendance.reach(final, state) > attendance.reach(own, state)

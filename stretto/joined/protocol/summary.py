@@ -10,6 +10,11 @@ from stretto.joined.protocol.run_state import Contribution, Record, RunState
 from stretto.joined.protocol.status import Status
 
 
+def find_holders(statuses: Sequence[Status], final: Status) -> list[Status]:
+    """Return the machines whose scripts have ended with the final model, beginning with ``final``."""
+    return [final, *(status for status in statuses if status is not final and 0 != status.checksum == final.checksum)]
+
+
 def describe_end(statuses: Sequence[Status], state: RunState, record: Record) -> list[str]:
     machines, has_own_data = record.machines, record.options.data == "own"
     final = find_final(statuses, state)
@@ -33,7 +38,7 @@ def describe_end(statuses: Sequence[Status], state: RunState, record: Record) ->
                 f"failed or lagged{', and more if its data is larger' if has_own_data else ''}"
             )
     ended = [by_machine[m] for m in range(machines) if m in by_machine and by_machine[m].state == "finished"]
-    holders = [status for status in ended if status is final or 0 != status.checksum == final.checksum]
+    holders = [status for status in ended if status in find_holders(statuses, final)]
     others = [status for status in ended if status not in holders]
     is_unnamed = record.options.last_step is None and state.data.first is None and not final.has_shared_weights
     if others or (is_unnamed and len(holders) < machines and not state.sums_gradients(record)):

@@ -96,7 +96,7 @@ class HostSupervisor:
             self._events.event("end", outcome=outcome.kind)
             if outcome.kind == "finished":
                 self._notices.on_finish(self._save())
-                if outcome.first_host is not None:
+                if self._folder.final_weights.exists():
                     self._folder.remove_saved_state()
 
     def _run_attempt(self) -> bool:
@@ -323,15 +323,18 @@ class HostSupervisor:
     def _finish(self, situation: Situation) -> None:
         """End a run whose training has finished. It fails if the script that has to save the model does not end."""
         run, first = situation.run, situation.unfinished_first_agent
-        has_result = bool(run.job.command) and situation.first_host is not None  # (the leader need not have rank 0)
+        holder = situation.first_host
+        if holder is None and self._folder.read_note("copy"):
+            holder = self._index
+        has_result = bool(run.job.command) and holder is not None  # (the leader need not have rank 0)
         if first is None or run.is_invited or has_result:
-            outcome = Outcome(kind="finished", exit_code=0, wall=time.time(), first_host=situation.first_host)
+            outcome = Outcome(kind="finished", exit_code=0, wall=time.time(), first_host=holder)
             self._peers.update(replace(run, outcome=outcome))
         elif situation.has_died(first) or self._has_lasted("finished", True):
             host = run.names(index for index in range(len(run.hosts)) if first in run.labels(index))
             fate = "failed" if situation.has_died(first) else "was lost"
             if run.job.command:
-                self._fail(run, f"{host} {fate} as the run ended; stretto status says if others have the final model")
+                self._fail(run, f"{host} {fate} as the run ended; stretto attach fetches what other hosts have")
             else:
                 self._fail(run, f"agent {first} on {host} had rank 0 at the last step, and then {fate}: {UNSAVED}")
 

@@ -7,11 +7,14 @@
     left            if the supervisor has ended on SIGTERM: identifies the machine until it reboots
     attempt-N-M/    the votes of the agents, which survive a power cut here
     saved.safetensors   under ``stretto join``: the state of the training
+    final.safetensors   takes its place when the training has finished: the final weights
+    holding.json    what the host has of the result
     terminal        held by the command that shows the output of an invited machine
 
 and the notes that :data:`Note` lists.
 
-Hosts may share a home folder, so each has its own number. A launcher keeps ``run.json`` in ``RUN/launcher``.
+Hosts may share a home folder, so each has its own number. A launcher keeps ``run.json`` in ``RUN/launcher``,
+with ``ticket.json`` and the final weights that it has fetched. See :mod:`stretto.joined.result.records`.
 """
 
 from __future__ import annotations
@@ -40,8 +43,9 @@ from stretto.transport.addresses import machine_id
 KEPT: Final = 20
 """Number of runs that are kept after they have ended."""
 KEPT_STATES: Final = 3
-"""Number of runs that keep their saved weights while they are not running."""
+"""Number of earlier runs that keep their saved states, and of those that keep their final weights."""
 _SAVED_STATE: Final = "saved.safetensors"
+_FINAL_WEIGHTS: Final = "final.safetensors"
 RUN_VARIABLE: Final = "STRETTO_RUN_NAME"
 """Tells a machine process of ``stretto join`` in which run's folder it saves."""
 FIND_RUNS: Final = 'cat "${XDG_STATE_HOME:-$HOME/.local/state}"/stretto/hosts/*/*/run.json 2>/dev/null; true'
@@ -50,11 +54,11 @@ _BLOCK_BYTES: Final = 1 << 20
 _LINE: Final = re.compile(r"([0-9-]{10}T[0-9:.]{12}\+00:00) (out|err|cause) (.*)", re.DOTALL)
 
 Stream: TypeAlias = Literal["output.log", "events.jsonl"]
-Note: TypeAlias = Literal["pid", "identity", "bar", "exit", "relays", "successor", "result"]
+Note: TypeAlias = Literal["pid", "identity", "bar", "exit", "relays", "successor", "result", "copy", "open"]
 """``pid``: of the supervisor. On an invited machine, ``identity``: that of its host; ``bar``: the unfinished line of
 its command; ``exit``: the code with which it has left the run; ``relays``: its supervisor stays for the others;
-``successor``: the run that has taken over its invitation. Under ``stretto join``, ``result``: the output folder, if
-this host has the final model.
+``successor``: the run that has taken over its invitation. Under ``stretto join``, ``result``: this host has made the
+final model; ``copy``: it can supply that model; ``open``: the user has yet to get the result.
 """
 
 
@@ -76,6 +80,7 @@ class RunFolder:
     """The folder of the host with this ``index``; of the launcher if that is None."""
 
     def __init__(self, name: str, index: int | None) -> None:
+        self.name = name
         self.path = state_folder() / "hosts" / name / ("launcher" if index is None else str(index))
 
     def load(self) -> Run | None:
@@ -88,12 +93,7 @@ class RunFolder:
     def save(self, run: Run) -> None:
         """Replace the copy of the run, so that a power cut leaves the old or the new one."""
         self.create()
-        temporary = self.path / f"run.{os.getpid()}"
-        with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
-            file.write(msgspec.json.encode(run) + b"\n")
-            file.flush()
-            os.fsync(file.fileno())
-        temporary.replace(self.path / "run.json")
+        replace_file(self.path / "run.json", msgspec.json.encode(run) + b"\n")
 
     @contextlib.contextmanager
     def lock(self, name: str = "lock", *, waits: bool = False) -> Iterator[IO[bytes] | None]:
@@ -121,7 +121,7 @@ class RunFolder:
 
     def start_supervisor(self, lock: IO[bytes]) -> subprocess.Popen[bytes]:
         """Start the supervisor without a terminal, and pass the lock on to it."""
-        for note in ("pid", "bar", "exit", "relays", "successor", "result", "left"):
+        for note in ("pid", "bar", "exit", "relays", "successor", "result", "copy", "left"):
             (self.path / note).unlink(missing_ok=True)
         lock.write(f"{time.time():.0f}\n".encode())
         os.fsync(lock.fileno())
@@ -166,8 +166,34 @@ class RunFolder:
         return self.saved_state.exists()
 
     def remove_saved_state(self) -> None:
-        for path in self.path.glob(f"*{_SAVED_STATE}*"):  # (with those that were not written to their end)
-            path.unlink(missing_ok=True)
+        _remove_weights(self.saved_state)
+
+    @property
+    def final_weights(self) -> Path:
+        return self.path / _FINAL_WEIGHTS
+
+    @property
+    def holding(self) -> Path:
+        return self.path / "holding.json"
+
+    @property
+    def ticket(self) -> Path:
+        return self.path / "ticket.json"
+
+    def forget_result(self) -> None:
+        for path in (self.holding, self.path / "result", self.path / "copy"):
+            with contextlib.suppress(OSError):
+                path.unlink()
+
+    @property
+    def is_open(self) -> bool:
+        return bool(self.read_note("open"))
+
+    @is_open.setter
+    def is_open(self, value: bool) -> None:
+        with contextlib.suppress(OSError):
+            self.create()
+        self.write_note("open", "yes" * value, lasts=True)
 
     def count_starts(self) -> int:
         """Return how often a supervisor was started."""
@@ -220,6 +246,19 @@ class RunFolder:
         return text.split("\n")[:-1], start + end, is_last
 
 
+def replace_file(path: Path, content: bytes) -> None:
+    """Write a private file, so that a power cut leaves the old or the new one."""
+    temporary = path.with_suffix(f".{os.urandom(4).hex()}")
+    try:
+        with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+            file.write(content)
+            file.flush()
+            os.fsync(file.fileno())
+        temporary.replace(path)
+    finally:
+        temporary.unlink(missing_ok=True)
+
+
 def known_runs() -> list[Run]:
     """Return the runs of which this machine has a copy, the newest first."""
     return merge_copies([_load(path) for path in (state_folder() / "hosts").glob("*/*/run.json")])
@@ -248,8 +287,17 @@ def host_folders(name: str) -> dict[int, RunFolder]:
 
 def saved_states() -> dict[str, list[Path]]:
     """Return the saved states on this machine's disk, by the name of the run."""
+    return _find_by_run(_SAVED_STATE)
+
+
+def final_weights() -> dict[str, list[Path]]:
+    """Return the final weights on this machine's disk, by the name of the run."""
+    return _find_by_run(_FINAL_WEIGHTS)
+
+
+def _find_by_run(file: str) -> dict[str, list[Path]]:
     found: dict[str, list[Path]] = {}
-    for path in (state_folder() / "hosts").glob(f"*/*/{_SAVED_STATE}"):
+    for path in (state_folder() / "hosts").glob(f"*/*/{file}"):
         found.setdefault(path.parts[-3], []).append(path)
     return found
 
@@ -261,13 +309,29 @@ def may_be_running(run: Run) -> bool:
 
 
 def remove_old_runs(but: Container[str] = ()) -> None:
-    runs = [run for run in known_runs() if run.name not in but]
-    saved = [[one for one in host_folders(run.name).values() if one.has_saved_state] for run in runs]
-    for folders in [found for found in saved if found and not any(one.is_running for one in found)][KEPT_STATES:]:
-        for folder in folders:
-            folder.remove_saved_state()
-    for run in [run for run in runs if not may_be_running(run)][KEPT:]:
-        shutil.rmtree(state_folder() / "hosts" / run.name, ignore_errors=True)
+    """Runs that fail at once must not push out a model, so those with weights or with an open result stay."""
+    remove_old_weights(but)
+    needed = saved_states().keys() | final_weights().keys()
+    for run in [run for run in known_runs() if run.name not in but and not may_be_running(run)][KEPT:]:
+        is_awaited = run.outcome is not None and run.outcome.kind == "finished" and RunFolder(run.name, None).is_open
+        if run.name not in needed and not is_awaited:
+            shutil.rmtree(state_folder() / "hosts" / run.name, ignore_errors=True)
+
+
+def remove_old_weights(but: Container[str] = ()) -> None:
+    for files in (saved_states(), final_weights()):
+        idle = [name for name in files if not any(folder.is_running for folder in host_folders(name).values())]
+        for name in sorted((name for name in idle if name not in but), reverse=True)[KEPT_STATES:]:
+            for path in files[name]:
+                _remove_weights(path)
+                with contextlib.suppress(OSError):  # (a run of --local has nothing else)
+                    path.parent.rmdir()
+                    path.parent.parent.rmdir()
+
+
+def _remove_weights(file: Path) -> None:
+    for path in file.parent.glob(f"*{file.name}*"):  # (with those that were not written to their end)
+        path.unlink(missing_ok=True)
 
 
 def _load(path: Path) -> Run | None:

@@ -55,6 +55,8 @@ def join(tmp_path, monkeypatch, capfd):
     monkeypatch.setattr("stretto.launch.hosts.launcher.check_hosts", lambda x, *_, **__: (tuple(x), frozenset(), {}))
     monkeypatch.setattr("stretto.cli._runs_on_hosts.follow", start_hosts)
     monkeypatch.setattr("stretto.joined.on_hosts._ask_hosts", lambda run, _: run)
+    monkeypatch.setattr("stretto.joined.result.preparing._inspect_all", lambda _: {})
+    monkeypatch.setattr("stretto.joined.result.calls.Hosts.gather_offers", lambda _: ({}, {}))
     return run
 
 

@@ -88,6 +88,16 @@ def test_the_first_machine_gets_the_leaders_files_before_it_starts_again_and_at_
     assert Path("out-0/model.pt").read_bytes() == Path("out-1/model.pt").read_bytes()
 
 
+def test_a_trial_whose_script_saves_no_model_in_the_output_folder_keeps_the_final_weights(join, monkeypatch):
+    monkeypatch.delenv(RUN_VARIABLE)
+    Path("other").mkdir()
+    shutil.copy(FORMAT_1, "other/earlier checkpoint")
+    assert "other lacks the final model" in join("train", "--output=other", "--steps=64").said
+    with pytest.raises(SystemExit, match="0"):
+        main(["weights", "exported"])
+    torch.testing.assert_close(read_tensors(Path("exported"))[0], torch.load("out-0/model.pt"), rtol=0, atol=0)
+
+
 def test_a_changed_byte_and_a_later_format_are_refused(files):
     data = FORMAT_1.read_bytes()
     files[0].write_bytes(data[:-1] + bytes([data[-1] ^ 1]))

@@ -1,0 +1,281 @@
+"""The output folder of a machine process, from the start of the run to the delivery of the result."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from itertools import cycle
+from pathlib import Path
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from stretto.core.logging import logger
+from stretto.errors import DataError, StrettoError
+from stretto.joined.launch import Launch
+from stretto.joined.machine.host import ThisHost
+from stretto.joined.machine.output import OutputService
+from stretto.joined.output_files import OWN, Listing, list_files, name_some
+from stretto.joined.output_folder import Copy
+from stretto.joined.protocol.gathering import gather
+from stretto.joined.protocol.ports import Group
+from stretto.joined.protocol.run_state import Record
+from stretto.joined.protocol.status import Status
+from stretto.joined.result import handover
+from stretto.joined.result.places import folder_of
+from stretto.joined.result.records import (
+    Holding,
+    Ticket,
+    load_owner,
+    load_ticket,
+    save_holding,
+    save_owner,
+    save_ticket,
+)
+from stretto.launch.hosts.run_folder import RunFolder
+
+_TICK_SECONDS: Final = 0.02
+"""The times of files come from a coarse clock."""
+_MIN_BYTES_PER_WEIGHT: Final = 0.5
+"""What a script writes is no model if it has less than this."""
+
+
+class _Ending(Struct, frozen=True):
+    """What machines tell each other about their folders at the end. ``names``: of the leader's files."""
+
+    has_files: bool
+    is_saved: bool
+    is_home: bool
+    names: frozenset[bytes]
+
+
+class MachineResult:
+    """Owns what this machine has of the result.
+
+    Args:
+        place: the folder of the run; None on a machine of ``--local``.
+        say: shows a line that concerns the whole run.
+    """
+
+    def __init__(
+        self, launch: Launch, host: ThisHost, group: Group, place: RunFolder | None, say: Callable[[str], None]
+    ) -> None:
+        self._launch, self._host, self._group, self._place, self._say = launch, host, group, place, say
+        self._service = OutputService(group.label, self._served_folder, self._wait_for_step) if launch.output else None
+        self._is_home = launch.is_home or (launch.gpus is not None and group.label == 0)
+        self._fetching: threading.Thread | None = None
+        self._source = 0
+
+    def close(self) -> None:
+        if self._service is not None:
+            self._service.close()
+
+    def _served_folder(self) -> Path | None:
+        return None if self._host.script is None else folder_of(self._launch, self._host.script.machine)
+
+    def _wait_for_step(self) -> None:
+        if (script := self._host.script) is not None:
+            position = script.position
+            while script.state in ("stepping", "ending") and script.position == position:
+                time.sleep(0.005)
+
+    # The start
+
+    def begin(self) -> None:
+        """Let the folders of invited machines follow that of the first one. All machines of a new run call it."""
+        if self._place is None or not (self._launch.output and self._launch.is_invited):
+            return
+        name = self._place.name
+        found = handover.survey(folder_of(self._launch, self._group.label), (name,))
+        owners = set(gather(self._group, found.owner, str).values())
+        own = [(found.files, {owner: load_ticket(owner) for owner in owners})] if self._is_home else []
+        homes = filter(None, gather(self._group, own, list[tuple[Listing, dict[str, Ticket]]]).values())
+        ((at_home, tickets),) = next(homes, [({}, {})])
+        if found.owner == name:
+            return
+        outdated = handover.find_outdated(found, tickets.get(found.owner, Ticket()), at_home)
+        with _explaining(found.folder):
+            _tell([handover.take(found, name, outdated), handover.describe_kept(found, outdated)])
+        if self._is_home:
+            save_ticket(name, Ticket(destination=found.folder, found=found.files))
+
+    def is_ready(self, machine: int, leader: Status | None, record: Record) -> bool:
+        """Return whether the command for this share may start. It may need the files of the leader first."""
+        if leader is not None:
+            self._source = leader.label
+        if self._fetching is None and leader is not None and self._service is not None:
+            if record.share_of(machine) == record.share_of(leader.machine or 0):
+                logger.info(f"machine {machine} fetches the files of machine {leader.name} before its command starts")
+                self._fetching = threading.Thread(target=self._catch_up, args=(self._service, machine), daemon=True)
+                self._fetching.start()
+            else:
+                logger.warning(f"machine {machine} gets no files, since all checkpoints are of other shares")
+        if self._fetching is not None:
+            self._fetching.join(0.01)
+            if self._fetching.is_alive():
+                return False
+        self._fetching = None
+        self._take_back(folder_of(self._launch, machine))
+        return True
+
+    def _take_back(self, folder: Path) -> None:
+        if self._place is not None and self._launch.output:
+            with _explaining(folder):
+                _tell(handover.take_back(folder, (self._place.name, *self._launch.resumes)))
+
+    def _catch_up(self, service: OutputService, machine: int) -> None:
+        folder = folder_of(self._launch, machine)
+        try:
+            copy = service.fetch(lambda: self._source, folder, lambda: self._take_back(folder))
+            if self._place is not None:  # (a folder that the leader shares has not been taken yet)
+                save_owner(folder, replace(load_owner(folder), run=self._place.name))
+        except (OSError, StrettoError) as e:
+            logger.warning(f"machine {machine} starts without the leader's files ({e}). It still gets the weights")
+        else:
+            logger.info(f"the leader's files have come: {copy.summary}")
+            _mention_missing(copy, ())
+
+    # The end
+
+    def deliver(self, holders: Sequence[Status], machine: int | None, weights: int, keep: Callable[[], str]) -> bool:
+        """Record who has the result, and bring it to the first machine. Return whether the model is known to be saved.
+
+        Args:
+            holders: the machines whose scripts have ended with the final model, the leader first.
+            weights: the number of trained weights.
+            keep: makes sure that the final weights stay, and returns how the user gets them.
+        """
+        final, folder = holders[0], folder_of(self._launch, machine or 0)
+        holding, endings = self._compare_folders(holders, folder, weights)
+        if self._service is None:
+            return False
+        source = folder_of(self._launch, final.machine or 0)
+        if final.label in endings and not (endings[final.label].has_files or holding.is_saved):
+            advice = keep()
+            gather(self._group, 0, int)  # (the error of one machine ends all)
+            raise DataError(
+                f"the command of machine {final.name} has written nothing to {source}, the folder of --output; "
+                f"look for the final model in {final.folder} on that machine. {advice}"
+            )
+        sources = [one for one in holders if _can_supply(endings.get(one.label), is_saved=holding.is_saved)] or [final]
+        if self._launch.is_invited:  # (otherwise the launcher fetches the folder, and says so)
+            self._name_source(sources[0], holding, has_home=any(one.is_home for one in endings.values()))
+        try:
+            is_whole = self._is_home and self._bring_home(self._service, sources, folder, holding)
+        finally:
+            gather(self._group, 0, int)  # (the others send or relay until then)
+        if not holding.is_saved and (self._launch.is_invited or self._place is None):
+            self._say(f"{source} lacks the final model: the script has saved none after its last exchange. {keep()}")
+        elif is_whole and self._launch.is_invited:
+            logger.info("the result is here, so you can release the other machines")
+        return holding.is_saved
+
+    def _compare_folders(
+        self, holders: Sequence[Status], folder: Path, weights: int
+    ) -> tuple[Holding, dict[int, _Ending]]:
+        labels, label = [holder.label for holder in holders], self._group.label
+        files = list_files(folder) if self._launch.output else {}
+        is_leader = label == labels[0]
+        is_saved = self._count_new_bytes(folder, files) >= _MIN_BYTES_PER_WEIGHT * weights
+        holding = Holding(
+            folder=self._launch.output and str(folder.absolute()),
+            files=files,
+            is_leader=is_leader,
+            has_model=is_leader or (label in labels and is_saved),
+            is_saved=is_saved,
+        )
+        self._record(holding)  # (the run may end at any moment after the gather, and this machine may be cut off)
+        own = _Ending(bool(files), is_saved, self._is_home, frozenset(files if is_leader else ()))
+        endings = gather(self._group, own, _Ending)
+        is_saved = any(endings[one].is_saved for one in labels if one in endings)
+        has_model = label in labels and (not self._launch.output or _can_supply(own, is_saved=is_saved))
+        expected = endings.get(labels[0], own).names
+        self._record(holding := replace(holding, has_model=has_model, is_saved=is_saved, expected=expected))
+        return holding, endings
+
+    def _count_new_bytes(self, folder: Path, files: Listing) -> int:
+        """Return the size of the files that the script has written since it last waited for the other machines."""
+        if self._host.script is None or not files:
+            return 0
+        since = _clock_of(folder) - (time.monotonic() - self._host.script.released_at) - _TICK_SECONDS
+        return sum(stamp.size for stamp in files.values() if stamp.modified >= since * 1e9)
+
+    def _record(self, holding: Holding) -> None:
+        if self._place is None:
+            return
+        try:
+            save_holding(self._place, holding)
+        except OSError as e:
+            logger.warning(f"this machine cannot record its result in {self._place.path} ({e.strerror})")
+        else:
+            self._place.write_note("result", "yes" * (holding.has_model and holding.is_leader))
+            self._place.write_note("copy", "yes" * holding.has_model)
+
+    def _name_source(self, source: Status, holding: Holding, *, has_home: bool) -> None:
+        folder = folder_of(self._launch, source.machine or 0)
+        if holding.is_saved:
+            self._say(f"the files of the final model are in {folder} on machine {source.name}")
+        if not has_home:
+            remote = shlex.quote(f"{source.host}:{source.folder / folder}")
+            logger.warning(
+                f"the first machine is gone, so it gets no copy. Fetch the files, as with: scp -r {remote} ."
+            )
+
+    def _bring_home(self, service: OutputService, sources: Sequence[Status], folder: Path, holding: Holding) -> bool:
+        """Return whether nothing is missing."""
+        copy = Copy(frozenset(holding.files), {}, "")
+        if sources[0].label != self._group.label:
+            if self._fetching is not None:
+                self._fetching.join()
+            labels = cycle(source.label for source in sources if source.label != self._group.label)
+            try:
+                copy = service.fetch(lambda: next(labels), folder)
+                logger.info(copy.summary)
+            except OSError as e:
+                failure = f"the files of machine {sources[0].name} have not come ({e})"
+                if not holding.has_model:
+                    source = folder_of(self._launch, sources[0].machine or 0)
+                    raise DataError(f"{failure}; copy {source} from there") from e
+                logger.warning(f"{failure}. The script of this machine has ended with the same model")
+        if self._place is not None:
+            files = list_files(folder)
+            save_ticket(self._place.name, Ticket(destination=holding.folder, fetched=files))
+            self._record(replace(holding, files=files))
+        return not _mention_missing(copy, holding.expected)
+
+
+def _can_supply(ending: _Ending | None, *, is_saved: bool) -> bool:
+    """``is_saved``: whether any script has saved the final model."""
+    return ending is not None and ending.has_files and ending.is_saved == is_saved
+
+
+def _clock_of(folder: Path) -> float:
+    """Return the time that a new file gets. A network disk has a clock of its own."""
+    with suppress(OSError), tempfile.TemporaryFile(dir=folder, prefix=OWN) as file:
+        return os.fstat(file.fileno()).st_mtime
+    return time.time()
+
+
+def _mention_missing(copy: Copy, expected: Iterable[bytes]) -> bool:
+    if missing := dict.fromkeys(set(expected) - copy.names, "only on the leader") | copy.skipped:
+        logger.warning(f"the copy lacks {name_some(missing)}")
+    return bool(missing)
+
+
+def _tell(lines: Iterable[str]) -> None:
+    for line in filter(None, lines):
+        logger.info(line)
+
+
+@contextmanager
+def _explaining(folder: Path | str) -> Iterator[None]:
+    try:
+        yield
+    except OSError as e:
+        raise DataError(f"this machine cannot move the files of another run out of {folder} ({e}); move them") from e

@@ -1,0 +1,161 @@
+"""Lists the folder of ``--output``, also while a script writes there. Names are bytes, and relative to the folder."""
+
+from __future__ import annotations
+
+import io
+import os
+import stat
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO, Final, NamedTuple, TypeAlias
+
+OWN: Final = ".stretto-"
+"""Begins the names of what is never listed."""
+REPLACED: Final = f"{OWN}replaced"
+_TAIL_BYTES: Final = 4096
+_MAX_LOOKS: Final = 20
+_MAX_NAMES: Final = 5
+
+
+class Stamp(NamedTuple):
+    """Tells two versions of a file apart."""
+
+    size: int
+    modified: int
+
+
+Listing: TypeAlias = dict[bytes, Stamp]
+
+
+def list_files(folder: Path) -> Listing:
+    """Return all entries but the folders. No link is followed."""
+    found = {}
+    for path in _walk(folder):
+        with suppress(OSError):
+            if not stat.S_ISDIR((status := path.lstat()).st_mode):
+                found[os.fsencode(path.relative_to(folder))] = Stamp(status.st_size, status.st_mtime_ns)
+    return found
+
+
+def in_both(one: Listing, other: Listing) -> set[bytes]:
+    """Return the names of the files that are the same in two listings."""
+    return {name for name, _ in one.items() & other.items()}
+
+
+def _walk(folder: Path) -> Iterator[Path]:
+    for parent, folders, names in os.walk(folder):
+        folders[:] = [name for name in folders if not name.startswith(OWN)]
+        yield from (Path(parent, name) for name in (*folders, *names) if not name.startswith(OWN))
+
+
+@dataclass(frozen=True, slots=True)
+class Look:
+    """An entry at one moment. A link to a file of the folder counts as that file.
+
+    Attributes:
+        tail: the last bytes of a file. They show whether the file has only grown, and they are all of a small file.
+        error: why the entry cannot be read.
+    """
+
+    name: bytes
+    path: Path
+    mode: int = 0
+    size: int = 0
+    modified: int = 0
+    tail: bytes = b""
+    error: str = ""
+
+    @property
+    def is_small(self) -> bool:
+        return len(self.tail) == self.size
+
+    def open(self) -> IO[bytes]:
+        return io.BytesIO(self.tail) if self.is_small else self.path.open("rb")
+
+    def is_valid(self) -> bool:
+        """Return whether :meth:`open` still gives the bytes of that moment."""
+        return self.is_small or self.path.stat().st_mtime_ns == self.modified or self.has_grown()
+
+    def has_grown(self) -> bool:
+        with suppress(OSError):
+            is_longer = stat.S_ISREG(self.mode) and self.path.stat().st_size > self.size
+            return is_longer and _read_tail(self.path, self.size) == self.tail
+        return False
+
+
+def look_between_checkpoints(folder: Path, wait_for_step: Callable[[], object]) -> list[Look]:
+    """Return the entries when they have stayed as they are across a step, apart from logs. A folder precedes its files.
+
+    A checkpoint is whole by the next step. So a file that grows a second time is a log, and so is a small file that
+    changes in every step.
+
+    Raises:
+        OSError: there is no such moment.
+    """
+    before, grown_before, changed_before = _look_at_all(folder), set[bytes](), set[bytes]()
+    for _ in range(_MAX_LOOKS):
+        wait_for_step()
+        now = _look_at_all(folder)
+        changed = {name for name, _ in before.items() ^ now.items()}
+        grown = {name for name in changed & before.keys() if before[name].has_grown()}
+        restless = {name for name in changed & changed_before if name not in now or now[name].is_small}
+        if not (unsettled := changed - (grown & grown_before) - restless):
+            return [now[name] for name in sorted(now)]
+        before, grown_before, changed_before = now, (grown_before - changed) | grown, changed
+    raise OSError(f"{folder} gets new files in every step, such as {name_some(unsettled)}")
+
+
+def _look_at_all(folder: Path) -> dict[bytes, Look]:
+    found = {}
+    for path in _walk(folder):
+        name = os.fsencode(path.relative_to(folder))
+        try:
+            found[name] = _look_at(folder, path, name)
+        except FileNotFoundError:
+            continue
+        except OSError as e:
+            found[name] = Look(name, path, error=e.strerror or "unknown error")
+    return found
+
+
+def _look_at(folder: Path, path: Path, name: bytes) -> Look:
+    status = path.lstat()
+    if stat.S_ISLNK(status.st_mode) and os.path.isfile(path) and path.resolve().is_relative_to(folder):
+        status = path.stat()
+    if stat.S_ISDIR(status.st_mode):
+        os.scandir(path).close()  # (os.walk is silent about a folder that it cannot read)
+    if not stat.S_ISREG(status.st_mode):
+        return Look(name, path, status.st_mode)
+    return Look(name, path, status.st_mode, status.st_size, status.st_mtime_ns, _read_tail(path, status.st_size))
+
+
+def _read_tail(path: Path, size: int) -> bytes:
+    with path.open("rb") as file:
+        return file.read(size - file.seek(max(0, size - _TAIL_BYTES)))
+
+
+def describe_replaced(folder: Path) -> str:
+    """Return a sentence about the size of a folder of replaced files."""
+    size = 0
+    for parent, _, names in os.walk(folder):
+        with suppress(OSError):
+            size += sum(Path(parent, name).lstat().st_size for name in names)
+    return f"{folder} takes {megabytes(size)} until you delete it"
+
+
+def megabytes(size: float) -> str:
+    return f"{size / 1e6:,.1f} MB"
+
+
+def name_some(names: Collection[bytes] | Mapping[bytes, str]) -> str:
+    """Return the first names for a message, with their remarks.
+
+    >>> name_some({b"b": "a link", b"a": ""}), name_some([b"%d" % number for number in range(7)])
+    ("'a', 'b' (a link)", "'0', '1', '2', '3', '4' and 2 more")
+    """
+    remarks = names if isinstance(names, Mapping) else {}
+    first = sorted(names)[:_MAX_NAMES]
+    text = ", ".join(repr(os.fsdecode(name)) + (f" ({remarks[name]})" if remarks.get(name) else "") for name in first)
+    return text if len(names) <= _MAX_NAMES else f"{text} and {len(names) - _MAX_NAMES:,} more"

@@ -1,0 +1,135 @@
+"""Prepares the output folders of hosts, so that a new run sees there what it would see on this machine."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from stretto.errors import UsageError
+from stretto.joined.launch import Launch
+from stretto.joined.launcher import launch_of, say
+from stretto.joined.output_files import OWN, Listing, in_both, list_files, name_some
+from stretto.joined.result.calls import Hosts
+from stretto.joined.result.handover import Survey, describe_kept, find_outdated
+from stretto.joined.result.places import folder_of
+from stretto.joined.result.records import Ticket, load_ticket, save_ticket
+from stretto.joined.result.remote import Inspect, Take
+from stretto.launch.hosts.copying import Copier
+from stretto.launch.hosts.host_keys import confirm_new_keys
+from stretto.launch.hosts.run import Host, Run
+from stretto.launch.hosts.run_folder import RunFolder
+from stretto.launch.hosts.ssh import HostError, for_all
+
+
+def find_outputs(launch: Launch, hosts: Sequence[Host], destination: Path | None) -> tuple[str, ...]:
+    """Return the folders of the project that have results, here or on a host."""
+    if destination is None:
+        return ()
+    folders = [folder_of(launch, machine) for machine in range(launch.machines)]
+    projects = {Path.cwd(), *(Path.home() / os.path.expanduser(host.folder) for host in hosts)}
+    found = {os.path.relpath(project / folder, project) for project in projects for folder in folders}
+    found |= {os.path.relpath(destination), os.path.relpath(os.path.realpath(destination))}
+    return tuple(sorted(path for path in found if Path(path).parts[:1] not in ((), ("..",))))
+
+
+def prepare(run: Run, destination: Path | None, *, copies: bool) -> None:
+    """Open a run that is not started yet.
+
+    Args:
+        destination: the folder that gets the result; None without ``--output``.
+        copies: whether the hosts get the files of this machine.
+
+    Raises:
+        UsageError: the output folder of a host cannot be used.
+    """
+    if destination is not None:
+        hosts, at_home = Hosts(run, None), list_files(destination)
+        surveys = _inspect_all(hosts)
+        if not run.job.resumes:  # (otherwise each machine takes its folder back)
+            _hand_over(hosts, surveys, destination, at_home, copies=copies)
+        save_ticket(run.name, Ticket(destination=str(destination), found=at_home))
+    RunFolder(run.name, None).is_open = True
+
+
+def check_added(run: Run, added: tuple[Host, ...], command: str | None) -> None:
+    """Refuse new hosts whose output folder cannot be used."""
+    hosts = Hosts(run.with_hosts(added), command)
+
+    def check(index: int) -> None:
+        with suppress(HostError):  # (the check of the host follows, and knows the remedy)
+            _inspect(hosts, index)
+
+    if run.job.command and launch_of(run).output:
+        confirm_new_keys(hosts.command, [host.name for host in added])
+        for_all(check, [index for index, host in enumerate(added, len(run.hosts)) if host.agents])
+
+
+def _inspect_all(hosts: Hosts) -> dict[int, Survey]:
+    training = [index for index, host in enumerate(hosts.run.hosts) if host.agents]
+    return dict(for_all(lambda index: (index, _inspect(hosts, index)), training))
+
+
+def _inspect(hosts: Hosts, index: int) -> Survey:
+    run, host = hosts.run, hosts.run.hosts[index]
+    output = launch_of(run).output_of(run.labels(index).start)
+    found: Survey | str = hosts.ask(index, Inspect(host.folder, output, (run.name, *run.job.resumes)), Survey | str)
+    if isinstance(found, str):
+        raise UsageError(f"{host.name}: {found}")
+    known = RunFolder(found.owner, None).load() if found.owner else None
+    has_finished = known is not None and known.outcome is not None and known.outcome.kind == "finished"
+    return replace(found, is_finished=found.is_finished or has_finished)
+
+
+def _hand_over(
+    hosts: Hosts, surveys: Mapping[int, Survey], destination: Path, at_home: Listing, *, copies: bool
+) -> None:
+    run, outdated = hosts.run, _find_all_outdated(surveys, at_home)
+    moved = for_all(lambda index: hosts.ask(index, Take(surveys[index], run.name, outdated[index]), str), surveys)
+    _say_for_hosts(run, dict(zip(surveys, moved, strict=True)))
+    _say_for_hosts(run, {index: describe_kept(found, outdated[index]) for index, found in surveys.items()})
+    if any(_find_only_copies(found, at_home) - outdated[index] for index, found in surveys.items()):
+        unsent = f", and {destination} of this machine is not sent" * bool(at_home)
+        say(f"the hosts keep their own files{unsent}. To start without them, stop this run and name another folder")
+    elif at_home:
+        if copies:
+            _copy_output(hosts, [run.hosts[index] for index in surveys])
+        _mention_unsent(hosts, destination, at_home)
+
+
+def _find_all_outdated(surveys: Mapping[int, Survey], at_home: Listing) -> dict[int, frozenset[bytes]]:
+    """If the hosts have files of several runs, only those of the last run may stay."""
+    last = max((found.owner for found in surveys.values() if found.files), default="")
+    current = [at_home, *(found.files for found in surveys.values() if found.owner == last)]
+    return {
+        index: find_outdated(found, load_ticket(last), at_home)
+        if found.owner == last or found.files in current  # (machines may share a folder)
+        else found.owned
+        for index, found in surveys.items()
+    }
+
+
+def _find_only_copies(found: Survey, at_home: Listing) -> set[bytes]:
+    """Return the files of a host that may be newer than those of this machine."""
+    return found.files.keys() - in_both(found.files, at_home) - (found.owned if found.is_finished else set())
+
+
+def _copy_output(hosts: Hosts, receivers: Sequence[Host]) -> None:
+    def is_output(path: Path) -> bool:
+        return not hosts.run.job.is_input(path) and not any(part.startswith(OWN) for part in path.parts)
+
+    for_all(Copier(hosts.command, None, wanted=is_output).copy_to, receivers)
+
+
+def _mention_unsent(hosts: Hosts, destination: Path, at_home: Listing) -> None:
+    lacking = {index: at_home.keys() - found.files.keys() for index, found in _inspect_all(hosts).items()}
+    text = f"the script does not find these files of {destination}, since only --copy sends files, and no ignored ones"
+    _say_for_hosts(hosts.run, {index: f"{text}: {name_some(names)}" for index, names in lacking.items() if names})
+
+
+def _say_for_hosts(run: Run, lines: Mapping[int, str]) -> None:
+    for line in filter(None, dict.fromkeys(lines.values())):
+        say(f"on {run.names(index for index in lines if lines[index] == line)}, {line}")

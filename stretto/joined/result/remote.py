@@ -1,0 +1,161 @@
+"""The program that ssh runs on a host for one request about a result."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import TypeAlias
+
+import msgspec
+from msgspec import Struct
+
+from stretto.errors import UsageError
+from stretto.joined import output_folder
+from stretto.joined.output_files import in_both, list_files
+from stretto.joined.output_folder import Stream
+from stretto.joined.result import handover
+from stretto.joined.result.places import check_place
+from stretto.joined.result.records import Holding, load_holding, load_owner
+from stretto.launch.hosts.run_folder import RunFolder
+
+
+class Inspect(Struct, frozen=True, tag=True):
+    """Check an output folder for these runs. The answer is a ``Survey``, or the reason for a refusal."""
+
+    working: str
+    output: str
+    runs: tuple[str, ...]
+
+
+class Take(Struct, frozen=True, tag=True):
+    """See :func:`stretto.joined.result.handover.take`."""
+
+    found: handover.Survey
+    run: str
+    outdated: frozenset[bytes]
+
+
+class Ask(Struct, frozen=True, tag=True):
+    """The answer is an :class:`Offer`."""
+
+    run: str
+    index: int
+
+
+class SendFolder(Struct, frozen=True, tag=True):
+    folder: str
+    without: frozenset[bytes]
+
+
+class SendFile(Struct, frozen=True, tag=True):
+    """The answer is the size of the file. Its bytes follow."""
+
+    path: str
+
+
+Request: TypeAlias = Inspect | Take | Ask | SendFolder | SendFile
+
+
+class Weights(Struct, frozen=True, order=True):
+    """A file with the shared weights. The greater one is the later one."""
+
+    is_final: bool
+    steps: int
+    size: int
+    path: str
+
+
+class Offer(Struct, frozen=True, kw_only=True):
+    """What a host can give of a run.
+
+    Attributes:
+        holding: None unless the host was there when the run finished.
+        folder: where its files are now; empty if they are gone.
+        foreign: the files there that were written after the end, when the folder belonged to a later run.
+        changed: the files that have changed since the end, for another reason.
+        lacking: the number of the leader's files that the host does not have as they were at the end.
+    """
+
+    weights: Weights | None = None
+    holding: Holding | None = None
+    folder: str = ""
+    foreign: frozenset[bytes] = frozenset()
+    changed: frozenset[bytes] = frozenset()
+    lacking: int = 0
+
+
+def serve(reader: Stream, writer: Stream) -> None:
+    def answer(value: object) -> None:
+        output_folder.greet(writer, msgspec.json.encode(value))
+
+    writer.write(b"\n")  # (after whatever the login shell has printed)
+    with output_folder.telling_failure(writer):
+        match request := msgspec.json.decode(reader.readline(), type=Request):
+            case Inspect():
+                answer(_inspect(request))
+            case Take():
+                answer(handover.take(request.found, request.run, request.outdated))
+            case Ask():
+                answer(_make_offer(request.run, RunFolder(request.run, request.index)))
+            case SendFolder():
+                output_folder.send(Path(request.folder), reader, writer, without=request.without)
+            case SendFile():
+                with open(request.path, "rb") as file:  # (it stays as it is when a later save replaces it)
+                    answer(size := os.fstat(file.fileno()).st_size)
+                    output_folder.send_bytes(file, size, writer)
+
+
+def _inspect(request: Inspect) -> handover.Survey | str:
+    working = Path.home() / os.path.expanduser(request.working)  # (it may not exist yet)
+    folder = working / os.path.expanduser(request.output)
+    try:
+        check_place(folder, working=working)
+        return handover.survey(folder, request.runs)
+    except UsageError as e:
+        return str(e)
+
+
+def _make_offer(run: str, place: RunFolder) -> Offer:
+    weights, holding = _find_weights(place), load_holding(place) or _holding_by_note(run, place)
+    if holding is None or not holding.folder:
+        return Offer(weights=weights, holding=holding)
+    original = Path(holding.folder)
+    listings = {path: list_files(path) for path in (*handover.find_set_aside(original, run), original)}
+    folder = max(listings, key=lambda path: len(in_both(listings[path], holding.files)))
+    files, intact = listings[folder], in_both(listings[folder], holding.files)
+    is_taken = folder == original and load_owner(folder).run not in (run, "")
+    foreign = frozenset(files.keys() - intact if is_taken else ())
+    return Offer(
+        weights=weights,
+        holding=holding,
+        folder=str(folder) if files.keys() - foreign else "",
+        foreign=foreign,
+        changed=frozenset((files.keys() & holding.files.keys()) - intact - foreign),
+        lacking=len(holding.expected - intact),
+    )
+
+
+def _holding_by_note(run: str, place: RunFolder) -> Holding | None:
+    """The leader of a run of an earlier release has only noted its folder."""
+    folder = place.read_note("result")
+    if not os.path.isabs(folder) or load_owner(Path(folder)).run not in (run, ""):
+        return None
+    return Holding(folder=folder, is_leader=True, has_model=True, is_saved=True)
+
+
+def _find_weights(place: RunFolder) -> Weights | None:
+    """Only the header is read, which needs no PyTorch."""
+    for path in (place.final_weights, place.saved_state):
+        with suppress(OSError, ValueError, KeyError, TypeError), path.open("rb") as file:
+            size = os.fstat(file.fileno()).st_size
+            metadata = json.loads(file.read(min(size, int.from_bytes(file.read(8), "little"))))["__metadata__"]
+            steps = json.loads(metadata["header"])["state"]["steps"]
+            return Weights(path == place.final_weights, steps, size, str(path))
+    return None
+
+
+if __name__ == "__main__":
+    serve(sys.stdin.buffer, sys.stdout.buffer)

@@ -1,0 +1,62 @@
+"""Finds the latest weights of a run, on this machine or on the run's hosts."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from stretto.errors import DataError
+from stretto.joined.launcher import say
+from stretto.joined.result.calls import Hosts
+from stretto.joined.saved_run import SavedRun, read_run
+from stretto.launch.hosts.run import Run
+from stretto.launch.hosts.run_folder import KEPT_STATES, final_weights, host_folders, known_runs, saved_states
+from stretto.launch.hosts.ssh import HostError
+
+
+def find_weights(part: str, command: str | None, scratch: Path) -> tuple[str, SavedRun]:
+    """Return the name and the weights of the newest run that has any, and whose name contains ``part``.
+
+    Args:
+        command: the ssh command; by default that of the run.
+        scratch: a folder for a file of a host.
+
+    Raises:
+        DataError: there is no such run, or the hosts that may have its weights do not answer.
+    """
+    here = saved_states() | final_weights()
+    on_hosts = {run.name: run for run in known_runs() if run.job.command and not run.is_invited}
+    for name in sorted((name for name in here.keys() | on_hosts.keys() if part in name), reverse=True):
+        if name in here and not (name in on_hosts and _has_missed_steps(on_hosts[name])):
+            return name, max(map(read_run, here[name]), key=lambda one: one.header.state.steps)
+        if (saved := _fetch(Hosts(on_hosts[name], command), scratch / "weights")) is not None:
+            return name, saved
+        say(f"the hosts have no weights of {name}")
+    raise DataError(
+        f"this machine knows no weights of a run{part and f' named {part!r}'}; use the machine that has started the "
+        f"run, or one that has trained. A machine keeps the weights of its last {KEPT_STATES} runs"
+    )
+
+
+def _has_missed_steps(run: Run) -> bool:
+    """Return whether other hosts have later weights than this machine."""
+    has_finished = run.outcome is not None and run.outcome.kind == "finished"
+    return run.name not in final_weights() and (has_finished or run.present.isdisjoint(host_folders(run.name)))
+
+
+def _fetch(hosts: Hosts, target: Path) -> SavedRun | None:
+    offers, problems = hosts.gather_offers()
+    for weights, index in sorted(((one.weights, index) for index, one in offers.items() if one.weights), reverse=True):
+        try:
+            hosts.fetch_weights(index, weights, target)
+            saved = read_run(target)
+        except HostError as e:
+            problems[index] = str(e)
+        except DataError:
+            problems[index] = f"{hosts.run.hosts[index].name}: {weights.path} is damaged"
+        else:
+            if problems and not weights.is_final:
+                say(f"other hosts may have later weights. {'. '.join(problems.values())}")
+            return saved
+    if problems:
+        raise DataError(f"the weights of {hosts.run.name} have not come. {'. '.join(problems.values())}")
+    return None
