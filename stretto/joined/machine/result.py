@@ -75,6 +75,8 @@ class MachineResult:
     def close(self) -> None:
         if self._service is not None:
             self._service.close()
+            if self._launch.is_home and self._place is not None and (folder := self._served_folder()) is not None:
+                save_ticket(self._place.name, replace(load_ticket(self._place.name), found=list_files(folder)))
 
     def _served_folder(self) -> Path | None:
         return None if self._host.script is None else folder_of(self._launch, self._host.script.machine)
@@ -94,12 +96,15 @@ class MachineResult:
         name = self._place.name
         found = handover.survey(folder_of(self._launch, self._group.label), (name,))
         owners = set(gather(self._group, found.owner, str).values())
-        own = [(found.files, {owner: load_ticket(owner) for owner in owners})] if self._is_home else []
-        homes = filter(None, gather(self._group, own, list[tuple[Listing, dict[str, Ticket]]]).values())
-        ((at_home, tickets),) = next(homes, [({}, {})])
+        own = [(found, {owner: load_ticket(owner) for owner in owners})] if self._is_home else []
+        homes = filter(None, gather(self._group, own, list[tuple[handover.Survey, dict[str, Ticket]]]).values())
         if found.owner == name:
             return
-        outdated = handover.find_outdated(found, tickets.get(found.owner, Ticket()), at_home)
+        outdated = found.owned
+        for home, tickets in next(homes, []):
+            is_cleared = home.owner == found.owner and not home.files  # (the first machine had checkpoints too)
+            if not is_cleared:
+                outdated = handover.find_outdated(found, tickets[found.owner], home.files)
         with _explaining(found.folder):
             _tell([handover.take(found, name, outdated), handover.describe_kept(found, outdated)])
         if self._is_home:

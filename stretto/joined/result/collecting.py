@@ -82,7 +82,10 @@ def mention_release(run: Run) -> None:
     names = {host.name for host in run.hosts}
     waiting = [one for one in known_runs() if is_open(one) and any(host.name in names for host in one.hosts)]
     for other in waiting:
-        say(f"keep the hosts, since the result of {other.name} is not here; see stretto attach {other.name}")
+        say(
+            f"keep the hosts, since the result of {other.name} is not here. Run stretto attach {other.name}, with "
+            "--give-up if you do not need it"
+        )
     if not waiting and _is_home(load_ticket(run.name)):
         say("the result is here, so you can release the hosts")
 

@@ -42,7 +42,7 @@ class Ticket(Struct, frozen=True, kw_only=True):
 
     Attributes:
         destination: the folder that gets the result.
-        found: its files when the run began.
+        found: its files when the run began; on an invited machine, when that has left the run.
         fetched: the files of the result, once they are there.
         is_whole: whether the hosts have nothing more to give.
     """

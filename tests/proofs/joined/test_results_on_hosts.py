@@ -24,7 +24,7 @@ for x in torch.utils.data.DataLoader(torch.randn(320, 64), 8, shuffle=True):
     model(x).square().mean().backward()
     optimizer.step()
     optimizer.zero_grad()
-if sys.argv[1] == f"fails-on-{socket.gethostname()}":
+if sys.argv[1] in ("fails", f"fails-on-{socket.gethostname()}"):
     sys.exit(1)
 torch.save(model.state_dict(), "elsewhere.pt" if sys.argv[1] == "unsaved" else out / "model.pt")
 """
@@ -82,7 +82,8 @@ def test_invited_machines_follow_the_folder_of_the_first_one(lab, tmp_path):
         wait_until(lambda: "stretto://" in lab.output[before:])
         if closes_terminal:
             first.kill()
-        assert start("b", experiment, re.findall(r"stretto://\S+", lab.output)[-1]).wait(PATIENCE) == 0
+        second = start("b", experiment, re.findall(r"stretto://\S+", lab.output)[-1])
+        assert second.wait(PATIENCE) == (experiment == "fails")
         lab.check_nothing_runs("ab")
 
     train("first", closes_terminal=True)
@@ -90,6 +91,7 @@ def test_invited_machines_follow_the_folder_of_the_first_one(lab, tmp_path):
     assert "nothing was trained now" in lab.output
     train("second")
     assert found(lab) == {"first"}
-    (lab.hosts.work("a") / "out").rename(tmp_path / "second")
-    train("third")
-    assert found(lab) == {""}
+    for experiment in ("fails", "last"):
+        (lab.hosts.work("a") / "out").rename(tmp_path / f"before-{experiment}")
+        train(experiment)
+        assert found(lab) == {""}
