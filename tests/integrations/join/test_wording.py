@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 import stretto
+from stretto.cli.attach import attach
 from stretto.cli.join import join
 from stretto.hooks.settings import Options
 from stretto.joined.protocol.rates import describe_factor
@@ -33,7 +34,7 @@ def texts(node):
 
 
 def foreign_options(text):
-    options = {name for parameter in join.params for name in parameter.opts} | {"--help"}
+    options = {name for parameter in (*join.params, *attach.params) for name in parameter.opts} | {"--help"}
     return set(re.findall(r"--[a-z][a-z_-]+", text)) - options
 
 
