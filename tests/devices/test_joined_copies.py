@@ -61,7 +61,7 @@ def test_tensors_of_any_shape_are_copied_in_pieces_as_they_would_be_whole(device
     moved[60:180] += exact[:120]
     assert flatten(rank.weights).equal(moved.to(dtype))
     rank.meet(Write(rank.offsets))
-    assert rank.shared.equal(moved if dtype == torch.float32 else exact + (moved.to(dtype).float() - exact.to(dtype)))
+    assert rank.shared.equal(moved if dtype == torch.float32 else moved.to(dtype) + (exact - exact.to(dtype)))
     rank.shared.normal_()
     rank.meet(Read(rank.offsets))
     assert flatten(rank.weights).equal(rank.shared.to(dtype))

@@ -38,14 +38,17 @@ def select(x: Tensor, region: Region) -> Tensor:
 
 def write(pieces: Iterable[Piece], *, keeps_precision: bool) -> None:
     """Write the own values. With ``keeps_precision``, the shared ones keep what the own dtype has rounded away."""
+    scratch = torch.empty(0, dtype=torch.float32, device="cpu")
     for batch in _make_batches(pieces):
         _, _, own, shared = batch[0]
         merges = keeps_precision and own.dtype != shared.dtype
         if _is_staged(own):
             gathered = torch.cat([piece.own.reshape(-1) for piece in batch])
-            _download(_merge(gathered, _upload(batch)) if merges else gathered.to(shared.dtype), batch)
+            if merges:
+                gathered = _merge(gathered, _upload(batch), gathered.new_empty(0, dtype=shared.dtype))
+            _download(gathered.to(shared.dtype), batch)
         elif merges:
-            _merge(own.cpu(), shared)
+            _merge(own.cpu(), shared, scratch)
         else:
             shared.copy_(own)
 
@@ -65,10 +68,16 @@ def read(pieces: Iterable[Piece]) -> Iterator[tuple[Piece, Tensor]]:
         yield from zip(batch, _unflatten(_upload(batch), batch), strict=True)
 
 
-def _merge(own: Tensor, shared: Tensor) -> Tensor:
-    """Add to ``shared`` how far ``own`` has moved from its rounded values."""
-    shared.nan_to_num_(0.0, 0.0, 0.0)
-    return shared.add_(own.float().sub_(shared.to(own.dtype)))
+def _merge(own: Tensor, shared: Tensor, scratch: Tensor) -> Tensor:
+    """Turn ``shared`` into ``own`` plus what the own dtype rounds away of ``shared``.
+
+    Intermediate results go to ``scratch``, which grows. On a CPU, new memory would take longer than the arithmetic.
+    """
+    numel = own.numel()
+    scratch.resize_(numel + (numel + 1) // 2)
+    wide, narrow = scratch[:numel].view_as(shared), scratch[numel:].view(own.dtype)[:numel].view_as(shared)
+    shared.sub_(wide.copy_(narrow.copy_(shared))).nan_to_num_(0.0, 0.0, 0.0)
+    return shared.add_(wide.copy_(own) if type(own) is Tensor else own.float())
 
 
 def _upload(batch: Sequence[Piece]) -> Tensor:
