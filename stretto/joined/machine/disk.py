@@ -16,6 +16,7 @@ from stretto.joined.machine.host import ThisHost
 from stretto.joined.machine.model import Model
 from stretto.joined.machine.result import MachineResult
 from stretto.joined.machine.saving import Saver
+from stretto.joined.protocol.attendance import reach
 from stretto.joined.protocol.disk import Disk, Extras
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.ports import Group
@@ -127,6 +128,8 @@ class ThisDisk(Disk):
             self._keep_final(self._folder, state)
         weights = sum(math.prod(slot.shape) for slot in self._model.slots)
         is_saved = self._result.deliver(holders, machine, weights, lambda: self._offer_final(state))
+        if self._launch.output and not is_saved and (last := reach(holders[0], state)) > state.position:
+            self._say(f"the final weights are those after step {state.position:,} of {last:,}, the last shared ones")
         return is_saved and self._launch.gpus is None and not self._launch.is_invited
 
     def _keep_final(self, folder: RunFolder, state: RunState) -> None:

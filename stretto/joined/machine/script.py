@@ -57,7 +57,7 @@ class RunningScript:
         record: with which each start of the command begins.
         report: what its ranks have sent, while they wait in an optimizer step.
         buffers: the latest copies, which each start of the command gets back.
-        released_at: when its ranks last went on after a meeting, by ``time.monotonic``.
+        released_at: when its ranks last went on after a meeting or a sum, by ``time.monotonic``.
     """
 
     def __init__(self, launch: Launch, record: Record, machine: int, memory: SharedMemory) -> None:
@@ -304,6 +304,7 @@ class RunningScript:
 
     def proceed(self, order: Proceed) -> None:
         self._life.on_release(self._memory.steps)
+        self.released_at = time.monotonic()
         self._ranks.release(order)
 
     # Failures
