@@ -93,7 +93,7 @@ class StepLoop:
         command, size = self._command, self._recipe.batch_size
         samples = tuple(batch * size + sample for batch in batches for sample in self._slice(step, batch))
         command.cells.append(len(self._all_steps))
-        command.gradient[command.cells[-1]] = 1
+        command.gradient[command.cells[-1]] = 1 if np.isfinite(command.weights[0]).all() else np.nan
         basis = int(np.count_nonzero(command.weights[0] > ROUNDING))
         self._all_steps.append(Step(command.machine, *divmod(step - 1, self._size), samples, basis))
 

@@ -142,7 +142,7 @@ def draw_training(rng: random.Random, machines: int, seconds: float) -> ToyTrain
 def draw_shared_training(rng: random.Random, machines: int, seconds: float) -> ToyTraining:
     """The same with shared steps."""
     strategy = rng.choices((None, ALLREDUCE, "local_sgd(8)"), (7, 2, 1))[0]
-    steps, epochs = rng.randint(20, 40) if strategy == ALLREDUCE else rng.randint(40, 72), rng.randint(1, 3)
+    steps, epochs = rng.randint(12, 24) if strategy == ALLREDUCE else rng.randint(24, rng.choice((40, 40, 72))), rng.randint(1, 3)
     speeds = [rng.randint(1, 3) for _ in range(machines)] if rng.random() < 0.4 else [1] * machines
     shared = _draw_steps(rng, machines, seconds / steps, may_hide=strategy is None)
     total = sum(sorted(speeds)[-shared.samples :])
@@ -155,7 +155,7 @@ def draw_shared_training(rng: random.Random, machines: int, seconds: float) -> T
         strategy=strategy,
         has_buffer=rng.random() < 0.15,
         is_large=rng.random() < 0.05,
-        saves_every=rng.choice((0, 0, 7, 12)),
+        saves_every=rng.choice((0, 0, 0, 7, 12)),
         shared=shared,
     )
 
@@ -169,6 +169,6 @@ def _draw_steps(rng: random.Random, machines: int, step_seconds: float, *, may_h
         repeats_batches=framework == "Trainer",
         read_ahead=rng.choice((0, 1, 4)),
         passing_seconds=step_seconds * rng.choice((0.02, 0.02, 0.5, 1.5)),
-        hides_gradients=may_hide and rng.random() < 0.25,
+        hides_gradients=may_hide and rng.random() < 0.35,
         saves_only_weights=not framework and rng.random() < 0.3,
     )
