@@ -59,10 +59,12 @@ class Dealer:
         if set(holders) <= set(ready) and len(holders) == len(ranked):
             best = present
         for count in range(len(ranked), 0, -1):
+            ideal = 1 / sum(speeds[machine] for machine in ranked[:count])
+            if not _is_gain(_find_seconds(best, speeds), ideal):
+                break
             parts = present if set(holders) == set(ranked[:count]) else best
             for other in (parts, self._fit(speeds, ranked[:count])):
-                seconds = _find_seconds(other, speeds)
-                if _find_seconds(best, speeds) > max(_GAIN * seconds, seconds + _GAIN_SECONDS):
+                if _is_gain(_find_seconds(best, speeds), _find_seconds(other, speeds)):
                     best = other
         return best
 
@@ -87,6 +89,10 @@ def _count_out(batches: int, speeds: Mapping[int, float]) -> dict[int, float]:
         counts[machine] += 1
         heapq.heapreplace(finishing, ((counts[machine] + 1) / speeds[machine], machine))
     return counts
+
+
+def _is_gain(before: float, after: float) -> bool:
+    return before > max(_GAIN * after, after + _GAIN_SECONDS)
 
 
 def _find_seconds(parts: Sequence[float], speeds: Mapping[int, float]) -> float:
