@@ -13,16 +13,17 @@ from stretto.simulation import Fault, InvariantError, SimulationOptions, run_see
 from stretto.simulation.faults import JOINED_SECONDS
 from stretto.simulation.joined.cluster import JoinedCluster
 from stretto.simulation.joined.training import draw_training
-from stretto.simulation.search import JOINED, draw_run
+from stretto.simulation.search import JOINED, SHARED_STEPS, draw_run
 from stretto.training.local.pseudo_gradients import PseudoGradients
 
 pytestmark = pytest.mark.slow
 
 
-def test_the_command_runs_storms_that_violate_no_guarantee():
-    result = CliRunner().invoke(simulate, ["--joined", "--seeds", "12", "--jobs", "1"])
+@pytest.mark.parametrize(("options", "seeds"), [([], "12"), (["--shared-steps", "--agents", "2"], "4")])
+def test_the_command_runs_storms_that_violate_no_guarantee(options, seeds):
+    result = CliRunner().invoke(simulate, ["--joined", *options, "--seeds", seeds, "--jobs", "1"])
     assert result.exit_code == 0, result.output
-    assert "12 runs" in result.output
+    assert f"{seeds} runs" in result.output
 
 
 @pytest.mark.parametrize("seed", [895, 1060, 1078], ids=["old record", "fastest machine lost", "share never seen"])
@@ -35,8 +36,9 @@ def test_rare_storms_violate_no_guarantee(seed):
 
 @pytest.mark.proof
 @pytest.mark.parametrize(("machines", "seeds"), [((2, 5), 500), ((6, 16), 20), ((64, 64), 1)])
-def test_more_storms_violate_no_guarantee(machines, seeds):
-    tally = run_seeds(range(seeds), JOINED, SimulationOptions("storm", *machines))
+@pytest.mark.parametrize("subject", [JOINED, SHARED_STEPS])
+def test_more_storms_violate_no_guarantee(subject, machines, seeds):
+    tally = run_seeds(range(seeds), subject, SimulationOptions("storm", *machines))
     assert not tally.breaks and tally.outcomes["ended"] > seeds / 2
 
 
