@@ -26,6 +26,8 @@ _WARM_UP: Final = 4
 _MAX_AGENTS: Final = 8
 """The learning rate grows up to this number of agents. More were not measured."""
 _SAMPLE: Final = 4096
+_TALL, _FEW_ROWS, _MOVED = 8, 1 / 32, 1 / 16
+"""The rows of a table for each column; the part of them that is few; the least move, relative to the largest."""
 _BATCH_NUMEL: Final = 1 << 17
 """Tensors of one shape take their steps together, up to this many elements. For less, operators cost more than work."""
 
@@ -49,6 +51,9 @@ class Steady:
     gain rises while the excesses of successive exchanges agree, and otherwise falls to 0. Intervals should have 16
     steps or more: in shorter ones, the momentum of the inner optimizer makes all excesses agree.
 
+    A table in which only a few rows move takes the step of a vector. Equalizing would cut these rows down to the noise
+    of the others, and the sample by which excesses are compared would miss them.
+
     Args:
         equalizes: if false, matrices take a Nesterov step as vectors do. That is cheaper, and learns less.
     """
@@ -69,8 +74,13 @@ class Steady:
         tensors = [dict(next(former, {"exchanges": 0, "trust": isotropic.TRUST_GAIN, "gain": 1.0})) for _ in sizes]
         parts = map(_Part, parameters, step.split(sizes), velocity.split(sizes), tensors)
         moved = [one for one in parts if not mean.is_meta and (one.step[:_SAMPLE].any() or one.step.any())]
-        for batch in _make_batches(moved):
-            self._step(batch, agents)
+        kinds: dict[bool, list[_Part]] = {}
+        for one in moved:
+            equalizes = self.equalizes and isotropic.is_matrix(one.parameter) and not _moves_few_rows(one)
+            kinds.setdefault(equalizes, []).append(one)
+        for equalizes, alike in kinds.items():
+            for batch in _make_batches(alike):
+                self._step(batch, agents, equalizes=equalizes)
         return step, {"velocity": velocity, "tensors": tensors}
 
     def momentum_of(self, state: CodecState) -> Tensor | None:
@@ -79,11 +89,11 @@ class Steady:
     def state_from_momentum(self, velocity: Tensor) -> CodecState:
         return {"velocity": velocity.clone(), "tensors": []}
 
-    def _step(self, batch: Sequence[_Part], agents: int) -> None:
+    def _step(self, batch: Sequence[_Part], agents: int, *, equalizes: bool) -> None:
         """Turn the means of these tensors into their steps, and update their velocities and their states."""
         parameters, steps, velocities, states = zip(*batch, strict=True)
         step, velocity = _stack(steps), _stack(velocities)
-        excess = step.clone() if self.equalizes and isotropic.is_matrix(parameters[0]) else None
+        excess = step.clone() if equalizes else None
         if excess is not None:
             isotropic.equalize_blocks(parameters[0], step, _ROWS)
             excess.sub_(step)
@@ -98,6 +108,16 @@ class Steady:
             step.add_(excess.mul_(_column([state["gain"] for state in states])))
         _unstack(step, steps)
         _unstack(velocity, velocities)
+
+
+def _moves_few_rows(part: _Part) -> bool:
+    """Return whether the mean is that of a table in which only a few rows learn, as in textual inversion."""
+    shape = part.parameter.shape
+    if len(shape) != 2 or shape[0] < _TALL * shape[1]:
+        return False
+    rows = part.step.view(shape)
+    sizes = torch.maximum(rows.amax(1), -rows.amin(1))
+    return int((sizes >= sizes.max() * _MOVED).sum()) <= _FEW_ROWS * len(sizes)
 
 
 def _adapt(

@@ -58,3 +58,12 @@ def test_tensors_of_one_shape_get_the_same_bits_together_as_alone():
         alone = [Steady().update(x, own, parameters=[p]) for x, own, p in zip(means, states, parameters, strict=True)]
         steps, states = zip(*alone, strict=True)
         assert step.equal(torch.cat(steps))
+
+
+def test_the_one_row_of_a_table_that_learns_moves_at_least_as_far_as_in_a_plain_mean():
+    state, row = None, noise(64)
+    for seed in range(8):
+        mean = torch.zeros(2000, 64)
+        mean[:30], mean[-1] = 0.1 * (noise(30, 64, seed=seed + 2) - noise(30, 64, seed=seed + 1)), row
+        step, state = Steady().update(mean.flatten(), state, parameters=[mean])
+        assert step[-64:] @ row >= 0.999 * row @ row
