@@ -37,7 +37,7 @@ def _train(data: Path, recipe: str, machines: int, seed: int) -> tuple[float, fl
         done = subprocess.run(command, cwd=folder, env=environ, capture_output=True, text=True, check=False)
     if done.returncode or (found := _RESULT.search(done.stdout)) is None:
         raise ScriptFailed(f"{recipe} has failed on {machines} machines:\n{done.stderr}")
-    print(*re.findall(r"(?m)^0\| stretto: (a step takes.*|.*can use.*|.*cheaper.*)", done.stderr), sep="\n")
+    print(*re.findall(r"(?m)^0\| stretto: (.*can use.*|.*cheaper.*)", done.stderr), sep="\n")
     print(f"{recipe}, {machines} machines, seed {seed}: loss {found[2]} in {found[1]} s", flush=True)
     return float(found[2]), float(found[1])
 

@@ -22,6 +22,10 @@ class Measure(Message):
     sizes: list[float] = field(default_factory=list)
     tolerance: float = 0.0
 
+    def is_close(self, other: Measure) -> bool:
+        pairs = zip(self.means + self.sizes, other.means + other.sizes, strict=True)
+        return self.form == other.form and all(abs(x - y) <= max(self.tolerance, other.tolerance) for x, y in pairs)
+
 
 @dataclass(frozen=True)
 class Probe(Message):
@@ -30,10 +34,12 @@ class Probe(Message):
     Attributes:
         samples: by index, and by the name of the field.
         may_differ: whether each machine's model may have made the dataset, so that a difference is only a warning.
+        split: a digest of the indices that select the dataset. If these differ too, no model is the cause.
     """
 
     samples: dict[int, dict[str, Measure]]
     may_differ: bool = False
+    split: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -18,6 +18,8 @@ HEADER_BYTES: Final = 4096
 """The shared memory begins with numbers (int64), and weights follow."""
 STEPS, HAS_STEPPED = 0, 1
 """Two numbers: the steps that rank 0 has begun since its last arrival, and whether it has updated any weights."""
+PULSE: Final = 2
+"""A number that changes while any rank shows signs of life."""
 CHECKSUMS: Final = range(128, HEADER_BYTES // 8)
 """A number for each rank: the checksum of the model with which it has ended, or 0."""
 
@@ -51,6 +53,7 @@ class FrozenTensor(NamedTuple):
         rounding: its dtype, and the half types that hold its values exactly. Libraries load a model in a half type and
             convert parts of it to float32, so the dtype alone does not tell how the values were rounded.
         values: some elements, and the root mean square of all. Empty if only the checksum can be compared.
+        sketch: sums of all elements with arbitrary signs, divided by the norm. They tell how far two tensors differ.
     """
 
     name: str
@@ -58,6 +61,7 @@ class FrozenTensor(NamedTuple):
     size: int
     rounding: str = ""
     values: tuple[float, ...] = ()
+    sketch: tuple[float, ...] = ()
 
 
 @dataclass(frozen=True)

@@ -45,6 +45,7 @@ class Settings(Message):
     Attributes:
         address: the Unix socket of the machine process.
         shares: for each machine, its part of the data as a small whole number; empty if all parts are equal.
+        fills_shares: whether equal shares get the same number of batches.
         division: the run's, if that is fixed.
         parts: of a shared step, until the run deals them anew.
         sums_gradients: whether shared steps begin by summing their gradients.
@@ -57,6 +58,7 @@ class Settings(Message):
     options: Options
     address: str
     shares: tuple[int, ...] = ()
+    fills_shares: bool = False
     division: str = ""
     parts: tuple[float, ...] = ()
     sums_gradients: bool = False

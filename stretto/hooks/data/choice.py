@@ -10,7 +10,8 @@ from ..shared.errors import UsageError
 DIFFERENT_DATA_ADVICE: Final = (
     "The machines would train some samples twice and others never. Give them the same files, seeds, batch size and "
     "number of data workers. If only one of them uses a DistributedSampler, start DDP on all, also with one GPU. "
-    "If each machine has files of its own, add --data own."
+    "If each machine has files of its own, add --data own. If only the indices of a split differ, "
+    "add --trust-data."
 )
 """What to do if the fingerprints of two machines differ."""
 

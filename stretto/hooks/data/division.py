@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 from torch import nn
 from torch.utils.data import DataLoader
@@ -41,6 +42,7 @@ class Division:
         shares: the parts of the data, by machine; empty if they are equal.
         parts: says whether the machines share steps; None divides epochs.
         keeps_orders: see :class:`RandomStreams`.
+        fills_shares: see :attr:`Seat.fills`.
     """
 
     def __init__(
@@ -55,12 +57,15 @@ class Division:
         shares: tuple[int, ...] = (),
         parts: StepParts | None = None,
         keeps_orders: bool = False,
+        fills_shares: bool = False,
     ) -> None:
-        self._seed = seed
+        self._seed, self._say = seed, say
         self._choice = choice if machines > 1 else "own"
         self.parts = parts or StepParts(EPOCHS, machine, ())
         share = Turns(machine, shares or [1] * machines)
-        self._seat = Seat(machine, machines, RandomStreams(machine, keeps_orders=keeps_orders), share, self.parts)
+        self._seat = Seat(
+            machine, machines, RandomStreams(machine, keeps_orders=keeps_orders), share, self.parts, fills_shares
+        )
         self._sources = Sources(self._choice, self._seat.streams)
         self._progress = DataProgress()
         self._bookmark = Bookmark(self._progress, share)
@@ -86,6 +91,7 @@ class Division:
             shares=settings.shares,
             parts=parts,
             keeps_orders=options.strategy == ALLREDUCE,
+            fills_shares=settings.fills_shares,
         )
 
     def install(self, *, parent_has_optimizer: bool = False) -> None:
@@ -104,7 +110,7 @@ class Division:
             self._on_start,
             self._on_finish,
         )
-        patches.install(loaders)
+        patches.install(loaders, self._say)
 
     def on_module(self, module: nn.Module) -> None:
         """Note a new module. Its mode helps to tell an evaluation from a training."""
@@ -117,8 +123,28 @@ class Division:
     def on_recipe(self, recipe: Recipe, loader: object = None) -> None:
         """Note what a framework is about to train, and on which loader."""
         self.parts.adopt(recipe, has_told_length=self.has_divided_loader or self._progress.steps > 0)
+        self.name_training(loader)
+
+    def name_training(self, loader: object) -> None:
         if isinstance(loader, DataLoader):
             self._sources.name_training(loader)
+
+    @contextmanager
+    def evaluating(self) -> Iterator[None]:
+        """Inside, a framework evaluates, so all loaders are whole."""
+        self._sources.evaluations += 1
+        try:
+            yield
+        finally:
+            self._sources.evaluations -= 1
+
+    def on_backward(self) -> None:
+        self._progress.on_training()
+
+    @property
+    def batches(self) -> int:
+        """Those that all loaders have yielded."""
+        return self._progress.batches
 
     def on_step(self) -> None:
         """Note an optimizer step. The first one ends the set-up, and gives this machine its own random stream.

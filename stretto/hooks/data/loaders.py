@@ -18,7 +18,7 @@ from .digests import length_of
 from .endless import EndlessBatches, EpochShares, find_wrapped
 from .passes import DataProgress, Pass
 from .random_streams import is_main_thread
-from .shares import LateSampler, Seat, StreamShare, complete, divide, is_divided_by_samples, restored_batches
+from .shares import LateSampler, Seat, StreamShare, divide, find_rest, is_divided_by_samples, restored_batches
 from .slices import Slices
 from .sources import Source, Sources, batch_samplers_of, dataset_of, sampler_of
 
@@ -72,7 +72,7 @@ class Loaders:
         return get_worker_info() is None and not self.seat.streams.common_is_active
 
     def _divides_now(self, source: Source) -> bool:
-        return torch.is_grad_enabled() and not source.evaluates and self.sources.divides(source)
+        return self.sources.may_train and not source.evaluates and self.sources.divides(source)
 
     def index_sampler(self, loader: DataLoader[Any], whole: Any) -> Any:
         if self._made_endless(loader):
@@ -93,10 +93,10 @@ class Loaders:
     def length(self, loader: DataLoader[Any], own_length: int) -> int:
         """Return ``len(loader)``. With a sampler, the loader's own length is already that of the share."""
         source = self.sources.of(loader)
-        if torch.is_grad_enabled() and not self.seat.parts.are_shared:
+        if self.sources.may_train and not self.seat.parts.are_shared:
             source.told_share = self._divides_now(source)
             source.told_batches = own_length * (source.told_share and is_divided_by_samples(loader.batch_sampler))
-        return self.seat.turns.count(own_length) if source.is_stream and self._divides_now(source) else own_length
+        return self.seat.count(own_length) if source.is_stream and self._divides_now(source) else own_length
 
     def start(self, loader: DataLoader[Any], make_iterator: Callable[[], Any]) -> tuple[Pass, Any]:
         """Begin a pass. Return it, and an iterator over this machine's batches."""
@@ -107,6 +107,8 @@ class Loaders:
             batches = StreamShare(make_iterator, self.seat, current.order)
             current.skipped += self.seat.turns.count(restored_batches(batches.inner))
             return current, batches
+        if current.divided and self.sources.choice == "auto" and not (current.source.is_named or current.restored):
+            current.order.withheld = []
         iterator = make_iterator()
         current.skipped += restored_batches(iterator)
         return current, iterator
@@ -131,7 +133,7 @@ class Loaders:
 
     def _describe(self, loader: DataLoader[Any]) -> Pass:
         source, layers = self.sources.of(loader), batch_samplers_of(loader)
-        if torch.is_grad_enabled():
+        if self.sources.may_train:
             self.sources.on_loop(source)
         divided, told_share = self._divides_now(source), source.told_share
         if divided:
@@ -143,7 +145,7 @@ class Loaders:
         return Pass(
             source,
             divided,
-            has_gradients=torch.is_grad_enabled(),
+            has_gradients=self.sources.may_train,
             order=source.begin_order(),
             length=None if length is None else length + skipped,
             batch_size=getattr(layers[-1], "batch_size", None),
@@ -164,24 +166,34 @@ class Loaders:
             current.ends_on_all_ranks = current.length is not None or not has_process_group()
         # Only the next batch shows the end of a stream. A stateful loader would save that batch as trained.
         looks_ahead = current.source.is_stream and current.has_gradients and not _is_stateful(loader)
-        rest = partial(self._complete, current, loader, make_iterator)
+
+        def rest() -> Any:
+            return self.read_rest(loader, make_iterator) if self.complete(current, loader) else None
+
         return _Batches(self, current, batches, looks_ahead and not has_process_group(), rest)
 
-    def _complete(self, current: Pass, loader: DataLoader[Any], make_iterator: Callable[[], Any]) -> Any:
-        """If a guessed loader has fed no step, it evaluates. Return an iterator over the other samples, or None."""
-        source, share = current.source, current.order.cursor.kept
-        is_alone = is_main_thread() and current.stride == current.batch_size  # (no other rank has a part of the share)
-        if not (source.is_guess and current.divided and current.samples and share and is_alone):
-            return None
-        source.divided, source.is_guess, source.evaluates = None, False, True
-        current.divided, current.is_completed = False, not self.seat.parts.are_shared
-        if not current.is_completed:
-            return None
-        source.rest = complete(loader.batch_sampler, share)
+    def complete(self, current: Pass, loader: DataLoader[Any]) -> bool:
+        """At the end of a share, return whether the pass has only read. The next iterator then yields the rest."""
+        source, order = current.source, current.order
+        if order.withheld is None or order is not source.order or current.skipped or not is_main_thread():
+            return False
+        if source.is_guess or (self.progress.steps and not source.trains):
+            source.divided, source.is_guess, source.evaluates = None, False, True
+        current.divided, current.is_completed = False, bool(order.withheld)
+        if current.is_completed:
+            source.rest = find_rest(batch_samplers_of(loader)[0], order, self.seat)
+        order.withheld = None
+        return current.is_completed
+
+    def read_rest(self, loader: DataLoader[Any], make_iterator: Callable[[], Any]) -> Any:
+        """Return an iterator over the rest. The seed that it draws must not change the order of the next epoch."""
+        generator = loader.generator or torch.default_generator
+        state = generator.get_state()
         try:
             return make_iterator()
         finally:
-            source.rest = None
+            self.sources.of(loader).rest = None
+            generator.set_state(state)
 
     def finish(self, current: Pass) -> None:
         if not current.finished:
@@ -233,7 +245,7 @@ class Loaders:
         current = Pass(
             made.source,
             divided=shares is not None,
-            has_gradients=torch.is_grad_enabled(),
+            has_gradients=self.sources.may_train,
             order=made.source.order if shares is None else shares.begin_epoch(),
             length=len(whole if shares is None else shares),
             batch_size=getattr(whole, "batch_size", None),

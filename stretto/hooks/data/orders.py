@@ -49,8 +49,6 @@ class Cursor:
 
     read: int = 0
     to_skip: int = 0
-    kept: list[Any] | None = None
-    """If it is a list, it gets the batches."""
 
     def take(self, fetch: Callable[[], Any]) -> Any:
         while self.to_skip:
@@ -58,8 +56,6 @@ class Cursor:
             fetch()
         batch = fetch()
         self.read += 1
-        if self.kept is not None:
-            self.kept.append(batch)
         return batch
 
 
@@ -85,6 +81,18 @@ class Order:
     """The samples of all machines, if they are kept for the backlog of the next epoch."""
     slices: list[float] = field(default_factory=list)
     """With shared steps, this machine's part of each batch that the loader has read."""
+    withheld: list[Any] | None = None
+    """What other machines get instead of this one, until the pass shows that it trains."""
+
+    def withhold(self, item: Any) -> None:
+        if (withheld := self.withheld) is not None:
+            withheld.append(item)
+
+    def fill_with(self, last: Any) -> Any:
+        """Return the item that was withheld last, since this machine gets it too."""
+        if withheld := self.withheld:
+            withheld.pop()
+        return last
 
     def arrange(self, indices: list[Any]) -> Sequence[Any]:
         """Return the sampler's indices with the backlog first, and keep them."""

@@ -86,7 +86,7 @@ class DataProgress:
     """Owns the step counter, the epoch, and the passes that were used since the last step."""
 
     def __init__(self) -> None:
-        self.steps = self._stepping_thread = 0
+        self.steps = self.batches = self._stepping_thread = 0
         self.epoch = -1
         self.leading: Pass | None = None
         """The training pass that counts the epochs."""
@@ -106,12 +106,18 @@ class DataProgress:
         if current.divided:
             self.latest = current
         current.drawn += 1
+        self.batches += 1
         current.drew_last = is_last
         if is_last:
             current.order.count_as_epoch(has_ended=True)
         current.drew_with_gradients = torch.is_grad_enabled()
         current.thread = get_ident()
         self._used[current] = None
+
+    def on_training(self) -> None:
+        """The script computes gradients or makes a step, so the passes that it has drawn from do not only read."""
+        for each in list(self._used):
+            each.order.withheld = None
 
     def on_finish(self, current: Pass) -> None:
         current.finished = current.drew_last = True
@@ -133,6 +139,7 @@ class DataProgress:
     def on_step(self) -> list[Pass]:
         """Return the passes that may have fed this step."""
         self.steps, self._stepping_thread = self.steps + 1, get_ident()
+        self.on_training()
         used, self._used = list(self._used), {}
         for each in used:
             each.steps += 1

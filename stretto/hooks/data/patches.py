@@ -10,7 +10,7 @@ from weakref import WeakKeyDictionary, WeakSet
 import torch
 from torch.utils.data import DataLoader, RandomSampler
 
-from ..shared.import_watch import when_imported
+from ..shared.import_watch import fall_back, when_imported
 from ..shared.seeds import derive_seed
 from .digests import length_of
 from .fastai import patch_fastai
@@ -20,11 +20,11 @@ from .random_streams import CommonState
 from .sources import batch_samplers_of, sampler_of
 
 
-def install(loaders: Loaders) -> None:
+def install(loaders: Loaders, say: Callable[[str], None]) -> None:
     patches = _Patches(loaders)
     patches.patch_pytorch()
-    when_imported("accelerate.data_loader", patches.patch_accelerate)
-    when_imported("fastai.data.load", partial(patch_fastai, loaders))
+    when_imported("accelerate.data_loader", fall_back(patches.patch_accelerate, say))
+    when_imported("fastai.data.load", fall_back(partial(patch_fastai, loaders), say))
     when_imported("torchdata.stateful_dataloader", lambda module: patches.patch_loader(module.StatefulDataLoader))
 
 
@@ -92,6 +92,8 @@ class _Patches:
     def _iterate(self, original: Callable[..., Any], loader: DataLoader[Any]) -> Any:
         if loader not in self._prepared:
             return self._loaders.iterate(loader, partial(original, loader))
+        if self._loaders.sources.of(loader).rest is not None:
+            return self._loaders.read_rest(loader, partial(original, loader))
         self._prepared[loader], batches = self._loaders.start(loader, partial(original, loader))
         return batches
 
@@ -123,7 +125,7 @@ class _Patches:
 
     def _iterate_prepared(self, original: Callable[..., Iterator[Any]], loader: Any) -> Iterator[Any]:
         """Accelerate's loaders read one batch ahead, and may read on the first rank only."""
-        inner, current = loader.base_dataloader, None
+        inner, current = getattr(loader, "base_dataloader", loader), None  # (before 0.34, it is a subclass)
         self._prepared[inner] = None
         for sampler, seed in self._own_seeds.items() if self._loaders.seat.parts.are_shared else ():
             sampler.initial_seed = seed
@@ -132,8 +134,16 @@ class _Patches:
             if current is not None:
                 self._loaders.progress.on_batch(current, batch, is_last=loader.end_of_dataloader)
             yield batch
-        if current is not None:
-            self._loaders.finish(current)
+        if current is None:
+            return
+        if not _reads_for_other_ranks(loader) and self._loaders.complete(current, inner):
+            yield from original(loader)
+            loader.iteration -= 1
+        self._loaders.finish(current)
+
+
+def _reads_for_other_ranks(loader: Any) -> bool:
+    return hasattr(loader, "split_batches") and loader.state.num_processes > 1
 
 
 def _adopt(current: Pass | None, loader: Any) -> Pass | None:
@@ -142,8 +152,8 @@ def _adopt(current: Pass | None, loader: Any) -> Pass | None:
         current.first_epoch = max(current.first_epoch, loader.iteration)
         current.skipped += loader.skip_batches
         current.discarded = loader.skip_batches
-        if hasattr(loader, "split_batches") and (ranks := loader.state.num_processes) > 1:  # the first rank reads
-            current.stride *= 1 if loader.split_batches else ranks
+        if _reads_for_other_ranks(loader):
+            current.stride *= 1 if loader.split_batches else loader.state.num_processes
             current.may_be_shortened = False
         if (length := length_of(loader)) is not None:
             current.length = length + sum(getattr(each, "skip_batches", 0) for each in batch_samplers_of(loader)[:-1])

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import copy
 import math
-from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
@@ -37,6 +36,16 @@ class Seat:
     streams: RandomStreams
     share: Turns
     parts: StepParts
+    may_fill: bool = False
+
+    @property
+    def fills(self) -> bool:
+        """Whether a share that would lack a batch gets the last position of the epoch too. Then all end together."""
+        return self.may_fill and self.turns.are_equal
+
+    def count(self, length: int) -> int:
+        """Return the length of this machine's share, after filling."""
+        return -(-length // self.turns.period) if self.fills else self.turns.count(length)
 
     @property
     def turns(self) -> Turns:
@@ -59,6 +68,8 @@ def divide(sampler: Any, seat: Seat, order: Order, *, is_padded: bool = False) -
         return _copy_with(sampler, batch_sampler=divide(sampler.batch_sampler, seat, order, is_padded=is_padded))
     if is_divided_by_samples(sampler):
         share = _copy_with(sampler, sampler=divide(sampler.sampler, seat, order))
+        if isinstance(share.sampler, _SampleShare):
+            share.sampler.batching = share.batch_size, share.drop_last
         return _LastPair(share) if not (is_padded or seat.parts.are_shared) and _ends_with_one(share) else share
     if type(sampler) is DistributedSampler:
         if order.digest is None:  # len() also comes here, perhaps after set_epoch() for the next pass
@@ -71,12 +82,31 @@ def is_divided_by_samples(batches: Any) -> bool:
     return _is_plain_batch_sampler(batches) and _is_plain_sampler(batches.sampler)
 
 
-def complete(whole: Any, share: list[list[Any]]) -> list[list[Any]]:
-    """Return the batches that give a share the samples and the length of the whole batch sampler."""
-    taken, count = Counter(chain.from_iterable(share)), max(1, len(whole) - len(share))
-    size = (len(whole) * whole.batch_size if whole.drop_last else len(whole.sampler)) - taken.total()
-    rest = list(islice((Counter(iter(whole.sampler)) - taken).elements(), size))
-    return [batch for at in range(count) if (batch := rest[at * size // count : (at + 1) * size // count])]
+def find_rest(whole: Any, order: Order, seat: Seat, *, is_padded: bool = False) -> Any:
+    """Return a sampler like ``whole`` for what a finished pass has withheld."""
+    rest = order.withheld or []
+    if seat.parts.are_shared:
+        return rest
+    if is_accelerate_wrapper(whole):
+        is_padded |= hasattr(whole, "num_processes")
+        return _copy_with(whole, batch_sampler=find_rest(whole.batch_sampler, order, seat, is_padded=is_padded))
+    if not is_divided_by_samples(whole):
+        return _Rest(rest, getattr(whole, "batch_size", None))
+    if is_padded:
+        return _copy_with(whole, sampler=rest)
+    own = len(divide(whole, seat, Order()))
+    count, size = max(1, len(whole) - own), len(rest)
+    if whole.drop_last:  # (the share may have dropped some samples, too)
+        rest = [*rest, *islice(seat.turns.select(order.indices), own * whole.batch_size, None)]
+        size = min(len(rest), count * whole.batch_size)
+    batches = (rest[at * size // count : (at + 1) * size // count] for at in range(count))
+    return _Rest(filter(None, batches), whole.batch_size)
+
+
+class _Rest(list[Any]):
+    def __init__(self, batches: Iterable[Any], batch_size: int | None) -> None:
+        super().__init__(batches)
+        self.batch_size = batch_size
 
 
 def is_accelerate_wrapper(sampler: object) -> bool:
@@ -154,6 +184,11 @@ class _RankShare:
         whole = list(_copy_with(own, num_replicas=1, rank=0, num_samples=size, total_size=size))
         order = self.order.arrange(whole) if size <= MAX_SAMPLES else whole
         turns = range(own.rank, len(self) * own.num_replicas, own.num_replicas)
+        if self.order.withheld is not None and self.turns.period > 1:
+            taken = {self.turns.position(turn) % size for turn in range(len(self) * own.num_replicas)}
+            rest = [index for at, index in enumerate(order) if at not in taken]
+            rest += order[: -len(rest) % own.num_replicas]
+            self.order.withheld = rest[own.rank :: own.num_replicas]
         return iter([order[self.turns.position(turn) % size] for turn in turns])
 
 
@@ -164,9 +199,13 @@ class _SampleShare:
     sampler: Any
     seat: Seat
     order: Order
+    batching: tuple[int, bool] = 1, False
+    """The batch size, and ``drop_last``."""
 
     def __len__(self) -> int:
-        return self.seat.turns.count(len(self.sampler))
+        own, (size, drops_last) = self.seat.turns.count(len(self.sampler)), self.batching
+        is_one_short_of_a_batch = (own + drops_last) % size == 0
+        return self.seat.count(len(self.sampler)) if is_one_short_of_a_batch else own
 
     def __iter__(self) -> Iterator[Any]:
         streams, seed = self.seat.streams, self.order.take_seed()
@@ -179,7 +218,14 @@ class _SampleShare:
         if len(self.sampler) <= MAX_SAMPLES and _is_permutation(self.sampler, head):
             # (RandomSampler draws again when it is asked for one index more, which must not happen any earlier)
             first = self.order.arrange([*head, *islice(indices, len(self.sampler) - len(head))])
-        yield from self.seat.turns.select(chain(first, indices))
+        last = None
+        for last, is_own in self.seat.turns.label(chain(first, indices)):
+            if is_own:
+                yield last
+            else:
+                self.order.withhold(last)
+        if len(self) > self.seat.turns.count(len(self.sampler)):
+            yield self.order.fill_with(last)
 
 
 @dataclass
@@ -211,7 +257,7 @@ class _BatchShare:
         return self.sampler.batch_size  # for Accelerate's split_batches
 
     def __len__(self) -> int:
-        return self.seat.turns.count(len(self.sampler))
+        return self.seat.count(len(self.sampler))
 
     def __iter__(self) -> Iterator[Any]:
         return Dealer(lambda: iter(self.sampler), self.seat, self.order, _RepeatedGroups(self.sampler).check)
@@ -228,6 +274,7 @@ class Dealer:
     ) -> None:
         self._turns, self._order, self._check = seat.turns, order, check
         self._common = CommonState(seat.streams, order.peek_seed())
+        self._fills = seat.fills
         self._head: list[object] = []
         with self._common:
             self.inner: Any = start()
@@ -249,13 +296,19 @@ class Dealer:
     def __next__(self) -> Any:
         if not self._head:  # not in __init__, because loaders also make iterators that they never use
             self._order.take_seed()
-        turn, own = self._turns.count(self._position), []
+        turn, own, others = self._turns.count(self._position), [], []
         with self._common:
             for batch in islice(self.inner, self._turns.end(turn) - self._position):
-                own += [batch] if self._position == self._turns.position(turn) else []
+                if self._position == self._turns.position(turn):
+                    own = [batch]
+                else:
+                    others = [batch]
+                    self._order.withhold(batch)
                 self._note(batch)
         if len(self._head) == HEAD or self._position < self._turns.end(turn):
             self._order.digest = self._order.digest or digest(self._head)
+        if others and not own and self._fills:
+            return self._order.fill_with(others[0])
         if not own:
             raise StopIteration
         return own[0]

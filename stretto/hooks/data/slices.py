@@ -66,7 +66,10 @@ class Slices:
             return batch
         own = part.slice(len(batch), size, number) if part.batches else range(0)
         order.slices.append(len(own) / len(batch))
-        return batch[own.start : own.stop] if own else batch[:2]  # (the script needs a batch, and batch norm a pair)
+        own = own or range(2)  # (the script needs a batch, and batch norm a pair)
+        if order.withheld is not None and (rest := [*batch[: own.start], *batch[own.stop :]]):
+            order.withhold(rest)
+        return batch[own.start : own.stop]
 
     def _locate(self, current: Pass | None, order: Order) -> tuple[int, int]:
         """Return the number of the next batch in its epoch, and the steps that come before the step of that batch."""

@@ -6,10 +6,10 @@ import weakref
 from dataclasses import dataclass
 from typing import Any, Final
 
+import torch
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Sampler, SequentialSampler, Subset
 
-from ..data_messages import Probe
 from ..shared.torch_internals import own_parameters
 from .backlog import Backlog
 from .choice import named_loaders
@@ -40,22 +40,21 @@ class Source:
     is_guess: bool = False
     """Whether it is divided only because a training begins, and no step has confirmed that yet."""
     trains: bool = False
+    is_named: bool = False
+    """Whether a framework trains on it. A framework may load a whole pass before it computes anything."""
     evaluates: bool = False
     """Whether the present training has used it only without gradients."""
     told_share: bool | None = None
     """Whether its latest ``len()`` with gradients enabled was that of a share. None if there was none."""
     told_batches: int = 0
     """That length, if it was a share of samples."""
-    split: str | None = None
     is_of_set_up: bool = False
     """Whether it was made before the first step of a training. Later data may be made by each machine's own model."""
     may_be_generated: bool = False
     """Whether it may hold rollouts: it was made after an optimizer, and is no split for the first training."""
-    probe: Probe | None = None
-    """From its first pass until its first step."""
     iterator: weakref.ref[Any] | None = None
     """Of the latest pass, once that has yielded a batch."""
-    rest: list[list[Any]] | None = None
+    rest: Any = None
     """The other machines' samples, while an iterator over them is made."""
     backlog: Backlog | None = None
     """From the last step of an epoch until the first step of the next one."""
@@ -78,7 +77,6 @@ class Source:
         if self.order.seeds and self.is_dropped:
             self.order.seeds.forget_preview()
         self.order, self.iterator = Order(self.order.seeds, backlog=self.backlog), None
-        self.order.cursor.kept = [] if self.is_guess else None
         return self.order
 
 
@@ -95,6 +93,13 @@ class Sources:
         """Whether the script has created an optimizer since its last step."""
         self._has_stepped = False
         self._modules = weakref.WeakValueDictionary[int, nn.Module]()
+        self.evaluations = 0
+        """Those that frameworks have announced, and not yet ended."""
+
+    @property
+    def may_train(self) -> bool:
+        """Otherwise, each loader is whole."""
+        return torch.is_grad_enabled() and not self.evaluations
 
     def on_module(self, module: nn.Module) -> None:
         self._modules[id(module)] = module
@@ -108,7 +113,7 @@ class Sources:
         """A framework is about to train on this loader."""
         source = self.of(loader)
         if self.choice == "auto" or self.divides(source):
-            source.divided = source.trains = True
+            source.divided = source.trains = source.is_named = True
             source.is_guess = source.evaluates = False
 
     def on_loop(self, source: Source) -> None:
@@ -130,7 +135,7 @@ class Sources:
         guesses = [source for source in self.all if source.is_guess] if self.begins_training else []
         feeding = {source for source in used if source.divided and not source.is_dropped}
         for source in guesses:
-            source.divided, source.is_guess, source.order.cursor.kept = feeding == {source}, False, None
+            source.divided, source.is_guess = feeding == {source}, False
         self.begins_training, self._has_stepped = False, True
         return [source for source in guesses if not source.divided]
 

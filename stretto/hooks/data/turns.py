@@ -36,6 +36,10 @@ class Turns:
     def select(self, order: Iterable[T]) -> Iterator[T]:
         return compress(order, cycle(self._is_own))
 
+    def label(self, order: Iterable[T]) -> Iterator[tuple[T, bool]]:
+        """Yield each item, and whether it is this machine's."""
+        return zip(order, cycle(self._is_own))
+
     def count(self, length: int) -> int:
         """Return how many of the first ``length`` positions are this machine's."""
         return length // self.period * len(self._own) + bisect_left(self._own, length % self.period)

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from ..shared.import_watch import when_imported
+from ..shared.import_watch import fall_back, when_imported
 
 _FASTAI_FLAGS: Final = {"force_train", "do_wd"}
 """fastai has these in its state before any step."""
@@ -39,9 +39,9 @@ class Adapters:
         self._step_with_scaler = step_with_scaler
         self._stand_ins = WeakKeyDictionary[Any, _StandIn]()
 
-    def install(self) -> None:
-        when_imported("fastai.optimizer", self._patch_fastai)
-        when_imported("keras.optimizers", self._patch_keras)
+    def install(self, say: Callable[[str], None]) -> None:
+        when_imported("fastai.optimizer", fall_back(self._patch_fastai, say))
+        when_imported("keras.optimizers", fall_back(self._patch_keras, say))
 
     def _stand_in(self, optimizer: Any) -> _StandIn:
         if optimizer not in self._stand_ins:

@@ -27,6 +27,9 @@ class BackwardPasses:
 
     def on_pass(self, output: object) -> None:
         self._since_step += 1
+        self.keep_loss(output)
+
+    def keep_loss(self, output: object) -> None:
         loss, self._unscaled = output if self._unscaled is None else self._unscaled, None
         if isinstance(loss, Tensor) and loss.numel() == 1 and loss.is_floating_point():
             self._loss = loss.detach()

@@ -19,6 +19,7 @@ from ..messages import (
     CHECKSUMS,
     HAS_STEPPED,
     HEADER_BYTES,
+    PULSE,
     STEPS,
     Arrival,
     Order,
@@ -62,6 +63,9 @@ class MachineConnection:
     def publish_steps(self, steps: int) -> None:
         """Let the machine process see the steps since the last arrival, also after this process has ended."""
         self._header[STEPS], self._header[HAS_STEPPED] = steps, 1
+
+    def publish_pulse(self) -> None:
+        self._header[PULSE] += 1
 
     def meet(self, arrival: Arrival, obey: _Obey) -> Resume:
         """Follow the orders of the machine process. All ranks wait here, so none waits in a collective that times out.

@@ -20,6 +20,8 @@ _SAMPLES: Final = 8
 _GOLDEN_RATIO: Final = (5**0.5 - 1) / 2
 """Its multiples spread the samples over the rows and the columns of any matrix."""
 _CHUNK: Final = 1 << 20
+_COLUMNS: Final = 4091
+"""A prime, modulo which all cubes differ."""
 
 
 class FrozenWeights:
@@ -74,4 +76,12 @@ def _describe(name: str, x: Tensor) -> FrozenTensor:
         return exact
     halves = [half for half in _HALF_TYPES if half != x.dtype and all(c.to(half).to(x.dtype).equal(c) for c in chunks)]
     values = tuple(float(f"{value:.5g}") for value in (*samples, math.sqrt(squares / len(flat))))
-    return exact._replace(rounding=str([x.dtype, *halves]), values=values)
+    return exact._replace(rounding=str([x.dtype, *halves]), values=values, sketch=_sketch(flat, math.sqrt(squares)))
+
+
+def _sketch(flat: Tensor, norm: float) -> tuple[float, ...]:
+    sums = torch.zeros(_COLUMNS, dtype=torch.float32, device=flat.device)
+    for chunk in flat.split(_CHUNK // _COLUMNS * _COLUMNS):
+        sums += torch.nn.functional.pad(chunk.float(), (0, -len(chunk) % _COLUMNS)).view(-1, _COLUMNS).sum(0)
+    scrambled, sums = torch.arange(_COLUMNS, device="cpu") ** 3 % _COLUMNS, sums.cpu().double() / (norm or 1)
+    return tuple(round(float(torch.where(scrambled & bit > 0, sums, -sums).sum()), 4) for bit in (1, 2, 4))

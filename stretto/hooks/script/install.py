@@ -30,6 +30,7 @@ from .modules import Modules
 from .rank import Rank
 from .schedules import Schedules
 from .store_port import replace_store_ports
+from .transparency import hide_hooks
 
 
 def install() -> None:
@@ -41,7 +42,7 @@ def install() -> None:
         replace_store_ports(settings.store_port)
     modules, schedules = Modules(), Schedules(settings.options, division, _say)
     rank = Rank(settings, division, modules, schedules)
-    division.on_pass_end = rank.end_pass
+    division.on_pass_end = rank.on_loader_end
     os.register_at_fork(after_in_child=rank.after_fork)
     has_hooks = False
 
@@ -62,10 +63,11 @@ def install() -> None:
     for scheduler in (LRScheduler, SequentialLR):  # (the latter does not call the constructor of the former)
         _call_after(scheduler, schedules.add, ["__init__"])
     _call_after(ReduceLROnPlateau, lambda scheduler: rank.plateaus.update({scheduler: None}), ["__init__"])
+    hide_hooks()
     _follow_backward(rank)
     _follow_scalers(rank)
     frameworks.install(rank, division, settings.options, _say)
-    Adapters(rank.step_with_scaler).install()
+    Adapters(rank.step_with_scaler).install(_say)
     if settings.options.last_step is not None:
         for kind in (Optimizer, nn.Module):
             _call_after(kind, lambda _: rank.on_zero_grad(), ["zero_grad"])
@@ -135,4 +137,4 @@ def _say(text: str) -> None:
     """Show a message once on each machine."""
     is_distributed = dist.is_available() and dist.is_initialized()
     if (dist.get_rank() == 0) if is_distributed else os.environ.get("RANK", "0") == "0":
-        logger.info(text)
+        logger.warning(text)

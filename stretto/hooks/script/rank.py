@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary, ref
 
@@ -20,10 +20,12 @@ from .connection import MachineConnection
 from .gradient_sums import GradientSums
 from .iterations import Iterations, Part
 from .learning_rates import LearningRates
+from .mirrors import keeping_mirrors
 from .model import Model
 from .modules import Modules
 from .moments import Companions
 from .optimizer_states import count_steps
+from .pulse import Pulse
 from .refusals import InnerOptimizers, UpdatesByHand
 from .schedules import Schedules
 from .shared_step import SharedStep
@@ -32,6 +34,7 @@ T = TypeVar("T")
 _POSITION: Final = "stretto_steps"
 """In the parameter groups of a checkpoint with shared steps. SGD counts no steps, and no optimizer the skipped ones."""
 _SHORT_PASS: Final = 16
+_TINY_PASS: Final = 8
 
 
 class Rank:
@@ -104,7 +107,9 @@ class Rank:
                 group[_POSITION] = self._position
 
     def _connect(self) -> MachineConnection:
-        self._connection = self._connection or MachineConnection(self._settings.address)
+        if self._connection is None:
+            self._connection = MachineConnection(self._settings.address)
+            Pulse(lambda: self._calls + self._division.batches, self._connection.publish_pulse).start()
         return self._connection
 
     def _end_step(self) -> None:
@@ -209,6 +214,9 @@ class Rank:
             self.backward.on_pass(output)
             if self._model is None and not self._settings.parent_has_optimizer and get_worker_info() is None:
                 self._by_hand.check(output, has_optimizer=self._created > 0)
+        elif not self.backward.depth:  # (in the closure of a step, as in Lightning)
+            self.backward.keep_loss(output)
+        self._division.on_backward()
         self.backward.depth += 1
 
     def after_backward(self, *, has_failed: bool) -> None:
@@ -309,11 +317,22 @@ class Rank:
         """Short passes need no round each, if the framework tells when it needs the shared weights."""
         parts = self._division.parts
         is_short = parts.are_shared and parts.recipe.counts_steps and self._division.steps_per_pass < _SHORT_PASS
-        return self._division.ends_pass and not is_short
+        return self._division.ends_pass and not (is_short or self._awaits_named_step())
+
+    def _awaits_named_step(self) -> bool:
+        """Return whether passes are short, and ``--steps`` says that this one is not the last."""
+        is_short = 0 < self._division.steps_per_pass < _TINY_PASS and not self._settings.shares
+        return is_short and self._has_arrived and self._position < (self._settings.options.last_step or 0)
+
+    def on_loader_end(self) -> None:
+        if not self._awaits_named_step():
+            self.end_pass()
 
     def _meet(self, model: Model) -> None:
         arrival = self._describe()
-        with self._clock.stopped():
+        needs_mirrors = arrival.is_last and len(self._optimizers) > 1
+        mirrors = keeping_mirrors(self._modules, model.tensors.living.values()) if needs_mirrors else nullcontext()
+        with self._clock.stopped(), mirrors:
             resume = model.meet(arrival, list(self._optimizers), Companions(self.backward.scaler, list(self.plateaus)))
         if not self._has_arrived:
             self._waited_at_start = self._clock.waited

@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Hashable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import partial, wraps
 from types import SimpleNamespace
 from typing import Any, Final
 from weakref import WeakKeyDictionary
@@ -24,6 +25,7 @@ from ..settings import Options
 from ..shared.errors import UsageError
 from ..shared.torch_internals import INNER_SCHEDULERS
 from .optimizer_states import count_steps
+from .schedule_ends import Lead
 
 _CYCLIC: Final = (CyclicLR, CosineAnnealingWarmRestarts)
 _CHECKED_STEP: Final = 32
@@ -39,9 +41,10 @@ class _Clock:
         left_out: the steps that were left out before the scheduler was made.
         may_know_share: whether the script had used a divided loader by then, or taken its ``len()``.
         epoch, count: the script's epoch, and the scheduler's ``last_epoch``, at the latest step.
-        steps, ticks: of the script and of the scheduler, inside epochs.
+        steps, ticks: of the script and of the scheduler, inside epochs, from the first tick on.
+        waited: the steps before that tick, if the script has ended a warm-up by its own count of steps.
         is_driven: whether another scheduler has stepped this one for a further tick.
-        irregular: for how many steps in a row ``ticks`` has been above zero, but at most half of ``steps``.
+        irregular: the ticks inside epochs that have come while ``ticks`` was at most half of ``steps``.
         owed: the part of a further tick that is left over.
         level, ahead: the copies.
     """
@@ -52,15 +55,28 @@ class _Clock:
     count: int = 0
     steps: int = 0
     ticks: int = 0
+    waited: int = 0
     is_driven: bool = False
     irregular: int = 0
     owed: float = 0.0
+    lead: Lead = field(default_factory=Lead)
     level: Any = None
     ahead: Any = None
 
     @property
     def ticks_per_step(self) -> int:
         return round(self.ticks / max(1, self.steps))
+
+    def count_step(self, ticks: int, number: int) -> None:
+        """The scheduler has made these ticks before the step that has this number in its epoch."""
+        if not (self.ticks or ticks):
+            self.waited += 1
+            return
+        if not self.ticks and number <= 2:
+            self.waited = 0
+        if number > 1:
+            self.steps, self.ticks = self.steps + 1, self.ticks + ticks
+            self.irregular = 0 if self.ticks_per_step else self.irregular + (ticks > 0)
 
 
 class Schedules:
@@ -70,13 +86,31 @@ class Schedules:
         self._is_divided, self._division, self._say = options.divides_schedule, division, say
         self._may_warn = options.last_step is None or options.divides_schedule
         self._clocks = WeakKeyDictionary[Any, _Clock]()
-        self._steps = 0
+        self._steps = self._steps_in_epoch = 0
+        self._epoch: int | None = None
+        self._has_told_end = False
+        self._guarded: set[type] = set()
 
     def add(self, scheduler: LRScheduler) -> None:
         for inner in vars(scheduler).get(INNER_SCHEDULERS, ()):
             self._clocks.pop(inner, None)
         if isinstance(scheduler, Hashable) and not isinstance(scheduler, ReduceLROnPlateau):  # (it has no length)
             self._clocks[scheduler] = _Clock(self._division.left_out_steps, self._division.has_divided_loader)
+            if self._is_divided and type(scheduler) not in self._guarded:
+                self._guard(type(scheduler))
+
+    def _guard(self, kind: Any) -> None:
+        """Patch the class, since ``state_dict()`` saves the attributes of the instance."""
+        original = kind.step
+        self._guarded.add(kind)
+
+        @wraps(original)
+        def step(scheduler: Any, *args: Any, **kwargs: Any) -> Any:
+            own = partial(original, scheduler, *args, **kwargs)
+            clock = self._clocks.get(scheduler) if isinstance(scheduler, Hashable) else None
+            return own() if clock is None or clock.epoch is None else clock.lead.tick(scheduler, own)
+
+        kind.step = step
 
     def on_step(self) -> None:
         """Note a step.
@@ -84,25 +118,25 @@ class Schedules:
         Raises:
             UsageError: ``--divide-schedule`` has no effect, or cannot divide one of the schedulers.
         """
+        if self._division.parts.are_shared:  # (the script makes all its steps)
+            return
         self._steps, epoch = self._steps + 1, self._division.place.epoch
+        self._steps_in_epoch, self._epoch = self._steps_in_epoch + 1 if epoch == self._epoch else 1, epoch
         counts = {one: count for one in self._clocks if isinstance(count := vars(one).get("last_epoch"), int)}
         for scheduler, count in reversed(counts.items()):  # (a later one may step an earlier one)
             clock = self._clocks[scheduler]
             ticks = 0 if clock.epoch is None else count - clock.count
-            if epoch == clock.epoch:
-                clock.steps, clock.ticks = clock.steps + 1, clock.ticks + ticks
+            if clock.epoch is not None and not clock.lead.held:
+                clock.count_step(ticks, self._steps_in_epoch)
             if self._is_divided:
                 clock.is_driven = clock.is_driven or scheduler.last_epoch != count
                 self._check_resume(scheduler, clock)
                 _check_regular(scheduler, clock)
-            if clock.ticks_per_step > 0 and self._division.is_divided and not self._division.parts.are_shared:
+            if clock.ticks_per_step > 0 and self._division.is_divided:
                 self._divide(scheduler, clock, ticks)
             clock.epoch, clock.count = epoch, scheduler.last_epoch
-        if self._is_divided and self._steps == _CHECKED_STEP and not self._has_effect():
-            raise UsageError(
-                "--divide-schedule needs a divided loader, and a torch.optim.lr_scheduler.LRScheduler that is stepped "
-                "with each optimizer step. Leave the option out, and compute the schedule from len(loader)."
-            )
+        if self._is_divided and self._steps == _CHECKED_STEP:
+            self._check_effect()
 
     def _check_resume(self, scheduler: Any, clock: _Clock) -> None:
         """A divided scheduler is ahead of its optimizer, unless the script has rebuilt it from a count of steps."""
@@ -121,13 +155,38 @@ class Schedules:
                 "high: restore the scheduler with load_state_dict()."
             )
 
-    def _has_effect(self) -> bool:
-        return self._division.is_divided and any(clock.ticks_per_step > 0 for clock in self._clocks.values())
+    def _check_effect(self) -> None:
+        clocks = list(self._clocks.values()) if self._division.is_divided else []
+        if any(clock.ticks_per_step > 0 for clock in clocks):
+            return
+        advice = "Leave the option out, and compute the schedule from len(loader)."
+        if all(clock.count > 0 for clock in clocks):
+            raise UsageError(
+                "--divide-schedule needs a divided loader, and a torch.optim.lr_scheduler.LRScheduler that is stepped "
+                f"with each optimizer step. {advice}"
+            )
+        self._say(f"--divide-schedule has had no effect so far, which is right only during a warm-up. If not: {advice}")
+
+    def _hasten(self, scheduler: Any, clock: _Clock, ticks: int) -> None:
+        shortening = self._division.shortening
+        if clock.steps == 1 and clock.count > _WATCHED_STEPS:  # (it has resumed)
+            clock.lead.ticks = int(clock.count * (1 - 1 / shortening))
+        if clock.steps >= _WATCHED_STEPS:
+            ticks, clock.waited = ticks + clock.waited * clock.ticks_per_step, 0
+        further, clock.owed = divmod(clock.owed + ticks * (shortening - 1), 1)
+        for _ in range(int(further)):
+            clock.lead.ticks += 1
+            scheduler.step()
+        if clock.lead.held > _WATCHED_STEPS * shortening and not self._has_told_end:
+            self._has_told_end = True
+            self._say(
+                f"--divide-schedule has brought {type(scheduler).__name__} to its end, step {scheduler.last_epoch:,}, "
+                "and holds it there. If the script trains much longer, leave the option out."
+            )
 
     def _divide(self, scheduler: Any, clock: _Clock, ticks: int) -> None:
-        if self._is_divided:
-            further, clock.owed = divmod(clock.owed + ticks * (self._division.shortening - 1), 1)
-            _advance(scheduler, clock.count + ticks + int(further))
+        if self._is_divided and not clock.is_driven:
+            self._hasten(scheduler, clock, ticks)
         if self._may_warn and clock.steps >= _WATCHED_STEPS and clock.may_know_share == self._is_divided:
             self._may_warn = False
             self._warn(scheduler)
@@ -169,9 +228,7 @@ def _check_regular(scheduler: Any, clock: _Clock) -> None:
 
     The check waits, since a ``GradScaler`` skips many of the first steps.
     """
-    is_irregular = clock.ticks > 0 and clock.ticks_per_step == 0 and clock.steps >= _CHECKED_STEP
-    clock.irregular = clock.irregular + 1 if is_irregular else 0
-    if clock.irregular > _WATCHED_STEPS and not clock.is_driven:
+    if clock.irregular > 2 and clock.steps >= _CHECKED_STEP and not clock.is_driven:
         raise UsageError(
             f"--divide-schedule cannot divide {type(scheduler).__name__}, which is stepped with only some optimizer "
             "steps. Leave the option out, and compute the schedule from len(loader)."

@@ -42,3 +42,15 @@ class _Watcher:
         module.__loader__ = module.__spec__.loader = self._loader
         self._loader.exec_module(module)
         self._callback(module)
+
+
+def fall_back(patch: Callable[[ModuleType], None], say: Callable[[str], None]) -> Callable[[ModuleType], None]:
+    """Return a patch that lets the import succeed if the module lacks a name that ``patch`` expects."""
+
+    def try_patch(module: ModuleType) -> None:
+        try:
+            patch(module)
+        except AttributeError as e:
+            say(f"Stretto does not know this version of {module.__name__} ({e}), and treats it as plain PyTorch")
+
+    return try_patch

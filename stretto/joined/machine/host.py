@@ -7,12 +7,14 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from stretto.core.event_log import EventLog
 from stretto.core.linux import free_memory
 from stretto.core.logging import logger
 from stretto.hooks.messages import Buffer
 from stretto.joined.launch import Launch
-from stretto.joined.machine import working_folder
+from stretto.joined.machine import filled_shares, working_folder
 from stretto.joined.machine.command import names_machine
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.script import RunningScript
@@ -62,7 +64,7 @@ class ThisHost:
         self._events.write("training", {"overview": overview})
 
     def find_speed(self) -> Speed:
-        return self._speeds.find()
+        return replace(self._speeds.find(), has_unfilled_shares=filled_shares.were_unfilled())
 
     def keep_speed(self, machine: int, record: Record, measured: float) -> None:
         self._speeds.keep(machine, record, measured)
@@ -95,6 +97,7 @@ class ThisHost:
     def _keep_run(self, machine: int | None, record: Record) -> None:
         """A later resume must know how the data of this folder's checkpoints was divided."""
         working_folder.save_machines(1 if record.shares_steps else record.machines)
+        filled_shares.save(are_filled=record.fills_shares)
         if machine is not None and not record.shares_steps:
             self._speeds.keep(machine, record, 0.0)
 

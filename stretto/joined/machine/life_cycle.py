@@ -20,6 +20,7 @@ class LifeCycle:
         self._restarts = RestartPolicy(max_restarts)
         self._is_given_up = False
         self._failed_at = -1
+        self._seen_pulse = 0
         self.on_start()
 
     def on_start(self) -> None:
@@ -36,6 +37,10 @@ class LifeCycle:
         if steps != self._seen_steps:
             self.on_release(steps)
 
+    def see_pulse(self, pulse: int) -> None:
+        if pulse != self._seen_pulse:
+            self._seen_pulse, self._active_at = pulse, self._now()
+
     def on_exit(self, exit_code: int) -> None:
         self.exit_code, self._active_at = exit_code, self._now()
 
@@ -51,7 +56,7 @@ class LifeCycle:
 
     @property
     def quiet_seconds(self) -> float:
-        """For how long the script has made no step, or has been ended."""
+        """For how long the script has shown no sign of life, or has been ended."""
         return self._now() - self._active_at
 
     @property

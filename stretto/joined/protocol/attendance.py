@@ -11,9 +11,9 @@ from stretto.joined.protocol.run_state import Record, RunState
 from stretto.joined.protocol.status import RUNNING, Status
 
 PATIENCE_SECONDS, _PATIENCE_STEPS = 60.0, 20
-"""The others wait this long for a script that makes no step, or as long as this number of their steps takes."""
+"""The others wait this long for a script without a sign of life, or as long as this number of their steps takes."""
 LAST_PATIENCE_SECONDS: Final = 600.0
-"""How long such a script may still evaluate or save when all others have ended."""
+"""How long such a script may stay so when all others have ended."""
 LONG_PATIENCE_SECONDS: Final = 3600.0
 """How much longer than the others a script may prepare its data at the start, or evaluate and save at the end."""
 _RESULT_PATIENCE_SECONDS: Final = 24 * 3600.0
@@ -45,13 +45,18 @@ def find_done(statuses: Sequence[Status]) -> set[int | None]:
 def find_late(statuses: Sequence[Status], state: RunState) -> list[Status]:
     """Return the machines for which the others have waited long enough."""
     level = [s for s in statuses if is_level(s, state) and state.sharing.deals] or statuses
-    waiting = [(s.quiet_seconds, s.report.step_seconds) for s in level if s.report]
-    waiting += [(s.quiet_seconds, s.gradients.seconds) for s in level if s.gradients]
-    if not waiting:
+    is_urgent = bool(state.round and _find_waits(level))  # (otherwise, at most a spare waits)
+    if not (waits := _find_waits(level) or _find_waits(statuses)):
         return []
-    waited, step_seconds = map(max, zip(*waiting, strict=True))
-    patience = max(PATIENCE_SECONDS if state.round else LONG_PATIENCE_SECONDS, _PATIENCE_STEPS * step_seconds)
+    waited, step_seconds = map(max, zip(*waits, strict=True))
+    patience = max(PATIENCE_SECONDS if is_urgent else LONG_PATIENCE_SECONDS, _PATIENCE_STEPS * step_seconds)
     return [s for s in find_awaited(statuses, state) if min(waited, s.quiet_seconds) > patience]
+
+
+def _find_waits(statuses: Sequence[Status]) -> list[tuple[float, float]]:
+    """Return for how long each waiting script has waited, and how long its steps take."""
+    waits = [(s.quiet_seconds, s.report.step_seconds) for s in statuses if s.report]
+    return waits + [(s.quiet_seconds, s.gradients.seconds) for s in statuses if s.gradients]
 
 
 def mark_late(state: RunState, late: Sequence[Status]) -> RunState:

@@ -15,7 +15,8 @@ from stretto.joined.protocol.status import Report, Training
 _SAME_LAYOUT: Final = "Give all machines the same model and options, and with a sharded model the same number of ranks"
 _SAME_FROZEN: Final = (
     "Frozen weights do not travel, so give all machines the same pretrained model. If the script quantizes it, "
-    "load it in the same dtype everywhere"
+    "load it in the same dtype everywhere. If the script computes or draws them, save them once, and let "
+    "all machines load that file"
 )
 _BYTES_PER_WEIGHT: Final = 16
 """Four times float32: the present and the shared weights, the momentum, and the residual of the codec."""

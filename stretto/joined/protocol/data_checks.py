@@ -87,7 +87,10 @@ def check_data(training: Sequence[Training], progress: RunState) -> None:
         _check_probes(compared)
     for one, other in combinations((one for one in training if one.report.data.samples), 2):
         if one.report.data.samples == other.report.data.samples:
-            raise Disagreement(f"machines {one.machine} and {other.machine} get the same batches, {_SAME_DATA}")
+            raise Disagreement(
+                f"machines {one.machine} and {other.machine} get the same batches, {_SAME_DATA}. "
+                "If three batches can be equal by chance, add --trust-data"
+            )
 
 
 def _check_probes(training: Sequence[Training]) -> None:
@@ -103,7 +106,7 @@ def _check_probes(training: Sequence[Training]) -> None:
                 f"{subject} differs between machines {machine} and {one.machine} in {len(found)} of "
                 f"{len(probe.samples)} samples that were compared. {found[0]}. {_OTHER_SAMPLES}"
             )
-            if not probe.may_differ:
+            if not probe.may_differ or probe.split != first.split:
                 raise Disagreement(text)
             warnings.setdefault(subject, text)
     for text in warnings.values():
@@ -115,15 +118,10 @@ def _find_differences(one: Probe, other: Probe) -> list[str]:
     found: dict[int, str] = {}
     for index, fields in one.samples.items():
         for name, a in fields.items():
-            if not _are_close(a, b := other.samples.get(index, {}).get(name, a)):
+            if not a.is_close(b := other.samples.get(index, {}).get(name, a)):
                 text = f"At index {index}, {name} has {_describe(a)} on the former, and {_describe(b)} on the latter"
                 found.setdefault(index, text)
     return list(found.values())
-
-
-def _are_close(a: Measure, b: Measure) -> bool:
-    pairs = zip(a.means + a.sizes, b.means + b.sizes, strict=True)
-    return a.form == b.form and all(abs(x - y) <= max(a.tolerance, b.tolerance) for x, y in pairs)
 
 
 def _describe(measure: Measure) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import zlib
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
@@ -15,6 +16,8 @@ _MAX_TENSORS: Final = 4096
 """More tensors get one checksum for all, since the run's record must fit into one message: 400 kB by default."""
 _RELATIVE_ERROR: Final = 0.005
 """bfloat16 rounds by up to 2**-8, and float16 by up to 2**-11."""
+_ARITHMETIC_ERROR: Final = 0.001
+"""Relative to the norm. One other row among 100,000 makes about four times as much."""
 _ABSOLUTE_ERROR: Final = 2.0**-24
 """The smallest float16."""
 
@@ -48,7 +51,16 @@ def find_difference(own: bytes, other: bytes) -> str | None:
 def _find_unmatched(own: Sequence[FrozenTensor], other: Sequence[FrozenTensor]) -> str | None:
     checksums = {x.checksum for x in other}
     ordered = sorted((x for x in other if x.values), key=_first_value)
-    return next((x.name for x in own if x.checksum not in checksums and not _has_rounded_copy(x, ordered)), None)
+    inexact = (x for x in own if x.checksum not in checksums and not _has_rounded_copy(x, ordered))
+    return next((x.name for x in inexact if not any(_differ_by_arithmetic(x, y) for y in ordered)), None)
+
+
+def _differ_by_arithmetic(x: FrozenTensor, y: FrozenTensor) -> bool:
+    """Each machine may have computed the tensor with its own kernels, as for an added token or PiSSA's residual."""
+    if x.size != y.size or not (x.sketch and y.sketch):
+        return False
+    has_same_norm = math.isclose(x.values[-1], y.values[-1], rel_tol=_ARITHMETIC_ERROR)
+    return has_same_norm and all(abs(a - b) <= _ARITHMETIC_ERROR for a, b in zip(x.sketch, y.sketch, strict=True))
 
 
 def _has_rounded_copy(x: FrozenTensor, ordered: Sequence[FrozenTensor]) -> bool:

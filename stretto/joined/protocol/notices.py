@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
+from stretto.core.logging import logger
 from stretto.joined.protocol import attendance, rates, summing
 from stretto.joined.protocol.advice import advise_shares
 from stretto.joined.protocol.cadence import Costs
@@ -43,7 +44,7 @@ class Notices:
             self._say(f"machine {self._present[machine].name} has joined the run")
         for status in late:
             self._say(
-                f"the script of machine {status.name} has made no step for {status.quiet_seconds:.0f} s, so the others "
+                f"the script of machine {status.name} has been stalled for {status.quiet_seconds:.0f} s, so the others "
                 f"go on without it. It may return until {attendance.LAST_PATIENCE_SECONDS:g} s after their end"
             )
         if record.shares_steps:
@@ -68,18 +69,26 @@ class Notices:
         last = max(awaited, key=lambda status: status.quiet_seconds)
         if last.quiet_seconds > self._next_notice:
             self._next_notice = 2 * last.quiet_seconds
-            self._say(
-                f"the others wait for machine {last.machine}, which has made no step for {last.quiet_seconds:.0f} s"
-            )
+            self._say(f"the others wait for machine {last.name}, which has been stalled for {last.quiet_seconds:.0f} s")
 
     def on_different_weights(self, source: Status) -> None:
-        self._say(f"the scripts begin with different weights; all get those of machine {source.machine}")
+        self._say(f"the scripts begin with different weights; all get those of machine {source.name}")
 
     def on_start(self, present: int, record: Record, weights: int, state: RunState) -> None:
         count = f"{present} of {record.machines}" if present < record.machines else present
         strategy = "" if record.is_default else f", with {record.strategy}"
-        result = f"; {summing.describe_start(state, record)}" if record.shares_steps else ""
-        self._say(f"{count} machines train {weights:,} weights together{strategy}{result}")
+        is_divided = any(s.report and s.report.data.is_divided for s in (self._present or {}).values())
+        parts = [
+            f"{count} machines train {weights:,} weights together{strategy}",
+            summing.describe_start(state, record) if record.shares_steps else "",
+            rates.describe_factor(
+                record, makes_fewer_steps=is_divided and not (record.shares_steps or state.last_step)
+            ),
+        ]
+        self._say("; ".join(filter(None, parts)))
+
+    def _name(self, machine: int | None) -> str:
+        return next((s.name for s in (self._present or {}).values() if s.machine == machine), str(machine))
 
     def on_cheap_outer_step(self) -> None:
         self._say_once(
@@ -87,36 +96,26 @@ class Notices:
         )
 
     def on_cadence(self, cadence: Cadence, costs: Costs) -> None:
-        how = "while the scripts train on" if cadence.parts > 1 else "while the scripts wait"
-        self._say_once(
-            f"a step takes {costs.step:.2g} s and an exchange {costs.of_round(1):.2g} s, so the weights are exchanged "
-            f"every {cadence.interval} steps for now, {how}",
-            key="cadence",
-        )
+        """Users find the interval in ``stretto status`` and in the report."""
+        logger.debug("%s, because of %s", cadence, costs)
 
     def on_round(self, before: RunState, plan: Plan, record: Record, speeds: Mapping[int, float]) -> None:
         self._next_notice, state = _FIRST_NOTICE_SECONDS, plan.state
-        may_have_factor = record.options.lr_factor is not None or not (record.shares_steps or state.last_step)
-        if may_have_factor and (
-            text := rates.describe_factor(record, is_divided=plan.training[0].report.data.is_divided)
-        ):
-            self._say_once(text)
         if before.round and state.leader not in (None, before.leader):
-            self._say(f"machine {state.leader} leads from now on, so its files are the result")
-        if plan.written and not plan.is_exact:
-            self._say_once("a script has loaded or edited weights; after each such edit, they travel uncompressed once")
+            self._say(f"machine {self._name(state.leader)} leads from now on, so its files are the result")
         for one in plan.training:
             own = state.of(one.machine)
             if record.shares_steps and one.machine not in plan.weights:
                 self._describe_passing(one, plan)
             elif own.missed and one.machine not in plan.weights and not is_current(before, one.machine, one.report):
                 self._say(
-                    f"machine {one.machine} has the current weights. Its script is {own.missed:,} steps behind, so it "
-                    "trains with the learning rates of the furthest machine"
+                    f"machine {self._name(one.machine)} has the current weights. Its script is {own.missed:,} steps "
+                    f"behind, so it trains with the learning rates of the furthest machine"
                 )
             elif not before.round and own.pace == 1 and (pair := rates.differ(one.report.rates, state.rates)):
                 self._say_once(
-                    f"machine {one.machine} begins with the learning rate {pair[0]:g}, and machine {state.leader} with "
+                    f"machine {self._name(one.machine)} begins with the learning rate {pair[0]:g}, and machine "
+                    f"{self._name(state.leader)} with "
                     f"{pair[1]:g}; " + ("all use the latter" if own.follows_rates else "check their scripts"),
                     key=pair,
                 )
@@ -130,12 +129,15 @@ class Notices:
 
     def _describe_passing(self, one: Training, plan: Plan) -> None:
         if one.machine in plan.admitted:
-            self._say(f"machine {one.machine} has caught up, and shares the steps after step {plan.state.position:,}")
+            self._say(
+                f"machine {self._name(one.machine)} has caught up, and shares the steps after step "
+                f"{plan.state.position:,}"
+            )
         elif one.report.is_first and one.position < plan.state.position:
             how = "" if one.report.data.recipe.counts_steps else ". Its loop still computes a little, so it may never"
             self._say(
-                f"machine {one.machine} passes through {plan.state.position - one.position:,} finished steps, and gets "
-                f"no work until it has caught up{how}"
+                f"machine {self._name(one.machine)} passes through {plan.state.position - one.position:,} finished "
+                f"steps, and gets no work until it has caught up{how}"
             )
 
     def _describe_changes(self, before: RunState, state: RunState, record: Record) -> None:
@@ -146,7 +148,7 @@ class Notices:
             spares = [m for m, own in state.machines.items() if own.round == state.round and not new.part_of(m)]
             self._say_once(
                 f"from step {new.start:,} on, the parts of a step are {' : '.join(f'{x:.0%}' for x in new.parts)}"
-                + "".join(f"; machine {machine} is a spare" for machine in spares if old.part_of(machine)),
+                + "".join(f"; machine {self._name(machine)} is a spare" for machine in spares if old.part_of(machine)),
                 key=tuple(round(4 * part / max(new.parts) + 0.49) for part in new.parts),
             )
 
@@ -173,8 +175,8 @@ class Notices:
             )
         for machine in () if plan.has_diverged else sorted(plan.rejected):
             self._say_once(
-                f"an update of machine {machine} is not finite, or far larger than the others. It is left out, and "
-                "that machine continues from the shared weights; check its data and its hardware"
+                f"an update of machine {self._name(machine)} is not finite, or far larger than the others. It is left "
+                f"out, and that machine continues from the shared weights; check its data and its hardware"
             )
 
     def _find_slow_machines(self, plan: Plan, speeds: Mapping[int, float]) -> None:
@@ -186,7 +188,8 @@ class Notices:
             self._slow_steps[machine] = steps
             if steps < _SLOW_STEPS:
                 continue
-            fact = f"machine {machine} takes {factor:.1f} times as long for its steps as machine {fastest}"
+            slow, fast = self._name(machine), self._name(fastest)
+            fact = f"machine {slow} takes {factor:.1f} times as long for its steps as machine {fast}"
             if plan.state.of(machine).speed < 1:
                 self._say_once(f"{fact}, so it makes fewer", key=("slow", machine))
             elif speeds:
@@ -198,7 +201,8 @@ class Notices:
         for other in training[1:]:
             if training[0].report.optimizers.isdisjoint(other.report.optimizers):
                 self._say_once(
-                    f"machines {training[0].machine} and {other.machine} train the parameters of different optimizers, "
+                    f"machines {self._name(training[0].machine)} and {self._name(other.machine)} train the parameters "
+                    f"of different optimizers, "
                     "so they do not learn from each other now. That happens if only one script creates its model anew",
                     key="separate",
                 )

@@ -53,20 +53,12 @@ def default_factor(state: RunState, shares: Collection[int]) -> float:
     return math.pow(min(machines, _MAX_MACHINES), ramp / 2)
 
 
-def describe_factor(record: Record, *, is_divided: bool) -> str | None:
+def describe_factor(record: Record, *, makes_fewer_steps: bool) -> str:
+    """Return nothing if the learning rates stay as they are."""
     options = record.options
-    if options.lr_factor is not None:
-        return f"inside optimizer steps, all learning rates are multiplied by {options.lr_factor:g}"
-    if options.strategy is not None:
-        return None
-    if not has_default_factor(options, is_divided=is_divided):
-        reason = "--steps is given" if is_divided else "no loader is divided"
-        return (
-            f"the learning rate stays as it is, since {reason}. If N machines make 1/N of the steps with Adam, "
-            "set --lr-factor to the square root of N"
-        )
+    if options.lr_factor not in (None, 1):
+        return f"all learning rates are multiplied by {options.lr_factor:g}"
+    if not has_default_factor(options, is_divided=makes_fewer_steps):
+        return ""
     factor = default_factor(RunState(steps=_RAMP_STEPS), [*map(record.share_of, range(record.machines))])
-    return (
-        f"to make up for fewer steps, Adam and its relatives get {factor:.3g} times the script's learning rate while "
-        "all machines train; SGD and other optimizers keep theirs. --lr-factor 1 turns that off"
-    )
+    return f"Adam and its relatives get {factor:.3g} times their learning rate (--lr-factor 1 keeps it)"

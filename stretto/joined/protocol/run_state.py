@@ -26,6 +26,7 @@ class Record(Struct, kw_only=True):
     Attributes:
         shares: each machine's part of the data; empty if all parts are equal.
         has_given_shares: whether ``--share`` has set them.
+        fills_shares: whether equal shares get the same number of batches. In earlier releases, they did not.
         division: empty until the scripts have shown what ``--divide`` means for them.
         shape: of a shared step; see :class:`~stretto.hooks.shared.recipes.Recipe`.
         strategy: the first one.
@@ -37,6 +38,7 @@ class Record(Struct, kw_only=True):
     machines: int
     shares: tuple[int, ...] = ()
     has_given_shares: bool = False
+    fills_shares: bool = False
     division: str = ""
     shape: str = ""
     strategy: str = ""

@@ -25,6 +25,7 @@ class Speed(Struct, frozen=True, kw_only=True):
         measured: passes over all data in a second, in the last finished run of this command.
         former_share, former_shares: its own and those of all, in the last run of as many machines in this folder.
         has_other_gpus: whether it had another number of GPUs then.
+        has_unfilled_shares: whether the last run in this folder has divided epochs without filling the shares.
         flops: of its GPUs.
     """
 
@@ -33,6 +34,7 @@ class Speed(Struct, frozen=True, kw_only=True):
     former_share: int = 0
     former_shares: tuple[int, ...] = ()
     has_other_gpus: bool = False
+    has_unfilled_shares: bool = False
     flops: float = 0.0
     gpus: int = 0
 

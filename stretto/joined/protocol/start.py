@@ -42,7 +42,9 @@ class Start:
         if sizes:
             self._say(f"the shares of the data are {_ratio(sizes)}, by {source}")
         is_given = any(speed.given for speed in self._speeds)
-        self._weights.publish(replace(record, options=options, shares=sizes, has_given_shares=is_given))
+        self._weights.publish(
+            replace(record, options=options, shares=sizes, has_given_shares=is_given, fills_shares=True)
+        )
         return RunState(delay=self._measure_delay())
 
     def _measure_delay(self) -> float:
@@ -93,8 +95,13 @@ class Start:
         """A script finds its place in the data and in its schedule by the length of its loader."""
         record, former = self._weights.record, shares.shares_of_checkpoints(self._speeds)
         is_given = any(speed.given for speed in self._speeds)
+        has_other_lengths = record.fills_shares and any(speed.has_unfilled_shares for speed in self._speeds)
+        if has_other_lengths:
+            self._weights.publish(record := replace(record, fills_shares=False))
         if (former or ()) == record.shares or (former is None and is_given):
-            return True
+            if has_other_lengths:
+                self._say("the scripts resume, so they start again with shares as long as those of their checkpoints")
+            return not has_other_lengths
         if is_given:
             raise UsageError(
                 f"the scripts resume from checkpoints of a run whose shares were {_ratio(former)}; leave --share out"

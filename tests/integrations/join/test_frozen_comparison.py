@@ -74,3 +74,12 @@ def test_a_tensor_that_cannot_be_read_is_named_and_left_out(monkeypatch):
     monkeypatch.setattr(script.logger, "warning", said.append)
     assert describe(weights(), weights(9).as_subclass(Opaque)) == describe(weights())
     assert "ModuleDict.base.1 (NotImplementedError)" in said[0]
+
+
+@pytest.mark.parametrize("dtype", TYPES, ids=str)
+def test_a_computed_tensor_may_differ_in_its_last_bits_but_not_in_a_row(dtype):
+    table = weights(128_000).view(2000, 64)
+    computed, drawn = table + 1e-5 * weights(128_000, 1).view_as(table), torch.cat([table[:-1], weights(64, 1)[None]])
+    own = describe(table.to(dtype))
+    assert frozen.find_difference(own, describe(computed.to(dtype))) is None
+    assert frozen.find_difference(own, describe(drawn.to(dtype)))

@@ -200,7 +200,7 @@ def test_a_slow_machine_and_one_that_makes_no_step_are_each_named_once():
         notices.on_waiting([Status(label=2, machine=2, state="stepping", quiet_seconds=seconds)])
     assert len(said) == 2
     assert "machine 1 takes 3.0 times as long" in said[0] and "--share 3,1" in said[0]
-    assert "machine 2, which has made no step for 121 s" in said[1]
+    assert "machine 2, which has been stalled for 121 s" in said[1]
 
 
 def test_a_model_that_does_not_fit_is_named_with_the_memory_that_it_needs():

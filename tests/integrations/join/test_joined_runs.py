@@ -99,7 +99,7 @@ def test_all_machines_save_one_model_after_the_named_last_step(join, strategy):
 
 def test_the_event_log_has_the_training_of_the_scripts(join, monkeypatch, tmp_path):
     monkeypatch.setenv("STRETTO_TRACE", str(log := tmp_path / "events.jsonl"))
-    assert join("tally", EXACT, "--lr-factor=2").said.count("Dividing loader 1") == 1
+    assert join("tally", EXACT, "--lr-factor=2").said.count("each epoch of loader 1") == 1
     run = Run("")
     assert all(map(run.add_line, log.read_bytes().splitlines()))
     now = run.snapshot().joined.now

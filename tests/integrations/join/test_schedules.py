@@ -22,6 +22,12 @@ SCHEDULERS = {
 }
 
 
+@pytest.fixture(autouse=True)
+def _schedulers_keep_their_methods(monkeypatch):
+    for kind in lr.LRScheduler.__subclasses__():
+        monkeypatch.setattr(kind, "step", kind.step)
+
+
 def train(make, steps, left_out=0, ticks=lambda step: 1, also=lambda optimizer, step: None):
     """Return the rates inside the steps, and the script's own. An epoch has five steps."""
     optimizer, rates = torch.optim.SGD([torch.zeros(1)], 1.0), LearningRates(None)
@@ -103,7 +109,7 @@ def four_epochs(make, *, asks_loader=False, steps_by_epoch=False, every=1, accum
 @pytest.mark.parametrize("name", SCHEDULERS)
 def test_a_divided_schedule_reaches_its_end_and_does_not_pass_it(name, shares):
     for rank in run_all(four_epochs(SCHEDULERS[name], divides_schedule=True), len(shares), shares=shares):
-        assert 100 - sum(shares) <= rank.result <= 100 and len(rank.said) == 1
+        assert 100 - sum(shares) <= rank.result <= 100 and not rank.said
 
 
 def test_a_short_last_step_of_an_accumulating_script_does_not_carry_the_schedule_beyond_its_end():
@@ -148,14 +154,36 @@ def divide(make, steps, kind=torch.optim.Adam):
     return said
 
 
-@pytest.mark.parametrize("warm_up", [5, 100])
-def test_the_option_is_refused_if_the_script_switches_schedulers_by_its_own_count(warm_up):
+def divided_rates(make, steps):
+    def recording(optimizer):
+        *schedulers, tick = make(optimizer)
+        return *schedulers, lambda step: (rates.append(optimizer.param_groups[0]["lr"]), tick(step))
+
+    rates = []
+    divide(recording, steps)
+    return rates
+
+
+@pytest.mark.parametrize("warm_up", [5, 70])
+def test_a_script_that_switches_schedulers_by_its_own_count_warms_up_and_decays_on_time(warm_up):
     def make(optimizer):
-        first, second = lr.LambdaLR(optimizer, lambda step: step / warm_up), lr.CosineAnnealingLR(optimizer, 900)
+        first = lr.LambdaLR(optimizer, lambda step: step / warm_up)
+        second = lr.LambdaLR(optimizer, lambda step: 1 - step / (600 - warm_up))
         return first, second, lambda step: (first if step < warm_up else second).step()
 
-    with pytest.raises(UsageError, match="only some optimizer steps"):
-        divide(make, warm_up + 40)
+    rates = divided_rates(make, 150)
+    assert max(rates) == 1 and 0 < rates[-1] < 0.01
+
+
+@pytest.mark.parametrize("name", SCHEDULERS)
+def test_a_divided_schedule_stays_at_its_end_if_the_script_trains_on(name):
+    rates = divided_rates(lambda optimizer: (one := SCHEDULERS[name](optimizer), lambda _: one.step()), 90)
+    assert max(rates[26:]) < 1e-4
+
+
+def test_a_schedule_fails_where_it_would_alone():
+    with pytest.raises(IndexError):
+        divided_rates(lambda optimizer: (one := SCHEDULERS["table"](optimizer), lambda _: one.step()), 102)
 
 
 def test_the_option_accepts_skipped_steps_and_further_schedulers_for_epochs_and_plateaus():

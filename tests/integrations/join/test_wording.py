@@ -65,7 +65,7 @@ def test_the_words_of_the_user_stay(text):
 @pytest.mark.parametrize(("shares", "factor"), [((1, 1, 1), "1.73"), ((3, 1), "1.15"), ((1,) * 9, "2.83")])
 def test_the_factor_of_the_learning_rate_is_stated(shares, factor):
     record = Record(options=Options(), machines=len(shares), shares=shares)
-    assert f"get {factor} times" in describe_factor(record, is_divided=True)
+    assert f"get {factor} times" in describe_factor(record, makes_fewer_steps=True)
 
 
 def test_what_every_machine_says_is_shown_once():

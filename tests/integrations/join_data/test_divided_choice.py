@@ -14,6 +14,7 @@ from torch.utils.data import (
 
 from stretto.errors import UsageError
 from stretto.hooks.data import check_choice
+from stretto.hooks.data.step_parts import StepParts
 
 
 def test_a_shuffled_loader_that_only_evaluates_has_its_full_length_until_it_trains():
@@ -23,10 +24,10 @@ def test_a_shuffled_loader_that_only_evaluates_has_its_full_length_until_it_trai
         with torch.no_grad():
             batches = list(second)
         assert len(second) == len(batches) == 12
-        assert len(rank.said) == 1
+        assert not rank.said
         assert len(rank.train(second)) == 24
 
-    assert "its len() was that of all the data" in run(script).said[1]
+    assert "its len() was that of all the data" in run(script).said[0]
 
 
 def test_a_loader_in_order_stays_whole_if_the_steps_have_other_data():
@@ -126,7 +127,7 @@ def test_a_guessed_loader_without_a_step_yields_all_its_samples(shuffle, options
         return flat(batches)
 
     model = torch.nn.Linear(1, 1)
-    assert ("If their order matters" in run(script, 1).said[-1]) != shuffle
+    assert ("If their order matters" in "".join(run(script, 1).said)) != shuffle
     model.eval()
     assert (run(script, 1).result[:48] == DATA[:48]) != shuffle
 
@@ -149,7 +150,7 @@ def test_a_preview_of_validation_data_does_not_make_it_training_data(shuffle, ke
 def test_the_division_of_a_loader_in_order_names_hidden_states():
     ranks = run_all(lambda rank: [rank.train(guessed_loader(rank, shuffle=False))])
     assert_each_sample_once_per_epoch(ranks, DATA)
-    assert "hidden state" in ranks[0].said[1]
+    assert "hidden state" in ranks[0].said[0]
 
 
 @pytest.mark.parametrize("shuffle", [False, True])
@@ -163,7 +164,7 @@ def test_evaluation_sees_all_its_data_with_gradients_enabled(shuffle):
             assert len(validation) == 3
             assert len(rank.train(training)) == 25
 
-    assert run(script).said[0].startswith("Dividing loader 2 (list of 50 samples, shuffled) among 2 machines")
+    assert run(script).division.describe().reading.loader == "loader 2 (list of 50 samples, shuffled)"
 
 
 def test_the_training_loader_is_whole_without_gradients():
@@ -175,7 +176,7 @@ def test_the_training_loader_is_whole_without_gradients():
             assert sorted(flat(batch.tolist() for batch in loader)) == DATA
         assert len(rank.train(loader)) == 25
 
-    assert "yields all its data" in run(script).said[1]
+    assert "yields all its data" in run(script).said[0]
 
 
 def test_training_on_a_loader_in_order_stops_and_names_the_option_that_divides_it():
@@ -214,19 +215,52 @@ def test_a_share_without_a_batch_is_refused():
         run(lambda rank: rank.train(DataLoader(DATA, 32, shuffle=True, drop_last=True)), machine=1)
 
 
-def test_evaluating_on_a_divided_loader_stops_and_names_the_option():
+def test_a_shuffled_loader_that_evaluates_with_gradients_is_whole():
     def script(rank):
         training, validation = LOADERS["shuffle"](), DataLoader(range(40), 4, shuffle=True)
         rank.train(training)
-        return len(list(validation))
+        return sorted(torch.cat(list(validation)).tolist()), len(validation)
 
-    with pytest.raises(UsageError, match=r"loader 2 .* without an optimizer step.*--data loader=NUMBER"):
-        run(script)
-    assert run(script, choice="loader=1").result == 10
+    assert run(script).result == run(script, choice="loader=1").result == (list(range(40)), 10)
 
 
-def test_a_pass_over_the_training_loader_without_a_step_is_reported():
-    assert "saw only this machine's share" in run(lambda rank: list(LOADERS["shuffle"]())).said[0]
+@pytest.mark.parametrize("kind", [kind for kind in LOADERS if kind != "endless" and "stream" not in kind])
+def test_a_pass_that_fills_a_cache_gets_each_sample_once_and_changes_no_later_order(kind):
+    def script(rank):
+        loader = LOADERS[kind]()
+        return sorted(torch.cat(list(loader)).tolist()), rank.train(loader)
+
+    whole, named = (run(script, 2, 3, choice, fills_shares=True) for choice in ("auto", "loader=1"))
+    assert whole.result == (DATA, named.result[1]) and "more batches than len(loader)" in whole.said[0]
+    assert "saw only this machine's share" in named.said[0]
+
+
+def test_the_ranks_of_a_machine_together_read_all_samples():
+    def read(index):
+        loader = lambda: DataLoader(DATA, 4, sampler=torch.utils.data.DistributedSampler(DATA, 2, index))  # noqa: E731
+        return run(lambda _: [batch.tolist() for batch in loader()], 1).result
+
+    assert set(flat(read(0) + read(1))) == set(DATA) and len(read(0)) == len(read(1))
+
+
+def test_a_sliced_loader_yields_all_samples_to_a_pass_that_only_reads():
+    def script(rank):
+        loader = LOADERS["shuffle"]()
+        assert len(rank.train(loader)) < 30
+        return sorted(torch.cat(list(loader)).tolist())
+
+    assert run(script, parts=StepParts("slices", 0, (0.5, 0.5))).result == DATA
+
+
+def test_a_pass_that_accumulates_gradients_or_that_a_framework_loads_ahead_stays_divided():
+    def accumulate(rank):
+        return [rank.division.on_backward() for _ in LOADERS["shuffle"]()]
+
+    def load_ahead(rank):
+        rank.division.name_training(loader := LOADERS["shuffle"]())
+        return list(loader)
+
+    assert len(run(accumulate).result) == len(run(load_ahead).result) == 7
 
 
 def test_a_pass_without_a_step_is_reported_although_it_asks_for_no_batch_after_the_last():
@@ -235,7 +269,7 @@ def test_a_pass_without_a_step_is_reported_although_it_asks_for_no_batch_after_t
         list(itertools.islice(loader, len(loader)))
         rank.train(loader)
 
-    assert "saw only this machine's share" in run(script).said[1]
+    assert "saw only this machine's share" in run(script).said[0]
 
 
 def test_two_loaders_that_train_together_are_both_divided():
@@ -248,11 +282,6 @@ def test_two_loaders_that_train_together_are_both_divided():
     ranks = run_all(script)
     assert_each_sample_once_per_epoch(ranks, range(100))
     assert "the order of epoch 1 (training loader 2)" in ranks[0].division.comparisons.fingerprints()
-
-
-def test_a_new_dataset_of_the_same_kind_and_size_in_each_epoch_is_announced_once():
-    said = run(lambda rank: [rank.train(DataLoader(list(DATA), 4, shuffle=True)) for _ in range(3)]).said
-    assert sum(line.startswith("Dividing") for line in said) == 1
 
 
 def test_a_batch_sampler_that_is_made_from_the_length_of_a_share_is_refused():
@@ -280,11 +309,11 @@ def test_a_sampler_that_repeats_its_batches_is_refused():
 
 
 def test_only_a_resume_with_an_unknown_batch_sampler_warns_of_skipping():
-    def last_line(make):
-        return run(lambda rank: (rank.train(make()), rank.division.on_resume(9))).said[-1]
+    def said(make):
+        return "".join(run(lambda rank: (rank.train(make()), rank.division.on_resume(9))).said)
 
-    assert "multiply their number by 2" in last_line(lambda: DataLoader(DATA, batch_sampler=[[0, 1], [2, 3]]))
-    assert "len(dataset) does not change" in last_line(LOADERS["shuffle"])
+    assert "multiply their number by 2" in said(lambda: DataLoader(DATA, batch_sampler=[[0, 1], [2, 3]]))
+    assert not said(LOADERS["shuffle"])
 
 
 def test_a_loader_inside_a_stream_is_not_divided_again():

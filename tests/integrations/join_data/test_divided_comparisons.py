@@ -14,17 +14,13 @@ from torch.utils.data import (
 )
 
 from stretto.errors import Disagreement
-from stretto.hooks.data_messages import DataState
 from stretto.joined.protocol import equal_inputs
 from stretto.joined.protocol.data_checks import check_data
 from stretto.joined.protocol.run_state import RunState
 
 
 def compare(ranks):
-    states = [
-        DataState(probes=rank.division.comparisons.probes, samples=rank.division.comparisons.samples) for rank in ranks
-    ]
-    reports = [SimpleNamespace(data=state) for state in states]
+    reports = [SimpleNamespace(data=rank.division.describe()) for rank in ranks]
     check_data([SimpleNamespace(machine=m, position=2, report=one) for m, one in enumerate(reports)], RunState())
 
 
@@ -197,3 +193,39 @@ def test_equal_slices_stop_the_run_despite_dropout_but_random_and_constant_input
         compare(ranks(lambda step: step))
     torch.compile(lambda x: x + 1, backend="eager", fullgraph=True)(torch.ones(1))
     compare(ranks(lambda step: step))
+
+
+def selecting(rows, indices):
+    return lambda rank: rank.train(DataLoader(torch.utils.data.Subset(rows, indices), 4, shuffle=True))
+
+
+def test_other_indices_are_accepted_only_if_they_select_the_same_samples():
+    shuffled = run(selecting(DATA, DATA[:9:-1]))
+    compare([shuffled, run(selecting(DATA[::-1], range(40)), 1)])
+    with pytest.raises(Disagreement, match="training dataset 1"):
+        compare([shuffled, run(selecting(DATA, range(40)), 1)])
+
+
+def test_the_indices_count_if_the_samples_look_alike_unless_the_data_is_trusted():
+    def ranks(**options):
+        return [run(selecting([1] * 50, range(m, 40 + m)), m, **options) for m in (0, 1)]
+
+    with pytest.raises(Disagreement, match=r"the split.*--trust-data"):
+        compare(ranks())
+    compare(ranks(is_trusted=True))
+    compare(ranks(choice="own"))
+
+
+def test_equal_batches_of_repeated_samples_stop_only_a_loader_that_is_not_divided_or_trusted():
+    def script(rank):
+        for _ in DataLoader(torch.arange(20.0).repeat_interleave(2), sampler=list(range(40))):
+            rank.step()
+
+    def undivided(rank):
+        for _ in DataLoader(torch.arange(20.0)):
+            rank.step()
+
+    compare(run_all(script))
+    with pytest.raises(Disagreement, match=r"same batches.*--trust-data"):
+        compare(run_all(undivided, choice="own"))
+    compare(run_all(undivided, choice="own", is_trusted=True))

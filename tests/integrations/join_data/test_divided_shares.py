@@ -49,8 +49,7 @@ def test_machines_train_each_sample_once_per_epoch_in_a_new_order_and_know_the_l
     assert_each_sample_once_per_epoch(ranks, DATA)
     assert "the order of epoch 2" in ranks[0].division.comparisons.fingerprints()
     assert disagreements(ranks[0], ranks[2]) == []
-    assert len(ranks[0].said) == 1
-    assert ranks[0].said[0].startswith("Dividing loader 1 (")
+    assert not ranks[0].said
 
 
 def test_the_batches_of_an_unknown_sampler_stay_whole():
@@ -205,3 +204,32 @@ def test_drawn_scripts_train_each_sample_once_per_epoch_and_evaluate_everything(
     for epoch in zip(*(rank.result for rank in ranks), strict=True):
         assert sorted(flat(share for _, share in epoch)) == sorted(epoch[0][0])
     assert disagreements(ranks[0], ranks[-1]) == []
+
+
+@pytest.mark.parametrize("kind", LOADERS)
+def test_filled_shares_have_equally_many_batches_and_all_samples(kind):
+    def script(rank):
+        samples = rank.train(loader := LOADERS[kind]())
+        assert kind == "stream with workers" or len(loader) == len(rank.batches)
+        return samples
+
+    ranks = run_all(script, machines=3, fills_shares=True)
+    assert ranks[0].ends == ranks[1].ends == ranks[2].ends == [len(ranks[0].batches)]
+    assert set(flat(rank.result for rank in ranks)) == set(DATA)
+
+
+@pytest.mark.parametrize(("batch_size", "drop_last"), [(1, False), (4, False), (4, True)])
+def test_a_share_is_filled_only_if_it_lacks_a_batch_and_only_at_its_end(batch_size, drop_last):
+    for size in range(8 if drop_last else 2, 18):
+
+        def script(rank, size=size):
+            return rank.train(DataLoader(range(size), batch_size, shuffle=True, drop_last=drop_last))
+
+        longest, plain, filled = run(script), run(script, 1), run(script, 1, fills_shares=True)
+        assert len(filled.batches) == len(longest.batches) and filled.result[: len(plain.result)] == plain.result
+        assert (filled.result == plain.result) == (len(plain.batches) == len(longest.batches))
+
+
+def test_each_machine_gets_the_only_sample():
+    ranks = run_all(lambda rank: rank.train(DataLoader([7], 32, shuffle=True)), fills_shares=True)
+    assert [rank.result for rank in ranks] == [[7], [7]]

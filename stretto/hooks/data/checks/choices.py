@@ -32,8 +32,8 @@ class ChoiceChecks:
         for each in self._progress.find_beginning(used):
             if each.steps == 1 and each.drew_last and each.drawn > leading.drawn and each.thread == get_ident():
                 self._warn_of_share(each.source)  # Ignite asks for no batch after the last one
-            elif not (each.finished or self._seat.parts.are_shared):
-                self._announce(each.source)
+            elif each.source.is_in_order and not (each.finished or self._seat.parts.are_shared):
+                self._warn_of_turns(each.source)
 
     def on_start(self, current: Pass) -> None:
         source = current.source
@@ -99,11 +99,13 @@ class ChoiceChecks:
             self._say(f"{_without_step(source)} To see all the data, put the loop inside torch.no_grad().")
 
     def _warn_of_completion(self, source: Source) -> None:
-        self.warn_of_length(source)
-        if source.is_in_order:
+        if source.evaluates:
+            self.warn_of_length(source)
+        if source.is_in_order or not source.evaluates:
+            length = "" if source.evaluates else ", in more batches than len(loader)"
             self._say(
-                f"The script went through {source} without an optimizer step. It got all samples, but this machine's "
-                "share came first. If their order matters, put the loop inside torch.no_grad()."
+                f"The script has read {source} without training, so it got all samples{length}, with this machine's "
+                "share first. If their order matters, or a mean over batches, put the loop inside torch.no_grad()."
             )
 
     def _check_named(self) -> None:
@@ -141,18 +143,11 @@ class ChoiceChecks:
         is_only_data = self._progress.leading is None and whole.drew_with_gradients
         return (whole.steps if is_only_data else whole.streak) >= PATIENCE
 
-    def _announce(self, source: Source) -> None:
-        machines, part = self._seat.machines, self._seat.turns.part
+    def _warn_of_turns(self, source: Source) -> None:
         self._say(
-            f"Dividing {source} among {machines} machines: an epoch takes {part} of the steps, and a fixed "
-            f"number of steps trains that much more data. len(dataset) does not change: where the script "
-            f"computes a schedule or an epoch's mean loss from it, use len(loader) or count the samples."
+            f"The machines take turns in {source}, so a batch does not continue the one before it. If the model "
+            "carries a hidden state from batch to batch, give each machine its own files and add --data own."
         )
-        if source.is_in_order:
-            self._say(
-                f"The machines take turns in {source}, so a batch does not continue the one before it. If the model "
-                "carries a hidden state from batch to batch, give each machine its own files and add --data own."
-            )
 
     def _how_to_choose(self) -> str:
         loaders = "; ".join(map(str, self._sources.all[:8])) or "no DataLoader"

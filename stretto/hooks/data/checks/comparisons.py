@@ -8,14 +8,14 @@ from typing import Any, Final
 from torch.utils.data import DataLoader
 
 from ...data_messages import Probe
-from ..digests import split_digest
+from ..digests import digest, length_of, split_digest
 from ..orders import Order
 from ..passes import DataProgress, Pass
 from ..random_streams import is_main_thread
 from ..shares import Seat
 from ..sources import Source, dataset_of
 from .inputs import ModelInputs
-from .probes import has_position, probe
+from .probes import has_position, probe, tells_apart
 
 _KEPT_EPOCHS: Final = 3
 _PROBED_MEETINGS: Final = 4
@@ -31,13 +31,18 @@ class Comparisons:
         self._probes: dict[str, Probe] = {}
         self._probed = self._meetings_since_probe = 0
         self._resumed = False
-        self._compared: dict[int, list[tuple[str | None, Order]]] = {}
+        self._splits: dict[Source, dict[str, str]] = {}
+        self._unsent: dict[Source, Probe] = {}
+        """From the first pass of a source until its first step."""
+        self._told_apart: set[Source] = set()
+        """The sources whose probes show which sample an index has."""
+        self._compared: dict[int, list[tuple[dict[str, str], Order]]] = {}
         """The split and the order of each training loader, in the last epochs."""
 
     def on_step(self, used: list[Pass]) -> None:
         leading = self._progress.leading
         self.inputs.on_step(self._progress.steps, has_loader=leading is not None)
-        self._keep_probes([each.source for each in used if each.source.probe])
+        self._keep_probes([each.source for each in used if each.source in self._unsent and not each.is_completed])
         divided = self._progress.find_beginning(used)
         if leading is not None and divided and self._progress.epoch not in self._compared:
             self._keep_fingerprints(leading, [each for each in divided if each.source is not leading.source])
@@ -51,8 +56,13 @@ class Comparisons:
 
     @property
     def samples(self) -> str:
-        """A digest of some early training batches, which must differ among machines. Empty while it is unknown."""
-        return "" if self._seat.parts.are_shared else self._progress.samples
+        """A digest of some early training batches, which must differ among machines; empty if that is not checked.
+
+        Where the index determines the sample, divided batches can be equal only by chance.
+        """
+        leading = self._progress.leading
+        is_needless = self._seat.parts.are_shared or (leading is not None and leading.source in self._told_apart)
+        return "" if is_needless or self._is_trusted else self._progress.samples
 
     @property
     def probes(self) -> dict[str, Probe]:
@@ -65,17 +75,23 @@ class Comparisons:
         for epoch, loaders in self._compared.items():
             for index, (split, order) in enumerate(loaders):
                 when = f"epoch {epoch + 1}" + (f" (training loader {index + 1})" if index else "")
-                found |= {f"the split of the training data in {when}": split, f"the order of {when}": order.digest}
+                found |= {f"the {what} of the training data in {when}": one for what, one in split.items()}
+                found[f"the order of {when}"] = order.digest
                 found |= {f"batch {at}, read by a thread in {when},": one for at, one in order.later_digests.items()}
         return {phrase: value for phrase, value in found.items() if value is not None}
 
     def on_divide(self, source: Source, loader: DataLoader[Any]) -> None:
         """Before the first pass, note what the machines compare of a dataset."""
-        if source.split is not None:
+        if source in self._splits:
             return
-        source.split = split_digest(dataset_of(loader))
-        if not source.is_stream and not self._is_trusted and (obstacle := self._probe(source, loader)):
+        dataset = dataset_of(loader)
+        self._splits[source] = {"size": digest(length_of(dataset))}
+        if self._is_trusted:
+            return
+        if not source.is_stream and (obstacle := self._probe(source, loader)):
             self._say(f"The machines do not compare the samples of a {source.kind}, because {obstacle}.")
+        if source not in self._told_apart:  # (other indices into other rows may be the same samples)
+            self._splits[source]["split"] = split_digest(dataset)
 
     def _probe(self, source: Source, loader: DataLoader[Any]) -> str | None:
         """Return what prevents the probe, if anything does."""
@@ -86,10 +102,13 @@ class Comparisons:
         if has_position(dataset_of(loader)):
             return "it holds an iterator, an open file or a queue"
         try:
-            source.probe = Probe(probe(loader, self._seat.streams), source.may_be_generated)
+            samples = probe(loader, self._seat.streams)
         except Exception as e:  # the dataset may need other keys than numbers
             return f"reading them by number raises {type(e).__name__}. If a reading uses a sample up, add --trust-data"
-        return None if any(source.probe.samples.values()) else "they are random, or of an unknown type"
+        self._unsent[source] = Probe(samples, source.may_be_generated, split_digest(dataset_of(loader)))
+        if tells_apart(samples):
+            self._told_apart.add(source)
+        return None if any(samples.values()) else "they are random, or of an unknown type"
 
     def _keep_probes(self, sources: list[Source]) -> None:
         if sources:
@@ -97,7 +116,7 @@ class Comparisons:
         for source in dict.fromkeys(sources):
             self._probed += 1  # (the loaders' numbers differ if one machine makes more loaders)
             subject = f"training dataset {self._probed} ({source.kind})"
-            self._probes[subject], source.probe = source.probe or Probe({}), None
+            self._probes[subject] = self._unsent.pop(source)
         for subject in list(self._probes)[:-_PROBED_MEETINGS]:
             del self._probes[subject]
 
@@ -107,7 +126,7 @@ class Comparisons:
             self._resumed = self._seat.streams.restored or leading.restored or leading.skipped + leading.first_epoch > 0
         self._compared[self._progress.epoch] = [
             (
-                each.source.split,
+                self._splits.get(each.source, {}),
                 Order() if each.restored or (self._resumed and not each.sampler_knows_epoch) else each.order,
             )
             for each in (leading, *others)

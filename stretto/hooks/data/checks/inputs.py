@@ -22,7 +22,7 @@ _WITH_KWARGS: Final = vars(torch.nn.modules.module).get("_global_forward_hooks_w
 """None in an older PyTorch, whose global hooks see only positional arguments."""
 
 
-def _has_compiled() -> bool:
+def has_compiled() -> bool:
     """A compiled model would warn of hooks on all modules, and might be compiled again."""
     compiler = sys.modules.get("torch._dynamo.convert_frame")
     return compiler is not None and bool(getattr(compiler, "FRAME_COUNTER", True))
@@ -50,7 +50,7 @@ class ModelInputs:
             self._steps.append(self._pop_sums())
             if len(self._steps) == _STEPS:
                 self._end()
-        elif has_loader or _has_compiled():
+        elif has_loader or has_compiled():
             self.digests, self.is_done = [], True
         elif len(self.digests) >= _LEAST_WINDOWS and time.monotonic() > self._deadline:
             self.is_done = True

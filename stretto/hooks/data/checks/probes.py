@@ -22,6 +22,7 @@ _SAMPLES, _FIELDS, _PARTS = 12, 8, 4
 _TOLERANCE: Final = 0.03
 """Relative to the size of the values. Decoders and processors round differently."""
 _DEPTH: Final = 4
+_DISTINCT: Final = 3
 _TIMEOUT_SECONDS: Final = 120
 
 
@@ -42,6 +43,15 @@ def probe(loader: DataLoader[Any], streams: RandomStreams) -> dict[int, dict[str
         index: {name: measure for name, measure in fields.items() if name not in varying}
         for index, fields in zip(indices, first, strict=True)
     }
+
+
+def tells_apart(samples: dict[int, dict[str, Measure]]) -> bool:
+    """Return whether the samples differ so clearly that a comparison would notice another selection of them."""
+    distinct: list[dict[str, Measure]] = []
+    for one in samples.values():
+        if not any(all(x.is_close(other.get(name, x)) for name, x in one.items()) for other in distinct):
+            distinct.append(one)
+    return len(distinct) >= _DISTINCT
 
 
 def has_position(dataset: object) -> bool:

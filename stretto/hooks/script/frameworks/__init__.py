@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from ...data import Division
 from ...settings import Options
-from ...shared.import_watch import when_imported
+from ...shared.import_watch import fall_back, when_imported
 from ..rank import Rank
 from .accelerate import AccelerateAdapter
 from .lightning import LightningAdapter
@@ -16,7 +16,7 @@ from .transformers import TrainerAdapter
 
 def install(rank: Rank, division: Division, options: Options, say: Callable[[str], None]) -> None:
     loop = Loop(rank, division, options, say)
-    when_imported("transformers.trainer", TrainerAdapter(loop).patch)
-    when_imported("accelerate.accelerator", AccelerateAdapter(loop).patch)
+    when_imported("transformers.trainer", fall_back(TrainerAdapter(loop).patch, say))
+    when_imported("accelerate.accelerator", fall_back(AccelerateAdapter(loop).patch, say))
     for package in ("lightning.pytorch", "pytorch_lightning"):
-        when_imported(f"{package}.trainer.trainer", LightningAdapter(loop).patch)
+        when_imported(f"{package}.trainer.trainer", fall_back(LightningAdapter(loop).patch, say))

@@ -43,6 +43,7 @@ class LightningAdapter:
             (trainer.fit_loop.epoch_loop, "_should_check_val_fx"),
             (getattr(trainer.fit_loop.epoch_loop, "automatic_optimization", None), "_make_zero_grad_fn"),
             (trainer.fit_loop, "_should_accumulate"),
+            (sys.modules[type(trainer.fit_loop).__module__], "_request_dataloader"),
             (self._calls, "_call_callback_hooks"),
             (self._calls, "_call_lightning_module_hook"),
         )
@@ -69,6 +70,7 @@ class _Fit:
         self._loop.division.on_recipe(self._read_recipe())
         optimization = type(epochs.automatic_optimization)
         with (
+            replaced(sys.modules[type(trainer.fit_loop).__module__], _request_dataloader=self._make_loader),
             replaced(optimization, run=self._train_batch),
             replaced(sys.modules[optimization.__module__].Closure, closure=self._compute),
             replaced(type(epochs), _should_check_val_fx=self._should_validate),
@@ -78,6 +80,11 @@ class _Fit:
             replaced(calls, _call_callback_hooks=self._call_hook, _call_lightning_module_hook=self._call_hook),
         ):
             yield
+
+    def _make_loader(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        loader = original(*args, **kwargs)
+        self._loop.division.name_training(loader)
+        return loader
 
     def _read_recipe(self) -> Recipe:
         trainer = self._trainer

@@ -28,6 +28,13 @@ class TrainerAdapter:
 
     def patch(self, module: Any) -> None:
         replace(module.Trainer, "train", self._train)
+        for name in ("get_eval_dataloader", "get_test_dataloader", "evaluate", "predict", "evaluation_loop"):
+            replace(module.Trainer, name, self._evaluate)
+
+    def _evaluate(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """``Trainer`` turns gradients off only inside its loop."""
+        with self._loop.division.evaluating():
+            return original(*args, **kwargs)
 
     def _train(self, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
         if self._loop.has_trainer:

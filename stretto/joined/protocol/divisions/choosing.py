@@ -50,11 +50,13 @@ def _resumes_divided_epochs(one: Training) -> bool:
 
 
 def describe_division(choice: Choice, record: Record, first: Training) -> str:
-    """Return the line that says what was chosen and why; nothing if there was no choice, and no harm is known."""
+    """Return the line that says what was chosen and why; nothing if no data is divided."""
     data, why = first.report.data, f", since {choice.reason}" if choice.reason else ""
     if choice.division == EPOCHS:
-        harm = _describe_harm(data, record) if data.is_divided else ""
-        return harm and f"the machines divide each epoch{why}. {harm}"
+        if not data.is_divided:
+            return ""
+        loader = f" of {data.reading.loader}" if data.reading else ""
+        return f"the machines divide each epoch{loader}{why}. {_describe_harm(data, record)}"
     if choice.division == BATCHES:
         line = f"the machines share the batches of each step{why}. The script keeps its steps and its learning rates"
     else:
@@ -82,6 +84,5 @@ def _describe_harm(data: DataState, record: Record) -> str:
             f"The warm-up then takes {min(1.0, part):.0%} of the training. Set {max(1, recipe.warm_up // machines):,} "
             f"warm-up steps instead, or: {remedy}"
         )
-    if record.options.divide == "auto":
-        return f"That changes a limit, a warm-up or a moving average that counts steps; {remedy}"
-    return ""
+    harm = "Schedules and means that use len(dataset) or fixed steps do not follow"
+    return f"{harm}; {remedy}" if record.options.divide == "auto" else harm

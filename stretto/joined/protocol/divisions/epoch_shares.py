@@ -78,7 +78,7 @@ class EpochShares:
         if state.data.first is None:
             return ""
         trained, _, missed = tally.count(*self._find_result(statuses, state))
-        remedy = "With --divide steps, the others take over the work of a lost machine"
+        remedy = "With --divide steps, the others take over the work that a machine leaves undone"
         return tally.warn_of_untrained(missed / max(1, trained + missed), remedy)
 
     def _find_result(self, statuses: Sequence[Status], state: RunState) -> tuple[ledger.Ledger, list[int], list[int]]:

@@ -9,10 +9,12 @@ from msgspec.structs import replace
 
 from stretto.joined.protocol.plan import Plan
 from stretto.joined.protocol.run_state import FIRST_STEPS, MIN_INTERVAL, Record, RunState
-from stretto.joined.protocol.status import Training
+from stretto.joined.protocol.status import Effort, Training
 
 _SLOW, _SLOW_SECONDS = 1.5, 0.05
 """A script with a fixed number of steps makes fewer if a step takes this many times as long, and this much longer."""
+_LOST_SECONDS, _LOST_PART = 60.0, 0.1
+"""It then never reaches its final save. So it must first have lost this much time, and this part of all time."""
 
 
 def measure_speeds(record: Record, training: Sequence[Training]) -> Mapping[int, float]:
@@ -45,9 +47,15 @@ def slow_down(state: RunState, record: Record, training: Sequence[Training]) -> 
     for one in training:
         seconds = one.report.step_seconds
         is_slow = seconds > max(_SLOW * fastest, fastest + _SLOW_SECONDS) and state.steps >= 2 * MIN_INTERVAL
+        is_slow &= any(_has_delayed(one.report.effort, other.report.effort) for other in training)
         speed = max(fastest / seconds, 1 / MIN_INTERVAL) if is_slow and not has_data else 1.0
         machines[one.machine] = replace(machines[one.machine], speed=speed)
     return replace(state, machines=machines)
+
+
+def _has_delayed(own: Effort, other: Effort) -> bool:
+    lost = own.working - own.steps * other.working / max(1, other.steps)
+    return lost > max(_LOST_SECONDS, _LOST_PART * own.working)
 
 
 def find_short(plan: Plan, record: Record) -> dict[int, int]:

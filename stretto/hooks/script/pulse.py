@@ -1,0 +1,73 @@
+"""Shows the machine process that a script works, although it makes no step.
+
+The signs of life are batches, forward passes and large writes. The use of a processor is none: a rank that hangs in a
+collective on a GPU spins.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import torch
+from torch.nn.modules.module import register_module_forward_pre_hook
+from torch.utils.hooks import RemovableHandle
+
+from ..data.checks.inputs import has_compiled
+
+_SECONDS: Final = 5.0
+_CHECKPOINT_BYTES: Final = 1 << 20
+"""Logs write less than this between two looks."""
+
+
+class Pulse:
+    """Watches forward passes only while there is no other sign, so that steps pay nothing for it.
+
+    Args:
+        count: returns a number that rises with each step and each batch.
+        beat: tells the machine process.
+    """
+
+    def __init__(self, count: Callable[[], int], beat: Callable[[], None]) -> None:
+        self._count, self._beat = count, beat
+        self._counted, self._written = count(), _count_written()
+        self._hook: RemovableHandle | None = None
+
+    def start(self) -> None:
+        threading.Thread(target=self._run, name="stretto pulse", daemon=True).start()
+
+    def _run(self) -> None:
+        while True:
+            time.sleep(_SECONDS)
+            self.look()
+
+    def look(self) -> None:
+        counted, written = self._count(), _count_written()
+        self._remove_hook()
+        if counted != self._counted or written - self._written >= _CHECKPOINT_BYTES:
+            self._beat()
+        elif not has_compiled():
+            self._hook = register_module_forward_pre_hook(self._on_forward)
+        self._counted, self._written = counted, written
+
+    def _on_forward(self, *_: object) -> None:
+        if not torch.compiler.is_compiling():
+            self._remove_hook()
+            self._beat()
+
+    def _remove_hook(self) -> None:
+        if self._hook is not None:
+            with suppress(KeyError):  # (the other thread was quicker)
+                self._hook.remove()
+
+
+def _count_written() -> int:
+    """Return the bytes that this process has written; 0 if the kernel does not tell."""
+    with suppress(OSError, ValueError):
+        words = Path("/proc/self/io").read_bytes().split()
+        return int(words[words.index(b"wchar:") + 1])
+    return 0

@@ -1,0 +1,127 @@
+"""Ordinary scripts that no check and no hook may stop. They are started like those of joined_scripts.py."""
+
+import ast
+import itertools
+import logging
+import sys
+import time
+
+import joined_scripts
+import torch
+import torch.distributed as dist
+from joined_scripts import loss_of, make_model, save
+from model_scripts import step
+from torch import nn
+from torch.utils.data import DataLoader
+
+
+def loader(samples=48, batch=4):
+    return DataLoader(range(samples), batch, shuffle=True)
+
+
+def train(model, batches):
+    optimizer = torch.optim.Adam(model.parameters())
+    for _ in batches:
+        step(optimizer, loss_of(model))
+
+
+def five_images():
+    images = loader(5, 1)
+    train(model := make_model(), itertools.islice((x for _ in itertools.count() for x in images), 40))
+    save(weights=model.state_dict())
+
+
+def resuming(resumes):
+    model, batches = make_model(), loader(9, 1)
+    optimizer = torch.optim.Adam(model.parameters())
+    if resumes:
+        optimizer.load_state_dict(torch.load(f"{MACHINE}.pt")["optimizer"])
+    for _ in batches:
+        step(optimizer, loss_of(model))
+    save(optimizer=optimizer.state_dict(), length=len(batches))
+
+
+def caching():
+    from accelerate import Accelerator
+
+    batches = Accelerator(cpu=True).prepare(loader())
+    assert sorted(torch.cat(list(batches)).tolist()) == list(range(48))
+    train(model := make_model(), batches)
+    save(weights=model.state_dict())
+
+
+def baseline():
+    import transformers
+
+    class Counting(nn.EmbeddingBag):
+        def forward(self, input_ids, labels):
+            evaluated.extend([] if self.training else labels.tolist())
+            return {"loss": super().forward(input_ids).square().mean()}
+
+    class Shuffling(transformers.Trainer):
+        def _get_eval_sampler(self, dataset):
+            return torch.utils.data.RandomSampler(dataset)
+
+    evaluated, data = [], [{"input_ids": [i], "labels": i} for i in range(96)]
+    arguments = transformers.TrainingArguments(
+        f"out-{MACHINE}", num_train_epochs=1, eval_strategy="epoch", save_strategy="no", report_to=[], use_cpu=True
+    )
+    trainer = Shuffling(Counting(96, 2), arguments, train_dataset=data[24:], eval_dataset=data[:24])
+    trainer.evaluate()
+    trainer.train()
+    assert sorted(evaluated) == sorted(2 * list(range(24)))
+    save(weights=trainer.model.state_dict())
+
+
+def sharded():
+    from torch.distributed.fsdp import fully_shard
+
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    train(model := fully_shard(make_model()), loader())
+    save(weights={name: x.to_local() for name, x in model.cpu().state_dict().items()})
+    dist.destroy_process_group()
+
+
+def offloading():
+    model = make_model()
+    copies = {p: p.detach().clone() for p in model.parameters()}
+    optimizers = {p: torch.optim.Adam([copy]) for p, copy in copies.items()}
+    for _ in loader():
+        loss_of(model).backward()
+        for p, copy in copies.items():
+            copy.grad, p.grad = p.grad, None
+            optimizers[p].step()
+            p.data.copy_(copy)
+    save(weights=model.state_dict())
+
+
+def with_closure():
+    model = make_model()
+    optimizer = torch.optim.Adam(model.parameters())
+    for _ in loader():
+        optimizer.step(lambda: loss_of(model).backward())
+
+
+def quiet():
+    logging.getLogger("stretto").addFilter(lambda record: record.levelno >= logging.WARNING)
+    train(make_model(), range(4))
+
+
+def evaluating_alone(seconds):
+    def batches():
+        for number, batch in enumerate(loader(400)):
+            for _ in range(20 * seconds * ((MACHINE, number) == (1, 20))):
+                loss_of(model), time.sleep(0.05)
+            yield batch
+
+    train(model := make_model(), batches())
+    save(weights=model.state_dict())
+
+
+if __name__ == "__main__":
+    from stretto.hooks.script.install import install
+
+    install()  # (a fork runs no sitecustomize)
+    MACHINE = joined_scripts.MACHINE = int(sys.argv[2])
+    options = dict(option.split("=") for option in sys.argv[3:])
+    globals()[sys.argv[1]](**{name: ast.literal_eval(value) for name, value in options.items()})
