@@ -252,4 +252,4 @@ def test_the_traffic_includes_spares_and_what_a_machine_has_sent_before_its_rest
 def test_the_last_lines_of_imitated_machines_claim_no_speedup():
     timed = TimedRun().train(30)
     timed.statuses = [replace(status, host="") for status in timed.statuses]
-    assert timed.finish()[0].startswith("the scripts waited 0% of their time")
+    assert timed.finish()[0].startswith("the result; the scripts waited 0% of their time")

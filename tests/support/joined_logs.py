@@ -84,8 +84,10 @@ class TimedRun:
         return self
 
     def finish(self):
-        """Return the last lines."""
+        """Return the last lines of the report as one, and its advice."""
         for status in self.statuses:
             lines = self.observers[status.label].finish(self.statuses, self.state, self.record, ["the result"], None)
+        last = self.events[-1]["overview"]
+        assert lines == last["last_lines"][:1]
         self.write("end", -1)
-        return lines
+        return [text for text in ("; ".join(last["last_lines"]), last["advice"]) if text]

@@ -14,7 +14,7 @@ from stretto.core.linux import free_memory
 from stretto.core.logging import logger
 from stretto.hooks.messages import Buffer
 from stretto.joined.launch import Launch
-from stretto.joined.machine import filled_shares, working_folder
+from stretto.joined.machine import working_folder
 from stretto.joined.machine.command import names_machine
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.script import RunningScript
@@ -64,7 +64,7 @@ class ThisHost:
         self._events.write("training", {"overview": overview})
 
     def find_speed(self) -> Speed:
-        return replace(self._speeds.find(), has_unfilled_shares=filled_shares.were_unfilled())
+        return replace(self._speeds.find(), has_unfilled_shares=working_folder.has_unfilled_shares())
 
     def keep_speed(self, machine: int, record: Record, measured: float) -> None:
         self._speeds.keep(machine, record, measured)
@@ -96,8 +96,7 @@ class ThisHost:
 
     def _keep_run(self, machine: int | None, record: Record) -> None:
         """A later resume must know how the data of this folder's checkpoints was divided."""
-        working_folder.save_machines(1 if record.shares_steps else record.machines)
-        filled_shares.save(are_filled=record.fills_shares)
+        working_folder.save_machines(1 if record.shares_steps else record.machines, fills_shares=record.fills_shares)
         if machine is not None and not record.shares_steps:
             self._speeds.keep(machine, record, 0.0)
 

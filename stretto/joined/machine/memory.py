@@ -14,7 +14,7 @@ from torch import Tensor
 
 from stretto.core.linux import memory_file
 from stretto.core.storages import own_storage
-from stretto.hooks.messages import CHECKSUMS, HAS_STEPPED, HEADER_BYTES, STEPS
+from stretto.hooks.messages import CHECKSUMS, HAS_STEPPED, HEADER_BYTES, PULSE, STEPS
 from stretto.joined.protocol.layout import Slot
 
 _ALIGNMENT: Final = 64
@@ -45,6 +45,11 @@ class SharedMemory:
     def has_stepped(self) -> bool:
         """Whether an optimizer has changed weights since then, if only the second one of the same step."""
         return bool(self._header[HAS_STEPPED])
+
+    @property
+    def pulse(self) -> int:
+        """Changes while the script shows signs of life."""
+        return self._header[PULSE]
 
     def checksum_of(self, rank: int) -> int:
         """Of the model with which this rank has ended; 0 if it has not told."""

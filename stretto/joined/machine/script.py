@@ -16,7 +16,6 @@ from stretto.errors import UsageError
 from stretto.hooks.encoding import decode
 from stretto.hooks.gradient_messages import CopyGradients, Gradients, Proceed
 from stretto.hooks.messages import (
-    PULSE,
     Add,
     Arrival,
     Buffer,
@@ -144,7 +143,7 @@ class RunningScript:
         while self.state == state and not self._ranks.gradients and (left := deadline - time.monotonic()) > 0:
             self._poll(min(left, _POLL_SECONDS))
         self._life.see_steps(self._memory.steps)
-        self._life.see_pulse(int.from_bytes(os.pread(self._memory.file, 8, 8 * PULSE)))
+        self._life.see_pulse(self._memory.pulse)
 
     @property
     def quiet_seconds(self) -> float:

@@ -26,11 +26,20 @@ def remove_mark(name: str) -> None:
             Path(name).unlink()
 
 
-def save_machines(count: int) -> None:
+def save_machines(count: int, *, fills_shares: bool) -> None:
     """Record among how many machines the epochs of the checkpoints in this folder are divided."""
     with suppress(OSError):  # (a resume then warns that the number is not known)
         _record().parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         _record().write_text(str(count), encoding="ascii")
+        if fills_shares:
+            _record().with_suffix(".filled").touch()
+        else:
+            _record().with_suffix(".filled").unlink(missing_ok=True)
+
+
+def has_unfilled_shares() -> bool:
+    """Return whether equal shares of these checkpoints may differ by a batch, as in earlier releases."""
+    return load_machines() > 1 and not _record().with_suffix(".filled").exists()
 
 
 def load_machines() -> int:

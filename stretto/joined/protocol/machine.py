@@ -287,7 +287,7 @@ class Machine:
         else:
             included = replace(state, data=(final.state_of_script or state).data)
             advice = division.warn_of_loss(statuses, state) or agreement.advise(state, record)
-            lines += self._progress.finish(statuses, included, record, lines, advice)
+            lines = self._progress.finish(statuses, included, record, lines, advice)
         for line in lines:
             self._say(line)
         own = next(status for status in statuses if status.label == self._group.label)

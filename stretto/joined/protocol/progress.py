@@ -28,6 +28,7 @@ _OVERVIEWS: Final = 2000
 _MANY_MACHINES: Final = 8
 _LAST_ROUNDS, _LAST_PART = 32, 0.1
 """The last loss is the mean of at most so many rounds, in this part of the steps."""
+_AWAY: Final = ("absent", "lost", "failed", "starting", "catching up")
 _STATES: Final[Mapping[str, MachineState]] = {
     "starting": "starting",
     "ending": "ending",
@@ -136,12 +137,13 @@ class Progress:
     def _add_times(self, work: int, reports: Mapping[int, Report]) -> None:
         """The time counts from the beginning of the first round, so the steps before that round do not count."""
         now, history, rows = self._now(), self._history, self._rows.values()
-        has_lost_one, pauses = bool(self._efforts.keys() - reports.keys()), self._measure_pauses(reports)
+        has_lost_one = any(row.state in _AWAY and row.number in self._efforts for row in rows)
+        pauses = self._measure_pauses(reports)
         seconds = now - (self._gathered_at if history.measured_at is None else history.measured_at)
         if history.measured_at is not None and (fastest := max(self._speeds_alone.values(), default=0.0)):
             history.alone += work / fastest + max(0.0, min(pauses))  # (what not all scripts spend is a disturbance)
             history.pausing += fmean(pauses)
-        away = sum(row.share for row in rows if row.state not in ("training", "finished"))
+        away = sum(row.share for row in rows if row.state in _AWAY)
         stepping = max(report.steps * report.step_seconds for report in reports.values())
         self._idle.append((1 - away) * max(0.0, seconds - stepping - max(pauses)))
         history.away += away * seconds + (sum(self._idle) if has_lost_one else 0.0)
@@ -219,11 +221,14 @@ class Progress:
     def finish(
         self, statuses: Sequence[Status], state: RunState, record: Record, said: Sequence[str], advice: str | None
     ) -> list[str]:
-        """Return the lines that follow those ``said``. ``advice`` for a better model comes before any for speed."""
-        last = self._describe(statuses, state, record)
-        last = replace(last, outcome="finished", last_lines=list(said), seconds_left=None, advice=advice or last.advice)
+        """Return the last lines. ``advice`` is for a better model; advice for speed goes only to the report."""
+        last, lines = self._describe(statuses, state, record), list(said)
+        if last.speedup is not None and not last.is_imitated:  # (alone, a script would have all the shared cores)
+            lines[0] += f"; the training was {last.describe_speedup()}"
+        reported = [line for line in (*lines, self._summarize(last)) if line]
+        last = replace(last, outcome="finished", last_lines=reported, seconds_left=None, advice=advice or last.advice)
         self._publish(last)
-        return [line for line in (self._summarize(last), last.advice) if line]
+        return [*lines, advice] if advice else lines
 
     def fail(self, said: Sequence[str]) -> None:
         self._show(replace(self._overview, outcome="failed", last_lines=list(said), loss=None, advice=""))
@@ -233,8 +238,6 @@ class Progress:
             return ""
         waiting = fmean([row.waiting for row in last.machines if row.waiting is not None] or [0.0])
         text = f"the scripts waited {waiting:.0%} of their time"
-        if not last.is_imitated:  # (alone, a script would have all the cores that imitated machines share)
-            text = f"the data was trained {last.describe_speedup()}; {text}"
         if not (losses := self._history.losses):
             return text
         mean = sum(loss for _, loss in losses) / len(losses)

@@ -12,7 +12,7 @@ from test_joined_runs import join as join
 from stretto.hooks.encoding import encode
 from stretto.hooks.settings import VARIABLE, Options, Settings
 from stretto.hooks.shared.import_watch import fall_back
-from stretto.joined.machine import filled_shares
+from stretto.joined.machine import working_folder
 from stretto.monitoring import Run
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]
@@ -56,7 +56,7 @@ def test_a_checkpoint_resumes_with_the_lengths_that_it_was_made_with(healthy):
         return ended.saved(1)["length"]
 
     assert [length(False), length(True)] == [5, 5]
-    filled_shares.save(are_filled=False)
+    working_folder.save_machines(2, fills_shares=False)
     assert [length(True), length(True), length(False)] == [4, 4, 5]
 
 
