@@ -175,6 +175,8 @@ class Loaders:
     def complete(self, current: Pass, loader: DataLoader[Any]) -> bool:
         """At the end of a share, return whether the pass has only read. The next iterator then yields the rest."""
         source, order = current.source, current.order
+        if self._may_skip_ahead(source):
+            return False
         if order.withheld is None or order is not source.order or current.skipped or not is_main_thread():
             return False
         if source.is_guess or (self.progress.steps and not source.trains):
@@ -184,6 +186,11 @@ class Loaders:
             source.rest = find_rest(batch_samplers_of(loader)[0], order, self.seat)
         order.withheld = None
         return current.is_completed
+
+    def _may_skip_ahead(self, source: Source) -> bool:
+        """A script that resumes may count off the batches of its earlier epochs. Such a loop calls no module."""
+        has_computed = self.progress.forwards.stop()
+        return self.sources.begins_training and not (self.progress.steps or source.is_guess or has_computed)
 
     def read_rest(self, loader: DataLoader[Any], make_iterator: Callable[[], Any]) -> Any:
         """Return an iterator over the rest. The seed that it draws must not change the order of the next epoch."""

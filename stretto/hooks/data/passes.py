@@ -9,6 +9,7 @@ from typing import Final
 import torch
 
 from .digests import content_digest, digest
+from .forward_watch import ForwardWatch
 from .orders import Order
 from .random_streams import is_main_thread
 from .sources import PATIENCE, Source
@@ -95,6 +96,8 @@ class DataProgress:
         self.ends_pass = False
         self.resumed_inside_epoch = False
         self.samples = ""
+        self.forwards = ForwardWatch()
+        """Watches what the script does with the last batch of a pass that has not trained."""
         self._used: dict[Pass, None] = {}
         self.steps_per_batch = self.batches_per_step = 1
         self.has_other_data = False
@@ -110,12 +113,15 @@ class DataProgress:
         current.drew_last = is_last
         if is_last:
             current.order.count_as_epoch(has_ended=True)
+            if current.order.withheld and not self.steps:
+                self.forwards.start()
         current.drew_with_gradients = torch.is_grad_enabled()
         current.thread = get_ident()
         self._used[current] = None
 
     def on_training(self) -> None:
         """The script computes gradients or makes a step, so the passes that it has drawn from do not only read."""
+        self.forwards.stop()
         for each in list(self._used):
             each.order.withheld = None
 

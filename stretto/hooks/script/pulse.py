@@ -13,11 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-import torch
-from torch.nn.modules.module import register_module_forward_pre_hook
-from torch.utils.hooks import RemovableHandle
-
 from ..data.checks.inputs import has_compiled
+from ..data.forward_watch import ForwardWatch
 
 _SECONDS: Final = 5.0
 _CHECKPOINT_BYTES: Final = 1 << 20
@@ -35,7 +32,7 @@ class Pulse:
     def __init__(self, count: Callable[[], int], beat: Callable[[], None]) -> None:
         self._count, self._beat = count, beat
         self._counted, self._written = count(), _count_written()
-        self._hook: RemovableHandle | None = None
+        self._forwards = ForwardWatch()
 
     def start(self) -> None:
         threading.Thread(target=self._run, name="stretto pulse", daemon=True).start()
@@ -47,22 +44,11 @@ class Pulse:
 
     def look(self) -> None:
         counted, written = self._count(), _count_written()
-        self._remove_hook()
-        if counted != self._counted or written - self._written >= _CHECKPOINT_BYTES:
+        if self._forwards.stop() or counted != self._counted or written - self._written >= _CHECKPOINT_BYTES:
             self._beat()
         elif not has_compiled():
-            self._hook = register_module_forward_pre_hook(self._on_forward)
+            self._forwards.start()
         self._counted, self._written = counted, written
-
-    def _on_forward(self, *_: object) -> None:
-        if not torch.compiler.is_compiling():
-            self._remove_hook()
-            self._beat()
-
-    def _remove_hook(self) -> None:
-        if self._hook is not None:
-            with suppress(KeyError):  # (the other thread was quicker)
-                self._hook.remove()
 
 
 def _count_written() -> int:

@@ -235,6 +235,15 @@ def test_a_pass_that_fills_a_cache_gets_each_sample_once_and_changes_no_later_or
     assert "saw only this machine's share" in named.said[0]
 
 
+@pytest.mark.parametrize(("use", "batches"), [(len, 7), (torch.nn.Identity(), 13)], ids=["skips", "encodes"])
+def test_a_script_that_counts_off_an_epoch_to_resume_gets_only_the_batches_that_it_had(use, batches):
+    def script(rank):
+        rank.division.on_optimizer()
+        return [use(batch) for batch in LOADERS["shuffle"]()]
+
+    assert len(run(script).result) == batches and not torch.nn.modules.module._global_forward_pre_hooks
+
+
 def test_the_ranks_of_a_machine_together_read_all_samples():
     def read(index):
         loader = lambda: DataLoader(DATA, 4, sampler=torch.utils.data.DistributedSampler(DATA, 2, index))  # noqa: E731
