@@ -13,6 +13,7 @@ from typing import Final
 
 from stretto.errors import TurnedAway
 from stretto.joined.protocol.attendance import LAST_PATIENCE_SECONDS
+from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.start import CommandFailed
 from stretto.membership.messages import Vote
 from stretto.simulation.agent import SimulatedAgent
@@ -149,5 +150,7 @@ class JoinedCluster(SimulatedCluster):
         members = [m for a, m in self.machines.items() if a.alive and not a.excluded and m.script is not None]
         running = [m.script.command for m in members if m.script is not None and not m.script.has_exited]
         hung = [command for command in running if command.hangs_until == math.inf]
-        is_stuck = hung and (hung == running or not self.observer.snapshots[-1].state.round)
+        state = self.observer.snapshots[-1].state if hung else RunState()
+        level = [command for command in running if not state.of(command.machine).is_passing]
+        is_stuck = hung and (set(level or running) <= set(hung) or not state.round)
         return super()._find_obstacle() or ("script hangs" if is_stuck else "")

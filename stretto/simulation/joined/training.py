@@ -142,7 +142,10 @@ def draw_training(rng: random.Random, machines: int, seconds: float) -> ToyTrain
 def draw_shared_training(rng: random.Random, machines: int, seconds: float) -> ToyTraining:
     """The same with shared steps."""
     strategy = rng.choices((None, ALLREDUCE, "local_sgd(8)"), (7, 2, 1))[0]
-    steps, epochs = rng.randint(12, 24) if strategy == ALLREDUCE else rng.randint(24, rng.choice((40, 40, 72))), rng.randint(1, 3)
+    steps, epochs = (
+        rng.randint(12, 24) if strategy == ALLREDUCE else rng.randint(24, rng.choice((40, 40, 72))),
+        rng.randint(1, 3),
+    )
     speeds = [rng.randint(1, 3) for _ in range(machines)] if rng.random() < 0.4 else [1] * machines
     shared = _draw_steps(rng, machines, seconds / steps, may_hide=strategy is None)
     total = sum(sorted(speeds)[-shared.samples :])
