@@ -14,33 +14,45 @@ from pathlib import Path
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 
 from program_installs import FOLDER, HERE, ROOT, Missing, version
+from program_recipes import division, find_shortfalls, has_recipe, work
 from program_runs import is_acceptable, run_alone, try_joined
 from programs import PROGRAMS
 
 RESULTS, PAGE = HERE / "results.json", ROOT / "docs/details/joined-programs.md"
-HEAD = "| program | name | version | result | batches of a machine | samples trained |\n|---|---|---|---|---|---|\n"
+HEAD = "| program | name | version | result | divides | steps | samples of a machine |\n" + "|---" * 7 + "|\n"
 
 
 def measure(name, alone):
     program, folder = PROGRAMS[name], FOLDER / "runs" / name
     shutil.rmtree(folder, ignore_errors=True)
     commit = subprocess.check_output(["git", "-C", ROOT, "log", "-1", "--format=%h", "--", "stretto"], text=True)
-    alone = alone or run_alone(program, folder / "alone")
+    alone = alone if has_recipe(alone) else run_alone(program, folder / "alone")
     joined = try_joined(program, folder, alone)
     return {"version": version(program), "stretto": commit.strip(), "alone": alone, "joined": joined}
 
 
+def describe(alone, results):
+    """Return the cells from "result" on."""
+    options, joined = list(results.items())[-1]
+    if not is_acceptable(results):
+        return f"**fails**: {joined['verdict']}", "", "", ""
+    if joined["verdict"] == "refused":
+        return f"is refused after {joined['batches']} of {alone['batches']} batches", "", "", ""
+    shortfalls = list(find_shortfalls(alone, joined))
+    if joined["verdict"] == "warned":
+        shortfalls.append("evaluates a share, with a warning")
+    outcome = "works" if has_recipe(joined) else "runs"
+    if shortfalls:
+        outcome = f"runs, but {', and '.join(shortfalls)}"
+    if options:
+        outcome += f". Needs `{options}`, or {results['']['verdict']}"
+    steps = f"{alone['steps']} → {joined['steps']}" if has_recipe(joined) else ""
+    return outcome, division(alone, joined), steps, f"{alone['trained']} → {work(joined)}"
+
+
 def row(name, result):
-    options, joined = list(result["joined"].items())[-1]
-    counts = [f"{result['alone'][count]} → {joined[count]}" for count in ("batches", "trained")]
-    if not is_acceptable(result["joined"]):
-        outcome = f"**fails**: {joined['verdict']}"
-    elif joined["verdict"] == "refused":
-        outcome, counts = f"is refused after {joined['batches']} of {result['alone']['batches']} batches", ["", ""]
-    else:
-        outcome = f"needs `{options}`; without it: {result['joined']['']['verdict']}" if options else "works as it is"
-        outcome += ", but evaluates a share, with a warning" if joined["verdict"] == "warned" else ""
-    return f"| {' | '.join([PROGRAMS[name].title, f'`{name}`', result['version'], outcome, *counts])} |\n"
+    cells = PROGRAMS[name].title, f"`{name}`", result["version"], *describe(result["alone"], result["joined"])
+    return f"| {' | '.join(cells)} |\n"
 
 
 def record(name, result):
@@ -61,7 +73,7 @@ def main():
     earlier, failed = json.loads(RESULTS.read_text()) if options.joined_only else {}, []
     for name in options.names or PROGRAMS:
         try:
-            result = measure(name, earlier.get(name, {}).get("alone"))
+            result = measure(name, earlier.get(name, {}).get("alone", {}))
         except (Missing, AssertionError) as error:
             print(f"{name} has no new result: {str(error)[-1500:]}", flush=True)
             failed.append(name)

@@ -35,10 +35,7 @@ def write_language_model(folder):
     torch.manual_seed(0)
     config = transformers.LlamaConfig(vocab_size=len(words), pad_token_id=0, eos_token_id=1, **sizes)
     transformers.LlamaForCausalLM(config).save_pretrained(folder / "model")
-    (folder / "data").mkdir()
-    for name, count in (("train", SAMPLES), ("test", 8)):
-        rows = [{"text": f"w{index} a b c", "prompt_": f"w{index}", "answer": "a b c"} for index in range(count)]
-        (folder / "data" / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    write_rows(folder / "data", lambda index: {"text": f"w{index} a b c", "prompt_": f"w{index}", "answer": "a b c"})
 
 
 def write_llama_factory(folder):
@@ -49,12 +46,73 @@ def write_llama_factory(folder):
     common = {"model_name_or_path": "model", "template": "empty", "finetuning_type": "lora"}
     training = {
         **common, "stage": "sft", "do_train": True, "dataset": "train", "eval_dataset": "test", "output_dir": "out",
-        "per_device_train_batch_size": 2, "gradient_accumulation_steps": 2, "num_train_epochs": EPOCHS,
+        "per_device_train_batch_size": 1, "gradient_accumulation_steps": 8, "num_train_epochs": EPOCHS,
         "learning_rate": 0.01, "save_steps": 10, "eval_strategy": "epoch", "report_to": "none", "use_cpu": True,
-        "disable_tqdm": True, "logging_steps": 50,
+        "disable_tqdm": True, "logging_steps": 10, "lr_scheduler_type": "cosine", "warmup_ratio": 0.1,
     }  # fmt: skip
     (folder / "train.yaml").write_text(json.dumps(training))
     (folder / "export.yaml").write_text(json.dumps({**common, "adapter_name_or_path": "out", "export_dir": "merged"}))
+
+
+def write_rows(folder, make_row):
+    folder.mkdir()
+    for name, count in (("train", SAMPLES), ("test", 8)):
+        (folder / f"{name}.jsonl").write_text("".join(json.dumps(make_row(index)) + "\n" for index in range(count)))
+
+
+def write_preferences(folder):
+    write_language_model(folder)
+    write_rows(folder / "pairs", lambda index: {"prompt": "a b", "chosen": f" c w{index}", "rejected": " d e"})
+
+
+def write_answers(folder, lengths=3):
+    """The answers differ in length, so the batches of a step differ in their number of tokens."""
+    write_language_model(folder)
+    write_rows(
+        folder / "answers", lambda index: {"instruction": f" w{index} ", "output": " a b" * (1 + index % lengths)}
+    )
+
+
+def write_axolotl(folder, packs):
+    """axolotl counts its packed batches without a seed, so only answers of one length give every run the same steps."""
+    write_answers(folder, lengths=1 if packs else 3)
+    fields = {"field_instruction": "instruction", "field_output": "output", "no_input_format": "{instruction}"}
+    training = {
+        "base_model": "model",
+        "datasets": [{"path": "answers/train.jsonl", "type": fields}],
+        "dataset_prepared_path": "prepared",
+        "dataset_num_proc": 1,
+        "val_set_size": 0.1,
+        "output_dir": "out",
+        "adapter": "lora",
+        "lora_r": 4,
+        "lora_alpha": 8,
+        "lora_dropout": 0.05,
+        "lora_target_linear": True,
+        **{f"lora_{part}_kernel": False for part in ("mlp", "qkv", "o", "embedding")},  # they need CUDA
+        "sequence_len": 8 if packs else 16,
+        "sample_packing": packs,
+        "eval_sample_packing": packs,
+        "micro_batch_size": 2,
+        "gradient_accumulation_steps": 2,
+        "num_epochs": 1,
+        "optimizer": "adamw_torch",
+        "learning_rate": 0.01,
+        "lr_scheduler": "cosine",
+        "warmup_steps": 10,
+        "evals_per_epoch": 4,
+        "saves_per_epoch": 1,
+        "logging_steps": 1,
+        "gradient_checkpointing": True,
+        "bf16": False,
+    }
+    (folder / "train.yaml").write_text(json.dumps(training))
+
+
+def write_dreambooth(folder):
+    """Five images, as in the published example. With four batches in a step, every second step has only one."""
+    for shade in range(5):
+        save_image(folder / f"images/{shade}.png", np.full((8, 8, 3), shade))
 
 
 def write_diffusers(folder):

@@ -1,19 +1,21 @@
 """Runs a program alone or joined, and judges it by the observer's tally."""
 
+import hashlib
 import json
 import re
 import shutil
 import subprocess
 import sys
-from itertools import chain
+from collections import Counter, defaultdict
 
-from program_inputs import EPOCHS
 from program_installs import HERE, ROOT, copy_source, install
+from program_recipes import find_shortfalls, shares_steps
 from programs import Source
 from support.network_namespaces import only_loopback
 
 PATIENCE = 900
 """Seconds."""
+CHECKPOINTS = ("checkpoint-*", "*.pt", "*.pth", "*.pth.tar", "*.ckpt")
 EVALUATION = "a machine evaluates another number of samples"
 SCHEDULE = "the schedule ends at another rate"
 WARNED_SCHEDULE = f"{SCHEDULE}, with a warning"
@@ -37,6 +39,7 @@ class Machine:
             "HF_HUB_OFFLINE": "1",
             "HF_HOME": "cache",
             "YOLO_OFFLINE": "true",
+            "DO_NOT_TRACK": "1",
             "TQDM_DISABLE": "1",
             "DS_ACCELERATOR": "cpu",
             "KERAS_BACKEND": "torch",
@@ -45,6 +48,9 @@ class Machine:
         if isinstance(program.origin, Source):
             copy_source(program.origin, folder)
         program.write(folder)
+        if program.prepare:
+            code, output = self.run(program.prepare, "prepare.log")
+            assert code == 0, output
 
     def words(self, command):
         return [
@@ -76,9 +82,26 @@ class Machine:
     def samples(self, kind="trained"):
         return [sample for batch in self.batches(kind) for sample in batch["samples"]]
 
-    def epoch(self, number):
-        samples = self.samples()
-        return samples[number * len(samples) // EPOCHS : (number + 1) * len(samples) // EPOCHS]
+    def forget_earlier_starts(self):
+        """Keep the notes of the last process, and return the number of samples that earlier processes have trained."""
+        before, last = len(self.samples()), [batch["process"] for batch in self.batches()[-1:]]
+        for kind in ("trained", "evaluated"):
+            kept = [json.dumps(batch) + "\n" for batch in self.batches(kind) if batch["process"] in last]
+            (self.folder / kind).write_text("".join(kept))
+        return before - len(self.samples())
+
+    def samples_by_step(self):
+        steps = defaultdict(Counter)
+        for batch in self.batches():
+            steps[batch["step"]].update(batch["samples"])
+        return steps
+
+    def checkpoints(self):
+        paths = (path for pattern in CHECKPOINTS for path in self.folder.rglob(pattern))
+        return sorted(path.name for path in paths if not path.parent.match("checkpoint-*"))
+
+    def weights_in_checkpoints(self):
+        return [file.read_bytes() for file in sorted(self.folder.glob("out/checkpoint-*/*.safetensors"))]
 
     def load(self):
         """Load the saved model in its own program, and return a digest of the weights."""
@@ -91,16 +114,37 @@ def joining(arguments, command):
     return f"exec {sys.executable} -m stretto join {arguments} -- {command}"
 
 
+def split_epochs(machines):
+    """Return the samples of each epoch. Where no steps are observed, the machines are taken to keep pace."""
+    batches = [
+        (batch["step"], place, batch["samples"])
+        for machine in machines
+        for place, batch in enumerate(machine.batches())
+    ]
+    return split([sample for *_, batch in sorted(batches) for sample in batch], machines[0].program.epochs)
+
+
+def split(samples, epochs):
+    size = len(samples)
+    return [samples[number * size // epochs : (number + 1) * size // epochs] for number in range(epochs)]
+
+
 def tally(machines):
     samples = [sample for machine in machines for sample in machine.samples()]
-    rates = [batch["rate"] for batch in machines[0].batches()]
+    by_step = {batch["step"]: batch["rate"] for machine in machines for batch in machine.batches()}
+    rates = [by_step[step] for step in sorted(by_step)]
     return {
+        "steps": len(rates),
+        "work": max(len(machine.samples()) for machine in machines),
         "batches": max(len(machine.batches()) for machine in machines),
         "trained": len(samples),
         "distinct": len(set(samples)),
-        "distinct by epoch": sum(len(set(chain(*(m.epoch(number) for m in machines)))) for number in range(EPOCHS)),
+        "distinct by epoch": sum(len(set(epoch)) for epoch in split_epochs(machines)),
         "evaluated": min(len(machine.samples("evaluated")) for machine in machines),
         "last rate": round(rates[-1] / max(rates), 2) if any(rates) else None,
+        "warm-up": rates.index(max(rates)) if rates else 0,
+        "rates": hashlib.sha1(" ".join(f"{rate:.5e}" for rate in rates).encode()).hexdigest()[:8],
+        "checkpoints": machines[-1].checkpoints(),
     }
 
 
@@ -116,7 +160,9 @@ def run_joined(program, folder, alone, options=""):
     machines = [Machine(program, folder / str(number)) for number in range(2)]
     command = joining(f"--local 2 {options}", f"env -C ../{{machine}} {program.train}")
     code, output = machines[0].run(command, "train.log")
+    wasted = max(machine.forget_earlier_starts() for machine in machines) if program.shares_steps else 0
     joined = tally(machines)
+    joined["work"] += wasted  # a script that has asked for a length before the division was chosen starts again
     if code:
         is_refused = program.refusal and program.refusal in output
         return joined | {"verdict": "refused" if is_refused else f"exit code {code}"}
@@ -126,18 +172,40 @@ def run_joined(program, folder, alone, options=""):
     return joined | {"verdict": faults or "right"}
 
 
-def find_faults(program, machines, alone, joined):
+def find_faults_of_shared_steps(program, machines, alone, joined):
+    """All machines may compute the whole first step. A sample that both machines train in one step counts once."""
+    a, b = (machine.samples_by_step() for machine in machines)
+    together = {step: a[step] | b[step] for step in sorted(a | b)}
+    samples = [sample for step in together.values() for sample in step.elements()]
+    distinct = sum(len(set(epoch)) for epoch in split(samples, program.epochs))
+    if (len(samples), distinct) != (alone["trained"], alone["distinct by epoch"]):
+        yield "samples are repeated or missed"
+    if any(a[step] & b[step] for step in together if step > 0 and together[step].total() > 1):
+        yield "the machines train the same batches"
+    if machines[0].weights_in_checkpoints() != machines[1].weights_in_checkpoints():
+        yield "the checkpoints of the machines hold different weights"
+    yield from find_shortfalls(alone, joined)
+
+
+def find_faults_of_own_steps(program, machines, alone, joined):
     if program.has_epochs:
         if any(joined[count] != alone[count] for count in ("trained", "distinct", "distinct by epoch")):
             yield "samples are repeated or missed"
-        if joined["batches"] > alone["batches"] / 2 + EPOCHS:
+        if joined["batches"] > alone["batches"] / 2 + program.epochs:
             yield "a machine trains more than half of the batches"
     else:
         pairs = zip(*(machine.batches() for machine in machines), strict=False)
         if sum(a["samples"] == b["samples"] for a, b in pairs) >= joined["batches"] / 8:
             yield "the machines train the same batches"
+    if program.shares_steps:
+        yield "the machines do not share the steps"
     if abs(joined["trained"] / joined["batches"] / 2 / (alone["trained"] / alone["batches"]) - 1) > 0.25:
         yield "the batches have another size"
+
+
+def find_faults(program, machines, alone, joined):
+    find = find_faults_of_shared_steps if shares_steps(alone, joined) else find_faults_of_own_steps
+    yield from find(program, machines, alone, joined)
     if joined["evaluated"] != alone["evaluated"]:
         yield EVALUATION
     if alone["last rate"] is not None and abs(joined["last rate"] - alone["last rate"]) > 0.1:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import program_inputs as inputs
@@ -35,6 +36,11 @@ class Program:
     """Words of the warning, if a machine evaluates only its share, or the schedule does not reach its end."""
     options: str = ""
     """For ``stretto join``, if the program does not work as it is."""
+    prepare: str = ""
+    """A command that makes the inputs for which the program's own packages are needed."""
+    shares_steps: bool = False
+    """Then the program fails unless it saves work and keeps its whole recipe, without an option."""
+    epochs: int = EPOCHS
     has_epochs: bool = True
     saves_average: bool = False
     """Each machine has its own moving average of the weights."""
@@ -54,6 +60,27 @@ def saved(file, weights=""):
     return showing("torch", f"torch.load('{file}', weights_only=False){weights}")
 
 
+def adapter(file):
+    return showing("safetensors.torch", f"safetensors.torch.load_file('{file}')")
+
+
+def axolotl(title, packs):
+    return Program(
+        title,
+        "axolotl",
+        "python -m axolotl.cli.train train.yaml" if packs else "axolotl train train.yaml",
+        adapter("out/adapter_model.safetensors"),
+        partial(inputs.write_axolotl, packs=packs),
+        environment="axolotl",
+        shares_steps=True,
+        epochs=1,
+    )
+
+
+def diffusers_example(file):
+    return Source("huggingface/diffusers", "58eb52c0803ea9af3abec60841c2a093bdf1f951", f"examples/{file}")
+
+
 def deepspeed(stage):
     load = showing("deepspeed.utils.zero_to_fp32 as zero", "zero.get_fp32_state_dict_from_zero_checkpoint('out')")
     train = f"deepspeed --num_accelerators 2 with_deepspeed.py {stage}"
@@ -71,9 +98,10 @@ def language_model(title, arguments, refusal):
 
 
 TRL = (
-    f"--model_name_or_path model --output_dir out --num_train_epochs {EPOCHS} --gradient_accumulation_steps 2 "
+    f"--model_name_or_path model --output_dir out --num_train_epochs {EPOCHS} "
     "--learning_rate 0.01 --use_cpu --bf16 false --report_to none --disable_tqdm true --logging_steps 50"
 )
+TRL_BATCHES = "--per_device_train_batch_size 2 --gradient_accumulation_steps 8"
 PROGRAMS = {
     "yolo": Program(
         "Ultralytics YOLO",
@@ -124,15 +152,25 @@ PROGRAMS = {
     "trl": Program(
         "`trl sft`",
         "trl",
-        f"trl sft {TRL} --dataset_name data --per_device_train_batch_size 2 --eval_strategy epoch",
+        f"trl sft {TRL} {TRL_BATCHES} --dataset_name data --eval_strategy epoch",
         pretrained("out"),
         inputs.write_language_model,
+        shares_steps=True,
+    ),
+    "dpo": Program(
+        "`trl dpo`",
+        "trl",
+        f"trl dpo {TRL} {TRL_BATCHES} --dataset_name pairs --eval_strategy steps --eval_steps 10 --save_steps 20",
+        pretrained("out"),
+        inputs.write_preferences,
+        tally="pairs",
+        shares_steps=True,
     ),
     "grpo": Program(
         "`trl grpo`",
         "trl",
         f"trl grpo {TRL} --dataset_name prompts --per_device_train_batch_size 8 --num_generations 2 "
-        "--max_completion_length 2 --reward_funcs tiny.reward",
+        "--gradient_accumulation_steps 2 --max_completion_length 2 --reward_funcs tiny.reward",
         pretrained("out"),
         inputs.write_grpo,
         "prompts",
@@ -145,14 +183,41 @@ PROGRAMS = {
         f"llamafactory-cli export export.yaml && {pretrained('merged')}",
         inputs.write_llama_factory,
         environment="llama-factory",
+        shares_steps=True,
+    ),
+    "axolotl": axolotl("axolotl with LoRA", packs=False),
+    "axolotl-packed": axolotl("The same with `sample_packing`", packs=True),
+    "ms-swift": Program(
+        "ms-swift with LoRA",
+        "ms-swift",
+        "swift sft --model model --model_type llama --template default --tuner_type lora --torch_dtype float32 "
+        "--dataset answers/train.jsonl --val_dataset answers/test.jsonl --num_train_epochs 1 --learning_rate 0.01 "
+        "--per_device_train_batch_size 1 --gradient_accumulation_steps 16 --warmup_ratio 0.05 --eval_steps 5 "
+        "--save_steps 5 --save_total_limit 2 --logging_steps 5 --dataloader_num_workers 1 --output_dir out "
+        "--add_version false --use_cpu true --fp16 false --bf16 false --check_model false --report_to none "
+        "--disable_tqdm true",
+        adapter("out/checkpoint-12/adapter_model.safetensors"),
+        inputs.write_answers,
+        environment="ms-swift",
+        shares_steps=True,
+        epochs=1,
+    ),
+    "dreambooth": Program(
+        "diffusers' DreamBooth, SDXL with LoRA",
+        diffusers_example("dreambooth/train_dreambooth_lora_sdxl.py"),
+        "accelerate launch train_dreambooth_lora_sdxl.py --pretrained_model_name_or_path model --output_dir out "
+        "--instance_data_dir images --instance_prompt dog --resolution 8 --train_batch_size 1 --seed 0 "
+        "--gradient_accumulation_steps 4 --lr_warmup_steps 0 --max_train_steps 40 --checkpointing_steps 15",
+        adapter("out/pytorch_lora_weights.safetensors"),
+        inputs.write_dreambooth,
+        tally="latents",
+        prepare="python make_sdxl.py",
+        shares_steps=True,
+        epochs=20,
     ),
     "diffusers": Program(
         "diffusers' `train_unconditional.py`",
-        Source(
-            "huggingface/diffusers",
-            "58eb52c0803ea9af3abec60841c2a093bdf1f951",
-            "examples/unconditional_image_generation/train_unconditional.py",
-        ),
+        diffusers_example("unconditional_image_generation/train_unconditional.py"),
         "accelerate launch train_unconditional.py --train_data_dir images --model_config_name_or_path unet.json "
         f"--resolution 8 --output_dir out --use_ema --train_batch_size 4 --num_epochs {EPOCHS} --lr_warmup_steps 4 "
         "--eval_batch_size 1 --ddpm_num_inference_steps 2 --checkpointing_steps 10 --resume_from_checkpoint latest",

@@ -6,12 +6,14 @@ import re
 import shlex
 import signal
 import time
+from dataclasses import replace
 
 import psutil
 import pytest
 from program_inputs import EPOCHS, FIRST_SAMPLE, SAMPLES
 from program_installs import HERE, version
-from program_runs import PATIENCE, Machine, is_acceptable, joining, tally, try_joined
+from program_recipes import has_recipe
+from program_runs import PATIENCE, Machine, is_acceptable, joining, run_alone, split_epochs, tally, try_joined
 from programs import PROGRAMS
 from support.ssh_hosts import SshHosts, why_unavailable
 
@@ -45,14 +47,18 @@ def wait_until(condition, machines):
 
 def recorded_alone(name):
     """A pinned program alone does not depend on Stretto, so its tally is not measured again."""
-    recorded = json.loads((HERE / "results.json").read_text())[name]
+    recorded = json.loads((HERE / "results.json").read_text()).get(name)
+    if recorded is None:
+        return {}
     assert recorded["version"] == version(PROGRAMS[name]), f"record this version: python tests/proofs/joined {name}"
     return recorded["alone"]
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_two_local_machines_train_what_one_trains_or_refuse_the_program(name, tmp_path):
-    results = try_joined(PROGRAMS[name], tmp_path, recorded_alone(name))
+    if not has_recipe(alone := recorded_alone(name)):
+        alone = run_alone(PROGRAMS[name], tmp_path / "alone")
+    results = try_joined(PROGRAMS[name], tmp_path, alone)
     assert is_acceptable(results), f"{results}; the logs are in {tmp_path}"
 
 
@@ -91,21 +97,30 @@ def test_the_way_out_of_a_refusal_or_a_warning_gives_one_model_in_half_the_batch
     assert code == 0 and (program.refusal or program.warning) not in output, output
     alone, joined = recorded_alone(name), tally(machines)
     assert (2 * joined["batches"], joined["evaluated"]) == (alone["batches"], alone["evaluated"])
-    assert a.load() == b.load() and not set(a.epoch(0)) & set(b.epoch(0))
+    assert a.load() == b.load() and not set(split_epochs([a])[0]) & set(split_epochs([b])[0])
+
+
+SHORT_STEPS = {
+    "trl": "--gradient_accumulation_steps 2",
+    "llama-factory": "per_device_train_batch_size=2 gradient_accumulation_steps=2",
+}
+"""The test below pauses the machines every eight samples, and needs steps between the pauses."""
 
 
 @pytest.mark.parametrize(
     "name", ["trl", "llama-factory", "lightning", "diffusers", "nanogpt", "fsdp2", "zero-2", "zero-3"]
 )
-def test_three_hosts_train_with_one_behind_nat_and_one_killed(name, tmp_path):
+def test_three_hosts_divide_epochs_with_one_behind_nat_and_one_killed(name, tmp_path):
     if reason := why_unavailable():
         pytest.skip(reason)
     program, share = PROGRAMS[name], SAMPLES // 3
+    if name in SHORT_STEPS:
+        program = replace(program, train=f"{program.train} {SHORT_STEPS[name]}")
     with SshHosts(tmp_path, "abc", containers={"c": {}}) as hosts:
         a, b, c = machines = [Host(program, hosts, host) for host in hosts.names]
         for machine, epochs in ((a, 1.75), (b, 1.5), (c, 1.75)):
             machine.hold_at(int(epochs * share))
-        a.join("--machines 3")
+        a.join("--machines 3 --divide epochs")
         wait_until(lambda: "stretto join " in a.output, [a])
         invitation = shlex.split(re.search(r"^ +stretto join .*", a.output, re.MULTILINE)[0])[2]
         b.join(invitation)

@@ -11,10 +11,11 @@ import json
 import os
 import sys
 import time
+from collections import Counter
 from pathlib import Path
 
 FIRST_SAMPLE = 16
-delay, optimizers = [0.0], []
+delay, optimizers, steps = [0.0], [], Counter()
 
 
 def tokens(layer, inputs):
@@ -42,6 +43,12 @@ PLACES = {  # a module, a method, and how its arguments tell the numbers of the 
         "DDPMScheduler.add_noise",
         lambda _, images, *rest: (images[:, 0, 0, 0] + 1) * 127.5,
     ),
+    "latents": (
+        "diffusers.models.autoencoders.autoencoder_kl",
+        "AutoencoderKL.encode",
+        lambda _, images: (images[:, 0, 0, 0] + 1) * 127.5,
+    ),
+    "pairs": ("trl.trainer.dpo_trainer", "DPOTrainer.compute_loss", lambda _, model, x: tokens(_, x["input_ids"])),
     "cyclegan": ("models", "Discriminator.forward", lambda _, x: (x[(x[:, 1] == -1).all((1, 2)), 0, 0, 0] + 1) * 127.5),
     "mingpt": ("mingpt.model", "GPT.forward", lambda _, letters, *rest: letters[:, 0]),
     "rollouts": (
@@ -62,12 +69,26 @@ PLACES = {  # a module, a method, and how its arguments tell the numbers of the 
 }
 
 
+def note_optimizer(optimizer, *_):
+    if not optimizers:
+        register = sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook
+        register(lambda stepped, *_: steps.update([id(stepped)]))
+    optimizers.append(optimizer)
+
+
 def note(layer, samples):
     if len(samples) == 0:
         return
     rate = float(optimizers[-1].param_groups[0].get("lr", 0)) if optimizers else 0
-    batch = {"process": os.getpid(), "rate": rate, "samples": [round(float(sample)) for sample in samples]}
-    trains = sys.modules["torch"].is_grad_enabled() and getattr(layer, "training", True)
+    step = steps[id(optimizers[-1])] if optimizers else 0
+    batch = {
+        "process": os.getpid(),
+        "step": step,
+        "rate": rate,
+        "samples": [round(float(sample)) for sample in samples],
+    }
+    is_frozen = os.environ["TALLY"] == "latents"
+    trains = sys.modules["torch"].is_grad_enabled() and (is_frozen or getattr(layer, "training", True))
     with open("trained" if trains else "evaluated", "a") as file:
         file.write(json.dumps(batch) + "\n")
     while is_held():
@@ -114,5 +135,5 @@ class Watcher:
 *place, read = PLACES[os.environ["TALLY"]]
 sys.meta_path[:0] = [
     Watcher(*place, lambda *args: note(args[0], read(*args))),
-    Watcher("torch.optim.optimizer", "Optimizer.__init__", lambda optimizer, *_: optimizers.append(optimizer)),
+    Watcher("torch.optim.optimizer", "Optimizer.__init__", note_optimizer),
 ]
