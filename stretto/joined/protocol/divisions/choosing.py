@@ -73,7 +73,9 @@ def describe_division(choice: Choice, record: Record, first: Training) -> str:
 
 def _describe_harm(data: DataState, record: Record) -> str:
     recipe, machines = data.recipe, record.machines
-    remedy = _REMEDY if recipe.batches * recipe.slices > 1 else f"accumulating {machines} batches lets them share steps"
+    has_indices = data.reading is not None and data.reading.unit == "samples"
+    can_share = recipe.batches * recipe.slices > 1 or (has_indices and recipe.batch_size > 1)
+    remedy = _REMEDY if can_share else f"accumulating {machines} batches lets them share steps"
     if recipe.last_step:
         return (
             f"Each script still makes its {recipe.last_step:,} steps, so the training ends no sooner, and sees "
