@@ -108,7 +108,8 @@ class JoinedCluster(SimulatedCluster):
             case "trip":
                 script.orders_left = fault.pieces
             case "hang":
-                script.command.hangs_until = self.clock.now + (fault.seconds or math.inf)
+                until = self.clock.now + (fault.seconds or math.inf)
+                script.command.hangs_until = max(script.command.hangs_until, until)
             case "nan":
                 script.command.computes_nan = True
             case "slow":
@@ -151,6 +152,7 @@ class JoinedCluster(SimulatedCluster):
         running = [m.script.command for m in members if m.script is not None and not m.script.has_exited]
         hung = [command for command in running if command.hangs_until == math.inf]
         state = self.observer.snapshots[-1].state if hung else RunState()
-        level = [command for command in running if not state.of(command.machine).is_passing]
+        seated = {machine for machine, own in state.machines.items() if not own.is_passing}
+        level = [command for command in running if command.machine in seated or not state.sharing.deals]
         is_stuck = hung and (set(level or running) <= set(hung) or not state.round)
         return super()._find_obstacle() or ("script hangs" if is_stuck else "")
