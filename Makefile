@@ -114,6 +114,7 @@ _device_proofs:
 storms: $(STAMP)
 	@$(BIN)/stretto simulate --faults storm --seeds 10000 --page benchmarks/faults/results/simulate.md
 	@$(BIN)/stretto simulate --faults storm --seeds 2000 --joined --page benchmarks/faults/results/simulate-joined.md
+	@$(BIN)/stretto simulate --faults storm --seeds 2000 --joined --shared-steps --page benchmarks/faults/results/simulate-shared.md
 	@$(BIN)/stretto simulate --faults storm --seeds 1000 --codecs --page benchmarks/faults/results/simulate-codecs.md
 	@$(BIN)/stretto simulate --faults storm --seeds 1250 --strategy "$(SERVED)" --page benchmarks/faults/results/simulate-served.md
 	@$(BIN)/stretto simulate --faults storm --seeds 1250 --strategy "$(SERVED)" --servers 2 --page benchmarks/faults/results/simulate-servers.md

@@ -26,7 +26,7 @@ nav:
       - details/joined-machines.md
   - More on joined machines:
       - details/joined-data.md
-      - details/joined-steps.md
+      - details/shared-steps.md
       - details/joined-model.md
       - details/joined-runs.md
       - details/joined-programs.md
