@@ -15,6 +15,8 @@ import sys
 
 _PACKAGE = "_stretto_hooks"
 _OLDEST = {"Python": (3, 10), "PyTorch": (2, 4), "NumPy": (1, 24)}
+_IMPORTERS = ("accelerate.accelerator", "transformers.trainer", "fastai.data.load", "fastai.optimizer", "torchdata.stateful_dataloader")
+"""The hooks patch these modules. If one of them were the first to import torch, the hooks would find it half loaded."""
 
 
 def _leave_mark() -> mmap.mmap:
@@ -53,6 +55,9 @@ class _AfterTorch:
         self._is_searching = False
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> importlib.machinery.ModuleSpec | None:
+        if name in _IMPORTERS and "torch" not in sys.modules:
+            importlib.import_module("torch")
+            return importlib.util.find_spec(name)
         if name != "torch" or self._is_searching:
             return None
         self._is_searching = True
