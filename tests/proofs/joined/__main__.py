@@ -19,7 +19,7 @@ from program_runs import is_acceptable, run_alone, try_joined
 from programs import PROGRAMS
 
 RESULTS, PAGE = HERE / "results.json", ROOT / "docs/details/joined-programs.md"
-HEAD = "| program | name | version | result | divides | steps | samples of a machine |\n" + "|---" * 7 + "|\n"
+HEAD = "| program | name and version | result | divides | steps | samples of a machine |\n" + "|---" * 6 + "|\n"
 
 
 def measure(name, alone):
@@ -51,7 +51,7 @@ def describe(alone, results):
 
 
 def row(name, result):
-    cells = PROGRAMS[name].title, f"`{name}`", result["version"], *describe(result["alone"], result["joined"])
+    cells = PROGRAMS[name].title, f"`{name}` {result['version']}", *describe(result["alone"], result["joined"])
     return f"| {' | '.join(cells)} |\n"
 
 
