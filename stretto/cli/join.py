@@ -70,7 +70,8 @@ class _CommandAfterDashes(click.Command):
         return rest
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        records = {one.name: record for one in self.get_params(ctx) if (record := one.get_help_record(ctx))}
+        options = (one for one in self.get_params(ctx) if isinstance(one, click.Option))
+        records = {one.name: record for one in options if (record := one.get_help_record(ctx))}
         groups = {title: [records.pop(name) for name in names] for title, names in _GROUPS.items()}
         for title, rows in (groups | {"Hosts, network and more": [*records.values()]}).items():
             with formatter.section(title):
@@ -96,9 +97,11 @@ class _CommandAfterDashes(click.Command):
 @click.option(
     "--strategy",
     metavar="TEXT",
-    help="allreduce, which shares steps and sums their gradients, or a strategy with local steps, such as diloco. The "
-    "latter turns off the default --lr-factor and the guessing of shares. [default: allreduce if steps are shared and "
-    "the link is fast; else DiLoCo with 4 bits, and an interval that suits the link]",
+    help="allreduce shares steps, sums their gradients on any link, and keeps the script's shuffle. A strategy with "
+    "local steps, such as diloco, fixes the interval and makes --divide default to epochs; a slow machine then makes "
+    "all its steps, and each script that does not lag keeps its own learning rates. Both turn off the default "
+    "--lr-factor and the guessing of shares. [default: allreduce if steps are shared and the link is fast; else "
+    "DiLoCo with 4 bits, and an interval that suits the link]",
 )
 @click.option(
     "--data",
@@ -110,8 +113,9 @@ class _CommandAfterDashes(click.Command):
 @click.option(
     "--trust-data",
     is_flag=True,
-    help="Skip four checks: that all machines have the same samples, that their models get different inputs, that the "
-    "loaders named by --data train, and that a resumed batch sampler repeats nothing.",
+    help="Read no samples for comparison, and skip these checks: that all machines have the same samples and splits, "
+    "that their early batches and model inputs differ, that the loaders named by --data train, and that a resumed "
+    "batch sampler repeats nothing.",
 )
 @click.option(
     "--steps",
@@ -135,8 +139,8 @@ class _CommandAfterDashes(click.Command):
 @click.option(
     "--share",
     metavar="X",
-    help="The speed of this machine relative to the others, which sets its share of the data. With --hosts or --local, "
-    "one number for each machine, as in 2,1,1.",
+    help="The speed of this machine relative to the others, which fixes its part of each step or epoch. With --hosts "
+    "or --local, one number for each machine, as in 2,1,1.",
 )
 @click.option(
     "--exchange-gpu",
