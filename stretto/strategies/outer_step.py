@@ -1,4 +1,11 @@
-"""Calls an outer optimizer with the arguments that it takes."""
+"""Calls an outer optimizer with the arguments that it takes.
+
+To add one, write a frozen dataclass that implements ``OuterOptimizer``, with ``@register("name", kind="outer")``, and
+import it in ``diloco.py``. ``diloco(outer=name)`` then uses it. ``outer_optimizers.py`` has short examples.
+
+``update()`` gets flat pieces that consist of whole rows. To get their shapes or the number of agents, add the class to
+``update_for()``. The class runs on the CPU and gets whole buckets, unless you add it to ``SELF_TUNING``.
+"""
 
 from __future__ import annotations
 

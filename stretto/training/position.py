@@ -3,7 +3,7 @@
 Only :class:`Position` changes any of this, and each of its methods is named after the event that causes the change. It
 exchanges nothing. All agents stay at the same position because they see the same events in the same order.
 
-Four counters mean different things. ``docs/architecture.md`` has examples.
+Four counters mean different things. :mod:`stretto.training.loops` has examples.
 
 * ``run_steps``: what ``agent.steps`` shows. The kind of loop says who counts it (:mod:`stretto.training.loops`).
 * ``committed_steps``: the batches of each agent that exchanges have put into the weights of all agents. Without a

@@ -1,17 +1,18 @@
-"""The examples in docs/architecture.md show how each kind of loop counts its steps."""
+"""The examples in the docstring of ``stretto.training.loops`` show how each kind of loop counts its steps."""
 
 from __future__ import annotations
 
 import re
 from contextlib import nullcontext
-from pathlib import Path
 
 import pytest
 import torch
 from script_runs import ScriptRun
 
-PAGE = (Path(__file__).parents[2] / "docs" / "architecture.md").read_text()
-EXAMPLES = re.findall(r"^\| `(\S+)` \| (`shard\(\)`|own) \| ([^|]+) \| (.+) \|$", PAGE, re.MULTILINE)
+from stretto.training import loops
+
+TABLE = re.sub(" +", " ", loops.__doc__)
+EXAMPLES = re.findall(r"^\| (\S+) \| (shard\(\)|own) \| ([^|]+) \| (.+) \|$", TABLE, re.MULTILINE)
 
 
 def update(optimizer, *, steps=True):

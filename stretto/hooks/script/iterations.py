@@ -1,4 +1,12 @@
-"""Groups the calls of ``optimizer.step()`` into the steps of the training loop."""
+"""Groups the calls of ``optimizer.step()`` into the steps of the training loop.
+
+A new optimizer's first step counts as part of the step before. The last exchange has these cases:
+
+* If optimizers step at different rates, it follows those that run in each step, and is repeated after any other.
+* If the script steps inside ``backward()``, it follows the backward pass, which counts as one step.
+* If the script skips steps without a ``GradScaler``, ``--steps`` counts them by backward passes, if all ranks agree.
+* If the script skips the last step of a pass, it happens when the loader ends.
+"""
 
 from __future__ import annotations
 

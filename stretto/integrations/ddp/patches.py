@@ -1,7 +1,31 @@
-"""Connects PyTorch's classes to :class:`~stretto.integrations.ddp.training.Training`; see docs/hooks-and-patches.md.
+"""Connects PyTorch's classes to :class:`~stretto.integrations.ddp.training.Training`.
 
 The classes are changed in place, so that all ways to import them lead here. Their methods do what they did before,
 unless a model trains on several machines.
+
+This package changes or reads:
+
+* The constructor of DDP, ``_update_process_group``, a communication hook: DDP averages within the machine, and the hook
+  signals when a backward pass ends.
+* ``_sync_params_and_buffers``, while that constructor runs: tensors that all ranks have are not sent, and the others
+  are sent in pieces, each with its own timeout.
+* ``_pre_forward``, ``register_comm_hook``, ``_register_builtin_comm_hook`` and ``_check_default_group`` of DDP: a step
+  ends at the next forward pass; another hook is refused; the wrapper can still be copied.
+* ``Module.train``, ``Module.state_dict``, ``torch.save``: rank 0 evaluates and saves common weights. Hooks on the model
+  would be pickled with it.
+* The collectives and ``shutdown`` of ``ProcessGroup``: a rank that is about to wait for rank 0 first lets rank 0 save;
+  training ends while the process groups still work.
+* ``Work.wait``: the closing line counts the time in the script's own collectives.
+* ``DefaultSavePlanner.create_global_plan``: ``torch.distributed.checkpoint`` would take each tensor of an optimizer
+  from another machine.
+* The constructor of ``torch.multiprocessing.ProcessContext``: the strategy does not reach the processes of
+  ``mp.spawn()``, and Stretto says so at once.
+* ``DistributedSampler.set_epoch``: ranks that have resumed from different files would train different epochs; Stretto
+  compares the epochs at the first step.
+* ``_create_c10d_store``, with ``--max-restarts``: torchrun keeps its store, in which restarted ranks would find the
+  addresses of failed ranks.
+* Hooks on the steps of all optimizers; the heap, once, for each ``GradScaler`` and scheduler: the script passes none of
+  these to DDP.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Finds processes of a command that the hooks do not reach. If they train, they train alone."""
+"""Finds processes of a command that the hooks do not reach. If they train, they train alone.
+
+A process with PyTorch but no hooks, or a container that a shell script starts, may just prepare the training. So these
+cause only a warning. Two cases go unnoticed: a process of another user or machine, and a launcher that imports
+``torch`` and then replaces ``PYTHONPATH``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Saves the run behind the rounds."""
+"""Saves the run behind the rounds.
+
+The interval is 1% of the time so far, from one second to ten minutes. It is longer if saving would take over 2% of the
+time. A machine also saves when it is stopped or blocked. An unfinished round is trained again.
+"""
 
 from __future__ import annotations
 

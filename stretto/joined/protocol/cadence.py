@@ -1,6 +1,12 @@
 """How often the default strategy exchanges, and whether the scripts wait for the result.
 
 Long intervals and late results both harm the model. So the cadence is the most harmless one that costs little time.
+
+A result lands an eighth or a quarter of an interval late. Every round is a full one if waiting costs less than 5% more
+time, or if the model has fewer than four small tensors.
+
+``steady(false)`` replaces ``steady`` if that would take the CPU longer than both eight training steps and one second. A
+machine with ``--exchange-gpu`` is considered only if its GPU lacks room.
 """
 
 from __future__ import annotations

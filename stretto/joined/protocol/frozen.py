@@ -1,4 +1,8 @@
-"""Compares the frozen weights of two machines, which may have loaded one model in different floating-point types."""
+"""Compares the frozen weights of two machines, which may have loaded one model in different floating-point types.
+
+Tensors match by a checksum, or within the error of other kernels. If they were rounded differently, eight elements and
+the root mean square must agree. Quantized data must be equal. A tensor of an unreadable class causes a warning.
+"""
 
 from __future__ import annotations
 

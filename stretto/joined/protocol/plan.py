@@ -1,4 +1,9 @@
-"""Whose update counts in a round, and the state of the run after it. All machines compute the same."""
+"""Whose update counts in a round, and the state of the run after it. All machines compute the same.
+
+With divided epochs, a script that lags trains with the furthest script's learning rates. If those decay during an
+interval, its update counts less by the same factor. While the furthest script is away, its last rates are only upper
+limits. The first interval of a restarted script does not count if the script has loaded no optimizer state.
+"""
 
 from __future__ import annotations
 

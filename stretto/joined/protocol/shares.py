@@ -1,4 +1,9 @@
-"""Which machine trains which share of the data, and how large the shares are."""
+"""Which machine trains which share of the data, and how large the shares are.
+
+Without ``--share``, the sizes follow the first source that all machines have: the best speeds in the last finished run
+of this command, the shares of the last run, a benchmark of the GPUs, or their count. The first two count only if no
+machine's GPU count has changed. Speeds within 20% give equal shares.
+"""
 
 from __future__ import annotations
 

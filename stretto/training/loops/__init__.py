@@ -1,6 +1,6 @@
 """The kinds of training loop. Each says where a step begins, and who counts the step.
 
-``docs/architecture.md`` has examples. To add a kind:
+To add a kind:
 
 1. Write a class with the members of :class:`LoopKind`, in a module of this package. Without a loader, the class must
    also start saves and changes of strategy, as ``WithOptimizer`` does. The class calls these methods of ``Position``:
@@ -11,9 +11,26 @@
 
 2. Let :class:`LoopSelector` choose the class. If the caller has to ask for it, add a method like ``drive()`` there and
    in :mod:`stretto.agent.loop`. The latest such call holds.
-3. Add a row to the examples, and its loop to ``tests/simulation/test_kinds_of_loop.py``, which runs each row.
+3. Add a row to the table below, and its loop to ``tests/simulation/test_kinds_of_loop.py``, which runs each row.
 
 :class:`~stretto.training.step.Step` does not change.
+
+These are ``run_steps``, ``committed_steps``, ``batches_drawn`` and ``optimizer_steps`` of two agents after six
+iterations of a loop, in the middle of an epoch. A *GAN* has two backward passes and two optimizers in each iteration.
+With *critic 5:1*, the first optimizer steps five times and the second once. A *driven* loop calls
+``agent.loop.drive()``, as ``rl`` does.
+
+| strategy  | batches | iteration                        | run | committed | drawn | optimizer |
+| allreduce | shard() | plain                            | 6   | 6         | 6     | 6         |
+| allreduce | shard() | accumulates every other batch    | 3   | 3         | 6     | 3         |
+| allreduce | shard() | GAN                              | 6   | 6         | 6     | 12        |
+| diloco(4) | shard() | plain                            | 6   | 4         | 6     | 6         |
+| diloco(4) | shard() | accumulates every other batch    | 3   | 4         | 6     | 3         |
+| allreduce | own     | plain                            | 6   | 6         | None  | 6         |
+| allreduce | own     | GAN                              | 6   | 12        | None  | 12        |
+| allreduce | own     | critic 5:1                       | 30  | 36        | None  | 36        |
+| diloco(4) | own     | plain                            | 6   | 1         | None  | 6         |
+| allreduce | own     | driven, with two optimizer steps | 6   | 6         | None  | 12        |
 """
 
 from __future__ import annotations
