@@ -1,1 +1,1 @@
-"""The live view of a run: whether it finds the slow agent, and what it costs."""
+"""What the live view of a run costs."""

@@ -123,7 +123,7 @@ def main() -> None:
         "without dedicated servers (`servers=0`). Each host runs a real communicator with TLS. Seconds: until "
         f"the calls of all agents are done. One plain stream reaches {stream:.0f} Mbit/s in the same run, and "
         f"{streams:.0f} Mbit/s if every host sends to the next one at the same time. Bytes are those of the host with "
-        "the most. The same numbers and more are in `server-laboratory.json` beside this page."
+        "the most."
     )
     (options.folder / f"{NAME}.json").write_bytes(msgspec.json.format(msgspec.json.encode(rows)) + b"\n")
     pages.write(options.folder, NAME, "The parameter server between four hosts", about, [section(rows)], where)

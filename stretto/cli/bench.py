@@ -227,7 +227,7 @@ def _replace_section(folder: str, section: Section) -> None:
     if not path.exists():
         raise UsageError(f"--folder {folder}: there is no {path.name}; write it first with stretto bench all --folder")
     before = msgspec.json.decode(path.read_bytes(), type=Measured)
-    section = msgspec.structs.replace(section, about=f"{section.about} Measured in a later run than other tables.")
+    section = msgspec.structs.replace(section, about=f"{section.about} The load average above does not apply.")
     sections = [section if one.title == section.title else one for one in before.sections]
     sections += [] if section in sections else [section]
     _write(folder, CORE, before.machine, sections)

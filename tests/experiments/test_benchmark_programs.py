@@ -44,8 +44,8 @@ def test_one_command_lists_all_programs(capsys: pytest.CaptureFixture[str]) -> N
 def test_the_programs_of_a_folder_run_until_one_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     started = []
     monkeypatch.setattr("subprocess.call", lambda command: started.append(command[2:]) or 3 * (len(started) == 2))
-    assert command_line.main(["network", "--quick"]) == 3
-    assert started == [["benchmarks.network.allreduce", "--quick"], ["benchmarks.network.links", "--quick"]]
+    assert command_line.main(["auto", "--quick"]) == 3
+    assert started == [["benchmarks.auto.extra_samples", "--quick"], ["benchmarks.auto.ladder", "--quick"]]
 
 
 def test_every_page_names_a_command_that_exists() -> None:
@@ -56,6 +56,12 @@ def test_every_page_names_a_command_that_exists() -> None:
         assert command is not None, f"{path.name} does not name the command that writes it"
         assert command[1] is None or command[1] in PROGRAMS, f"{path.name}: there is no {command[1]}"
         assert command[1] is None or command[1].split(".")[1] == path.parents[1].name, f"{path} is misplaced"
+
+
+def test_every_program_is_named_by_a_page_or_a_result() -> None:
+    paths = [*ROOT.glob("docs/**/*.md"), *ROOT.glob("benchmarks/**/*.md")]
+    text = "".join(path.read_text(encoding="utf-8") for path in paths)
+    assert not [name for name in command_line.find_benchmarks() if name not in text]
 
 
 def test_a_quick_run_does_not_overwrite_the_published_page(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

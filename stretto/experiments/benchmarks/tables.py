@@ -159,7 +159,7 @@ def markdown_table(headers: Sequence[str], rows: Iterable[Sequence[str]]) -> lis
 
 def page(sections: Sequence[Section], where: Machine | None, heading: Heading = CORE) -> str:
     """Returns a Markdown page with all tables. ``where``: the machine, or None if ``heading.about`` names it."""
-    beside = f"; the same numbers and more are in `{heading.name}.json` beside this page" if heading.numbers else ""
+    beside = f", which also writes `{heading.name}.json`" if heading.numbers else ""
     described = where and (
         f"{where.processor}, {where.cores} cores, Linux {where.kernel}, Python {where.python}, torch {where.torch}"
         + (f"; load average before the measurements: {where.load}." if where.load is not None else ".")

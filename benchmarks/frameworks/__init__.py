@@ -1,1 +1,0 @@
-"""Hugging Face Trainer and Lightning with Stretto, and with PyTorch's DDP."""

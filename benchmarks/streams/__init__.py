@@ -1,1 +1,0 @@
-"""Training on messages as they arrive: how many a second, and after which delay."""
