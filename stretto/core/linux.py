@@ -84,10 +84,19 @@ def has_exited(pid: int) -> bool:
 
 def ignores_signal(pid: int, number: int) -> bool:
     """Return whether a process ignores a signal; False if it is gone, or if the kernel does not tell."""
+    return _is_in_mask(pid, b"SigIgn:", number, default=False)
+
+
+def handles_signal(pid: int, number: int) -> bool:
+    """Return whether a process has a handler for a signal; True if it is gone, or if the kernel does not tell."""
+    return _is_in_mask(pid, b"SigCgt:", number, default=True)
+
+
+def _is_in_mask(pid: int, field: bytes, number: int, *, default: bool) -> bool:
     with suppress(OSError, IndexError):
-        mask = Path(f"/proc/{pid}/status").read_bytes().partition(b"SigIgn:")[2].split()[0]
+        mask = Path(f"/proc/{pid}/status").read_bytes().partition(field)[2].split()[0]
         return bool(int(mask, 16) >> (number - 1) & 1)
-    return False
+    return default
 
 
 def mapped_files(pid: int) -> str:

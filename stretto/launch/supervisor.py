@@ -35,6 +35,7 @@ from pathlib import Path
 from typing import Final, Self
 
 from stretto.core import name_of
+from stretto.core.linux import handles_signal
 from stretto.errors import DataError, NetworkError, ScriptFailed, TurnedAway
 from stretto.launch.agent_process import AgentProcess, Outcome, ProcessRun, RestartPolicy
 from stretto.launch.endings import UNSAVED, OpenFailure, save_ending, unfinished_first_agent
@@ -230,7 +231,10 @@ class Supervisor:
         self._is_saving = True
         for agent in self._training_agents:
             if agent.is_running:
-                os.kill(agent.run.group.pgid, number if self._runs_commands else signal.SIGTERM)
+                pid = agent.run.group.pgid
+                # A machine that is still importing has no handlers, and SIGINT would make it print a traceback.
+                passes_on = self._runs_commands and handles_signal(pid, signal.SIGTERM)
+                os.kill(pid, number if passes_on else signal.SIGTERM)
 
     def terminate(self) -> None:
         """End all processes within a moment, without showing their errors."""

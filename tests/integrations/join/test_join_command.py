@@ -18,6 +18,7 @@ from stretto.errors import UsageError
 from stretto.hooks.settings import Options, Settings
 from stretto.joined.invitation import Invitation, read_invitation
 from stretto.joined.launch import Launch
+from stretto.joined.launcher import STOP_NOTICE
 from stretto.joined.machine import command
 from stretto.launch.process_groups import adopt_orphans
 
@@ -153,3 +154,25 @@ def test_a_rank_that_died_before_its_launcher_is_reaped():
     finally:
         adopt_orphans(False)
     assert set(psutil.Process().children()) <= set(before)
+
+
+@pytest.mark.network
+def test_ctrl_c_while_the_machines_import_prints_no_traceback(tmp_path):
+    (tmp_path / "sitecustomize.py").write_text(
+        "import signal, sys\n"
+        "if 'stretto.joined.machine' in sys.orig_argv:\n"
+        "    print('importing', flush=True)\n"
+        "    signal.pause()\n"
+    )
+    with subprocess.Popen(
+        [*STRETTO, "join", "--local=2", "--", "true"],
+        env=os.environ | {"PYTHONPATH": str(tmp_path)},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+    ) as launcher:
+        line = launcher.stdout.readline()
+        launcher.send_signal(signal.SIGINT)
+        errors = launcher.communicate()[1]
+    assert "importing" in line and launcher.returncode == 128 + signal.SIGINT
+    assert errors.splitlines() == [f"stretto: {STOP_NOTICE}"]
