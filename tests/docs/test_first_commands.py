@@ -124,7 +124,7 @@ def type_in(hosts, line, answer="yes"):
 def test_the_quick_start_trains_on_hosts_that_were_just_rented(hosts):
     code, said = type_in(hosts, QUICK_START[0])
     assert code == 0 and (hosts.work("laptop") / "out/model.pt").exists()
-    assert [said.count(text) for text in ("(yes/no", "installing Stretto", "working directory is ~/work")] == [3, 3, 3]
+    assert [said.count(text) for text in ("(yes/no", "installing Stretto", "directory there is ~/work")] == [3, 3, 1]
     assert "hf_secret" not in said + type_in(hosts, "stretto logs")[1]
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import secrets
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -56,21 +57,19 @@ def check_hosts(
     copier = Copier(command, job.options.checkpoint, wanted=job.is_input) if copies else None
     confirm_new_keys(command, [host.name for host in hosts])
 
-    def settle(given: Host) -> Host:
-        host = settle_folder(given, command, copies=copies)
-        if host.folder != given.folder:
-            warn(f"{host.name} cannot use {given.folder}, so its working directory is {host.folder}")
-        return host
-
-    def check(given: Host) -> _Checked:
-        host = given if copies else settle(given)
+    def check(host: Host) -> _Checked:
+        host = host if copies else settle_folder(host, command, copies=False)
         return _check(host, stack.enter_context(Session(command, host)), job, command)
 
+    settled = hosts
     if copier is not None:
-        hosts = for_all(settle, hosts)
-        for_all(lambda host: _copy(copier, host, job, command), hosts)
+        settled = for_all(lambda host: settle_folder(host, command, copies=True), hosts)
+        for_all(lambda host: _copy(copier, host, job, command), settled)
     with contextlib.ExitStack() as stack:
-        checked = for_all(check, hosts)
+        checked = for_all(check, settled)
+        if moved := [one.host for one, given in zip(checked, hosts, strict=True) if one.host.folder != given.folder]:
+            names = ", ".join(host.name for host in moved)
+            warn(f"{names} cannot use {os.getcwd()}, so the working directory there is {moved[0].folder}")
         source, files = _reference(checked, job, run)
         for_all(lambda one: _compare(one, job, source, files), checked)
         if len({one.facts.torch.partition("+")[0] for one in checked}) > 1:
