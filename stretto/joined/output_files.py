@@ -39,6 +39,16 @@ def list_files(folder: Path) -> Listing:
     return found
 
 
+def list_empty_folders(folder: Path) -> frozenset[bytes]:
+    """Return the folders that no file implies, and ``.`` if the folder exists. A script may rely on them."""
+    empty = {b"."} if os.path.isdir(folder) else set()
+    for path in _walk(folder):
+        with suppress(OSError):
+            if not path.is_symlink() and not os.listdir(path):
+                empty.add(os.fsencode(path.relative_to(folder)))
+    return frozenset(empty)
+
+
 def in_both(one: Listing, other: Listing) -> set[bytes]:
     """Return the names of the files that are the same in two listings."""
     return {name for name, _ in one.items() & other.items()}
@@ -146,7 +156,12 @@ def describe_replaced(folder: Path) -> str:
 
 
 def megabytes(size: float) -> str:
-    return f"{size / 1e6:,.1f} MB"
+    """Return a size for a message.
+
+    >>> megabytes(0), megabytes(900), megabytes(2.5e6)
+    ('0.0 MB', 'under 0.1 MB', '2.5 MB')
+    """
+    return "under 0.1 MB" if 0 < size < 1e5 else f"{size / 1e6:,.1f} MB"
 
 
 def name_some(names: Collection[bytes] | Mapping[bytes, str]) -> str:

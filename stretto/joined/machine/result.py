@@ -100,13 +100,16 @@ class MachineResult:
         homes = filter(None, gather(self._group, own, list[tuple[handover.Survey, dict[str, Ticket]]]).values())
         if found.owner == name:
             return
-        outdated = found.owned
+        outdated, empty = found.owned, found.empty
         for home, tickets in next(homes, []):
+            empty = home.empty
             is_cleared = home.owner == found.owner and not home.files  # (the first machine had checkpoints too)
             if not is_cleared:
                 outdated = handover.find_outdated(found, tickets[found.owner], home.files)
         with _explaining(found.folder):
             _tell([handover.take(found, name, outdated), handover.describe_kept(found, outdated)])
+            if outdated:
+                handover.create_folders(Path(found.folder), empty)
         if self._is_home:
             save_ticket(name, Ticket(destination=found.folder, found=found.files))
 
@@ -283,4 +286,4 @@ def _explaining(folder: Path | str) -> Iterator[None]:
     try:
         yield
     except OSError as e:
-        raise DataError(f"this machine cannot move the files of another run out of {folder} ({e}); move them") from e
+        raise DataError(f"this machine cannot take over {folder}: {e}") from e

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -18,7 +20,7 @@ from stretto.joined.result.records import Ticket, load_ticket, save_ticket
 from stretto.joined.result.remote import Offer
 from stretto.launch.hosts.run import Run
 from stretto.launch.hosts.run_folder import RunFolder, known_runs
-from stretto.launch.hosts.ssh import HostError
+from stretto.launch.hosts.ssh import HostError, is_here
 
 _SMALL_BYTES: Final = 100_000_000
 """Final weights up to this size always come home, since a long log could pass for so small a model."""
@@ -46,11 +48,23 @@ def collect(run: Run, command: str | None, destination: Path | None = None) -> b
     if run.outcome is None or _was_stopped_early(run):
         mention_unfetched(run)
         return False
-    ticket = load_ticket(run.name)
-    if _is_home(ticket) and destination in (None, Path(ticket.destination)):
-        say(f"the result of {run.name} is in {ticket.destination}")
-        return True
-    return _Collector(Hosts(run, command), destination).collect()
+    with _taking_turns(RunFolder(run.name, None)):
+        ticket = load_ticket(run.name)
+        if _is_home(ticket) and destination in (None, Path(ticket.destination)):
+            say(f"the result of {run.name} is in {ticket.destination}")
+            return True
+        return _Collector(Hosts(run, command), destination).collect()
+
+
+@contextmanager
+def _taking_turns(place: RunFolder) -> Iterator[None]:
+    """All terminals that follow a run see its end at once. Their copies would write the same files."""
+    with ExitStack() as stack:
+        with suppress(OSError):  # (a state folder that cannot be written must not keep the result away)
+            if stack.enter_context(place.lock("fetch")) is None:
+                say(f"another terminal is fetching the result of {place.name}; waiting for it")
+                stack.enter_context(place.lock("fetch", waits=True))
+        yield
 
 
 def _is_home(ticket: Ticket) -> bool:
@@ -87,7 +101,8 @@ def mention_release(run: Run) -> None:
             "--give-up if you do not need it"
         )
     if not waiting and _is_home(load_ticket(run.name)):
-        say("the result is here, so you can release the hosts")
+        is_host = any(is_here(run, index) for index in range(len(run.hosts)))
+        say(f"the result is here, so you can release the {'other hosts' if is_host else 'hosts'}")
 
 
 class _Collector:
@@ -148,7 +163,7 @@ class _Collector:
         absent = holding.expected - copy.names - copy.skipped.keys()
         is_exact = holding.is_saved and not (absent or copy.skipped or changed)
         files = {name: stamp for name, stamp in list_files(destination).items() if name in copy.names}
-        save_ticket(self._run.name, replace(self._ticket, destination=str(destination), fetched=files))
+        save_ticket(self._run.name, replace(self._ticket, destination=str(destination), fetched=files, missing=absent))
         say(f"fetched the result from {name}: {copy.summary}")
         has_weights = self._fetch_final_weights(is_needed=not is_exact)
         save_ticket(self._run.name, replace(load_ticket(self._run.name), is_whole=is_exact))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import stat
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -12,7 +13,15 @@ import psutil
 from msgspec import Struct
 
 from stretto.errors import UsageError
-from stretto.joined.output_files import REPLACED, Listing, describe_replaced, in_both, list_files, name_some
+from stretto.joined.output_files import (
+    REPLACED,
+    Listing,
+    describe_replaced,
+    in_both,
+    list_empty_folders,
+    list_files,
+    name_some,
+)
 from stretto.joined.result.records import Owner, Ticket, load_holding, load_owner, save_owner
 from stretto.launch.hosts.run_folder import KEPT_STATES, RunFolder, host_folders
 
@@ -26,6 +35,7 @@ class Survey(Struct, frozen=True, kw_only=True):
         owner: the last run that has used the folder; empty if that is not known.
         is_finished: whether that run has a final model.
         owned: those of the ``files`` that are of that run.
+        empty: see :func:`list_empty_folders`.
     """
 
     folder: str
@@ -33,6 +43,7 @@ class Survey(Struct, frozen=True, kw_only=True):
     owner: str
     is_finished: bool
     owned: frozenset[bytes]
+    empty: frozenset[bytes] = frozenset()
 
 
 def survey(folder: Path, own_runs: Collection[str] = ()) -> Survey:
@@ -53,6 +64,7 @@ def survey(folder: Path, own_runs: Collection[str] = ()) -> Survey:
         owner=owner,
         is_finished=bool(holdings),
         owned=owned if holdings or not owner else frozenset(files),
+        empty=list_empty_folders(folder),
     )
 
 
@@ -72,7 +84,7 @@ def find_outdated(found: Survey, ticket: Ticket, at_home: Listing) -> frozenset[
         return frozenset()
     if ticket.fetched is not None:
         intact = in_both(ticket.fetched, at_home)
-        return frozenset() if intact and intact == ticket.fetched.keys() else found.owned - intact
+        return found.owned & ticket.missing if intact and intact == ticket.fetched.keys() else found.owned - intact
     if found.is_finished or (ticket.found and not at_home):  # (the first is a result that has never come home)
         return found.owned
     deleted = ticket.found.keys() - at_home.keys()
@@ -95,11 +107,20 @@ def take(found: Survey, run: str, outdated: Collection[bytes]) -> str:
     """
     folder, said = Path(found.folder), ""
     if names := [name for name in outdated if os.path.lexists(folder / os.fsdecode(name))]:  # (hosts may share it)
-        aside = _set_aside(folder, names, found.owner)
+        try:
+            aside = _set_aside(folder, names, found.owner)
+        except OSError as e:
+            raise OSError(f"the files of {found.owner} cannot be moved out of {folder} ({e}); move them") from e
         said = f"files of {found.owner} have moved from {folder} to {aside}. {describe_replaced(aside.parents[1])}"
     left = [(name, files) for name, files in load_owner(folder).left.items() if name != found.owner]
     save_owner(folder, Owner(run, dict([*left[-_KEPT_LISTINGS:], (found.owner, found.files)])))
     return said
+
+
+def create_folders(folder: Path, names: Iterable[bytes]) -> None:
+    for name in map(os.fsdecode, names):
+        with suppress(FileExistsError, NotADirectoryError):  # (a file of this machine has that name)
+            (folder / name).mkdir(parents=True)
 
 
 def take_back(folder: Path, runs: Sequence[str]) -> list[str]:
@@ -123,6 +144,7 @@ def take_back(folder: Path, runs: Sequence[str]) -> list[str]:
     left = owner.left.get(former, {})
     own = in_both(left, found.files)
     said = [take(found, runs[0], found.owned - own), describe_kept(found, found.owned | own)]
+    create_folders(folder, found.empty & {b"."})
     for aside in find_set_aside(folder, former):
         if names := in_both(left, list_files(aside)) - list_files(folder).keys():
             _move(aside, folder, names)
@@ -153,8 +175,16 @@ def _move(source: Path, target: Path, names: Iterable[bytes]) -> None:
     for name in map(os.fsdecode, names):
         (target / name).parent.mkdir(parents=True, exist_ok=True)
         with suppress(FileNotFoundError):
+            _make_writable(source / parent for parent in Path(name).parents)
             (source / name).rename(target / name)
     for parent, folders, _ in os.walk(source, topdown=False):  # (an empty folder could pass for a checkpoint)
         for name in folders:
             with suppress(OSError):
                 Path(parent, name).rmdir()
+
+
+def _make_writable(folders: Iterable[Path]) -> None:
+    """A script may have copied a read-only folder."""
+    for folder in folders:
+        if not (mode := folder.stat().st_mode) & stat.S_IWUSR:
+            folder.chmod(mode | stat.S_IWUSR)

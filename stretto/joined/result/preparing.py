@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -12,12 +12,12 @@ from msgspec.structs import replace
 from stretto.errors import UsageError
 from stretto.joined.launch import Launch
 from stretto.joined.launcher import launch_of, say
-from stretto.joined.output_files import OWN, Listing, in_both, list_files, name_some
+from stretto.joined.output_files import OWN, Listing, in_both, list_empty_folders, list_files, name_some
 from stretto.joined.result.calls import Hosts
 from stretto.joined.result.handover import Survey, describe_kept, find_outdated
 from stretto.joined.result.places import folder_of
 from stretto.joined.result.records import Ticket, load_ticket, save_ticket
-from stretto.joined.result.remote import Inspect, Take
+from stretto.joined.result.remote import CreateFolders, Inspect, Take
 from stretto.launch.hosts.copying import Copier
 from stretto.launch.hosts.host_keys import confirm_new_keys
 from stretto.launch.hosts.run import Host, Run
@@ -49,9 +49,13 @@ def prepare(run: Run, destination: Path | None, *, copies: bool) -> None:
     if destination is not None:
         hosts, at_home = Hosts(run, None), list_files(destination)
         surveys = _inspect_all(hosts)
+        save_ticket(run.name, Ticket(destination=str(destination), found=at_home))  # (before a folder names this run)
         if not run.job.resumes:  # (otherwise each machine takes its folder back)
             _hand_over(hosts, surveys, destination, at_home, copies=copies)
-        save_ticket(run.name, Ticket(destination=str(destination), found=at_home))
+        elif copies:
+            own = {index: found for index, found in surveys.items() if found.owner in (*run.job.resumes, "")}
+            _copy_inputs(hosts, own, destination, at_home)
+        for_all(lambda index: _create_folders(hosts, index, surveys[index]), surveys)
     RunFolder(run.name, None).is_open = True
 
 
@@ -92,11 +96,14 @@ def _hand_over(
     _say_for_hosts(run, dict(zip(surveys, moved, strict=True)))
     _say_for_hosts(run, {index: describe_kept(found, outdated[index]) for index, found in surveys.items()})
     if any(_find_only_copies(found, at_home) - outdated[index] for index, found in surveys.items()):
-        unsent = f", and {destination} of this machine is not sent" * bool(at_home)
+        sent = _copy_inputs(hosts, surveys, destination, at_home) if copies else set()
+        rest = "the rest of " * bool(sent)
+        unsent = f", and {rest}{destination} of this machine is not sent" * bool(at_home.keys() - sent)
         say(f"the hosts keep their own files{unsent}. To start without them, stop this run and name another folder")
-    elif at_home:
-        if copies:
-            _copy_output(hosts, [run.hosts[index] for index in surveys])
+        return
+    if copies:
+        _copy_output(hosts, surveys, destination)
+    if at_home:
         _mention_unsent(hosts, destination, at_home)
 
 
@@ -117,11 +124,47 @@ def _find_only_copies(found: Survey, at_home: Listing) -> set[bytes]:
     return found.files.keys() - in_both(found.files, at_home) - (found.owned if found.is_finished else set())
 
 
-def _copy_output(hosts: Hosts, receivers: Sequence[Host]) -> None:
-    def is_output(path: Path) -> bool:
-        return not hosts.run.job.is_input(path) and not any(part.startswith(OWN) for part in path.parts)
+def _folder_here(run: Run, index: int) -> Path:
+    """Return the folder of this machine that corresponds to the output folder of a host."""
+    folder = folder_of(launch_of(run), run.labels(index).start)
+    project = Path.home() / os.path.expanduser(run.hosts[index].folder)
+    return Path(os.path.abspath(folder.relative_to(project) if folder.is_relative_to(project) else folder))
 
-    for_all(Copier(hosts.command, None, wanted=is_output).copy_to, receivers)
+
+def _create_folders(hosts: Hosts, index: int, found: Survey) -> None:
+    if names := list_empty_folders(_folder_here(hosts.run, index)):
+        hosts.ask(index, CreateFolders(found.folder, names), None)
+
+
+def _copy_output(hosts: Hosts, surveys: Mapping[int, Survey], destination: Path) -> None:
+    """Only the destination has got the results of the hosts. Another folder here may be older than theirs."""
+    stale = {_folder_here(hosts.run, index) for index, found in surveys.items() if found.files} - {destination}
+    if any(map(os.path.lexists, hosts.run.job.outputs)):
+        _copy(hosts, surveys, lambda path: not any(map(path.is_relative_to, stale)))
+
+
+def _copy_inputs(hosts: Hosts, surveys: Mapping[int, Survey], destination: Path, at_home: Listing) -> set[bytes]:
+    """Send the files that came from this machine and that no script has changed, such as settings. Return them."""
+    unchanged, written = set[bytes](), set[bytes]()
+    for found in surveys.values():
+        same = in_both(found.files, at_home) | in_both(found.files, load_ticket(found.owner).found)
+        unchanged |= same
+        written |= found.files.keys() - same
+    if names := (unchanged - written) & at_home.keys():
+        paths = {destination / os.fsdecode(name) for name in names}
+        _copy(hosts, surveys, paths.__contains__)
+    return names
+
+
+def _copy(hosts: Hosts, receivers: Iterable[int], is_wanted: Callable[[Path], bool]) -> None:
+    """Send files of the output folders. ``is_wanted`` gets absolute paths."""
+
+    def is_sent(path: Path) -> bool:
+        is_output = not hosts.run.job.is_input(path) and not any(part.startswith(OWN) for part in path.parts)
+        is_folder = str(path) in hosts.run.job.outputs  # (as a link, it would replace the folder that was checked)
+        return is_output and not is_folder and is_wanted(path.absolute())
+
+    for_all(Copier(hosts.command, None, wanted=is_sent).copy_to, [hosts.run.hosts[index] for index in receivers])
 
 
 def _mention_unsent(hosts: Hosts, destination: Path, at_home: Listing) -> None:

@@ -44,12 +44,14 @@ class Ticket(Struct, frozen=True, kw_only=True):
         destination: the folder that gets the result.
         found: its files when the run began; on an invited machine, when that has left the run.
         fetched: the files of the result, once they are there.
+        missing: the leader's files that the host which supplied the result did not have.
         is_whole: whether the hosts have nothing more to give.
     """
 
     destination: str = ""
     found: Listing = {}
     fetched: Listing | None = None
+    missing: frozenset[bytes] = frozenset()
     is_whole: bool = False
 
 

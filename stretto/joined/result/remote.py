@@ -38,6 +38,11 @@ class Take(Struct, frozen=True, tag=True):
     outdated: frozenset[bytes]
 
 
+class CreateFolders(Struct, frozen=True, tag=True):
+    folder: str
+    names: frozenset[bytes]
+
+
 class Ask(Struct, frozen=True, tag=True):
     """The answer is an :class:`Offer`."""
 
@@ -56,7 +61,7 @@ class SendFile(Struct, frozen=True, tag=True):
     path: str
 
 
-Request: TypeAlias = Inspect | Take | Ask | SendFolder | SendFile
+Request: TypeAlias = Inspect | Take | CreateFolders | Ask | SendFolder | SendFile
 
 
 class Weights(Struct, frozen=True, order=True):
@@ -98,6 +103,9 @@ def serve(reader: Stream, writer: Stream) -> None:
                 answer(_inspect(request))
             case Take():
                 answer(handover.take(request.found, request.run, request.outdated))
+            case CreateFolders():
+                handover.create_folders(Path(request.folder), request.names)
+                answer(None)
             case Ask():
                 answer(_make_offer(request.run, RunFolder(request.run, request.index)))
             case SendFolder():

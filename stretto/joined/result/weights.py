@@ -27,14 +27,23 @@ def find_weights(part: str, command: str | None, scratch: Path) -> tuple[str, Sa
     on_hosts = {run.name: run for run in known_runs() if run.job.command and not run.is_invited}
     for name in sorted((name for name in here.keys() | on_hosts.keys() if part in name), reverse=True):
         if name in here and not (name in on_hosts and _has_missed_steps(on_hosts[name])):
-            return name, max(map(read_run, here[name]), key=lambda one: one.header.state.steps)
-        if (saved := _fetch(Hosts(on_hosts[name], command), scratch / "weights")) is not None:
-            return name, saved
+            return name, _read_latest(here[name])
+        saved, problems = _fetch(Hosts(on_hosts[name], command), scratch / "weights")
+        if saved is not None or name in here:
+            if problems:
+                say(f"other hosts may have later weights. {problems}")
+            return name, _read_latest(here[name]) if saved is None else saved
+        if problems:
+            raise DataError(f"the weights of {name} have not come. {problems}")
         say(f"the hosts have no weights of {name}")
     raise DataError(
         f"this machine knows no weights of a run{part and f' named {part!r}'}; use the machine that has started the "
         f"run, or one that has trained. A machine keeps the weights of its last {KEPT_STATES} runs"
     )
+
+
+def _read_latest(paths: list[Path]) -> SavedRun:
+    return max(map(read_run, paths), key=lambda one: one.header.state.steps)
 
 
 def _has_missed_steps(run: Run) -> bool:
@@ -43,7 +52,8 @@ def _has_missed_steps(run: Run) -> bool:
     return run.name not in final_weights() and (has_finished or run.present.isdisjoint(host_folders(run.name)))
 
 
-def _fetch(hosts: Hosts, target: Path) -> SavedRun | None:
+def _fetch(hosts: Hosts, target: Path) -> tuple[SavedRun | None, str]:
+    """Return the latest weights that a host gives, and the failures of the hosts that may have later ones."""
     offers, problems = hosts.gather_offers()
     for weights, index in sorted(((one.weights, index) for index, one in offers.items() if one.weights), reverse=True):
         try:
@@ -54,9 +64,5 @@ def _fetch(hosts: Hosts, target: Path) -> SavedRun | None:
         except DataError:
             problems[index] = f"{hosts.run.hosts[index].name}: {weights.path} is damaged"
         else:
-            if problems and not weights.is_final:
-                say(f"other hosts may have later weights. {'. '.join(problems.values())}")
-            return saved
-    if problems:
-        raise DataError(f"the weights of {hosts.run.name} have not come. {'. '.join(problems.values())}")
-    return None
+            return saved, "" if weights.is_final else ". ".join(problems.values())
+    return None, ". ".join(problems.values())

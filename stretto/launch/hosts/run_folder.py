@@ -14,7 +14,8 @@
 and the notes that :data:`Note` lists.
 
 Hosts may share a home folder, so each has its own number. A launcher keeps ``run.json`` in ``RUN/launcher``,
-with ``ticket.json`` and the final weights that it has fetched. See :mod:`stretto.joined.result.records`.
+with ``ticket.json``, the lock ``fetch``, and the final weights that it has fetched.
+See :mod:`stretto.joined.result.records`.
 """
 
 from __future__ import annotations

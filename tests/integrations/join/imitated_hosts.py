@@ -48,6 +48,7 @@ class World:
             "joined.result.records.state_folder": self._state_folder,
             "joined.result.places.state_folder": self._state_folder,
             "joined.result.calls.Hosts._connect": lambda hosts, index, _: self._connect(hosts.run.hosts[index].name),
+            "joined.result.preparing.Copier": self._make_copier,
             "joined.machine.result.OutputService": lambda *_: SimpleNamespace(),
             "joined.on_hosts._ask_hosts": lambda run, _: self._learn(run),
             "launch.hosts.launcher.new_name": lambda _: f"run-{next(numbers):02}",
@@ -106,6 +107,14 @@ class World:
         with ThreadPoolExecutor(len(present)) as pool:
             list(pool.map(deliver, present))
         self._end(Outcome(kind="finished", exit_code=0, wall=0, first_host=min(present)))
+
+    def _make_copier(self, *_, wanted):
+        def copy_to(host):
+            for path in filter(wanted, filter(Path.is_file, Path().rglob("*"))):
+                (host.folder / path).parent.mkdir(parents=True, exist_ok=True)
+                shutil.copy2(path, host.folder / path)
+
+        return SimpleNamespace(copy_to=copy_to)
 
     def _machine(self, run, index, gather=None):
         launch = replace(launch_of(run), output=str(self.out(run.hosts[index].name)))

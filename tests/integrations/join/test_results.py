@@ -1,14 +1,18 @@
 """A trained model is never lost, overwritten or mistaken for another."""
 
+import queue
 import random
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from imitated_hosts import WEIGHTS, World
 
 from stretto.errors import DataError, UsageError
-from stretto.launch.hosts.run_folder import KEPT_STATES
+from stretto.joined.result import collecting
+from stretto.launch.hosts.run_folder import KEPT_STATES, RunFolder
 
 RELEASE = "you can release the hosts"
 FIRST, SECOND = "the final model of run-00", "the final model of run-01"
@@ -143,6 +147,89 @@ def test_the_hosts_are_not_released_while_the_copy_lacks_something(finished):
     (finished.out("a") / "best").symlink_to(finished.root)
     said = finished.type("attach").said
     assert "the copy lacks 'best' (a link out of the folder" in said and RELEASE not in said
+
+
+def test_a_host_that_has_got_the_result_is_not_released(finished, monkeypatch):
+    monkeypatch.setattr(collecting, "is_here", lambda _, index: index == 0)
+    assert "release the other hosts" in finished.type("attach").said
+
+
+def test_the_hosts_get_the_empty_folders_that_a_script_may_rely_on(world):
+    world.join()
+    (world.out() / "model").unlink()
+    (world.out() / "samples").mkdir()
+    assert "have moved" in world.join("--detach").said
+    assert all((world.out(name) / "samples").is_dir() for name in "ab")
+
+
+def test_files_are_set_aside_from_a_read_only_folder(world, monkeypatch):
+    def rename(source, target):  # (as for a user other than root)
+        if not source.parent.stat().st_mode & 0o200:
+            raise PermissionError(source)
+        source.replace(target)
+
+    monkeypatch.setattr(Path, "rename", rename)
+    world.join("--detach")
+    shutil.copytree(world.out("b"), world.out("a") / "base").chmod(0o555)
+    world.type("attach")
+    world.out().rename("first")
+    assert world.join().code == 0 and not (world.out("a") / "base").exists()
+
+
+def test_an_old_folder_beside_the_destination_is_not_sent_over_a_result(world):
+    world.out().mkdir()
+    (world.out() / "model").write_text("a trial")
+    for _ in range(2):
+        world.join("--copy --fetch-to=other")
+    assert world.seen == {"run-00": {"a trial"}, "run-01": {FIRST}}
+
+
+@pytest.mark.parametrize("option", ["", "--resume"])
+def test_edited_settings_in_the_output_folder_are_sent_and_old_checkpoints_are_not(world, option):
+    world.out().mkdir()
+    for name in ("model", "settings"):
+        (world.out() / name).write_text("old")
+    world.join("--copy --detach")
+    world.stop()
+    (world.out() / "settings").write_text("edited")
+    world.join(f"--copy --detach {option}")
+    assert (world.out("b") / "settings").read_text() == "edited" and world.seen["run-01"] == {"part of run-00"}
+
+
+def test_an_interrupted_start_does_not_let_the_next_run_see_what_was_moved_away(world, monkeypatch):
+    world.join()
+    monkeypatch.setattr("stretto.joined.result.preparing.Copier", Mock(side_effect=KeyboardInterrupt))
+    assert "interrupted" in world.join("--copy").said
+    world.out().rename("first")
+    world.join()
+    assert world.seen["run-02"] == {None}
+
+
+def test_a_file_that_has_not_come_home_is_kept_from_the_next_run(world):
+    world.join("--detach")
+    (world.out("a") / "best").write_text("only here")
+    world.finish()
+    world.down.add("a")
+    assert "the copy lacks 'best'" in world.type("attach").said
+    world.down.clear()
+    world.join("--detach")
+    assert [".stretto-replaced" in path.parts for path in world.root.rglob("best")] == [True]
+
+
+def test_a_terminal_waits_while_another_one_fetches_the_result(finished, monkeypatch):
+    said = queue.SimpleQueue()
+    monkeypatch.setattr(collecting, "say", said.put)
+    with ThreadPoolExecutor(1) as pool, RunFolder("run-00", None).lock("fetch"):
+        second = pool.submit(collecting.collect, finished.runs["run-00"], None)
+        assert "another terminal" in said.get(timeout=30) and finished.model() is None
+    assert second.result() and finished.model() == FIRST
+
+
+def test_weights_on_this_disk_need_no_host(finished):
+    finished.type("attach")
+    RunFolder("run-00", None).final_weights.rename(RunFolder("run-00", None).saved_state)
+    finished.down.update("ab")
+    assert "may have later weights" in finished.type("weights file").said and Path("file").exists()
 
 
 def find_models(world):
