@@ -13,6 +13,7 @@ from rich.table import Table
 
 from stretto.cli import _options, _output, _runs_on_hosts
 from stretto.cli._machine_table import describe_training, draw_loss, show_machines
+from stretto.joined.result.collecting import describe_whereabouts
 from stretto.launch.hosts import launcher
 from stretto.launch.hosts.client import Contact, RunClient
 from stretto.launch.hosts.run import Run
@@ -65,6 +66,8 @@ def status(run: str | None, hosts: str | None, ssh: str | None, json: str | None
         )
         table.add_row(row["name"], agents or row["state"])
     console.print(table)
+    if whereabouts := describe_whereabouts(found):
+        console.print(whereabouts, soft_wrap=True)
     for line in _explain_waiting(found, ssh, stepped_at) if state == "running" and found.has_begun else ():
         console.print(line, soft_wrap=True)
     if others := [other.name for other in known_runs() if may_be_running(other) and other.name != found.name]:

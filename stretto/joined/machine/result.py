@@ -168,8 +168,8 @@ class MachineResult:
             advice = keep()
             gather(self._group, 0, int)  # (the error of one machine ends all)
             raise DataError(
-                f"the command of machine {final.name} has written nothing to {source}, the folder of --output; "
-                f"look for the final model in {final.folder} on that machine. {advice}"
+                f"the command of machine {final.name} has written nothing to {source}, the folder of --output, so the "
+                f"run counts as failed. If the script saves elsewhere, look in {final.folder} on that machine. {advice}"
             )
         sources = [one for one in holders if _can_supply(endings.get(one.label), is_saved=holding.is_saved)] or [final]
         if self._launch.is_invited:  # (otherwise the launcher fetches the folder, and says so)

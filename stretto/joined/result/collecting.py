@@ -91,6 +91,17 @@ def mention_unfetched(run: Run) -> None:
         )
 
 
+def describe_whereabouts(run: Run) -> str:
+    """Return whether this machine has the ``--output`` of a finished run; empty if it expects none."""
+    ticket = load_ticket(run.name)
+    if run.is_invited or run.outcome is None or run.outcome.kind != "finished" or not ticket.destination:
+        return ""
+    if ticket.fetched is None:
+        return f"the result is not on this machine; before you release the hosts, run: stretto attach {run.name}"
+    remark = "" if ticket.is_whole else f", but it is not whole; see stretto attach {run.name}"
+    return f"the result was fetched to {ticket.destination}{remark}"
+
+
 def mention_release(run: Run) -> None:
     """Say whether the user still needs the hosts of a run that was collected."""
     names = {host.name for host in run.hosts}

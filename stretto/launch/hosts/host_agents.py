@@ -26,6 +26,7 @@ _REJOIN_SECONDS: Final = 30.0
 """Agents that were cut off may still wait for so long after their host is back."""
 _ABOUT_WAITING: Final = re.compile(r"stretto: .*(?: waits for | is slow: | cannot connect to )")
 _ABOUT_OWN_FAILURE: Final = re.compile(r"stretto: the command of machine \d+ ended with exit code \d+; ")
+_FAILED_MACHINE: Final = re.compile(r"^stretto: machine \d+(?= failed: )")
 _STATES: Final[dict[str, AgentState]] = {
     "member": "training",
     "blocked": "blocked",
@@ -156,7 +157,8 @@ class HostAgents:
         if is_error and _ABOUT_WAITING.search(line):
             line += _name_hosts(line, self._run, self._index)
         if self._run.job.command:
-            line = speak_of_machines(line)
+            name = self._run.hosts[self._index].name
+            line = _FAILED_MACHINE.sub(lambda found: f"{found[0]} ({name})", speak_of_machines(line))
         if is_error and _ABOUT_OWN_FAILURE.search(line):
             line += f" (on {self._run.hosts[self._index].name})"
         is_cause = is_error and self.supervisor.error is not None and not isinstance(self.supervisor.error, NobodyLeft)

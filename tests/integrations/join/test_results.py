@@ -4,7 +4,9 @@ import queue
 import random
 import shutil
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -147,6 +149,15 @@ def test_the_hosts_are_not_released_while_the_copy_lacks_something(finished):
     (finished.out("a") / "best").symlink_to(finished.root)
     said = finished.type("attach").said
     assert "the copy lacks 'best' (a link out of the folder" in said and RELEASE not in said
+
+
+def test_the_status_says_whether_the_result_is_home(finished, monkeypatch):
+    client = SimpleNamespace(run=finished.runs["run-00"], contacts={})
+    monkeypatch.setattr("stretto.cli.status.RunClient", lambda *_, **__: nullcontext(client))
+    monkeypatch.setattr("stretto.cli._runs_on_hosts.read_events", lambda _: [])
+    assert "before you release the hosts, run: stretto attach run-00" in finished.type("status").said
+    finished.type("attach")
+    assert f"was fetched to {finished.out()}\n" in finished.type("status").said
 
 
 def test_a_host_that_has_got_the_result_is_not_released(finished, monkeypatch):

@@ -240,6 +240,13 @@ def test_a_cut_off_host_does_not_advise_to_train_alone(others: str | None, is_sh
     assert bool(folder.read("output.log", 0)[0]) == is_shown
 
 
+def test_the_error_of_a_joined_script_names_its_host(clock: Clock) -> None:
+    run, folder = planned(1, 1), RunFolder("run", 1)
+    folder.save(run := replace(run, job=replace(run.job, command=("train",))))
+    HostAgents(situation(run, "", ""), 1, folder)._write_line("stretto: agent 1 failed: MemoryError", True)
+    assert folder.read("output.log", 0)[0][0].endswith("machine 1 (b) failed: MemoryError")
+
+
 def test_a_minority_never_resumes_and_gives_up_after_a_day_unless_it_trains(clock: Clock) -> None:
     run = planned(1, 1, 1, checkpoint="runs/1")
     seconds, after = decide(situation(run, "joining", None, None), clock)
