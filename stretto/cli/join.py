@@ -394,6 +394,8 @@ def _run_on_hosts(launch: Launch, given: dict[str, Any]) -> int:
         mention_unfinished(former)
     on_hosts.finish_others(hosts, given["ssh"])
     job = replace(make_job(launch, options), outputs=preparing.find_outputs(launch, hosts, destination))
+    if given["copy"]:
+        preparing.mention_other_outputs(job, hosts)
     if given["install"]:
         hosts = install_where_missing(
             hosts, given["ssh"] or "ssh", needs_gpu=launch.exchange_gpu is not None, copies=given["copy"], say=say

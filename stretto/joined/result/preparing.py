@@ -12,16 +12,17 @@ from msgspec.structs import replace
 from stretto.errors import UsageError
 from stretto.joined.launch import Launch
 from stretto.joined.launcher import launch_of, say
-from stretto.joined.output_files import OWN, Listing, in_both, list_empty_folders, list_files, name_some
+from stretto.joined.output_files import OWN, REPLACED, Listing, in_both, list_empty_folders, list_files, name_some
 from stretto.joined.result.calls import Hosts
 from stretto.joined.result.handover import Survey, describe_kept, find_outdated
 from stretto.joined.result.places import folder_of
 from stretto.joined.result.records import Ticket, load_ticket, save_ticket
 from stretto.joined.result.remote import CreateFolders, Inspect, Take
 from stretto.launch.hosts.copying import Copier
+from stretto.launch.hosts.folders import place_of
 from stretto.launch.hosts.host_keys import confirm_new_keys
-from stretto.launch.hosts.run import Host, Run
-from stretto.launch.hosts.run_folder import RunFolder
+from stretto.launch.hosts.run import Host, Job, Run
+from stretto.launch.hosts.run_folder import RunFolder, known_runs
 from stretto.launch.hosts.ssh import HostError, for_all
 
 
@@ -34,6 +35,19 @@ def find_outputs(launch: Launch, hosts: Sequence[Host], destination: Path | None
     found = {os.path.relpath(project / folder, project) for project in projects for folder in folders}
     found |= {os.path.relpath(destination), os.path.relpath(os.path.realpath(destination))}
     return tuple(sorted(path for path in found if Path(path).parts[:1] not in ((), ("..",))))
+
+
+def mention_other_outputs(job: Job, hosts: Sequence[Host]) -> None:
+    """Warn before ``--copy`` sends a folder in which the hosts may have newer files. It may be an input of this job."""
+    places = set(map(place_of, hosts))
+    runs = [run for run in reversed(known_runs()) if not places.isdisjoint(map(place_of, run.hosts))]
+    last_writers = {folder: run.name for run in runs for folder in run.job.outputs}
+    for folder, name in last_writers.items():
+        if job.is_input(Path(folder)) and load_ticket(name).fetched is None and list_files(Path(folder)):
+            say(
+                f"--copy sends {folder} unless Git ignores it, although the hosts may have newer files of {name} "
+                f"there. Files that the copy replaces move to {REPLACED} in the working directory"
+            )
 
 
 def prepare(run: Run, destination: Path | None, *, copies: bool) -> None:

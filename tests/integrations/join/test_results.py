@@ -187,6 +187,15 @@ def test_files_are_set_aside_from_a_read_only_folder(world, monkeypatch):
     assert world.join().code == 0 and not (world.out("a") / "base").exists()
 
 
+def test_a_run_with_another_output_does_not_replace_checkpoints_silently(world):
+    world.join()
+    assert "newer files" not in world.join("--copy --detach --output=second").said
+    world.stop()
+    world.join("--detach")
+    world.stop()
+    assert "newer files of run-02" in world.join("--copy --detach --output=second").said
+
+
 def test_an_old_folder_beside_the_destination_is_not_sent_over_a_result(world):
     world.out().mkdir()
     (world.out() / "model").write_text("a trial")
