@@ -38,7 +38,8 @@ def find_weights(part: str, command: str | None, scratch: Path) -> tuple[str, Sa
         say(f"the hosts have no weights of {name}")
     raise DataError(
         f"this machine knows no weights of a run{part and f' named {part!r}'}; use the machine that has started the "
-        f"run, or one that has trained. A machine keeps the weights of its last {KEPT_STATES} runs"
+        f"run, or one that has trained. A machine keeps the weights of its last {KEPT_STATES} runs. A run of --local "
+        "keeps weights only if it has --output and its script has saved no model there"
     )
 
 

@@ -245,6 +245,11 @@ def test_a_terminal_waits_while_another_one_fetches_the_result(finished, monkeyp
     assert second.result() and finished.model() == FIRST
 
 
+def test_a_machine_without_weights_says_which_runs_keep_none(world):
+    ended = world.type("weights file")
+    assert ended.code == DataError.exit_code and "--local" in ended.said
+
+
 def test_weights_on_this_disk_need_no_host(finished):
     finished.type("attach")
     RunFolder("run-00", None).final_weights.rename(RunFolder("run-00", None).saved_state)
