@@ -26,8 +26,8 @@ _WARM_UP: Final = 4
 _MAX_AGENTS: Final = 8
 """The learning rate grows up to this number of agents. More were not measured."""
 _SAMPLE: Final = 4096
-_TALL, _FEW_ROWS, _MOVED = 8, 1 / 32, 1 / 16
-"""The rows of a table for each column; the part of them that is few; the least move, relative to the largest."""
+_FEW_ROWS, _MOVED = 1 / 32, 1 / 16
+"""The part of a table's rows that is few, and the least move, relative to the largest."""
 _BATCH_NUMEL: Final = 1 << 17
 """Tensors of one shape take their steps together, up to this many elements. For less, operators cost more than work."""
 
@@ -111,9 +111,12 @@ class Steady:
 
 
 def _moves_few_rows(part: _Part) -> bool:
-    """Return whether the mean is that of a table in which only a few rows learn, as in textual inversion."""
+    """Return whether the mean is that of a table in which only a few rows learn, as in textual inversion.
+
+    The shape does not show a table, because a large table comes in blocks of rows.
+    """
     shape = part.parameter.shape
-    if len(shape) != 2 or shape[0] < _TALL * shape[1]:
+    if len(shape) != 2 or _FEW_ROWS * shape[0] < 1:
         return False
     rows = part.step.view(shape)
     sizes = torch.maximum(rows.amax(1), -rows.amin(1))

@@ -67,3 +67,10 @@ def test_the_one_row_of_a_table_that_learns_moves_at_least_as_far_as_in_a_plain_
         mean[:30], mean[-1] = 0.1 * (noise(30, 64, seed=seed + 2) - noise(30, 64, seed=seed + 1)), row
         step, state = Steady().update(mean.flatten(), state, parameters=[mean])
         assert step[-64:] @ row >= 0.999 * row @ row
+
+
+def test_a_block_of_rows_of_such_a_table_is_not_equalized_either():
+    mean = torch.zeros(128, 768)
+    mean[-3:], mean[-1] = 0.1 * noise(3, 768), noise(768, seed=1)
+    steps = [Steady(equalizes).update(mean.flatten(), None, parameters=[mean])[0] for equalizes in (True, False)]
+    assert torch.equal(*steps)
