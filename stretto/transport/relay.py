@@ -21,6 +21,9 @@ JOINED: Final = b"="
 """Tells a caller that the other one is there."""
 _MAX_WAITING: Final = 256
 """Callers that may wait at once for their peer to connect."""
+_FILES_PER_END: Final = 3
+"""A socket, and the two ends of a pipe."""
+_OTHER_FILES: Final = 1024
 
 
 class Relay:
@@ -62,6 +65,7 @@ class Relay:
         """Forward what each of two connections sends to the other one. Takes ownership of both."""
         with self._lock:
             self._forwarded |= {sock, other}
+            _allow_files(_OTHER_FILES + _FILES_PER_END * len(self._forwarded))
         for end in (sock, other):
             end.settimeout(None)
             with suppress(OSError):  # (it has ended already, which the thread notices)
@@ -106,6 +110,15 @@ class Relay:
                 if sink not in self._forwarded:
                     source.close()
                     sink.close()
+
+
+def _allow_files(count: int) -> None:
+    """With the usual limit of 1,024 open files, the lanes of seven relayed machines would leave none."""
+    import resource  # noqa: PLC0415  (Windows has none)
+
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft < min(count, hard):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (min(count, hard), hard))
 
 
 def has_hung_up(waiting: socket.socket) -> bool:

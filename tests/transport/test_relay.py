@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import resource
 import socket
 import ssl
 import sys
@@ -31,6 +32,7 @@ from stretto.transport.gateway_lines import GatewayLines
 from stretto.transport.handshake import Claim, Handshake, Purpose, authenticate
 from stretto.transport.lanes import LANES, Gauge
 from stretto.transport.mesh import Mesh
+from stretto.transport.relay import JOINED, Relay
 from stretto.transport.sockets import listen_tcp
 from stretto.transport.tls import make_certificate
 
@@ -361,3 +363,17 @@ def test_a_broken_lane_ends_the_connection_on_both_sides(crowd) -> None:
         agents[1].send(0, 1.0)
     run(agents, lambda: all(sock.fileno() < 0 for sock in sockets))
     assert agents[0].mesh.peer_error(2) and agents[1].mesh.peer_error(1)
+
+
+def test_a_relay_forwards_more_lanes_than_its_limit_of_open_files_has_allowed():
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with ExitStack() as stack:
+        stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (len(list(Path("/proc/self/fd").iterdir())) + 32, limits[1]))
+        relay = stack.enter_context(closing(Relay()))
+        for _ in range(16):
+            callers, ends = zip(socket.socketpair(), socket.socketpair(), strict=True)
+            relay.join(*ends)
+            for caller in map(stack.enter_context, callers):
+                caller.settimeout(10)
+                assert caller.recv(1) == JOINED
