@@ -54,6 +54,7 @@ class MachineConnection:
         self._memory = torch.empty(0, dtype=torch.uint8, device="cpu")
         self.rank: int = dist.get_rank() if has_process_group() else 0
         self.ranks: int = dist.get_world_size() if has_process_group() else 1
+        self._is_waiting = False
         self.publish_checksum(0)
 
     def publish_checksum(self, checksum: int) -> None:
@@ -65,7 +66,9 @@ class MachineConnection:
         self._header[STEPS], self._header[HAS_STEPPED] = steps, 1
 
     def publish_pulse(self) -> None:
-        self._header[PULSE] += 1
+        """A rank that waits shows no life. Otherwise its other threads would renew its patience forever."""
+        if not self._is_waiting:
+            self._header[PULSE] += 1
 
     def meet(self, arrival: Arrival, obey: _Obey) -> Resume:
         """Follow the orders of the machine process. All ranks wait here, so none waits in a collective that times out.
@@ -89,11 +92,14 @@ class MachineConnection:
         return answer if isinstance(answer, Proceed) else Proceed(has_sum=False, meets=True)
 
     def _converse(self, arrival: Message, obey: _Obey) -> Resume | Proceed:
+        self._is_waiting = True
         try:
             return self._follow_orders(arrival, obey)
         except BaseException:
             self._connection.close()
             raise
+        finally:
+            self._is_waiting = False
 
     def propose(self, proposal: Proposal) -> bool:
         """Return whether all ranks make this proposal. If only some came to a meeting, the others would hang."""

@@ -1,8 +1,16 @@
 """Which scripts count as alive, and which as slow."""
 
+import os
+import socket
+from concurrent.futures import ThreadPoolExecutor
+from multiprocessing.connection import Connection
+
 import pytest
 import torch
 
+from stretto.hooks.encoding import encode
+from stretto.hooks.messages import HEADER_BYTES, Resume
+from stretto.hooks.script.connection import MachineConnection
 from stretto.hooks.script.pulse import Pulse
 from stretto.hooks.settings import Options
 from stretto.joined.protocol.divisions.paces import slow_down
@@ -24,6 +32,27 @@ def test_batches_and_forward_passes_and_checkpoints_are_signs_of_life_but_logs_a
     assert beats_after(lambda: torch.save(torch.zeros(1 << 19), tmp_path / "checkpoint")) == 1
     assert beats_after(lambda: batches.append(1)) == 1
     assert not torch.nn.modules.module._global_forward_pre_hooks
+
+
+def test_a_rank_that_waits_for_a_hung_one_shows_no_life_although_its_threads_work(tmp_path, monkeypatch):
+    monkeypatch.setattr("stretto.hooks.script.connection.end_with_pipe", os.close)
+    header, address = tmp_path / "header", f"stretto-pulse-{os.getpid()}"
+    header.write_bytes(bytes(HEADER_BYTES))
+    with ThreadPoolExecutor() as pool, socket.socket(socket.AF_UNIX) as listener, header.open("r+b") as file:
+        listener.bind(f"\0{address}")
+        listener.listen()
+        connecting, (sock, _) = pool.submit(MachineConnection, address), listener.accept()
+        socket.send_fds(sock, [b"x"], [file.fileno()] * 2)
+        with Connection(sock.detach()) as machine:
+            rank = connecting.result()
+            pool.submit(rank.meet, Resume(1), None)
+            machine.recv_bytes()
+            rank.publish_pulse()
+            assert not any(header.read_bytes())
+            machine.send_bytes(encode(Resume(1)))
+    rank.publish_pulse()
+    rank.close()
+    assert any(header.read_bytes())
 
 
 @pytest.mark.parametrize(("steps", "lost", "speed"), [(50, 9, 1), (50, 90, 0.25), (5000, 90, 1)])
