@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from operator import is_
 from typing import Any, NamedTuple
 from weakref import ReferenceType, ref
 
@@ -39,10 +40,17 @@ class _Trained:
 
 
 class _LastStep(NamedTuple):
-    """What an optimizer held when it was last searched for new tensors."""
+    """What an optimizer held when it was last searched for new tensors.
 
-    ids: list[list[int]]
-    frozen: list[Tensor]
+    A new tensor may get the ``id`` of a dropped one. But ``ref()`` returns a kept reference only for the same tensor.
+    """
+
+    references: list[ReferenceType[Tensor]]
+    frozen: list[int]
+
+    def is_like(self, tensors: Sequence[Tensor]) -> bool:
+        are_same = len(tensors) == len(self.references) and all(map(is_, map(ref, tensors), self.references))
+        return are_same and not any(_is_trained(tensors[index]) for index in self.frozen)
 
 
 def _is_trained(p: Tensor) -> bool:
@@ -84,15 +92,16 @@ class TrainedTensors:
 
     def before_step(self, optimizer: str, groups: Sequence[Mapping[str, Any]]) -> None:
         """The optimizer with this name is about to update these parameter groups. This runs in each step."""
-        ids, last = [[*map(id, group["params"])] for group in groups], self._last_steps.get(optimizer)
-        if last is not None and last.ids == ids and not any(map(_is_trained, last.frozen)):
+        held = [p for group in groups for p in group["params"]]
+        if (last := self._last_steps.get(optimizer)) is not None and last.is_like(held):
             return
-        self._last_steps[optimizer] = last = _LastStep(ids, [])
+        frozen = [index for index, p in enumerate(held) if not _is_trained(p)]
+        self._last_steps[optimizer] = _LastStep([*map(ref, held)], frozen)
         for number, group in enumerate(groups):
             for index, p in enumerate(group["params"]):
                 if not _is_trained(p):
-                    last.frozen.append(p)
-                elif p.numel() and (known := self._by_id.get(id(p))) is not None and known.tensor() is p:
+                    continue
+                if p.numel() and (known := self._by_id.get(id(p))) is not None and known.tensor() is p:
                     self._trained[known.name] = None
                 elif local_part(p).numel():
                     self._trained[self._add_tensor(p, f"{optimizer}.{number}.{index}").name] = None

@@ -1,5 +1,7 @@
 """What the orders of a machine process do to the tensors of a rank."""
 
+import weakref
+
 import pytest
 import torch
 from torch import nn
@@ -70,3 +72,19 @@ def test_slow_weights_that_once_looked_like_masters_undo_no_step():
     p.data += 2
     tensors.add(torch.tensor([0.5]).view(torch.uint8), Add({NAME: 0}), states)
     assert p.item() == 3.5
+
+
+def test_a_frozen_tensor_that_the_script_drops_is_freed():
+    tensors, groups = TrainedTensors(), [{"params": [torch.ones(2)]}]
+    tensors.before_step("0", groups)
+    dropped = weakref.ref(groups[0]["params"].pop())
+    assert dropped() is None
+
+
+def test_a_new_tensor_is_found_although_python_gives_it_the_id_of_a_dropped_one():
+    tensors, parameters = TrainedTensors(), []
+    for _ in range(20):
+        parameters.clear()
+        parameters.append(torch.ones(2, requires_grad=True))
+        tensors.before_step("0", [{"params": parameters}])
+    assert len(tensors) == 20
