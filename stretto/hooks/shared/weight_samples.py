@@ -17,6 +17,7 @@ from .torch_internals import borrow, has_addresses, has_storage
 
 _SAMPLE_NUMEL: Final = 1 << 12
 _INTEGERS: Final = {2: torch.int16, 4: torch.int32}
+_RECORD, _COMPARISON = range(2)
 
 
 class Edit(NamedTuple):
@@ -54,6 +55,8 @@ class WeightSample:
         """The memory at those addresses. Empty if that of any parameter cannot be borrowed."""
         self._views: list[Tensor] = []
         """The samples in that memory for the present phase, with their paddings."""
+        self._buffers: list[Tensor] = []
+        """For the record and for a comparison. On a CPU, new memory can take as long as the copy."""
 
     def record(self, phase: int) -> bool:
         """Copy the present values. Consecutive phases cover all elements of large parameters.
@@ -63,13 +66,13 @@ class WeightSample:
         """
         if phase != self._phase:
             self._phase, self._views = phase, []
-        if (present := self._copy()) is not None:
+        if (present := self._copy(_RECORD)) is not None:
             self._recorded = present
         return present is not None
 
     def measure_changes(self) -> list[Tensor]:
         """Start to compare with the record. Return what :meth:`to_edits` needs; nothing if no change is known."""
-        if (present := self._copy()) is None:
+        if (present := self._copy(_COMPARISON)) is None:
             return []
         bits, recorded_bits = _bits(present), _bits(self._recorded)  # (packed 4-bit weights may look like NaN)
         if present.is_cpu and torch.equal(_words(bits), _words(recorded_bits)):
@@ -91,16 +94,22 @@ class WeightSample:
     def _find_layout(self) -> list[tuple[torch.device, torch.Size, tuple[int, ...]]]:
         return [(p.device, p.shape, p.stride()) for p in self._parameters]
 
-    def _copy(self) -> Tensor | None:
+    def _copy(self, buffer: int) -> Tensor | None:
         """Return None if the layout has changed."""
         if not self._is_in_place():
             if self._find_layout() != self._layout:
                 return None
             self._borrow()
-        if self._borrowed and not self._views:
-            self._views = self._make_views(self._borrowed)
-        views = self._views or self._make_views(_in_memory_order(p).reshape(-1) for p in self._parameters)
+        if self._borrowed:
+            self._views = self._views or self._make_views(self._borrowed)
+            self._buffers = self._buffers or [self._make_buffer() for _ in (_RECORD, _COMPARISON)]
+            return torch.cat(self._views, out=self._buffers[buffer]).view(len(self._sizes), -1)
+        views = self._make_views(_in_memory_order(p).reshape(-1) for p in self._parameters)
         return torch.cat(views).to(self._recorded.dtype).view(len(self._sizes), -1)
+
+    def _make_buffer(self) -> Tensor:
+        with torch.inference_mode(False):  # (later steps could not write into a tensor of that mode)
+            return self._recorded.new_empty(len(self._sizes) * max(self._sizes.values()))
 
     def _is_in_place(self) -> bool:
         return (
