@@ -85,6 +85,7 @@ class DataState(Message):
         reading: None until a divided loader trains.
         probes: of the datasets with which the latest training has begun, by a phrase for an error message.
         steps_per_pass: the optimizer steps of the present pass; 0 if that is not known.
+        max_shortening: how many times fewer steps any number of machines can make of it; 0 if that is not known.
         division: by which the script trains.
         read_ahead: the steps whose slices a loader cuts in advance.
     """
@@ -97,6 +98,7 @@ class DataState(Message):
     is_resumed_inside_epoch: bool = False
     is_divided: bool = False
     steps_per_pass: int = 0
+    max_shortening: int = 0
     skipping_sampler: str = ""
     reading: Reading | None = None
     division: str = EPOCHS

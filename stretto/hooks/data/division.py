@@ -180,6 +180,7 @@ class Division:
             samples=self.comparisons.samples,
             is_divided=self.is_divided,
             steps_per_pass=self._progress.steps_per_pass,
+            max_shortening=self._progress.max_shortening,
             inputs=tuple(self.comparisons.inputs.digests),
             has_all_inputs=self.comparisons.inputs.is_done,
             probes=self.comparisons.probes,

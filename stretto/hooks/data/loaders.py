@@ -175,7 +175,7 @@ class Loaders:
     def complete(self, current: Pass, loader: DataLoader[Any]) -> bool:
         """At the end of a share, return whether the pass has only read. The next iterator then yields the rest."""
         source, order = current.source, current.order
-        if self._may_skip_ahead(source):
+        if self._may_skip_ahead(source) or self._may_load_ahead(source):
             return False
         if order.withheld is None or order is not source.order or current.skipped or not is_main_thread():
             return False
@@ -191,6 +191,11 @@ class Loaders:
         """A script that resumes may count off the batches of its earlier epochs. Such a loop calls no module."""
         has_computed = self.progress.forwards.stop()
         return self.sources.begins_training and not (self.progress.steps or source.is_guess or has_computed)
+
+    def _may_load_ahead(self, source: Source) -> bool:
+        """The only data of the latest steps was a share that the script had read to its end, as ``list()`` does."""
+        leading = self.progress.leading
+        return leading is not None and leading.source is source and not source.trains
 
     def read_rest(self, loader: DataLoader[Any], make_iterator: Callable[[], Any]) -> Any:
         """Return an iterator over the rest. The seed that it draws must not change the order of the next epoch."""

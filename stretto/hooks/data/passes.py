@@ -213,6 +213,13 @@ class DataProgress:
         return -(-current.length // self.batches_per_step) * self.steps_per_batch
 
     @property
+    def max_shortening(self) -> int:
+        """The batches of an undivided pass, since each share has at least one; 0 if they are not known."""
+        if (current := self.leading) is None or current.samples is None or not current.source.size:
+            return 0
+        return -(-current.source.size // current.stride)
+
+    @property
     def place(self) -> Place:
         if (current := self.leading) is None:
             return Place()

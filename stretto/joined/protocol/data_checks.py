@@ -50,12 +50,12 @@ def check_resume(training: Sequence[Training], machines: int) -> str | None:
     advice = "the rest of that epoch would repeat some samples and leave out others"
     if former := known - {machines}:
         raise UsageError(
-            f"the scripts resume inside an epoch that {min(former)} machines began, and there are {machines} now, so "
-            f"{advice}. Use {min(former)} machines, or a checkpoint from the end of an epoch"
+            f"the scripts resume inside an epoch that {_count(min(former))} began, and this run has {machines}, so "
+            f"{advice}. Use {_count(min(former))}, or a checkpoint from the end of an epoch"
         )
     if resumed and not known:
         return (
-            f"the scripts resume inside an epoch. If the checkpoint is not of a run with {machines} machines, {advice}"
+            f"the scripts resume inside an epoch. If the checkpoint is not of a run with {_count(machines)}, {advice}"
         )
     divided = [one.report for one in training if one.report.data.is_divided]
     known = {report.former_machines for report in divided} - {0}
@@ -64,10 +64,14 @@ def check_resume(training: Sequence[Training], machines: int) -> str | None:
         "if the script counts its schedule and its end in epochs"
     )
     if former := known - {machines}:  # (a resume is not seen if the script loads no state of an optimizer)
-        return f"the last training in this folder had {min(former)} machines. If the scripts resume it, {risk}"
+        return f"the last training in this folder had {_count(min(former))}. If the scripts resume it, {risk}"
     if not known and any(report.has_loaded_state for report in divided):
-        return f"the scripts resume. If the checkpoint is not of a run with {machines} machines, {risk}"
+        return f"the scripts resume. If the checkpoint is not of a run with {_count(machines)}, {risk}"
     return None
+
+
+def _count(machines: int) -> str:
+    return "one machine" if machines == 1 else f"{machines} machines"
 
 
 def check_data(training: Sequence[Training], progress: RunState) -> None:

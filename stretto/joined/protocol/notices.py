@@ -77,12 +77,14 @@ class Notices:
     def on_start(self, present: int, record: Record, weights: int, state: RunState) -> None:
         count = f"{present} of {record.machines}" if present < record.machines else present
         strategy = "" if record.is_default else f", with {record.strategy}"
-        is_divided = any(s.report and s.report.data.is_divided for s in (self._present or {}).values())
+        divided = [s.report.data for s in (self._present or {}).values() if s.report and s.report.data.is_divided]
         parts = [
             f"{count} machines train {weights:,} weights together{strategy}",
             summing.describe_start(state, record) if record.shares_steps else "",
             rates.describe_factor(
-                record, makes_fewer_steps=is_divided and not (record.shares_steps or state.last_step)
+                record,
+                makes_fewer_steps=bool(divided) and not (record.shares_steps or state.last_step),
+                max_shortening=divided[0].max_shortening if divided else 0,
             ),
         ]
         self._say("; ".join(filter(None, parts)))

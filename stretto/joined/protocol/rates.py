@@ -46,19 +46,20 @@ def has_default_factor(options: Options, *, is_divided: bool) -> bool:
     return options.lr_factor is None and options.strategy is None and options.last_step is None and is_divided
 
 
-def default_factor(state: RunState, shares: Collection[int]) -> float:
+def default_factor(state: RunState, shares: Collection[int], max_shortening: int = 0) -> float:
     """Return the factor for the next steps. ``shares``: those of the machines that contribute."""
     machines = sum(shares) / max(shares) if shares else 1.0
     ramp = min(1.0, (state.steps + state.cadence.stride / 2) / _RAMP_STEPS)
-    return math.pow(min(machines, _MAX_MACHINES), ramp / 2)
+    return math.pow(min(machines, max_shortening or machines, _MAX_MACHINES), ramp / 2)
 
 
-def describe_factor(record: Record, *, makes_fewer_steps: bool) -> str:
+def describe_factor(record: Record, *, makes_fewer_steps: bool, max_shortening: int = 0) -> str:
     """Return nothing if the learning rates stay as they are."""
     options = record.options
     if options.lr_factor not in (None, 1):
         return f"all learning rates are multiplied by {options.lr_factor:g}"
-    if not has_default_factor(options, is_divided=makes_fewer_steps):
+    if max_shortening == 1 or not has_default_factor(options, is_divided=makes_fewer_steps):
         return ""
-    factor = default_factor(RunState(steps=_RAMP_STEPS), [*map(record.share_of, range(record.machines))])
+    shares = [*map(record.share_of, range(record.machines))]
+    factor = default_factor(RunState(steps=_RAMP_STEPS), shares, max_shortening)
     return f"Adam and its relatives get {factor:.3g} times their learning rate (--lr-factor 1 keeps it)"

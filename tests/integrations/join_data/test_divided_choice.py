@@ -343,3 +343,22 @@ def test_an_unknown_choice_is_refused(text):
 def test_the_choice_is_checked_without_torch():
     code = "import sys; from stretto.hooks.data import check_choice; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
+
+
+def test_a_script_that_loads_each_epoch_before_it_trains_never_gets_the_samples_of_other_machines():
+    def script(rank):
+        loader = LOADERS["shuffle"]()
+        rank.division.on_optimizer()
+        return [rank.train(list(loader)) for _ in range(3)]
+
+    with pytest.raises(UsageError, match="add --data loader=1 --trust-data"):
+        run(script)
+    ranks = run_all(script, choice="loader=1", is_trusted=True)
+    assert_each_sample_once_per_epoch(ranks, DATA)
+    assert ranks[0].ends[-1] == len(ranks[0].batches)
+
+
+@pytest.mark.parametrize(("samples", "steps"), [(1, 1), (4, 1), (50, 13)])
+def test_all_machines_know_how_many_times_shorter_an_epoch_can_get(samples, steps):
+    ranks = run_all(lambda rank: rank.train(DataLoader(DATA[:samples], 4, shuffle=True)), fills_shares=True)
+    assert [rank.division.describe().max_shortening for rank in ranks] == [steps, steps]

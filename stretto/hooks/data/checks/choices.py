@@ -83,7 +83,8 @@ class ChoiceChecks:
         if is_clear and is_checked and not current.source.trains:
             raise UsageError(
                 f"{what} It is unclear which loader trains. If this one evaluates, put its loop inside "
-                f"torch.no_grad(). {self._how_to_choose()}"
+                "torch.no_grad(). If the script loads a whole pass and then trains on it, add --data "
+                f"loader={current.source.number} --trust-data. {self._how_to_choose()}"
             )
         self._warn_of_share(current.source)
 

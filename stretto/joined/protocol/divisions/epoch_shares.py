@@ -58,10 +58,10 @@ class EpochShares:
         return paces.slow_down(state, self._record, plan.training) if self._record.is_default else state
 
     def find_factor(self, state: RunState, plan: Plan) -> float:
-        is_divided = plan.training[0].report.data.is_divided
-        if state.last_step or not rates.has_default_factor(self._record.options, is_divided=is_divided):
+        data = plan.training[0].report.data
+        if state.last_step or not rates.has_default_factor(self._record.options, is_divided=data.is_divided):
             return 1.0
-        return rates.default_factor(state, [*map(self._record.share_of, plan.weights)])
+        return rates.default_factor(state, [*map(self._record.share_of, plan.weights)], data.max_shortening)
 
     def measure_speeds(self, training: Sequence[Training]) -> Mapping[int, float]:
         return paces.measure_speeds(self._record, training)
