@@ -97,7 +97,10 @@ class ChoiceChecks:
 
     def _warn_of_share(self, source: Source) -> None:
         if withholds(self._seat, source):
-            self._say(f"{_without_step(source)} To see all the data, put the loop inside torch.no_grad().")
+            self._say(
+                f"{_without_step(source)} That is right if the script keeps these batches to train on them. To see all "
+                "the data, put the loop inside torch.no_grad()."
+            )
 
     def _warn_of_completion(self, source: Source) -> None:
         if source.evaluates:
