@@ -12,10 +12,14 @@ from msgspec.structs import replace
 from stretto.errors import UsageError
 from stretto.launch.hosts.run import Host, Run
 from stretto.launch.hosts.situation import Situation
+from stretto.transport.handshake import VERSION
 
 
-class Application(Struct, frozen=True, tag=True):
-    """Asks for the place ``index``, or for any place. Without a ``host``, it only asks for the run."""
+class Application(Struct, frozen=True, tag=f"Application {VERSION}"):
+    """Asks for the place ``index``, or for any place. Without a ``host``, it only asks for the run.
+
+    The tag keeps out machines with another protocol.
+    """
 
     host: Host | None = None
     index: int | None = None

@@ -21,6 +21,7 @@ from stretto.launch.hosts.routes import Candidate, Routes
 from stretto.launch.hosts.run import Host, Job, Run, Tunnel
 from stretto.launch.hosts.ssh import HostError, Session, for_all
 from stretto.transport import addresses
+from stretto.transport.handshake import VERSION
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,9 +134,12 @@ def _reference(checked: Sequence[_Checked], job: Job, run: Run | None) -> tuple[
 
 def _compare(checked: _Checked, job: Job, source: str, files: Mapping[str, str]) -> None:
     host, facts = checked.host, checked.facts
+    remedy = "install the same version" + ", or add --install" * bool(job.command)
     if facts.stretto != version("stretto"):
         reason = f"it has Stretto {facts.stretto}, and this machine {version('stretto')}"
-        raise HostError(host.name, reason, "install the same version" + ", or add --install" * bool(job.command))
+        raise HostError(host.name, reason, remedy)
+    if facts.protocol != VERSION:
+        raise HostError(host.name, f"its Stretto {facts.stretto} is from another commit than this machine's", remedy)
     _check_is_idle(host, facts, job)
     if not host.agents:
         return

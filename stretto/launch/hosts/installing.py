@@ -20,11 +20,15 @@ from stretto.launch.hosts.copying import check_can_copy
 from stretto.launch.hosts.host_keys import confirm_new_keys
 from stretto.launch.hosts.run import Host
 from stretto.launch.hosts.ssh import HostError
+from stretto.transport.handshake import VERSION
 
 _PACKAGE: Final = Path(__file__).parents[2]
 _SECONDS: Final = 3600.0
 """PyTorch with CUDA has several gigabytes."""
-_PRINT_VERSIONS: Final = "from importlib.metadata import version as v; print(v('stretto'), v('torch').split('+')[0])"
+_PRINT_VERSIONS: Final = (
+    "from importlib.metadata import version as v; from stretto.transport.handshake import VERSION; "
+    "print(v('stretto'), v('torch').split('+')[0], VERSION)"
+)
 _FIND: Final = """
 cd {folder} 2>/dev/null
 if [ "$("$python" -P -c {code} 2>/dev/null)" = {versions} ]; then printf '\\0%s' "$python"
@@ -76,7 +80,7 @@ class _Installer:
         )
 
     def _find(self, host: Host) -> str:
-        versions = shlex.quote(f"{self._version} {self._torch}")
+        versions = shlex.quote(f"{self._version} {self._torch} {VERSION}")
         script = _FIND.format(folder=ssh.quote(host.folder), code=shlex.quote(_PRINT_VERSIONS), versions=versions)
         return ssh.run_script(self._command, host.name, self._variables(host) + script).partition(b"\0")[2].decode()
 

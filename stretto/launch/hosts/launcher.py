@@ -206,7 +206,8 @@ def find_run(name: str | None, hosts: str | None = None, ssh: str | None = None,
     problem = f"{hosts or 'this machine'} knows no run on hosts{f' named {name!r}' if name else ''}"
     known = f"; known: {', '.join(run.name for run in runs[:5])}" if runs else ""
     raise DataError(
-        f"{problem}{known}; start one with stretto join or run --hosts, or ask one of its hosts with --hosts HOST"
+        f"{problem}{known}; start one with stretto join or run --hosts, or ask one of its hosts with --hosts HOST. "
+        "For a local run, use stretto watch or stretto report"
     )
 
 

@@ -47,6 +47,7 @@ from stretto.launch.hosts.ssh import HostError
 from stretto.launch.hosts.tunnels import open_tunnel
 from stretto.launch.libraries import restart_with_own_libraries
 from stretto.transport import addresses
+from stretto.transport.handshake import VERSION
 from stretto.transport.sockets import listen_tcp
 
 PORTS: Final = range(15000, 29000)
@@ -119,6 +120,7 @@ def _check(request: Check) -> Facts:
         files=checksums(request.job),
         has_program=has_program,
         shell_warning=shell_warning,
+        protocol=VERSION,
         addresses=(*reached_at, *addresses.reachable_addresses()),
         port=own.getsockname()[1],
         running=next((run.name for run, folder in _unfinished_runs(request.job) if folder.is_running), ""),

@@ -32,6 +32,7 @@ class Facts(Struct, frozen=True, kw_only=True, tag=True):
         port: a free port.
         running: the name of a run of the same job that is running there; empty if there is none.
         shell_warning: why the command lacks the variables of the user's terminal; empty if it has them.
+        protocol: the version of its handshake. Two clones with the same version of Stretto may differ in that.
     """
 
     stretto: str
@@ -43,6 +44,7 @@ class Facts(Struct, frozen=True, kw_only=True, tag=True):
     port: int
     running: str
     shell_warning: str = ""
+    protocol: int = 0
 
 
 class Target(Struct, frozen=True):

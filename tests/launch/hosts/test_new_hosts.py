@@ -4,15 +4,21 @@ import os
 import shutil
 import subprocess
 import sys
+from types import SimpleNamespace
 
+import msgspec
 import psutil
 import pytest
 from support.images import write_program
 from support.launched_scripts import wait_until
 
-from stretto.launch.hosts import programs
+from stretto.launch.hosts import checks, programs
+from stretto.launch.hosts.admission import Application
 from stretto.launch.hosts.folders import place_of, settle_folder
 from stretto.launch.hosts.launcher import parse_hosts
+from stretto.launch.hosts.remote import version
+from stretto.launch.hosts.run import Job
+from stretto.launch.hosts.ssh import HostError
 
 
 @pytest.fixture
@@ -87,3 +93,11 @@ def test_only_the_command_gets_the_libraries_of_another_pytorch(tmp_path):
     environ = os.environ | {"LD_LIBRARY_PATH": f"{tmp_path}:/driver"}
     said = subprocess.check_output([sys.executable, "-c", script], env=environ, text=True)
     assert said.split() == ["/driver", f"{tmp_path}:/driver"]
+
+
+def test_a_machine_with_another_protocol_gets_no_place():
+    with pytest.raises(msgspec.ValidationError):
+        msgspec.json.decode(b'{"type":"Application"}', type=Application)
+    checked = SimpleNamespace(host=parse_hosts("a")[0], facts=SimpleNamespace(stretto=version("stretto"), protocol=0))
+    with pytest.raises(HostError, match=r"another commit.*--install"):
+        checks._compare(checked, Job(script="", command=("train",)), "", {})
