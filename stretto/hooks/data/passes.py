@@ -208,6 +208,8 @@ class DataProgress:
     def steps_per_pass(self) -> int:
         if (current := self.leading) is None or not current.length:
             return 0
+        if self.has_other_data and not current.source.trains:  # (the script trains on batches that it has kept)
+            return 0
         if current.drew_last and not (current.skipped or current.left_out) and _is_reliable(current):
             return current.steps * self.steps_per_batch
         return -(-current.length // self.batches_per_step) * self.steps_per_batch

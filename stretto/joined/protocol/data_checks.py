@@ -49,9 +49,10 @@ def check_resume(training: Sequence[Training], machines: int) -> str | None:
     known = {report.former_machines for report in resumed} - {0}
     advice = "the rest of that epoch would repeat some samples and leave out others"
     if former := known - {machines}:
+        who = "one machine or --divide steps" if min(former) == 1 else f"{min(former)} machines"
         raise UsageError(
-            f"the scripts resume inside an epoch that {_count(min(former))} began, and this run has {machines}, so "
-            f"{advice}. Use {_count(min(former))}, or a checkpoint from the end of an epoch"
+            f"the scripts resume inside an epoch that {who} began, and this run has {_count(machines)}, so "
+            f"{advice}. Use {who}, or a checkpoint from the end of an epoch"
         )
     if resumed and not known:
         return (
@@ -64,7 +65,8 @@ def check_resume(training: Sequence[Training], machines: int) -> str | None:
         "if the script counts its schedule and its end in epochs"
     )
     if former := known - {machines}:  # (a resume is not seen if the script loads no state of an optimizer)
-        return f"the last training in this folder had {_count(min(former))}. If the scripts resume it, {risk}"
+        how = "did not divide its epochs" if min(former) == 1 else f"had {min(former)} machines"
+        return f"the last training in this folder {how}. If the scripts resume it, {risk}"
     if not known and any(report.has_loaded_state for report in divided):
         return f"the scripts resume. If the checkpoint is not of a run with {_count(machines)}, {risk}"
     return None

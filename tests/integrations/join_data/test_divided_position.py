@@ -339,7 +339,7 @@ def test_another_number_of_machines_is_refused_inside_an_epoch_and_named_between
 
 def test_a_resume_with_another_number_of_machines_is_named_without_an_optimizer_state_or_a_record():
     assert "had 3 machines" in check(training(done=20), 0, former=3)
-    assert "had one machine." in check(training(done=20), 0, former=1)
+    assert "did not divide its epochs" in check(training(done=20), 0, former=1)
     assert "not of a run with 2 machines" in check(training(first=1), 34, former=0)
     assert check(training(), 0, former=0) is None
 

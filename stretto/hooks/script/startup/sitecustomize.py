@@ -15,7 +15,13 @@ import sys
 
 _PACKAGE = "_stretto_hooks"
 _OLDEST = {"Python": (3, 10), "PyTorch": (2, 4), "NumPy": (1, 24)}
-_IMPORTERS = ("accelerate.accelerator", "transformers.trainer", "fastai.data.load", "fastai.optimizer", "torchdata.stateful_dataloader")
+_IMPORTERS = (
+    "accelerate.accelerator",
+    "transformers.trainer",
+    "fastai.data.load",
+    "fastai.optimizer",
+    "torchdata.stateful_dataloader",
+)
 """The hooks patch these modules. If one of them were the first to import torch, the hooks would find it half loaded."""
 
 
