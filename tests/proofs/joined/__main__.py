@@ -41,12 +41,16 @@ def describe(alone, results):
     shortfalls = list(find_shortfalls(alone, joined))
     if joined["verdict"] == "warned":
         shortfalls.append("evaluates a share, with a warning")
-    outcome = "works" if has_recipe(joined) else "runs"
+    outcome = "works" if has_recipe(alone) else "runs"
     if shortfalls:
         outcome = f"runs, but {', and '.join(shortfalls)}"
     if options:
-        outcome += f". Needs `{options}`, or {results['']['verdict']}"
-    steps = f"{alone['steps']} → {joined['steps']}" if has_recipe(joined) else ""
+        cured = [shortfall for shortfall in find_shortfalls(alone, results[""]) if shortfall not in shortfalls]
+        faults = [f"it {', and '.join(cured)}"] if cured else []
+        if results[""]["verdict"] != "right":
+            faults.append(results[""]["verdict"])
+        outcome += f". Needs `{options}`, or {'; '.join(faults)}"
+    steps = f"{alone['steps']} → {joined['steps']}" if has_recipe(alone) else ""
     return outcome, division(alone, joined), steps, f"{alone['trained']} → {work(joined)}"
 
 

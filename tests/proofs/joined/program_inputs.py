@@ -1,5 +1,6 @@
 """Tiny datasets and models in the formats of the programs. Each sample carries its number, for the observer."""
 
+import base64
 import json
 import struct
 
@@ -215,3 +216,40 @@ def write_flair(folder):
     (folder / "tagged").mkdir()
     for part, count in (("train", SAMPLES), ("dev", 16), ("test", 16)):
         (folder / f"tagged/{part}.txt").write_text("".join(f"{index} NUM\ncats NOUN\n\n" for index in range(count)))
+
+
+def write_torchtune(folder):
+    """Llama 3's tokenizer reads a number of up to three digits as one token. All other tokens precede the numbers."""
+    write_language_model(folder)
+    write_rows(folder / "answers", lambda index: {"input": str(index), "output": "a" + " a" * (index % 3)})
+    names = "begin_of_text", "end_of_text", "finetune_right_pad_id", "step_id", "start_header_id", "end_header_id"
+    names += "eom_id", "eot_id", "python_tag", "image"
+    special = [{"id": number, "content": f"<|{name}|>"} for number, name in enumerate(names)]
+    (folder / "special.json").write_text(json.dumps({"added_tokens": special}))
+    words = ["system", "user", "assistant", "\n\n", "a", " a", *map(str, range(SAMPLES))]
+    lines = [f"{base64.b64encode(word.encode()).decode()} {number}\n" for number, word in enumerate(words, len(names))]
+    (folder / "tokenizer.model").write_text("".join(lines))
+
+
+def write_litgpt(folder):
+    write_answers(folder)
+    (folder / "answers/test.jsonl").rename(folder / "answers/val.jsonl")
+
+
+def write_kohya(folder):
+    """Each image has a letter of its own as its caption. The width of the U-Net is a constant in the program."""
+    unet = folder / "library/original_unet.py"
+    unet.write_text(unet.read_text().replace("(320, 640, 1280, 1280)", "(32, 32, 32, 32)"))
+    for index, letter in enumerate("abcdefghijklmnop"):
+        save_image(folder / f"images/1_dog/{letter}.png", np.tile(noise(index), (4, 4, 1)))
+        (folder / f"images/1_dog/{letter}.caption").write_text(letter)
+
+
+def write_nnunet(folder, cases=20):
+    raw = folder / "raw/Dataset001_Tiny"
+    for index in range(cases):
+        pixels = noise(index)[:16, :16, 0]
+        save_image(raw / f"imagesTr/{index}_0000.png", pixels)
+        save_image(raw / f"labelsTr/{index}.png", pixels > 64)
+    dataset = {"channel_names": {"0": "gray"}, "labels": {"background": 0, "bright": 1}, "file_ending": ".png"}
+    (raw / "dataset.json").write_text(json.dumps({**dataset, "numTraining": cases}))

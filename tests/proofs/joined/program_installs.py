@@ -43,17 +43,20 @@ def install(name):
     return prefix
 
 
-def copy_source(source, folder):
+def read_clone(source, *arguments):
     clone = FOLDER / "sources" / Path(source.repository).name
-    for file in source.files.split():
-        shown = subprocess.run(
-            ["git", "-C", clone, "show", f"{source.commit}:{file}"], capture_output=True, check=False
-        )
-        if shown.returncode:
-            raise Missing(
-                f"{clone} must be a clone of GitHub's {source.repository} that has commit {source.commit[:7]}"
-            )
-        (folder / Path(file).name).write_bytes(shown.stdout)
+    git = subprocess.run(["git", "-C", clone, *arguments], capture_output=True, check=False)
+    if git.returncode:
+        raise Missing(f"{clone} must be a clone of GitHub's {source.repository} that has commit {source.commit[:7]}")
+    return git.stdout
+
+
+def copy_source(source, folder):
+    for path in source.files.split():
+        for file in read_clone(source, "ls-tree", "-r", "--name-only", source.commit, path).decode().splitlines():
+            copy = folder / Path(file).relative_to(Path(path).parent)
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            copy.write_bytes(read_clone(source, "show", f"{source.commit}:{file}"))
 
 
 def version(program):

@@ -1,5 +1,6 @@
 """Runs a program alone or joined, and judges it by the observer's tally."""
 
+import atexit
 import hashlib
 import json
 import re
@@ -7,6 +8,7 @@ import shutil
 import subprocess
 import sys
 from collections import Counter, defaultdict
+from tempfile import TemporaryDirectory
 
 from program_installs import HERE, ROOT, copy_source, install
 from program_recipes import find_shortfalls, shares_steps
@@ -15,7 +17,7 @@ from support.network_namespaces import only_loopback
 
 PATIENCE = 900
 """Seconds."""
-CHECKPOINTS = ("checkpoint-*", "*.pt", "*.pth", "*.pth.tar", "*.ckpt")
+CHECKPOINTS = ("checkpoint-*", "*.pt", "*.pth", "*.pth.tar", "*.ckpt", "step-*", "checkpoints/0*", "lora*.safetensors")
 EVALUATION = "a machine evaluates another number of samples"
 SCHEDULE = "the schedule ends at another rate"
 WARNED_SCHEDULE = f"{SCHEDULE}, with a warning"
@@ -23,6 +25,10 @@ ONE_FINAL_MODEL = "only one machine has the final model"
 DIFFERENT_WEIGHTS = "the machines save different weights"
 NEEDS_OPTIONS = (WARNED_SCHEDULE, ONE_FINAL_MODEL, DIFFERENT_WEIGHTS)
 """No option excuses another fault, such as a crash, a repeated sample, or a missing warning about the schedule."""
+NEEDS_SHARED_STEPS = (*NEEDS_OPTIONS, EVALUATION, SCHEDULE)
+"""With divided epochs, a program that counts steps evaluates less often, and has fewer steps left for its decay."""
+PREPARED = {}
+"""For each command that makes inputs, a copy of the working folder after that command."""
 
 
 class Machine:
@@ -49,8 +55,19 @@ class Machine:
             copy_source(program.origin, folder)
         program.write(folder)
         if program.prepare:
-            code, output = self.run(program.prepare, "prepare.log")
-            assert code == 0, output
+            self.prepare()
+
+    def prepare(self):
+        """A command's imports take longer than the training, so later machines get a copy of its results."""
+        command = self.program.prepare
+        if command in PREPARED:
+            shutil.copytree(PREPARED[command].name, self.folder, dirs_exist_ok=True)
+            return
+        code, output = self.run(command, "prepare.log")
+        assert code == 0, output
+        PREPARED[command] = TemporaryDirectory()
+        atexit.register(PREPARED[command].cleanup)
+        shutil.copytree(self.folder, PREPARED[command].name, dirs_exist_ok=True)
 
     def words(self, command):
         return [
@@ -98,7 +115,9 @@ class Machine:
 
     def checkpoints(self):
         paths = (path for pattern in CHECKPOINTS for path in self.folder.rglob(pattern))
-        return sorted(path.name for path in paths if not path.parent.match("checkpoint-*"))
+        return sorted(
+            path.name for path in paths if not path.parent.match("checkpoint-*") and path.parent.name != "model"
+        )
 
     def weights_in_checkpoints(self):
         return [file.read_bytes() for file in sorted(self.folder.glob("out/checkpoint-*/*.safetensors"))]
@@ -173,14 +192,14 @@ def run_joined(program, folder, alone, options=""):
 
 
 def find_faults_of_shared_steps(program, machines, alone, joined):
-    """All machines may compute the whole first step. A sample that both machines train in one step counts once."""
+    """All machines may compute the whole first steps. A sample that both machines train in one step counts once."""
     a, b = (machine.samples_by_step() for machine in machines)
     together = {step: a[step] | b[step] for step in sorted(a | b)}
     samples = [sample for step in together.values() for sample in step.elements()]
     distinct = sum(len(set(epoch)) for epoch in split(samples, program.epochs))
     if (len(samples), distinct) != (alone["trained"], alone["distinct by epoch"]):
         yield "samples are repeated or missed"
-    if any(a[step] & b[step] for step in together if step > 0 and together[step].total() > 1):
+    if any(a[step] & b[step] for step in together if step >= program.whole_steps and together[step].total() > 1):
         yield "the machines train the same batches"
     if machines[0].weights_in_checkpoints() != machines[1].weights_in_checkpoints():
         yield "the checkpoints of the machines hold different weights"
@@ -189,7 +208,8 @@ def find_faults_of_shared_steps(program, machines, alone, joined):
 
 def find_faults_of_own_steps(program, machines, alone, joined):
     if program.has_epochs:
-        if any(joined[count] != alone[count] for count in ("trained", "distinct", "distinct by epoch")):
+        gap = max(abs(joined[count] - alone[count]) for count in ("distinct", "distinct by epoch"))
+        if joined["trained"] != alone["trained"] or gap > program.own_repeats * program.epochs * len(machines):
             yield "samples are repeated or missed"
         if joined["batches"] > alone["batches"] / 2 + program.epochs:
             yield "a machine trains more than half of the batches"
@@ -217,10 +237,18 @@ def find_faults(program, machines, alone, joined):
         yield DIFFERENT_WEIGHTS
 
 
+def needs_options(program, alone, joined):
+    if "--divide steps" not in program.options:
+        return joined["verdict"] in NEEDS_OPTIONS
+    if joined["verdict"] == "right":
+        return any(find_shortfalls(alone, joined))
+    return all(fault in NEEDS_SHARED_STEPS for fault in joined["verdict"].split("; "))
+
+
 def try_joined(program, folder, alone):
     """Run a program as it is, and with its options if it needs them. Return the results by options."""
     results = {"": run_joined(program, folder / "plain", alone)}
-    if program.options and results[""]["verdict"] in NEEDS_OPTIONS:
+    if program.options and needs_options(program, alone, results[""]):
         results[program.options] = run_joined(program, folder / "options", alone, program.options)
     return results
 

@@ -16,6 +16,7 @@ class Source:
     repository: str
     commit: str
     files: str
+    """Each file or folder is copied to the top of the working folder."""
 
 
 @dataclass(frozen=True)
@@ -42,6 +43,10 @@ class Program:
     """Then the program fails unless it saves work and keeps its whole recipe, without an option."""
     epochs: int = EPOCHS
     has_epochs: bool = True
+    whole_steps: int = 1
+    """The first steps, whose batches the loader has read before it is known to train. They cannot be shared."""
+    own_repeats: int = 0
+    """The samples that the program itself may repeat, in each epoch and on each machine."""
     saves_average: bool = False
     """Each machine has its own moving average of the weights."""
     steps_after_saving: bool = False
@@ -102,6 +107,10 @@ TRL = (
     "--learning_rate 0.01 --use_cpu --bf16 false --report_to none --disable_tqdm true --logging_steps 50"
 )
 TRL_BATCHES = "--per_device_train_batch_size 2 --gradient_accumulation_steps 8"
+NNUNET = (
+    "env nnUNet_raw=raw nnUNet_preprocessed=prepared nnUNet_results=out nnUNet_extTrainer=trainers "
+    "nnUNet_n_proc_DA=1 nnUNet_def_n_proc=1 OMP_WAIT_POLICY=passive"
+)
 PROGRAMS = {
     "yolo": Program(
         "Ultralytics YOLO",
@@ -214,6 +223,78 @@ PROGRAMS = {
         prepare="python make_sdxl.py",
         shares_steps=True,
         epochs=20,
+    ),
+    "torchtune": Program(
+        "torchtune with LoRA",
+        "torchtune",
+        "tune run lora_finetune_single_device --config llama3_1/8B_lora_single_device output_dir=out device=cpu "
+        "dtype=fp32 model._component_=torchtune.models.llama3_1.lora_llama3_1 model.num_layers=1 model.num_heads=2 "
+        "model.num_kv_heads=2 model.embed_dim=16 model.intermediate_dim=16 model.max_seq_len=32 model.vocab_size=208 "
+        "tokenizer.path=tokenizer.model tokenizer.special_tokens_path=special.json checkpointer.checkpoint_dir=model "
+        "'checkpointer.checkpoint_files=[model.safetensors]' dataset._component_=torchtune.datasets.instruct_dataset "
+        "dataset.source=json dataset.data_files=answers/train.jsonl lr_scheduler.num_warmup_steps=3",
+        adapter("out/epoch_0/adapter_model.safetensors"),
+        inputs.write_torchtune,
+        environment="own-loops",
+        options="--divide steps",
+        epochs=1,
+    ),
+    "litgpt": Program(
+        "LitGPT with LoRA",
+        "litgpt",
+        "litgpt finetune_lora model --out_dir out --precision 32-true --data JSON --data.json_path answers "
+        f"--data.num_workers 1 --train.global_batch_size 8 --train.micro_batch_size 2 --train.epochs {EPOCHS} "
+        "--train.lr_warmup_steps 10 --train.save_interval 20 --train.log_interval 40 --eval.interval 10",
+        saved("out/final/lit_model.pth"),
+        inputs.write_litgpt,
+        tally="litgpt",
+        environment="own-loops",
+        options="--divide steps",
+        prepare="python make_litgpt.py",
+        whole_steps=2,
+    ),
+    "kohya": Program(
+        "kohya's `train_network.py`",
+        Source("kohya-ss/sd-scripts", "48d368fa557731ad0488c07304dfeba8c07910eb", "train_network.py library networks"),
+        "accelerate launch --num_cpu_threads_per_process 1 train_network.py --pretrained_model_name_or_path model "
+        "--tokenizer_cache_dir vocabularies --train_data_dir images --resolution 128 --enable_bucket "
+        "--min_bucket_reso 64 --cache_latents --output_dir out --output_name lora --network_module networks.lora "
+        "--network_dim 2 --learning_rate 1e-4 --lr_scheduler constant --sdpa --gradient_checkpointing "
+        "--max_train_epochs 2 --save_every_n_epochs 1 --max_data_loader_n_workers 1",
+        adapter("out/lora.safetensors"),
+        inputs.write_kohya,
+        environment="kohya",
+        prepare="python make_stable_diffusion.py",
+        epochs=2,
+        own_repeats=1,  # a data worker shuffles the dataset after it has read its first sample
+    ),
+    "lerobot": Program(
+        "LeRobot's ACT",
+        "lerobot",
+        "lerobot-train --dataset.repo_id=tiny/episodes --dataset.root=episodes --output_dir=out --policy.type=act "
+        "--policy.device=cpu --policy.push_to_hub=false --policy.chunk_size=4 --policy.n_action_steps=4 "
+        "--policy.dim_model=16 --policy.dim_feedforward=16 --policy.n_encoder_layers=1 "
+        "--policy.n_vae_encoder_layers=1 --batch_size=8 --steps=100 --save_freq=20 --num_workers=1",
+        adapter("out/checkpoints/last/pretrained_model/model.safetensors"),
+        tally="lerobot",
+        environment="own-loops",
+        options="--divide steps --steps 100",
+        prepare="python make_episodes.py",
+        whole_steps=4,
+        epochs=1,
+        has_epochs=False,
+    ),
+    "nnunet": Program(
+        "nnU-Net",
+        "nnunetv2",
+        f"{NNUNET} nnUNetv2_train 1 2d 0 -tr ShortTrainer -device cpu",
+        saved("out/Dataset001_Tiny/ShortTrainer__nnUNetPlans__2d/fold_0/checkpoint_final.pth", "['network_weights']"),
+        inputs.write_nnunet,
+        tally="nnunet",
+        environment="own-loops",
+        options="--steps 50",
+        prepare=f"{NNUNET} nnUNetv2_plan_and_preprocess -d 1 -c 2d -np 1 -npfp 1",
+        has_epochs=False,
     ),
     "diffusers": Program(
         "diffusers' `train_unconditional.py`",

@@ -28,6 +28,7 @@ def shades(channels, mean, deviation):
 
 PLACES = {  # a module, a method, and how its arguments tell the numbers of the samples
     "tokens": ("torch.nn.modules.sparse", "Embedding.forward", tokens),
+    "litgpt": ("torch.nn.modules.sparse", "Embedding.forward", tokens),
     "prompts": (
         "torch.nn.modules.sparse",
         "Embedding.forward",
@@ -61,6 +62,12 @@ PLACES = {  # a module, a method, and how its arguments tell the numbers of the 
         "SequenceTagger._prepare_tensors",
         lambda _, sentences: [sentence[0].text for sentence in sentences],
     ),
+    "lerobot": ("lerobot.policies.act.modeling_act", "ACTPolicy.forward", lambda _, batch: batch["index"]),
+    "nnunet": (
+        "nnunetv2.training.nnUNetTrainer.nnUNetTrainer",
+        "nnUNetTrainer.train_step",
+        lambda _, batch: batch["keys"],
+    ),
     "yolo": (
         "ultralytics.nn.tasks",
         "BaseModel.loss",
@@ -87,8 +94,8 @@ def note(layer, samples):
         "rate": rate,
         "samples": [round(float(sample)) for sample in samples],
     }
-    is_frozen = os.environ["TALLY"] == "latents"
-    trains = sys.modules["torch"].is_grad_enabled() and (is_frozen or getattr(layer, "training", True))
+    any_mode = os.environ["TALLY"] in ("latents", "litgpt")  # a frozen encoder; a loop that forgets model.train()
+    trains = sys.modules["torch"].is_grad_enabled() and (any_mode or getattr(layer, "training", True))
     with open("trained" if trains else "evaluated", "a") as file:
         file.write(json.dumps(batch) + "\n")
     while is_held():
