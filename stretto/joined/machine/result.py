@@ -118,7 +118,7 @@ class MachineResult:
         if leader is not None:
             self._source = leader.label
         if self._fetching is None and leader is not None and self._service is not None:
-            if record.share_of(machine) == record.share_of(leader.machine or 0):
+            if record.shares_steps or record.share_of(machine) == record.share_of(leader.machine or 0):
                 logger.info(f"machine {machine} fetches the files of machine {leader.name} before its command starts")
                 self._fetching = threading.Thread(target=self._catch_up, args=(self._service, machine), daemon=True)
                 self._fetching.start()

@@ -91,7 +91,8 @@ def check_drift(plan: Plan, norms: Mapping[int, float]) -> Plan:
 def describe_start(state: RunState, record: Record) -> str:
     if state.sums_gradients(record):
         limit = "" if record.options.strategy else ", as long as the link is fast enough"
-        return f"they sum their gradients in each step, which trains the model of one machine{limit}"
+        slices = " apart from that" if record.division == SLICES else ""
+        return f"they sum their gradients in each step, which{slices} trains the model of one machine{limit}"
     why = f", since {state.sums.obstacle}" if state.sums.obstacle else ""
     return f"they make local steps between exchanges, so the model will differ from that of one machine{why}"
 

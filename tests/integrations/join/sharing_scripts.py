@@ -156,6 +156,21 @@ def accelerate(epochs=2, batch=2, accumulate=4, steps=None, counts_itself=False,
     model.save(steps=made)
 
 
+def saves_inside_loop():
+    from accelerate import Accelerator
+
+    accelerator, model = Accelerator(cpu=True), Net()
+    loader, (optimizer, _) = DataLoader(range(SAMPLES), 2, shuffle=True), make_optimizer(model, 1)
+    model, loader, optimizer = accelerator.prepare(model, loader, optimizer)
+    batches = iter(loader)
+    for _ in range(7):
+        accelerator.backward(model(next(batches))["loss"])
+        optimizer.step()
+        optimizer.zero_grad()
+    model.save()
+    accelerator.end_training()
+
+
 def lightning(epochs=2, batch=2, accumulate=4, steps=-1, **fate):
     import lightning as pl
 

@@ -1,5 +1,6 @@
 """Joined machines that share each step, beside the same script alone."""
 
+import subprocess
 import sys
 from functools import partial
 from pathlib import Path
@@ -164,3 +165,17 @@ def test_a_machine_beyond_what_a_step_can_feed_is_a_spare(share, option):
     ended = share("trainer", option, machines=3, batch=1, accumulate=2)
     assert ended.code == 0 and "machine 2 is a spare" in ended.said and "missed no sample" in ended.said
     assert ended.has_one_model()
+
+
+def test_models_that_were_saved_before_the_last_exchange_are_not_called_equal(share):
+    ended = share("saves_inside_loop")
+    assert "name it: --steps 7" in ended.said and "all machines have the final model" not in ended.said
+
+
+@pytest.mark.proof
+def test_a_script_may_import_accelerate_before_pytorch(tmp_path):
+    script = f"import accelerate, runpy; runpy.run_path({SCRIPTS!r}, run_name='__main__')"
+    launcher = [sys.executable, "-m", "stretto", "join", "--local=2", SUMMED, "--"]
+    command = [*launcher, sys.executable, "-c", script, "accelerate", "{machine}"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
+    assert "share the batches of each step" in done.stderr

@@ -30,7 +30,10 @@ _REGULAR_STEP: Final = re.compile("(labs)*la(bs?)?")
 _MISSED_STEPS, _IDLE_STEPS = 4, 8
 _SAVING: Final = ("save_state", "save_model", "get_state_dict")
 _ENDING: Final = ("wait_for_everyone", "unwrap_model", "save")
-"""Some scripts call these in each step, so they exchange weights only after the loop."""
+"""Some scripts call these in each step, so they exchange weights only after the loop.
+
+``end_training`` exchanges nothing. It often follows the last save, and equal weights would hide unequal files.
+"""
 
 
 class AccelerateAdapter:
@@ -59,7 +62,7 @@ class AccelerateAdapter:
         asks = kind.sync_gradients
         kind.sync_gradients = asks.getter(partial(self._read_sync, asks.fget))
         replace(LRScheduler, "step", partial(self._note_call, _OTHER))
-        for name in (*_SAVING, *_ENDING, "end_training"):
+        for name in (*_SAVING, *_ENDING):
             replace(kind, name, partial(self._share_weights, name))
         for loader in (loaders.DataLoaderShard, loaders.DataLoaderDispatcher):
             replace(loader, "__iter__", self._iterate)
@@ -213,7 +216,7 @@ class AccelerateAdapter:
         loop, folder = self._loop, next(iter(args[1:]), kwargs.get("output_dir"))
         if name == "save_state" and loop.rank.has_passed and folder and any(Path(folder).glob("random_states_*")):
             return folder  # (that checkpoint has the weights of its step, which this script lacks)
-        has_ended = name == "end_training" or (self._sampler is not None and not self._is_in_loop)
+        has_ended = self._sampler is not None and not self._is_in_loop
         is_due = has_ended or (name in _SAVING and loop.parts.are_shared)
         if is_due and not loop.has_trainer and name not in self._lone_calls and not loop.rank.propose_end():
             self._lone_calls.add(name)

@@ -79,8 +79,10 @@ class _Training:
         if not self._has_recipe:
             self._has_recipe = True
             recipe = read_recipe(self._trainer, loader, self._checkpoint)
-            if loop.parts.position:  # (a later training's steps are not those of the run)
-                recipe = replace_fields(recipe, steps=0, last_step=None)
+            if loop.parts.position:  # (the run counts on through a later training)
+                recipe = replace_fields(
+                    recipe, steps=0, last_step=recipe.last_step and loop.parts.position + recipe.last_step
+                )
             loop.division.on_recipe(recipe, loader)
             self._check_resume()
             if loop.parts.are_shared and self._trainer.is_deepspeed_enabled:

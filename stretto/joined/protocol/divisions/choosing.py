@@ -61,8 +61,9 @@ def describe_division(choice: Choice, record: Record, first: Training) -> str:
         line = f"the machines share the batches of each step{why}. The script keeps its steps and its learning rates"
     else:
         line = (
-            f"the machines share each step by slicing its batches{why}. Slices change batch norm, and a loss that sums "
-            "or compares samples. On a GPU, a slice may take almost as long as its batch"
+            f"the machines share each step by slicing its batches{why}. Slices change batch norm, a mean over "
+            "tokens, and a loss that sums or compares samples. On a GPU, a slice may take almost as long as its "
+            "batch"
         )
     if data.recipe.batches > 1 and not data.recipe.counts_steps:
         line += ". Its loop gets only this machine's batches, so it must count its steps by sync_gradients"
@@ -73,9 +74,10 @@ def describe_division(choice: Choice, record: Record, first: Training) -> str:
 
 def _describe_harm(data: DataState, record: Record) -> str:
     recipe, machines = data.recipe, record.machines
-    has_indices = data.reading is not None and data.reading.unit == "samples"
+    has_indices = data.reading is not None and (data.reading.unit == "samples" or not recipe.framework)
     can_share = recipe.batches * recipe.slices > 1 or (has_indices and recipe.batch_size > 1)
-    remedy = _REMEDY if can_share else f"accumulating {machines} batches lets them share steps"
+    where = "" if recipe.framework else " under Trainer, Accelerate or Lightning"
+    remedy = _REMEDY if can_share else f"accumulating {machines} batches{where} lets them share steps"
     if recipe.last_step:
         return (
             f"Each script still makes its {recipe.last_step:,} steps, so the training ends no sooner, and sees "

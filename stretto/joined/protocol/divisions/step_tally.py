@@ -37,7 +37,8 @@ def compare_orders(sharing: Sharing, level: Sequence[Training]) -> Sharing:
     first = min(level, key=lambda one: one.machine in sharing.returned)
     if (leading := first.report.data.reading) is None:
         return sharing
-    seeds, is_rough = {}, sharing.is_rough or not leading.is_regular
+    is_comparable = leading.is_regular or first.report.data.recipe.counts_steps
+    seeds, is_rough = {}, sharing.is_rough or not is_comparable
     for one in level:
         if (own := one.report.data.reading) is None or one.position != first.position:
             continue
