@@ -85,3 +85,8 @@ def test_storms_find_a_newcomer_that_keeps_its_own_weights(monkeypatch):
     tallies = (run_seeds(range(seed, seed + 1), JOINED, SimulationOptions("deaths", 2, 2)) for seed in range(20))
     failure = next(failure for tally in tallies for failure in tally.breaks)
     assert "different shared weights" in failure.why and len(failure.faults) <= 2
+
+
+@pytest.mark.parametrize("seed", [1535, 1857], ids=["newcomer lost in its first mean", "three machines, two batches"])
+def test_rare_storms_of_shared_steps_violate_no_guarantee(seed):
+    assert not run_seeds(range(seed, seed + 1), SHARED_STEPS, SimulationOptions("storm", 2, 4)).breaks

@@ -366,23 +366,30 @@ class Bucket:
             self.mean[-buffers:] = mean[-buffers:]
 
     def finish(
-        self, result: RoundResult | None = None, *, reset: bool = True, elements: Tensor | None = None
+        self,
+        result: RoundResult | None = None,
+        *,
+        reset: bool = True,
+        elements: Tensor | None = None,
+        normalizes: bool = False,
     ) -> tuple[Tensor, list[float]]:
         """Correct the mean for agents that did not take part, and get ready for the next gradients.
 
         Args:
             reset: False leaves ``flat`` as it is, since another bucket has taken over its memory.
             elements: the mean of the gradients, if it was moved to a device.
-
+            normalizes: whether to correct a complete round too. A round that has lost only a newcomer is complete,
+                although the weights may have counted that newcomer.
         Returns:
             The mean change of model buffers (zeros if it has no samples of any agent), and the mean flags.
         """
         in_bucket, flags, weight, _, buffers = self._averaged
         elements = in_bucket if elements is None else elements
-        if result is not None and not result.complete and float(weight) > 0:
+        is_off = (normalizes or buffers.numel()) and abs(float(weight) - 1) > _WEIGHT_TOLERANCE
+        if result is not None and (not result.complete or (normalizes and is_off)) and float(weight) > 0:
             # (A GPU would multiply by the reciprocal of a number in CPU memory, which rounds differently.)
             elements.div_(weight if elements.is_cpu else weight.to(elements.device))
-        if buffers.numel() and abs(float(weight) - 1) > _WEIGHT_TOLERANCE:  # (also if everybody took part)
+        if buffers.numel() and is_off:  # (also if everybody took part)
             buffers.copy_(buffers / weight if float(weight) > 0 else torch.zeros_like(buffers))
         if self._noise is not None and self._records_mean:
             self._noise.record_mean(elements)

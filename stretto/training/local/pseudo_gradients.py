@@ -185,7 +185,7 @@ class PseudoGradients:
             Diverged: the mean is not finite.
         """
         bucket, self._contributors = self.buckets[index], len(result.contributors)
-        buffers, flags = bucket.finish(result)
+        buffers, flags = bucket.finish(result, normalizes=self._has_idle_agents)
         for piece in self.transfers.pieces[index]:
             elements, device = bucket.mean_elements[piece.start : piece.stop], self._choose_device(piece)
             mean = _Mean(elements if device == CPU else upload([elements], device), [flags[i] for i, _ in piece.rows])
@@ -232,7 +232,9 @@ class PseudoGradients:
         self._contributors = len(result.contributors)
         for transfer in transfers:
             elements = self.on_device.read(transfer.memory.mean_elements, self._choose_device(transfer.piece))
-            buffers, flags = transfer.memory.finish(result, reset=False, elements=elements)
+            buffers, flags = transfer.memory.finish(
+                result, reset=False, elements=elements, normalizes=self._has_idle_agents
+            )
             update = _REPLACE if replace else self._weight_update
             self._apply(transfer.piece, _Mean(elements, flags), step, update, outer_step=outer_step)
             self.model_buffers.copy_out(buffers)
@@ -266,7 +268,7 @@ class PseudoGradients:
         self._subtract(index, pseudo_gradient, weights)
         changed = self._find_changed(index, weights)
         if result is not None:
-            buffers, flags = bucket.finish(result)
+            buffers, flags = bucket.finish(result, normalizes=self._has_idle_agents)
             self._contributors = len(result.contributors)
             (whole,) = self.transfers.pieces[index]
             self._step_shared(whole, _Mean(bucket.mean_elements, flags), step, outer_step=outer_step)

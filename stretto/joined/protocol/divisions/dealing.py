@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+import math
 import statistics
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
@@ -57,7 +58,7 @@ class Dealer:
         ranked = self._rank(speeds, holders)
         best = self._fit(dict.fromkeys(ranked, 1.0), ranked)
         if set(holders) <= set(ready) and len(holders) == len(ranked):
-            best = present
+            best = present = self._make_feasible(present)
         for count in range(len(ranked), 0, -1):
             ideal = 1 / sum(speeds[machine] for machine in ranked[:count])
             if not _is_gain(_find_seconds(best, speeds), ideal):
@@ -67,6 +68,11 @@ class Dealer:
                 if _is_gain(_find_seconds(best, speeds), _find_seconds(other, speeds)):
                     best = other
         return best
+
+    def _make_feasible(self, parts: tuple[float, ...]) -> tuple[float, ...]:
+        """The first parts are fixed before the shape of a step is known."""
+        fitted = fit(parts, self.batches, self.slices)
+        return parts if all(map(math.isclose, parts, fitted)) else fitted
 
     def _rank(self, speeds: Mapping[int, float], holders: Collection[int]) -> list[int]:
         """Return the fastest machines, as many as a step can feed."""
