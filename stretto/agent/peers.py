@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import time
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Final, TypeVar
 
 import torch
@@ -27,6 +27,7 @@ from stretto.training.position import Position
 from stretto.transport.report import Report
 
 T = TypeVar("T")
+_LARGE_ROUND_BYTES: Final = 24 << 20
 _NUMBERS: Final = "a mean of numbers"
 _MAX_TEXT: Final = 4096
 _CACHE_LINE: Final = 64
@@ -137,8 +138,14 @@ class Connected(Peers):
     def broadcast_tensors(self, tensors: Sequence[Tensor], call: str = "prepare()") -> None:
         _in_chunks(tensors, self._scratch, lambda chunk: self._communicator.run_round("broadcast", chunk, call))
 
+    @cached_property
+    def _large_scratch(self) -> Tensor:
+        """Each round on a network waits for several round trips, so large tensors need large rounds."""
+        return self._communicator.allocate_local(2 * _LARGE_ROUND_BYTES)
+
     def average_tensors(self, tensors: Sequence[Tensor]) -> None:
-        own, means = self._scratch.view(2, -1)
+        is_large = sum(x.nbytes for x in tensors) > MAX_BYTES and not self._communicator.needs_separate_output
+        own, means = (self._large_scratch if is_large else self._scratch).view(2, -1)
         for dtype in dict.fromkeys(x.dtype for x in tensors):
 
             def average(chunk: Tensor, dtype: torch.dtype = dtype) -> None:

@@ -412,7 +412,7 @@ class Communicator:
         return self._report_changes(result)
 
     def average(self, x: Tensor, mean: Tensor, call: str) -> RoundResult | None:
-        """Average ``x`` over all agents into ``mean``. Both are in :attr:`scratch`."""
+        """Average ``x`` over all agents into ``mean``. Both are in memory that the communicator shares."""
         before, result = self.waiting_seconds, self.all_reduce(NUMBERS, x, mean, call=call)()
         self.waiting_for_numbers += self.waiting_seconds - before
         return self._report_changes(result)

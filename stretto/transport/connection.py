@@ -30,6 +30,7 @@ from stretto.transport.lanes import Gauge, OfferedLanes, Stripes
 from stretto.transport.pending_receive import PendingReceive
 from stretto.transport.sockets import can_set_wake_bytes
 from stretto.transport.tcp_info import TcpStats, add_up, read_round_trip, read_tcp_stats
+from stretto.transport.tls import receive_records, send_records
 
 _MAX_VIEWS_PER_WRITE = 32
 _MAX_FRAMES_PER_READ = 4
@@ -248,7 +249,7 @@ class SocketConnection(BaseConnection):
         try:
             if isinstance(self.sock, ssl.SSLSocket):
                 lane, room = self._writing.at(self.sent)
-                return lane.send(self._queue[0].view[:room])
+                return send_records(lane, self._queue[0].view[:room])
             if len(self._queue) == 1:
                 return self.sock.send(self._queue[0].view)
             return self.sock.sendmsg([queued.view for queued in islice(self._queue, _MAX_VIEWS_PER_WRITE)])
@@ -300,7 +301,7 @@ class SocketConnection(BaseConnection):
         while frames < _MAX_FRAMES_PER_READ:
             sock, room = self._reading.at(self.received)
             space = self.reader.space()[:room]
-            count = sock.recv_into(space)
+            count = receive_records(sock, space) if isinstance(sock, ssl.SSLSocket) else sock.recv_into(space)
             if not count:
                 self.end_of_stream()
                 return

@@ -70,6 +70,18 @@ def test_texts_longer_than_the_scratch_memory_are_compared_completely() -> None:
     assert all(isinstance(e, Disagreement) and "a long text" in str(e) for e in ends)
 
 
+def averages_many_megabytes(agent: Agent) -> bool:
+    values = torch.arange(7_000_001.0) % 1001
+    tensors = [values * (1 + 2 * agent.rank), values[:5].double() * (1 + 2 * agent.rank)]
+    agent._components.peers.average_tensors(tensors)
+    return all(torch.equal(x.float(), 2 * values[: len(x)]) for x in tensors)
+
+
+@every_link
+def test_tensors_that_need_several_large_rounds_get_their_mean(link: str) -> None:
+    assert agents(2, averages_many_megabytes, link=link) == [True, True]
+
+
 def counts_bytes(agent: Agent) -> tuple[int, int, int]:
     before = agent.report()
     agent.mean(0.0)  # nobody sends before all have looked

@@ -26,6 +26,7 @@ MIN_PIECE, MAX_PIECE = 16 * 1024, 2 * 1024 * 1024
 """Limits of the size of a piece (bytes). Smaller ones cost more time for messages than for bytes; larger ones leave the
 cache.
 """
+_PIECES_OF_FULL_PIPELINE = 8
 _MAX_PIECE_HERE = 4 * 1024 * 1024
 """The limit on one machine with several trees. So the part of one tree in a usual bucket is one message."""
 
@@ -186,6 +187,7 @@ def piece_size(nbytes: int, trees: int, edges: int, network: Network, *, same_ma
     h) bytes. A piece is at most as large as one tree's part.
 
     On one machine with several trees, each agent always has work in one of them, and pieces are as large as possible.
+    With more trees than edges, as in a ring, the pipeline is full from the start. A few pieces then hide the delay.
 
     Args:
         same_machine: whether all agents are on one machine.
@@ -194,6 +196,8 @@ def piece_size(nbytes: int, trees: int, edges: int, network: Network, *, same_ma
         return max(1, min(-(-nbytes // trees), _MAX_PIECE_HERE))
     best = int(math.sqrt(nbytes * network.rate * MESSAGE_SECONDS / max(1, edges)))
     best *= SAME_MACHINE_FACTOR if same_machine else 1
+    if trees > max(1, edges):
+        best = max(best, nbytes // (trees * _PIECES_OF_FULL_PIPELINE))
     return max(1, min(-(-nbytes // trees), max(MIN_PIECE, min(MAX_PIECE, best))))
 
 
