@@ -90,3 +90,7 @@ def test_storms_find_a_newcomer_that_keeps_its_own_weights(monkeypatch):
 @pytest.mark.parametrize("seed", [1535, 1857], ids=["newcomer lost in its first mean", "three machines, two batches"])
 def test_rare_storms_of_shared_steps_violate_no_guarantee(seed):
     assert not run_seeds(range(seed, seed + 1), SHARED_STEPS, SimulationOptions("storm", 2, 4)).breaks
+
+
+def test_a_machine_may_be_lost_between_two_pieces_of_a_tensor():
+    assert not run_seeds(range(1175, 1176), JOINED, SimulationOptions("storm", 1, 5)).breaks

@@ -55,9 +55,12 @@ class _WatchedModel(Model):
         if exchange.share and rows and not exchange.is_exact:
             own = np.array([self.slots[slots[row]].numpy() for row in rows])
             self.observer.before_exchange(name, rows, own - before[rows])
+        members = set(self._agent.members.uids)
         is_together = super().exchange(exchange)
-        check = self.observer.after_exact_exchange if exchange.is_exact else self.observer.after_exchange
-        check(name, before, self.copy_shared())
+        if exchange.is_exact:
+            self.observer.after_exact_exchange(name, before, self.copy_shared())
+        else:
+            self.observer.after_exchange(name, before, self.copy_shared(), len(members - set(self._agent.members.uids)))
         return is_together
 
 

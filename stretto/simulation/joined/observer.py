@@ -83,17 +83,23 @@ class Observer:
             raise InvariantError(f"{name} sends {self.steps[again.argmax()]} a second time")
         self._sent[rows] |= has_step
 
-    def after_exchange(self, name: str, before: NDArray[np.float32], after: NDArray[np.float32]) -> None:
-        """A plain mean only fills empty cells, and the weights of the machines add up to 1."""
+    def after_exchange(self, name: str, before: NDArray[np.float32], after: NDArray[np.float32], lost: int) -> None:
+        """A plain mean only fills empty cells, and the weights of the machines add up to 1.
+
+        Each of the machines that were ``lost`` meanwhile may be in the mean of only the first pieces of one tensor.
+        """
         if not self.training.is_exact:
             return
         changed = abs(after[:COUNTING] - before[:COUNTING]) > ROUNDING
         if (wrong := (changed & ~(self._sent & (abs(before[:COUNTING]) < ROUNDING))).any(0)).any():
             raise InvariantError(f"the shared weights of {name} count {self.steps[wrong.argmax()]} wrongly")
+        uneven = []
         for row in np.flatnonzero(changed.any(1)):
             weights = {self.steps[cell].machine: float(after[row, cell]) for cell in np.flatnonzero(changed[row])}
             if abs(sum(weights.values()) - 1) > ROUNDING:
-                raise InvariantError(f"{name} takes a mean in which the machines have the weights {weights}")
+                uneven.append(weights)
+        if len(uneven) > (lost if self.training.is_large else 0):
+            raise InvariantError(f"{name} takes a mean in which the machines have the weights {uneven[-1]}")
 
     def after_exact_exchange(self, name: str, before: NDArray[np.float32], after: NDArray[np.float32]) -> None:
         """Scripts that sum their gradients all send the same steps. The earlier ones stay as they are."""
