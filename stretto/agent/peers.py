@@ -144,7 +144,7 @@ class Connected(Peers):
         return self._communicator.allocate_local(2 * _LARGE_ROUND_BYTES)
 
     def average_tensors(self, tensors: Sequence[Tensor]) -> None:
-        is_large = sum(x.nbytes for x in tensors) > MAX_BYTES and not self._communicator.needs_separate_output
+        is_large = sum(x.nbytes for x in tensors) >= MAX_BYTES and not self._communicator.needs_separate_output
         own, means = (self._large_scratch if is_large else self._scratch).view(2, -1)
         for dtype in dict.fromkeys(x.dtype for x in tensors):
 

@@ -253,7 +253,7 @@ class Communicator:
 
         Args:
             group: the group of buckets, see :meth:`configure_group`.
-            x: a 1-d tensor in memory from :meth:`allocate`.
+            x: a 1-d tensor from :meth:`allocate`; or from :meth:`allocate_local`, unless :attr:`needs_separate_output`.
             out: may be ``x``, unless :attr:`needs_separate_output`.
             index, count: this is the ``index``-th of ``count`` buckets of the round.
             barrier: agents may join in this round.

@@ -82,6 +82,23 @@ def test_tensors_that_need_several_large_rounds_get_their_mean(link: str) -> Non
     assert agents(2, averages_many_megabytes, link=link) == [True, True]
 
 
+def loses_an_agent_among_large_rounds(agent: Agent) -> list[float]:
+    means = list[float]()
+    while agent.size == 3 or means[-1] != 1.5:
+        x = torch.full((4_000_000,), 3.0 * agent.label)
+        if agent.label == 2 and len(means) == 1:
+            threading.Timer(0.02, os.kill, (os.getpid(), signal.SIGKILL)).start()
+        agent._components.peers.average_tensors([x])
+        assert x.min() == x.max()
+        means.append(x[0].item())
+    return means
+
+
+def test_a_lost_agent_is_in_all_of_a_large_round_or_in_none_of_it() -> None:
+    first, second, _ = agents(3, loses_an_agent_among_large_rounds, keep_errors=True)
+    assert first == second and set(first) == {3.0, 1.5}
+
+
 def counts_bytes(agent: Agent) -> tuple[int, int, int]:
     before = agent.report()
     agent.mean(0.0)  # nobody sends before all have looked

@@ -380,6 +380,7 @@ class Bucket:
             elements: the mean of the gradients, if it was moved to a device.
             normalizes: whether to correct a complete round too. A round that has lost only a newcomer is complete,
                 although the weights may have counted that newcomer.
+
         Returns:
             The mean change of model buffers (zeros if it has no samples of any agent), and the mean flags.
         """

@@ -32,7 +32,7 @@ _RESENT: Final = (
     "outer momentum starts at zero"
 )
 _ROUND_BYTES: Final = MAX_BYTES // 2
-"""What :meth:`Peers.average_tensors` exchanges in one round. An agent is in all of that mean or in none of it."""
+""":meth:`Peers.average_tensors` never splits this into rounds, so an agent is in all of the mean or in none of it."""
 
 
 class WrittenWeights:
