@@ -66,7 +66,8 @@ def choose(wanted: str, recipe: Recipe, machines: int) -> Choice:
     if not recipe.framework:
         return Choice(EPOCHS, "no framework accumulates batches")
     if recipe.batches * recipe.slices < machines or not recipe.is_mean:
-        return Choice(EPOCHS, f"{recipe.framework} accumulates fewer batches than there are machines")
+        doubt = "" if recipe.is_mean else ", and slices of a batch might change its loss"
+        return Choice(EPOCHS, f"{recipe.framework} accumulates fewer batches than there are machines{doubt}")
     if recipe.last_step:
         return Choice(SLICES, "the loss is a mean and the training ends by steps")
     if recipe.steps < _SHORT_TRAINING:
