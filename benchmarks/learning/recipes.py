@@ -158,6 +158,20 @@ class _Gpt(nn.Module):
         return self.head(x)
 
 
+class _PostNorm(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.words, self.places, self.head = nn.Embedding(32, 48), nn.Embedding(12, 48), nn.Linear(48, 32)
+        self.blocks = nn.ModuleList(nn.TransformerEncoderLayer(48, 4, 128, 0.0, batch_first=True) for _ in range(6))
+        self.mask = nn.Transformer.generate_square_subsequent_mask(12)
+
+    def forward(self, tokens: Tensor) -> Any:
+        x = self.words(tokens) + self.places.weight
+        for block in self.blocks:
+            x = block(x, self.mask, is_causal=True)
+        return self.head(x)
+
+
 class _Muon(Optimizer):
     """Computes in float32. ``torch.optim.Muon`` uses bfloat16, in which many CPUs are very slow."""
 
@@ -290,8 +304,44 @@ def policy(folder: Path) -> Training:
     return Training(model, [optimizer], _clothes(folder, 60000), 64, 2, loss=loss, max_norm=0.5)
 
 
+def post_norm(_: Path) -> Training:
+    """A post-norm transformer at its best rate, on sentences in which the last two tokens make the next one likely"""
+    generator = torch.Generator().manual_seed(99)
+    rule, tokens = 2 * torch.randn(2, 32, 32, generator=generator), torch.randint(32, (5632, 13), generator=generator)
+    for at in range(2, 13):
+        chances = (rule[0, tokens[:, at - 1]] + rule[1, tokens[:, at - 2]]).softmax(1)
+        tokens[:, at] = torch.multinomial(chances, 1, generator=generator)[:, 0]
+    data = (tokens[512:, :-1], tokens[512:, 1:]), (tokens[:512, :-1], tokens[:512, 1:])
+
+    def schedule(step: int, steps: int) -> float:
+        return min(step / steps / 0.1, (1 - step / steps) / 0.9)
+
+    model = _PostNorm()
+    return Training(model, [AdamW(model.parameters(), 6e-3, fused=True)], data, 8, 1, schedule, max_norm=1)
+
+
+def sparse_tables(_: Path) -> Training:
+    """Matrix factorization of synthetic ratings with SparseAdam. Most rows are rarely used"""
+    generator, count = torch.Generator().manual_seed(7), 110_000
+    tastes, traits = torch.randn(5000, 4, generator=generator).split(4000)
+    users = torch.randint(4000, (count,), generator=generator)
+    items = torch.multinomial(1 / (10 + torch.arange(1000.0)), count, True, generator=generator)
+    ratings = (tastes[users] * traits[items]).sum(1) / 2 + 0.3 * torch.randn(count, generator=generator)
+    pairs = torch.stack([users, items], 1)
+
+    def loss(tables: nn.ModuleList, x: Tensor, y: Tensor) -> Tensor:
+        return functional.mse_loss((tables[0](x[:, 0]) * tables[1](x[:, 1])).sum(1), y)
+
+    model = nn.ModuleList(nn.Embedding(rows, 16, sparse=True) for rows in (4000, 1000))
+    for p in model.parameters():
+        nn.init.normal_(p, std=0.05)
+    data = (pairs[:100_000], ratings[:100_000]), (pairs[100_000:], ratings[100_000:])
+    return Training(model, [torch.optim.SparseAdam(model.parameters(), 0.02)], data, 256, 5, loss=loss)
+
+
 RECIPES: Final[dict[str, Callable[[Path], Training]]] = {
-    make.__name__: make for make in (bert, lstm, lstm_high, batch_norm, muon, lora, gpt, adadelta, vae, policy)
+    make.__name__: make
+    for make in (bert, lstm, lstm_high, batch_norm, muon, lora, gpt, adadelta, vae, policy, post_norm, sparse_tables)
 }
 
 
