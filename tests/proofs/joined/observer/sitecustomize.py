@@ -76,17 +76,36 @@ PLACES = {  # a module, a method, and how its arguments tell the numbers of the 
 }
 
 
+rates_before_step = {}
+"""Lightning computes its batch inside the step, where a factor on the script's own rate may apply."""
+
+
+def rate_of(optimizer):
+    return rates_before_step.get(id(optimizer), float(optimizer.param_groups[0].get("lr", 0)))
+
+
+def begin_step(optimizer, *_):
+    rates_before_step[id(optimizer)] = rate_of(optimizer)
+
+
+def end_step(optimizer, *_):
+    rates_before_step.pop(id(optimizer), None)
+    steps.update([id(optimizer)])
+
+
 def note_optimizer(optimizer, *_):
     if not optimizers:
-        register = sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook
-        register(lambda stepped, *_: steps.update([id(stepped)]))
+        module = sys.modules["torch.optim.optimizer"]
+        first = module.register_optimizer_step_pre_hook(begin_step)
+        first.hooks_dict_ref().move_to_end(first.id, last=False)
+        module.register_optimizer_step_post_hook(end_step)
     optimizers.append(optimizer)
 
 
 def note(layer, samples):
     if len(samples) == 0:
         return
-    rate = float(optimizers[-1].param_groups[0].get("lr", 0)) if optimizers else 0
+    rate = rate_of(optimizers[-1]) if optimizers else 0
     step = steps[id(optimizers[-1])] if optimizers else 0
     batch = {
         "process": os.getpid(),
