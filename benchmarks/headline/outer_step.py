@@ -14,17 +14,17 @@ from statistics import median
 from typing import Final
 
 import torch
+from torch.nn import functional
 
 from benchmarks import pages
-from benchmarks.headline.end_to_end import QUICK_TASK, TASK
-from benchmarks.headline.tasks import CONTEXT, WINDOWS
 from stretto.experiments.benchmarks.tables import Section, machine
 from stretto.strategies.adaptive_outer import Adaptive
 from stretto.strategies.isotropic_outer import Isotropic
 from stretto.strategies.outer_step import update_for
+from stretto.workloads.models import GPT
 
 REPEATS: Final = 20
-_VOCABULARY: Final = 65
+_VOCABULARY, _CONTEXT, _WINDOWS = 65, 32, 8
 
 
 def _cpu_seconds(function: Callable[[], object]) -> float:
@@ -35,13 +35,18 @@ def _cpu_seconds(function: Callable[[], object]) -> float:
 
 def main() -> None:
     options = pages.parse(pages.make_parser(__doc__))
-    task, where = QUICK_TASK if options.quick else TASK, machine()
-    model, windows = task.create_model(_VOCABULARY), torch.randint(_VOCABULARY, (WINDOWS, CONTEXT + 1))
+    layers, width = (1, 24) if options.quick else (6, 384)
+    model = GPT(_VOCABULARY, _CONTEXT, layers=layers, width=width, heads=6)
+    windows, where = torch.randint(_VOCABULARY, (_WINDOWS, _CONTEXT + 1)), machine()
     parameters = list(model.parameters())
     optimizer, mean = torch.optim.AdamW(parameters, fused=True), torch.randn(sum(p.numel() for p in parameters))
-    calls: dict[str, Callable[[], object]] = {
-        f"a training step with {WINDOWS * CONTEXT} tokens": partial(task.train_step, 1, model, optimizer, windows)
-    }
+
+    def train_step() -> None:
+        functional.cross_entropy(model(windows[:, :-1]).flatten(0, 1), windows[:, 1:].flatten()).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+
+    calls: dict[str, Callable[[], object]] = {f"a training step with {_WINDOWS * _CONTEXT} tokens": train_step}
     for outer in Isotropic(), Adaptive():
         state = outer.state_from_momentum(torch.randn_like(mean))
         calls[f"`outer={type(outer).__name__.lower()}`"] = partial(update_for, 2, outer, mean, state, parameters)
@@ -49,7 +54,10 @@ def main() -> None:
     seconds = [median(column) for column in zip(*rounds, strict=True)]
     cells = tuple((name, f"{x:.2f}", f"{x / seconds[0]:.1f}") for name, x in zip(calls, seconds, strict=True))
     section = Section(title="", headers=("", "CPU seconds", "in training steps"), cells=cells)
-    about = f"{task.title}, in float32. Medians of {REPEATS} interleaved calls, with one thread."
+    about = (
+        f"A GPT of {len(mean) / 1e6:.1f} M parameters, in float32. "
+        f"Medians of {REPEATS} interleaved calls, with one thread."
+    )
     pages.write(options.folder, "outer-step", "The time of an outer step", about, [section], where)
 
 

@@ -1,120 +1,83 @@
-"""An ordinary training for one machine, which knows nothing of Stretto: ``train.py TEXT OUT EPOCHS STEPS SECONDS``.
+"""What each host runs: a ``Trainer`` that notes its times, and whose batches may sleep in place of a GPU's work.
 
-The size of the GPT, its optimizer and its schedule are those of nanoGPT's recipe for a CPU. The batches are smaller.
+Under DDP and torchft, each host accumulates its part of the batches, so the total batch is that of one machine.
 """
 
 from __future__ import annotations
 
-import math
 import sys
 import time
-from itertools import chain
+from contextlib import nullcontext
+from datetime import timedelta
 from pathlib import Path
-from typing import Any, Final, NamedTuple, Self
+from typing import Any, Final
 
+import msgspec
 import torch
-from torch import Tensor, nn
-from torch.nn import functional
-from torch.optim import AdamW, Optimizer
-from torch.optim.lr_scheduler import LambdaLR
-from torch.utils.data import DataLoader, TensorDataset
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+from transformers import Trainer, TrainerCallback, TrainingArguments
 
-BATCH_SIZE, CONTEXT = 8, 32
-_CHARACTERS, _WIDTH, _LAYERS, _HEADS = 65, 128, 4, 4
-_WARM_UP: Final = 0.05
+from benchmarks.headline import ballast
+from benchmarks.headline.settings import DDP, TORCHFT, Setting
+from examples import finetune_lora
 
-
-class Arguments(NamedTuple):
-    """``steps``: of an epoch on one machine. ``seconds``: of a forward and a backward pass together."""
-
-    text: Path
-    output: Path
-    epochs: int
-    steps: int
-    seconds: float
-
-    @classmethod
-    def parse(cls) -> Self:
-        text, output, epochs, steps, seconds = sys.argv[1:]
-        return cls(Path(text), Path(output), int(epochs), int(steps), float(seconds))
+_DDP_SECONDS: Final = 30
+"""By default, the ranks would wait half an hour for a lost machine before they fail. ``ddp_timeout`` had no effect."""
 
 
-class Gpt(nn.Module):
-    def __init__(self) -> None:
-        super().__init__()
-        self.embed = nn.Embedding(_CHARACTERS, _WIDTH)
-        self.positions = nn.Parameter(torch.empty(CONTEXT, _WIDTH))
-        options: dict[str, Any] = {"batch_first": True, "norm_first": True, "bias": False}
-        self.blocks = nn.ModuleList(
-            nn.TransformerEncoderLayer(_WIDTH, _HEADS, 4 * _WIDTH, 0.0, "gelu", **options) for _ in range(_LAYERS)
-        )
-        self.head = nn.Sequential(nn.LayerNorm(_WIDTH, bias=False), nn.Linear(_WIDTH, _CHARACTERS, bias=False))
-        self.mask = nn.Transformer.generate_square_subsequent_mask(CONTEXT)
-        for p in self.parameters():
-            if p.ndim > 1:
-                nn.init.normal_(p, std=0.02)
+class _Watch(TrainerCallback):  # type: ignore[misc]
+    """A batch sleeps at the end of its backward pass, until it takes as long as the setting says."""
 
-    def forward(self, windows: Tensor) -> Tensor:
-        """Return the mean cross entropy of the next character."""
-        x = self.embed(windows[:, :-1]) + self.positions
-        for block in self.blocks:
-            x = block(x, self.mask, is_causal=True)
-        return functional.cross_entropy(self.head(x).flatten(0, 1), windows[:, 1:].flatten())
+    def __init__(self, trainer: Trainer, setting: Setting, folder: Path) -> None:
+        self._trainer, self._setting, self._notes = trainer, setting, (folder / "steps").open("a", buffering=1)
+        self._begun = 0.0
+        trained = [p for p in trainer.model.parameters() if p.requires_grad]
+        trainer.model.register_forward_pre_hook(self._begin_batch)
+        torch.autograd.graph.register_multi_grad_hook(trained, self._end_batch)
 
+    def _begin_batch(self, *_: object) -> None:
+        self._begun = time.monotonic()
 
-def read_windows(text: Path) -> tuple[Tensor, Tensor]:
-    """Return the windows for the training, and the last tenth, which is held out."""
-    tokens = torch.frombuffer(bytearray(text.read_bytes()), dtype=torch.uint8).unique(return_inverse=True)[1]
-    windows = tokens.unfold(0, CONTEXT + 1, CONTEXT + 1)
-    return windows[: -len(windows) // 10], windows[-len(windows) // 10 :]
+    def _end_batch(self, _: object) -> None:
+        time.sleep(max(0.0, self._begun + self._setting.task.batch_seconds - time.monotonic()))
+
+    def on_train_begin(self, *_: object, **__: object) -> None:
+        if self._setting.system == DDP and not self._setting.is_fast:
+            self._trainer.model_wrapped.register_comm_hook(None, fp16_compress_hook)
+
+    def on_step_begin(self, *_: object, **__: object) -> None:
+        print(time.time(), file=self._notes)
 
 
-def set_up(arguments: Arguments, lr_factor: float = 1.0) -> tuple[Gpt, AdamW, TensorDataset]:
-    torch.manual_seed(0)
-    model, (windows, _) = Gpt(), read_windows(arguments.text)
-    groups = [
-        {"params": [p for p in model.parameters() if p.ndim > 1], "weight_decay": 0.1},
-        {"params": [p for p in model.parameters() if p.ndim <= 1], "weight_decay": 0.0},
-    ]
-    dataset = TensorDataset(windows[torch.randperm(len(windows))[: arguments.steps * BATCH_SIZE]])
-    return model, AdamW(groups, 1e-3 * lr_factor, (0.9, 0.99), fused=True), dataset
+def _make_trainer(setting: Setting, data: Path, folder: Path) -> Trainer:
+    task = setting.task
+    recipe: dict[str, Any] = dict(ballast.RECIPE if task.millions else finetune_lora.RECIPE, max_steps=task.steps)
+    if setting.system in (DDP, TORCHFT):
+        recipe["gradient_accumulation_steps"] //= setting.machines
+    if setting.system == DDP:
+        torch.distributed.init_process_group("gloo", timeout=timedelta(seconds=_DDP_SECONDS))
+        recipe |= {"ddp_backend": "gloo", "ddp_find_unused_parameters": False}
+    arguments = TrainingArguments(str(folder), disable_tqdm=True, **recipe)
+    if task.millions:
+        return ballast.make_trainer(task.millions, arguments)
+    trainer = finetune_lora.make_trainer(data / "banking77", arguments)
+    frozen = [name for name, p in trainer.model.named_parameters() if not p.requires_grad]
+    trainer.model._ddp_params_and_buffers_to_ignore = frozen  # (DDP would first send them all)
+    return trainer
 
 
-def _schedule(done: float) -> float:
-    if done < _WARM_UP:
-        return done / _WARM_UP
-    return 0.55 + 0.45 * math.cos(math.pi * (done - _WARM_UP) / (1 - _WARM_UP))
-
-
-def _sleep_until(moment: float) -> None:
-    """Wait as a CPU waits for its GPU."""
-    time.sleep(max(0.0, moment - time.time()))
-
-
-def train(arguments: Arguments, model: nn.Module, optimizer: Optimizer, loader: DataLoader[Any]) -> None:
-    """Train, and save the model. The file ``steps`` gets the time at which each step begins."""
-    steps = arguments.epochs * len(loader)
-    scheduler = LambdaLR(optimizer, lambda step: _schedule((step + 1) / steps))
-    arguments.output.mkdir()
-    with (arguments.output / "steps").open("w", buffering=1) as log:
-        for (windows,) in chain.from_iterable([loader] * arguments.epochs):
-            print(begun := time.time(), file=log)
-            loss = model(windows)
-            _sleep_until(begun + arguments.seconds / 3)
-            loss.backward()
-            _sleep_until(begun + arguments.seconds)
-            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-            optimizer.step()
-            optimizer.zero_grad()
-            scheduler.step()
-    torch.save(getattr(model, "module", model).state_dict(), arguments.output / "model.pt")
-
-
-def main() -> None:
-    arguments = Arguments.parse()
-    model, optimizer, dataset = set_up(arguments)
-    train(arguments, model, optimizer, DataLoader(dataset, BATCH_SIZE, shuffle=True))
+def main(setting: Setting, data: Path, folder: Path) -> None:
+    folder.mkdir(exist_ok=True)
+    trainer, host = _make_trainer(setting, data, folder), int(folder.name)
+    trainer.add_callback(_Watch(trainer, setting, folder))
+    if setting.system == TORCHFT:
+        from benchmarks.headline.train_torchft import with_diloco  # noqa: PLC0415
+    with with_diloco(trainer, host, setting.machines) if setting.system == TORCHFT else nullcontext():
+        trainer.train()
+    torch.save([p.detach() for p in trainer.model.parameters() if p.requires_grad], folder / "model.pt")
+    if not host or setting.system == DDP:
+        (folder / "loss").write_text(str(trainer.evaluate()["eval_loss"]))
 
 
 if __name__ == "__main__":
-    main()
+    main(msgspec.json.decode(sys.argv[1], type=Setting), Path(sys.argv[2]), Path(sys.argv[3]))

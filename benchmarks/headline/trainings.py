@@ -8,39 +8,39 @@ import signal
 import subprocess
 import sys
 import time
+from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from itertools import combinations
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
+import msgspec
 import torch
 from msgspec import Struct
 
-from benchmarks.headline import train
+from benchmarks.finished_runs import FinishedRuns
+from benchmarks.headline.settings import DDP, FAST_LINK, JOINED, SLOW_LINK, SUMMED, Setting
 from benchmarks.rounds import hosts
 from stretto.errors import ScriptFailed
+from stretto.experiments.benchmarks.tables import Section
 from stretto.lab import Laboratory
 
-ALONE, JOINED, DDP, TORCHFT = "the script alone", "stretto join", "DDP", "torchft"
-RATE, DELAY = "100mbit", "20ms"
-_MODULES: Final = {ALONE: "train", DDP: "train_ddp", TORCHFT: "train_torchft"}
 _ROOT: Final = Path(__file__).parents[2]
 _PATIENCE_SECONDS: Final = 1800
-
-
-class Setting(Struct, frozen=True):
-    """``loses_one``: whether the last host loses its power for good, shortly before half of its steps."""
-
-    system: str
-    machines: int
-    loses_one: bool = False
-    epochs: int = 1
-
-    @property
-    def title(self) -> str:
-        return f"{self.machines}{', one lost' * self.loses_one}{f', {self.epochs} epochs' * (self.epochs > 1)}"
+_HEADERS: Final = (
+    "weights",
+    "a batch, s",
+    "hosts",
+    "system",
+    "seconds",
+    "speedup",
+    "printed estimate",
+    "held-out loss",
+    "exchange",
+    "sent, MB",
+    "whole command, s",
+)
 
 
 class Result(Struct, frozen=True):
@@ -49,7 +49,7 @@ class Result(Struct, frozen=True):
     Attributes:
         seconds: from the moment when all hosts train until the last one has saved the model.
         command_seconds: with the start and the end of all processes.
-        steps: of all hosts together.
+        exchange: what ``stretto join`` has chosen.
         megabytes: that all hosts have sent.
         estimate: the speedup that ``stretto join`` has printed.
     """
@@ -57,7 +57,7 @@ class Result(Struct, frozen=True):
     seconds: float
     command_seconds: float
     loss: float
-    steps: int
+    exchange: str
     megabytes: float
     estimate: float | None
 
@@ -69,30 +69,56 @@ class Training(Struct, frozen=True):
     result: Result | None
 
 
-@dataclass(frozen=True)
-class Task:
-    text: Path
-    steps: int
-    step_seconds: float
+def measure_all(settings: Sequence[Setting], data: Path, file: Path) -> Section:
+    """Make the trainings that the file lacks, and return the table of all."""
+    finished = FinishedRuns(file, Training)
+    for setting in (setting for setting in settings if all(one.setting != setting for one in finished.all)):
+        link = FAST_LINK if setting.is_fast else SLOW_LINK
+        with TemporaryDirectory() as folder, Laboratory(max(2, setting.machines), **link) as lab:
+            finished.add(Training(setting, _Hosts(data, setting, lab, Path(folder)).train()))
+    results = {one.setting: one.result for one in finished.all}
+    rows = (_describe(setting, results[setting], results.get(Setting(setting.task))) for setting in settings)
+    return Section(title="", headers=_HEADERS, cells=tuple(rows))
 
 
-def measure(task: Task, setting: Setting) -> Training:
-    with TemporaryDirectory() as folder, Laboratory(max(2, setting.machines), rate=RATE, delay=DELAY) as lab:
-        return Training(setting, _Hosts(task, setting, lab, Path(folder)).train())
+def _describe(setting: Setting, result: Result | None, alone: Result | None) -> tuple[str, ...]:
+    task = setting.task
+    name = (
+        f"{task.millions} M" if task.millions else "LoRA",
+        f"{task.batch_seconds or ''}",
+        setting.title,
+        setting.system,
+    )
+    if result is None:
+        return *name, "fails", *[""] * (len(_HEADERS) - len(name) - 1)
+    return (
+        *name,
+        f"{result.seconds:.1f}",
+        f"{alone.seconds / result.seconds:.2f}" if alone else "",
+        f"{result.estimate or ''}",
+        f"{result.loss:.4f}" + (f" ({result.loss / alone.loss - 1:+.1%})" if alone else ""),
+        result.exchange,
+        f"{result.megabytes:,.0f}",
+        f"{result.command_seconds:.0f}",
+    )
+
+
+def _find_exchange(output: str) -> str:
+    return ", ".join(dict.fromkeys(re.findall(r"summed|(?<=made )local steps(?: after step \d+)?", output)))
 
 
 class _Hosts:
     """Each host writes to the folder with its number."""
 
-    def __init__(self, task: Task, setting: Setting, lab: Laboratory, folder: Path) -> None:
-        self._task, self._setting, self._lab, self._folder = task, setting, lab, folder
+    def __init__(self, data: Path, setting: Setting, lab: Laboratory, folder: Path) -> None:
+        self._data, self._setting, self._lab, self._folder = data, setting, lab, folder
         self._all = range(setting.machines)
         self._survivors = range(setting.machines - setting.loses_one)
         self._begun, self._sent = time.monotonic(), 0
         self._has_lost_one = self._has_failed = False
 
     def train(self) -> Result | None:
-        output = self._run_joined() if self._setting.system == JOINED else self._run_ranks()
+        output = self._run_joined() if self._setting.system in (JOINED, SUMMED) else self._run_ranks()
         command_seconds = time.monotonic() - self._begun
         print(output, flush=True)
         if self._has_failed:
@@ -100,13 +126,14 @@ class _Hosts:
                 return None
             raise ScriptFailed(f"{self._setting} has failed; its output is above")
         models = [self._folder / str(host) / "model.pt" for host in self._survivors]
+        self._compare(models)
         times = [self._step_times(host) for host in self._all]
         estimate = re.search(r"about (\S+) times as fast", output)
         return Result(
             seconds=round(max(model.stat().st_mtime for model in models) - max(own[0] for own in times), 1),
             command_seconds=round(command_seconds, 1),
-            loss=round(self._held_out_loss(models), 4),
-            steps=sum(map(len, times)),
+            loss=round(float((self._folder / "0/loss").read_text()), 5),
+            exchange=_find_exchange(output),
             megabytes=round(self._sent / 1e6, 1),
             estimate=float(estimate[1]) if estimate else None,
         )
@@ -114,16 +141,26 @@ class _Hosts:
     @property
     def _steps_until_loss(self) -> int:
         """The loss falls between two exchanges of torchft. During an exchange, it would cost torchft a timeout."""
-        return self._task.steps // self._setting.machines // 2 - 8
+        return self._setting.task.steps // 2 - 8
 
-    def _arguments(self, host: int) -> list[str]:
-        task, output = self._task, self._folder / str(host)
-        return [*map(str, (task.text, output, self._setting.epochs, task.steps, task.step_seconds))]
+    def _command(self, host: int) -> list[str]:
+        arguments = msgspec.json.encode(self._setting).decode(), str(self._data), str(self._folder / str(host))
+        return [
+            "env",
+            f"PYTHONPATH={_ROOT}:{os.environ.get('PYTHONPATH', _ROOT)}",
+            "HF_HUB_OFFLINE=1",
+            sys.executable,
+            "-m",
+            f"{__package__}.train",
+            *arguments,
+        ]
 
     def _run_joined(self) -> str:
-        for pair in combinations(self._all[1:], 2):  # only the first host can be reached
-            self._lab.cut(*pair)
-        commands = [["--", sys.executable, train.__file__, *self._arguments(host)] for host in self._all]
+        if not self._setting.is_fast:  # (only the first host can be reached)
+            for pair in combinations(self._all[1:], 2):
+                self._lab.cut(*pair)
+        commands = [["--", *self._command(host)] for host in self._all]
+        commands[0][:0] = self._setting.system.split()[2:]
         return hosts.join(self._lab, commands, self._watch, pause=0.2)
 
     def _run_ranks(self) -> str:
@@ -137,17 +174,16 @@ class _Hosts:
     def _start_rank(self, host: int) -> subprocess.Popen[bytes]:
         environ = os.environ | {
             "OMP_NUM_THREADS": "1",
-            "RANK": str(host),
-            "WORLD_SIZE": str(self._setting.machines),
             "MASTER_ADDR": self._lab.address(0),
             "MASTER_PORT": "29500",
             "HOST_ADDR": self._lab.address(host),
             "GLOO_SOCKET_IFNAME": "tun0",
             "RUST_LOG": "error",
         }
-        command = [sys.executable, "-m", f"{__package__}.{_MODULES[self._setting.system]}", *self._arguments(host)]
+        if self._setting.system == DDP:
+            environ |= {"RANK": str(host), "WORLD_SIZE": str(self._setting.machines), "LOCAL_RANK": "0"}
         with (self._folder / f"{host}.log").open("w") as log:
-            return self._lab.start(host, command, cwd=_ROOT, env=environ, stdout=log, stderr=log)
+            return self._lab.start(host, self._command(host), cwd=_ROOT, env=environ, stdout=log, stderr=log)
 
     def _watch(self) -> None:
         if time.monotonic() - self._begun > _PATIENCE_SECONDS:
@@ -164,11 +200,7 @@ class _Hosts:
         file = self._folder / str(host) / "steps"
         return [*map(float, file.read_text().split())] if file.exists() else []
 
-    @torch.no_grad()
-    def _held_out_loss(self, models: list[Path]) -> float:
+    def _compare(self, models: list[Path]) -> None:
         first, *others = map(torch.load, models)
-        if not all(torch.equal(first[name], other[name]) for other in others for name in first):
+        if not all(all(map(torch.equal, first, other)) for other in others):
             raise ScriptFailed(f"{self._setting} has left different models on its hosts")
-        model, (_, windows) = train.Gpt(), train.read_windows(self._task.text)
-        model.load_state_dict(first)
-        return sum(float(model(batch)) * len(batch) for batch in windows.split(128)) / len(windows)

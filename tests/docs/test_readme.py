@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.finished_runs import FinishedRuns
+from benchmarks.headline.settings import Setting
 from benchmarks.headline.trainings import Training
 from stretto.launch.local import run_agents
 
@@ -47,7 +48,8 @@ def numbers(text: str) -> set[str]:
 def test_each_figure_is_in_the_section_of_the_benchmarks_that_it_links_to() -> None:
     _, *sections = (README.parent / "docs" / "benchmarks.md").read_text(encoding="utf-8").split("\n## ")
     measured = {text.partition("\n")[0].lower().replace(" ", "-"): numbers(text) for text in sections}
-    claims = README.read_text(encoding="utf-8").split("## What to expect")[1].split("\n## ")[0].split("\n* ")
+    _, *claims = README.read_text(encoding="utf-8").split("## What to expect")[1].split("\n## ")[0].split("\n* ")
+    assert claims
     for claim in claims:
         (anchor,) = re.findall(r"benchmarks\.md#([\w-]+)", claim)
         assert numbers(claim) <= measured[anchor], claim
@@ -56,14 +58,14 @@ def test_each_figure_is_in_the_section_of_the_benchmarks_that_it_links_to() -> N
 @pytest.mark.parametrize("page", ["README.md", "docs/benchmarks.md"])
 def test_the_headline_table_has_the_measured_times_and_losses(page: str) -> None:
     text, rows = (README.parent / page).read_text(encoding="utf-8"), dict[str, list[str]]()
-    alone, *trainings = FinishedRuns(README.parent / "benchmarks/headline/results/compare.jsonl", Training).all
-    for one in trainings:
-        cell = f"{one.result.seconds:.0f} s, {one.result.loss:.2f}" if one.result else "fails"
-        rows.setdefault(one.setting.title, []).append(cell)
-    assert f"{alone.result.seconds:.0f} s" in text and f"{alone.result.loss:.2f}" in text
+    trainings = FinishedRuns(README.parent / "benchmarks/headline/results/compare.jsonl", Training).all
+    cells = {x.setting: f"{x.result.seconds:.0f} s, {x.result.loss:.3f}" if x.result else "fails" for x in trainings}
+    for setting, cell in cells.items():
+        if setting.machines > 1:
+            rows.setdefault(setting.title, [cells[Setting(setting.task)]]).append(cell)
     assert len(rows) == 5
-    for title, cells in rows.items():
-        assert f"| {title} | {' | '.join(cells)} |" in text
+    for title, row in rows.items():
+        assert f"| {title} | {' | '.join(row)} |" in text
 
 
 def test_the_translation_has_the_same_code_links_and_numbers() -> None:
