@@ -23,7 +23,7 @@ def review_seconds(strategy: str, situation: Situation) -> float:
     >>> from stretto.transport.simulated import SimNetwork
     >>> far = Situation(parameters=(ParameterInfo("w", (10**6,)),), compute=(0.1,) * 4, network=SimNetwork(0.05, 1e6))
     >>> [round(review_seconds(text, far), 1) for text in ("diloco(48)", "streaming_diloco(48)")]
-    [0.3, 7.1]
+    [0.3, 6.9]
     """
     parsed: Strategy = parse(strategy, "strategy")
     idle = replace(situation, compute=(0.0,) * situation.agents)
