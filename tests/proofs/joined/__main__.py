@@ -1,6 +1,20 @@
 """Installs public training programs, runs each alone and joined, and writes the table of joined-programs.md.
 
-Programs that are not named keep their earlier results.
+In a clone of Stretto, after ``make test`` has set up ``.venv``:
+
+    export STRETTO_TEST_PROGRAMS=~/programs              # default: build/programs
+    .venv/bin/python tests/proofs/joined                 # all programs
+    .venv/bin/python tests/proofs/joined yolo timm       # the others keep their results
+    .venv/bin/python tests/proofs/joined --joined-only   # compares with the recorded runs on one machine
+
+The command installs the pinned packages into that folder, with micromamba or conda. It needs root, because it runs each
+program without a network. The logs are in ``runs/``. ``results.json`` beside this file has all counts, and the commit
+of Stretto for each row.
+
+Programs that are no package are read, at the commit in the table, from your clones in the folder's ``sources/``:
+pytorch/examples, karpathy/nanoGPT, karpathy/minGPT, eriklindernoren/PyTorch-GAN, kohya-ss/sd-scripts,
+huggingface/pytorch-image-models and huggingface/diffusers, all on GitHub.
+``make proofs`` runs the same programs, and tries each way out. In both commands, a missing program is a failure.
 """
 
 import argparse
@@ -68,7 +82,9 @@ def record(name, result):
 
 
 def main():
-    parser = argparse.ArgumentParser("python tests/proofs/joined", description=__doc__)
+    parser = argparse.ArgumentParser(
+        "python tests/proofs/joined", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"{', '.join(PROGRAMS)} [default: all]")
     parser.add_argument("--joined-only", action="store_true", help="compare with the recorded runs on one machine")
     options = parser.parse_args()
