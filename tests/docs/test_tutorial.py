@@ -32,6 +32,7 @@ def commands(page: str) -> list[tuple[str, list[str]]]:
 
 def shows(output: str, lines: list[str]) -> bool:
     """Whether the output has these lines, except for times, steps, measured values, and who says a message."""
+    output = re.sub(r"(machine \d) \(\S+\) has", r"\1 (laptop) has", output)
     return all(re.search(r"[\d.:]+".join(map(re.escape, _MEASURED.split(line))), output) for line in lines)
 
 

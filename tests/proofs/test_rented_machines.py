@@ -97,7 +97,7 @@ def test_three_providers_train_together_and_the_first_pod_gets_the_model_after_i
         ports["runpod"] = {10555: 29400}
         lab.hosts.boot("runpod")
         start_pod()
-        wait_until(lambda: "machine 0 has the current weights" in said(), PATIENCE)
+        wait_until(lambda: "machine 0 (runpod) has the current weights" in said(), PATIENCE)
         (tmp_path / "hurry").touch()
         assert sky.wait(PATIENCE) == 0
         wait_until(lambda: said().count("ended well") == 2, PATIENCE)
