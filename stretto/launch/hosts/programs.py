@@ -19,6 +19,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import IO, Final
 
+from stretto.core.linux import memory_file
 from stretto.launch.libraries import has_own_environment
 
 _SHELL_SECONDS: Final = 30.0
@@ -52,7 +53,7 @@ def _shell_of_user() -> str:
 def _ask_shell(shell: str, environ: Mapping[str, str]) -> dict[str, str] | None:
     mark = secrets.token_hex(8)
     # A pipe would stay open in a daemon that the startup files have started.
-    with contextlib.suppress(OSError, ValueError), open(os.memfd_create("shell"), "w+b") as output:
+    with contextlib.suppress(OSError, ValueError), open(memory_file("shell"), "w+b") as output:
         _run_shell(shell, shlex.join([sys.executable, "-I", "-S", "-c", _PRINT, mark]), environ, output)
         output.seek(0)
         return dict(json.loads(output.read().partition(f"{mark}\0".encode())[2].partition(b"\n")[0]))
