@@ -18,6 +18,7 @@ from support.ssh_lab import PATIENCE, open_lab
 pytestmark = [pytest.mark.proof, pytest.mark.network]
 SCRIPT = Path(__file__).with_name("noting_trainer.py")
 BATCH = 16
+REPLACEMENTS = ("cd", "be", "af")
 
 
 def command(samples):
@@ -40,6 +41,12 @@ def batches(lab, name):
 def wait_for_steps(lab, names, steps):
     goals = {name: len(batches(lab, name)) + steps for name in names}
     wait_until(lambda: all(len(batches(lab, name)) >= goal for name, goal in goals.items()), PATIENCE)
+
+
+def count_vacant_steps(lab, old, new):
+    """Return the steps that another host has made between the last step of a host and the first of its successor."""
+    times = {name: [float(line.split()[0]) for line in batches(lab, name)] for name in "abcdef"}
+    return max(sum(times[old][-1] < at < times[new][0] for at in own) for own in times.values())
 
 
 def cut_power(lab, names):
@@ -66,7 +73,7 @@ def test_a_trainer_survives_the_replacement_of_each_host_and_a_power_cut(tmp_pat
         saved_at = cut_at = 0.0
         if not is_calm:
             wait_for_steps(lab, "abc", 60)
-            for old, new in ("cd", "be", "af"):
+            for old, new in REPLACEMENTS:
                 lab.hosts.power_off(old)
                 lab.ask("add", new, "--copy")
                 wait_for_steps(lab, new, 60)
@@ -84,7 +91,11 @@ def test_a_trainer_survives_the_replacement_of_each_host_and_a_power_cut(tmp_pat
         print(f"{seconds:.0f} s, loss {loss:.4f}; of {samples} samples, {repeated} were repeated and {missed} missed")
         print(f"{len(seen) - len(kept)} of the missed ones were computed between the last save and the power cut")
         told = re.search(r"([\d,]+) samples were trained, ([\d,]+) repeated and ([\d,]+) missed", lab.output)
-        assert max(repeated, missed) <= (0 if is_calm else 0.03 * samples)
+        assert repeated <= (0 if is_calm else 0.03 * samples)
+        # Nobody trains the share of an epoch that has no host, and a repeated sample takes the place of another.
+        vacant = 0 if is_calm else BATCH * sum(count_vacant_steps(lab, *pair) for pair in REPLACEMENTS)
+        print(f"{vacant} samples were due while their share had no host")
+        assert samples - len(seen) <= vacant + repeated and len(seen) - len(kept) <= 0.01 * samples
         assert loss <= (1.01 if is_calm else 1.05) * train_alone(tmp_path, samples, 1)
         assert ("continues from its saved state" in lab.output) != is_calm
         # The run counts what its weights have. The notes also have two steps before each of six restarted scripts got
@@ -93,6 +104,7 @@ def test_a_trainer_survives_the_replacement_of_each_host_and_a_power_cut(tmp_pat
         print(f"by the run's tally, {twice} were repeated and {lacking} missed")
         assert 0 <= lacking - missed <= (0 if is_calm else 6 * (2 + 16) * BATCH)
         assert twice <= repeated and in_weights + lacking == samples
+        assert ("of the data stayed untrained" in lab.output) == (lacking > 0.03 * samples)
 
 
 def sharing(hosts, samples):
