@@ -26,8 +26,8 @@ PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
 EXTRAS: dict[str, list[str]] = PYPROJECT["project"]["optional-dependencies"]
 TEST_TOOLS = ("hypothesis", "pyftpdlib", "pytest", "pytest-timeout", "pytest-xdist", "safetensors")
 BESIDE_THE_WHEEL = (
-    ".ci", "CHANGELOG.md", "README.md", "SECURITY.md", "benchmarks", "constraints.txt", "docs", "examples",
-    "pyproject.toml", "tests",
+    ".ci", "CHANGELOG.md", "README.md", "README.zh.md", "SECURITY.md", "benchmarks", "constraints.txt", "docs",
+    "examples", "mkdocs.yml", "pyproject.toml", "tests",
 )  # fmt: skip
 """What the tests read. They run in a copy without the package, so that they import the installed wheel."""
 

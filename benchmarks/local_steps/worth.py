@@ -20,7 +20,7 @@ from typing import Any, Final
 import torch
 from msgspec import Struct
 from torch import nn
-from torch.optim import SGD, AdamW, Muon, Optimizer
+from torch.optim import SGD, AdamW, Optimizer
 from torch.overrides import TorchFunctionMode
 
 from benchmarks import pages
@@ -64,19 +64,19 @@ class _WithoutBfloat16(TorchFunctionMode):
         return args[0].clone() if function is torch.Tensor.bfloat16 else function(*args, **(kwargs or {}))
 
 
-class _Float32Muon(Muon):
-    """PyTorch's Muon multiplies in bfloat16, which is very slow on most processors."""
-
-    def step(self, closure: Any = None) -> Any:
-        with _WithoutBfloat16():
-            return super().step(closure)  # type: ignore[no-untyped-call]
-
-
 def _muon(parameters: list[nn.Parameter]) -> list[Optimizer]:
     """The parameters begin with two embeddings, and end with the output layer. Muon takes the other matrices."""
+
+    class Float32Muon(torch.optim.Muon):  # (defined here, since PyTorch 2.8 has no Muon)
+        """PyTorch's Muon multiplies in bfloat16, which is very slow on most processors."""
+
+        def step(self, closure: Any = None) -> Any:
+            with _WithoutBfloat16():
+                return super().step(closure)  # type: ignore[no-untyped-call]
+
     hidden = [p for p in parameters[2:-2] if p.dim() == 2]
     others = [p for p in parameters if all(p is not matrix for matrix in hidden)]
-    return [_Float32Muon(hidden, adjust_lr_fn="match_rms_adamw"), AdamW(others, fused=True)]
+    return [Float32Muon(hidden, adjust_lr_fn="match_rms_adamw"), AdamW(others, fused=True)]
 
 
 _GPT, _CNN, _BERT = replicas.TASKS

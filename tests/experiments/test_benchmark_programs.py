@@ -18,14 +18,15 @@ PROGRAMS = sorted(
     for path in (ROOT / "benchmarks").rglob("*.py")
     if path.stem != "__main__" and "pages.run(main)" in path.read_text(encoding="utf-8")
 )
+OPTIONAL_PACKAGES = {"benchmarks.monitoring.costs": "playwright", "benchmarks.headline.compare": "peft"}
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_every_program_explains_its_options_and_has_a_quick_setting(
     name: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    if name == "benchmarks.monitoring.costs":
-        pytest.importorskip("playwright")
+    if package := OPTIONAL_PACKAGES.get(name):
+        pytest.importorskip(package)
     program = importlib.import_module(name)
     monkeypatch.setattr(sys, "argv", [name, "--help"])
     with pytest.raises(SystemExit) as ended:
