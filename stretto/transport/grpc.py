@@ -124,18 +124,27 @@ class GrpcTunnel:
         self._server.stop(_CLOSE_TIMEOUT).wait()
 
     def _handle_stream(self, incoming: Iterable[bytes], _: Any) -> Iterator[bytes]:
-        """Serve a stream that another process has opened."""
+        """Serve a stream that another process has opened.
+
+        Returning ends both directions. So an empty message ends this side's data, and the caller ends the stream.
+        """
         near_end, far_end = socket_pair()
-        threading.Thread(target=self._receive, args=(incoming, near_end), daemon=True).start()
+        receiver = threading.Thread(target=self._receive, args=(incoming, near_end), daemon=True)
+        receiver.start()
         self._is_accepting.wait(_DIAL_TIMEOUT)  # (the server runs before its owner can take connections)
         if self._on_connection is not None:
             self._on_connection(far_end)
         yield from _outgoing(near_end)
+        yield b""
+        receiver.join()
 
     def _receive(self, incoming: Iterable[bytes], near_end: socket.socket) -> None:
         with suppress(OSError, self._grpc.RpcError):
             for data in incoming:
-                near_end.sendall(data)
+                if data:
+                    near_end.sendall(data)
+                else:
+                    near_end.shutdown(socket.SHUT_WR)
         with suppress(OSError):
             near_end.shutdown(socket.SHUT_WR)
 

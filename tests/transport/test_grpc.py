@@ -105,3 +105,23 @@ def _dial_early() -> bytes:
 
 def test_a_connection_that_arrives_before_the_agent_accepts_is_kept() -> None:
     assert run_in_fork(_dial_early) == b"early"
+
+
+def _answer_after_the_servers_end() -> bytes:
+    accepted: queue.SimpleQueue[socket.socket] = queue.SimpleQueue()
+    with ExitStack() as stack:
+        port = stack.enter_context(reserve_tcp()).getsockname()[1]
+        server = stack.enter_context(closing(grpc.GrpcTunnel(port)))
+        client = stack.enter_context(closing(grpc.GrpcTunnel(0)))
+        server.accept_connections(accepted.put)
+        near = stack.enter_context(client.dial(Member(0, "here", 0, (f"127.0.0.1:{port}",))))
+        far = stack.enter_context(accepted.get(timeout=20))
+        far.shutdown(socket.SHUT_WR)
+        assert near.recv(100) == b""
+        near.sendall(b"still here")
+        return far.recv(100)
+
+
+def test_each_direction_ends_by_itself() -> None:
+    """An agent that leaves waits for its peer's end, which shows that the peer has read the last message."""
+    assert run_in_fork(_answer_after_the_servers_end) == b"still here"
