@@ -8,7 +8,7 @@ import socket
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 from support.processes import identity
@@ -23,12 +23,9 @@ from stretto.transport.sockets import reserve_tcp
 pytestmark = [pytest.mark.network, pytest.mark.slow]
 
 
-def _keep_quiet() -> bytes:
-    """Return what arrives over a connection that was quiet for many pings."""
-    pings = "grpc.keepalive_time_ms", "grpc.http2.min_ping_interval_without_data_ms"
-    scaled = tuple((name, value // 50 if name in pings else value) for name, value in grpc._OPTIONS)
-    assert ("grpc.keepalive_time_ms", 100) in scaled
-    grpc._OPTIONS = scaled  # type: ignore[assignment]
+@contextmanager
+def _connect():
+    """Yield the client's and the server's end of a connection."""
     accepted: queue.SimpleQueue[socket.socket] = queue.SimpleQueue()
     with ExitStack() as stack:
         port = stack.enter_context(reserve_tcp()).getsockname()[1]
@@ -37,6 +34,16 @@ def _keep_quiet() -> bytes:
         server.accept_connections(accepted.put)
         near = stack.enter_context(client.dial(Member(0, "here", 0, (f"127.0.0.1:{port}",))))
         far = stack.enter_context(accepted.get(timeout=20))
+        yield near, far
+
+
+def _keep_quiet() -> bytes:
+    """Return what arrives over a connection that was quiet for many pings."""
+    pings = "grpc.keepalive_time_ms", "grpc.http2.min_ping_interval_without_data_ms"
+    scaled = tuple((name, value // 50 if name in pings else value) for name, value in grpc._OPTIONS)
+    assert ("grpc.keepalive_time_ms", 100) in scaled
+    grpc._OPTIONS = scaled  # type: ignore[assignment]
+    with _connect() as (near, far):
         far.settimeout(5)
         with pytest.raises(TimeoutError):
             far.recv(100)
@@ -108,14 +115,7 @@ def test_a_connection_that_arrives_before_the_agent_accepts_is_kept() -> None:
 
 
 def _answer_after_the_servers_end() -> bytes:
-    accepted: queue.SimpleQueue[socket.socket] = queue.SimpleQueue()
-    with ExitStack() as stack:
-        port = stack.enter_context(reserve_tcp()).getsockname()[1]
-        server = stack.enter_context(closing(grpc.GrpcTunnel(port)))
-        client = stack.enter_context(closing(grpc.GrpcTunnel(0)))
-        server.accept_connections(accepted.put)
-        near = stack.enter_context(client.dial(Member(0, "here", 0, (f"127.0.0.1:{port}",))))
-        far = stack.enter_context(accepted.get(timeout=20))
+    with _connect() as (near, far):
         far.shutdown(socket.SHUT_WR)
         assert near.recv(100) == b""
         near.sendall(b"still here")

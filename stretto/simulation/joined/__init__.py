@@ -8,8 +8,8 @@ The checks of docs/details/joined-simulation.md have these tolerances and except
 * The mean of a tensor is not checked if a machine is lost between the tensor's pieces.
 * After faults, the tally of divided epochs may include the first two steps of a lost script, and steps that only some
   tensors have.
-* The tally of shared steps counts average parts, so it may miss two batches too few for each fault. It may miss an
-  interval too many, because the last update of a lost machine may have arrived.
+* The tally of shared steps counts average parts, so it may be two batches too low for each fault. It may be an
+  interval too high, because the last update of a lost machine may have arrived.
 * The samples are not checked after a script has begun the count of the shared steps anew.
 * A script without a part of a step repeats a batch or two samples, which the simulator does not count.
 """
