@@ -23,7 +23,7 @@ SHORT = ("5", "1")
 CONTAINERS = {"a": {40022: 22}, "b": {40022: 22}, "c": {40022: 22, 41100: 29400}}
 STRETTO = (sys.executable, "-m", "stretto")
 DDP_SCRIPTS = Path(__file__).parents[1] / "integrations" / "ddp_scripts.py"
-JOINED_SCRIPTS = Path(__file__).parents[1] / "integrations" / "join" / "joined_scripts.py"
+JOINED_SCRIPTS = Path(__file__).parents[1] / "joined" / "joined_scripts.py"
 PROCESS_GROUP = """
 import datetime, torch, torch.distributed as dist, stretto.integrations.torch_backend
 dist.init_process_group("stretto", timeout=datetime.timedelta(seconds=60))
