@@ -11,7 +11,6 @@ from typing import Any, Final
 
 import msgspec
 import torch
-from msgspec import Struct
 from msgspec.structs import replace
 from torch import Tensor
 
@@ -19,38 +18,13 @@ from stretto.checkpoint import checksum, flatten, unflatten
 from stretto.checkpoint.safetensors_file import DTYPE_CODES
 from stretto.checkpoint.tensor_file import read_tensors, write_tensors
 from stretto.errors import DataError, UsageError
-from stretto.hooks.messages import Buffer
 from stretto.hooks.script.buffers import to_tensor
 from stretto.joined.protocol.layout import Slot
-from stretto.joined.protocol.run_state import Record, RunState
+from stretto.joined.saved_header import Header, decode_header, encode_header
 
 FORMAT: Final = 1
 """Fields with defaults may be added within a format."""
 _SHARD: Final = re.compile(r"S\((\d+)\):(\d+)/\d+")
-
-
-class Header(Struct, frozen=True, kw_only=True):
-    """All but the tensors.
-
-    Attributes:
-        strategy: the present one.
-        blocks: for each of the first tensors, the index of its slot. The blocks of a slot are its rows, in order.
-        buckets: the blocks that each state of the outer optimizer is about.
-        outer: describes these states, which have the remaining tensors; see :func:`stretto.checkpoint.flatten`.
-        machine: the share of the machine that has saved it.
-        names: of the parameters, by their places in the optimizers.
-        buffers: of that machine's script, by name.
-    """
-
-    record: Record
-    state: RunState
-    strategy: str
-    blocks: list[int]
-    buckets: list[list[int]]
-    outer: str
-    machine: int | None = None
-    names: dict[str, str] = {}
-    buffers: dict[str, Buffer] = {}
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +78,7 @@ def write_run(path: Path, saved: SavedRun, on_read: Callable[[], None] = lambda:
     Raises:
         OSError: it cannot be written.
     """
-    header = msgspec.json.encode(saved.header)
+    header = encode_header(saved.header)
     metadata = {"joined_run": str(FORMAT), "header": header.decode(), "checksum": checksum(header, saved.tensors)}
     write_tensors(path, {str(index): x for index, x in enumerate(saved.tensors)}, metadata, before_sync=on_read)
 
@@ -123,7 +97,7 @@ def read_run(path: Path) -> SavedRun:
         header, tensors = metadata["header"].encode(), [named[str(index)] for index in range(len(named))]
         if checksum(header, tensors) != metadata["checksum"]:
             raise DataError(f"{path} is damaged: its checksum is wrong")
-        return SavedRun(msgspec.json.decode(header, type=Header), tensors)
+        return SavedRun(decode_header(header), tensors)
     except (UsageError, DataError):
         raise
     except (KeyError, ValueError, msgspec.MsgspecError) as e:

@@ -1,4 +1,4 @@
-"""A saved run and its ``run.json`` consist of the protocol's own types, and later releases must open both.
+"""Later releases must open a saved run and its ``run.json``.
 
 A renamed field would silently get its default, and a field inserted into an array the value of its neighbor. So lines
 are only ever added to ``format-1-fields.txt``, for fields with defaults. Any other change needs a new format.
@@ -9,7 +9,7 @@ from pathlib import Path
 from msgspec import inspect
 
 from stretto.joined.launch import Launch
-from stretto.joined.saved_run import Header
+from stretto.joined.saved_format import SavedHeader
 from stretto.launch.hosts.run import Run
 
 FIELDS = Path(__file__).with_name("format-1-fields.txt")
@@ -36,7 +36,8 @@ def describe(kind, path):
 
 
 def find_fields():
-    return {line for kind in (Header, Run, Launch) for line in describe(inspect.type_info(kind), kind.__name__)}
+    kinds = {"Header": SavedHeader, "Run": Run, "Launch": Launch}
+    return {line for name, kind in kinds.items() for line in describe(inspect.type_info(kind), name)}
 
 
 def test_each_saved_field_keeps_its_name_and_place_and_type():

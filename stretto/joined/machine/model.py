@@ -25,7 +25,8 @@ from stretto.joined.protocol.gathering import CutOff, gather
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.ports import Block, Exchange, Group, Host, Script
 from stretto.joined.protocol.run_state import Record, RunState
-from stretto.joined.saved_run import Header, SavedRun
+from stretto.joined.saved_header import Header
+from stretto.joined.saved_run import SavedRun
 from stretto.joined.strategy import default_strategy, steps_to_next_exchange
 from stretto.strategies.steady_outer import Steady
 from stretto.training.clock import Clock

@@ -16,6 +16,7 @@ from stretto.joined.protocol.disk import Disk
 from stretto.joined.protocol.ports import Group
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Status
+from stretto.joined.saved_header import decode_header, encode_header
 from stretto.joined.saved_run import SavedRun
 
 _SAVED_ROUNDS: Final = 0.3
@@ -68,4 +69,5 @@ class ToyDisk(Disk):
         return True
 
     def _copy(self, saved: SavedRun) -> SavedRun:
-        return SavedRun(replace(saved.header, machine=self._machine), [x.clone() for x in saved.tensors])
+        header = encode_header(replace(saved.header, machine=self._machine))
+        return SavedRun(decode_header(header), [x.clone() for x in saved.tensors])

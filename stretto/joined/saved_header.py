@@ -1,0 +1,98 @@
+"""The header of a saved run, and its translation to and from the structs of the file."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from inspect import get_annotations
+from typing import Any, Final
+
+import msgspec
+from msgspec import Struct
+
+from stretto.hooks.data_messages import Reading
+from stretto.hooks.messages import Buffer
+from stretto.hooks.shared.deals import Deal
+from stretto.joined import saved_format as saved
+from stretto.joined.protocol.equal_inputs import Comparison
+from stretto.joined.protocol.layout import Slot
+from stretto.joined.protocol.ledger import Ledger, Mark, Reader, Share
+from stretto.joined.protocol.run_state import Cadence, Contribution, Record, RunState
+from stretto.joined.protocol.sharing import Sharing, Sums, Timing
+
+
+class Header(Struct, frozen=True, kw_only=True):
+    """All but the tensors.
+
+    Attributes:
+        strategy: the present one.
+        blocks: for each of the first tensors, the index of its slot. The blocks of a slot are its rows, in order.
+        buckets: the blocks that each state of the outer optimizer is about.
+        outer: describes these states, which have the remaining tensors; see :func:`stretto.checkpoint.flatten`.
+        machine: the share of the machine that has saved it.
+        names: of the parameters, by their places in the optimizers.
+        buffers: of that machine's script, by name.
+    """
+
+    record: Record
+    state: RunState
+    strategy: str
+    blocks: list[int]
+    buckets: list[list[int]]
+    outer: str
+    machine: int | None = None
+    names: dict[str, str] = {}
+    buffers: dict[str, Buffer] = {}
+
+
+_SAVED_TYPES: Final[dict[type, type]] = {
+    Header: saved.SavedHeader,
+    Record: saved.SavedConfig,
+    Slot: saved.SavedSlot,
+    Buffer: saved.SavedBuffer,
+    RunState: saved.SavedState,
+    Cadence: saved.SavedCadence,
+    Contribution: saved.SavedReplica,
+    Ledger: saved.SavedLedger,
+    Share: saved.SavedShard,
+    Reader: saved.SavedReader,
+    Mark: saved.SavedMark,
+    Reading: saved.SavedReading,
+    Comparison: saved.SavedComparison,
+    Sharing: saved.SavedSharing,
+    Deal: saved.SavedAssignment,
+    Sums: saved.SavedAllReduce,
+    Timing: saved.SavedTiming,
+}
+_PROTOCOL_TYPES: Final = {in_file: kind for kind, in_file in _SAVED_TYPES.items()}
+
+
+def encode_header(header: Header) -> bytes:
+    return msgspec.json.encode(_to_saved(header))
+
+
+def decode_header(data: bytes) -> Header:
+    header: Header = _from_saved(msgspec.json.decode(data, type=saved.SavedHeader))
+    return header
+
+
+def _to_saved(value: Any) -> Any:
+    return _translate(value, _SAVED_TYPES, _to_saved)
+
+
+def _from_saved(value: Any) -> Any:
+    return _translate(value, _PROTOCOL_TYPES, _from_saved)
+
+
+def _translate(value: Any, types: dict[type, type], translate_item: Callable[[Any], Any], **given: Any) -> Any:
+    """Copy a value into its counterpart in ``types``, which gets the ``given`` fields as they are.
+
+    A field that the value lacks raises an error. It never silently gets its default.
+    """
+    if (counterpart := types.get(type(value))) is not None:
+        names = get_annotations(counterpart).keys() - given.keys()
+        return counterpart(**given, **{name: translate_item(getattr(value, name)) for name in names})
+    if isinstance(value, dict):
+        return {key: translate_item(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return type(value)(map(translate_item, value))
+    return value
