@@ -33,7 +33,7 @@ def weights(file: Path, run: str, ssh: str | None) -> None:
     except OSError as e:
         raise DataError(f"cannot write {file}: {e.strerror}; name another place") from e
     say(
-        f"{file} has the trained tensors of {found} after step {saved.header.state.position:,}. It lacks frozen "
+        f"{file} has the trained tensors of {found} after step {saved.header.state.global_step:,}. It lacks frozen "
         "weights, and constant or large buffers, so load it with strict=False"
     )
     if unnamed := [name for name in named if "@" in name]:

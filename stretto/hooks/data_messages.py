@@ -84,7 +84,7 @@ class DataState(Message):
         skipping_sampler: the name of a batch sampler that resumes as if it yielded only this machine's batches.
         reading: None until a divided loader trains.
         probes: of the datasets with which the latest training has begun, by a phrase for an error message.
-        steps_per_pass: the optimizer steps of the present pass; 0 if that is not known.
+        steps_per_epoch: the optimizer steps of the present pass; 0 if that is not known.
         max_shortening: how many times fewer steps any number of machines can make of it; 0 if that is not known.
         division: by which the script trains.
         read_ahead: the steps whose slices a loader cuts in advance.
@@ -97,7 +97,7 @@ class DataState(Message):
     probes: dict[str, Probe] = field(default_factory=dict)
     is_resumed_inside_epoch: bool = False
     is_divided: bool = False
-    steps_per_pass: int = 0
+    steps_per_epoch: int = 0
     max_shortening: int = 0
     skipping_sampler: str = ""
     reading: Reading | None = None

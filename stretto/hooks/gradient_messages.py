@@ -15,11 +15,11 @@ class Gradients(Message):
     """A rank has computed its machine's part of a step.
 
     Attributes:
-        position, turn: the number of the step, and of the sum within that step.
+        global_step, turn: the number of the step, and of the sum within that step.
         numel, is_double: of what the rank would write.
         origin: in its first sum, a checksum of its weights and of the shape of its steps.
         content: a checksum of its gradients, if the machine has several ranks.
-        part: of the step.
+        fraction: of the step.
         others: the batches of the step that it has not computed, if it still can.
         loss: its summand of the step's loss.
         seconds: that it has computed since the last exchange.
@@ -27,13 +27,13 @@ class Gradients(Message):
 
     rank: int = 0
     ranks: int = 1
-    position: int
+    global_step: int
     turn: int = 0
     numel: int
     is_double: bool = False
     origin: int = 0
     content: int = 0
-    part: float
+    fraction: float
     others: tuple[int, ...] = ()
     loss: float = 0.0
     seconds: float = 0.0
@@ -52,13 +52,13 @@ class Proceed(Message):
     """Go on with the step.
 
     Attributes:
-        has_sum: if false, keep this machine's own gradients, and send none until the next meeting.
-        batches: first compute these too, which another machine has left, and send the gradients again.
+        is_reduced: if false, keep this machine's own gradients, and send none until the next meeting.
+        recompute: first compute these too, which another machine has left, and send the gradients again.
         loss: of the whole step.
-        meets: arrive after this step.
+        needs_sync: arrive after this step.
     """
 
-    has_sum: bool = True
-    batches: tuple[int, ...] = ()
+    is_reduced: bool = True
+    recompute: tuple[int, ...] = ()
     loss: float = 0.0
-    meets: bool = False
+    needs_sync: bool = False

@@ -12,13 +12,13 @@ from typing import Final, NamedTuple, TypeAlias
 from .data_messages import DataOrder, DataState, Shortfall
 from .encoding import Message
 from .gradient_messages import CopyGradients, Proceed
-from .shared.deals import Deal
+from .shared.assignments import Assignment
 
 HEADER_BYTES: Final = 4096
 """The shared memory begins with numbers (int64), and weights follow."""
 STEPS, HAS_STEPPED = 0, 1
 """Two numbers: the steps that rank 0 has begun since its last arrival, and whether it has updated any weights."""
-PULSE: Final = 2
+HEARTBEAT: Final = 2
 """A number that changes while any rank shows signs of life."""
 CHECKSUMS: Final = range(128, HEADER_BYTES // 8)
 """A number for each rank: the checksum of the model with which it has ended, or 0."""
@@ -65,7 +65,7 @@ class FrozenTensor(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Follower(Message):
+class StateTensor(Message):
     """A tensor that the training has changed, although no optimizer holds it.
 
     Attributes:
@@ -93,12 +93,12 @@ class Work(Message):
     """The latest shared steps of a script, on average.
 
     Attributes:
-        part: of a step, that the script has computed.
+        fraction: of a step, that the script has computed.
         seconds: of a step, without exchanges.
         batch_seconds: those of them that dealt batches took.
     """
 
-    part: float
+    fraction: float
     seconds: float
     batch_seconds: float = 0.0
 
@@ -109,16 +109,16 @@ class Arrival(Message):
 
     Attributes:
         ranks: the size of the script's world.
-        position: the steps of the script so far, with those of a checkpoint that it has loaded.
+        global_step: the steps of the script so far, with those of a checkpoint that it has loaded.
         steps, seconds: since the last arrival.
         pause_seconds: if a pass ended with the last arrival, the part of ``seconds`` until the next step was made.
         waited_seconds: in all earlier meetings but the first, in which the script waits for the others to start.
         hook_seconds: what the search for edits usually adds to a step.
-        meeting_seconds, copy_seconds: what the rank usually needs to arrive, and to write and read all its weights.
-        is_last: whether the script may save its model next, so that all machines need the same weights.
+        sync_seconds, copy_seconds: what the rank usually needs to arrive, and to write and read all its weights.
+        needs_full_sync: whether the script may save its model next, so that all machines need the same weights.
         written: the tensors that it has written since the last arrival, unless it does so routinely.
         names: if there are new tensors, the name that each tensor has in its model, if it is in one.
-        followers: if it ``is_last``.
+        changed_buffers: if it ``needs_full_sync``.
         buffers: from rank 0 now and then, for the saved state.
         loss: the latest value that the script has called ``backward()`` on, without the factor of a ``GradScaler``.
         trained: the names of the tensors that were not frozen since the last arrival.
@@ -129,26 +129,26 @@ class Arrival(Message):
         is_elastic_restart: whether torchrun has restarted the ranks.
         work: once enough shared steps are measured.
         hides_gradients: whether its optimizers use gradients that the machines cannot sum.
-        flaw: why it may not train as it does alone, even with summed gradients.
+        deviation: why it may not train as it does alone, even with summed gradients.
     """
 
     rank: int
     ranks: int
-    position: int
+    global_step: int
     steps: int
     seconds: float = 0.0
-    is_last: bool = False
+    needs_full_sync: bool = False
     new: list[NewTensor] = field(default_factory=list)
     written: list[str] = field(default_factory=list)
     names: dict[str, str] = field(default_factory=dict)
-    followers: list[Follower] = field(default_factory=list)
+    changed_buffers: list[StateTensor] = field(default_factory=list)
     buffers: dict[str, Buffer] = field(default_factory=dict)
     loss: float | None = None
     used_rate: float | None = None
     pause_seconds: float = 0.0
     waited_seconds: float = 0.0
     hook_seconds: float = 0.0
-    meeting_seconds: float = 0.0
+    sync_seconds: float = 0.0
     copy_seconds: float = 0.0
     trained: list[str] = field(default_factory=list)
     rates: Rates = field(default_factory=dict)
@@ -158,7 +158,7 @@ class Arrival(Message):
     is_elastic_restart: bool = False
     work: Work | None = None
     hides_gradients: bool = False
-    flaw: str = ""
+    deviation: str = ""
 
 
 @dataclass(frozen=True)
@@ -166,7 +166,7 @@ class Proposal(Message):
     """A rank guesses that this position is the last. It gets the message back if all ranks do, and else a refusal."""
 
     ranks: int
-    position: int
+    global_step: int
 
 
 @dataclass(frozen=True)
@@ -204,24 +204,24 @@ class Read(Message):
 
 
 @dataclass(frozen=True)
-class WriteFollowers(Message):
+class WriteState(Message):
     """Write the bytes of these followers to these offsets."""
 
     offsets: dict[str, int]
 
 
 @dataclass(frozen=True)
-class ReadFollowers(Message):
+class ReadState(Message):
     """Overwrite those of these followers that this rank has, also if they have not changed here."""
 
     offsets: dict[str, int]
 
 
 @dataclass(frozen=True)
-class ListMoments(Message):
+class ListOptimizerState(Message):
     """Answer with the state of the optimizers in ``found``. Until the meeting ends, it is copied as followers are."""
 
-    found: list[Follower] = field(default_factory=list)
+    found: list[StateTensor] = field(default_factory=list)
 
 
 @dataclass(frozen=True)
@@ -237,31 +237,31 @@ class Resume(Message):
 
     Attributes:
         steps: arrive again after this number of steps. None: never, because another rank has ended.
-        position: see :class:`Arrival`. All ranks get the same one.
+        global_step: see :class:`Arrival`. All ranks get the same one.
         rates: use these learning rates instead of the script's.
         rates_are_limits: use them only where the script's own are higher.
         factor: the default factor on the learning rates.
         data: how far the run has trained this machine's share.
         shortfall: of the script's present epoch.
-        deals: of the shared steps.
-        passes_until: up to this step, pass through the steps without training, since the run has made them.
-        is_level: whether the script has the weights of that step, and so evaluates and saves after it.
-        ended_pass: the latest step after which the level scripts have ended a pass.
-        sums_gradients: in each step.
+        assignments: of the shared steps.
+        fast_forward_until: up to this step, pass through the steps without training, since the run has made them.
+        is_active: whether the script has the weights of that step, and so evaluates and saves after it.
+        last_full_sync: the latest step after which the level scripts have ended a pass.
+        all_reduces: in each step.
     """
 
     steps: int | None
-    position: int = 0
+    global_step: int = 0
     rates: Rates = field(default_factory=dict)
     rates_are_limits: bool = False
     factor: float = 1.0
     data: DataOrder | None = None
     shortfall: Shortfall | None = None
-    deals: tuple[Deal, ...] = ()
-    passes_until: int = 0
-    is_level: bool = True
-    ended_pass: int = 0
-    sums_gradients: bool = False
+    assignments: tuple[Assignment, ...] = ()
+    fast_forward_until: int = 0
+    is_active: bool = True
+    last_full_sync: int = 0
+    all_reduces: bool = False
 
 
 @dataclass(frozen=True)
@@ -275,10 +275,10 @@ Order: TypeAlias = (
     Write
     | Add
     | Read
-    | WriteFollowers
-    | ReadFollowers
+    | WriteState
+    | ReadState
     | RestoreStatistics
-    | ListMoments
+    | ListOptimizerState
     | CopyGradients
     | Resume
     | Proceed

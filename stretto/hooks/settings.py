@@ -47,8 +47,8 @@ class Settings(Message):
         shares: for each machine, its part of the data as a small whole number; empty if all parts are equal.
         fills_shares: whether equal shares get the same number of batches.
         division: the run's, if that is fixed.
-        parts: of a shared step, until the run deals them anew.
-        sums_gradients: whether shared steps begin by summing their gradients.
+        fractions: of a shared step, until the run deals them anew.
+        all_reduces: whether shared steps begin by summing their gradients.
         store_port: on a machine of ``--local``, the port that replaces those of ``torch.distributed``; else 0.
         parent_has_optimizer: whether the process that has started this one had created an optimizer.
     """
@@ -60,7 +60,7 @@ class Settings(Message):
     shares: tuple[int, ...] = ()
     fills_shares: bool = False
     division: str = ""
-    parts: tuple[float, ...] = ()
-    sums_gradients: bool = False
+    fractions: tuple[float, ...] = ()
+    all_reduces: bool = False
     store_port: int = 0
     parent_has_optimizer: bool = False

@@ -30,7 +30,7 @@ class SavedConfig(Struct):
     machines: int
     shares: tuple[int, ...] = ()
     has_given_shares: bool = False
-    fills_shares: bool = field(default=False, name="fills_shares")
+    fills_shares: bool = False
     division: str = ""
     shape: str = ""
     strategy: str = ""
@@ -82,7 +82,7 @@ class SavedReading(Struct):
 
 
 class SavedLedger(Struct, frozen=True):
-    shares: dict[int, SavedShard] = field(default={}, name="shares")
+    shards: dict[int, SavedShard] = field(default={}, name="shares")
     first: SavedReading | None = None
     origins: tuple[int, ...] = ()
     orders: dict[int, tuple[str, int | None]] = {}
@@ -104,14 +104,14 @@ class SavedComparison(Struct, frozen=True):
 
 class SavedAssignment(Struct):
     start: int
-    parts: tuple[float, ...] = field(name="parts")
+    fractions: tuple[float, ...] = field(name="parts")
 
 
 class SavedSharing(Struct, frozen=True):
-    deals: tuple[SavedAssignment, ...] = field(default=(), name="deals")
+    assignments: tuple[SavedAssignment, ...] = field(default=(), name="deals")
     machines: int = 0
     first: int = 0
-    ended_pass: int = field(default=0, name="ended_pass")
+    last_full_sync: int = field(default=0, name="ended_pass")
     settled: dict[int, int] = {}
     missed: float = 0.0
     samples: float = 0.0
@@ -120,7 +120,7 @@ class SavedSharing(Struct, frozen=True):
     speeds: dict[int, tuple[float, int]] = {}
     returned: frozenset[int] = frozenset()
     seeds: dict[int, tuple[int, int]] = {}
-    is_rough: bool = field(default=False, name="is_rough")
+    had_other_data: bool = field(default=False, name="is_rough")
 
 
 class SavedTiming(Struct):
@@ -132,8 +132,8 @@ class SavedAllReduce(Struct, frozen=True):
     timings: tuple[SavedTiming, ...] = ()
     obstacle: str = ""
     until: int | None = None
-    flaw: str = field(default="", name="flaw")
-    are_apart: bool = field(default=False, name="are_apart")
+    deviation: str = field(default="", name="flaw")
+    optimizers_differ: bool = field(default=False, name="are_apart")
     step: int = 0
     short_step: int = 0
 
@@ -151,10 +151,10 @@ class SavedReplica(Struct):
     dropped: int = 0
     warm_up: int = 0
     follows_rates: bool = False
-    is_spoiled: bool = field(default=False, name="is_spoiled")
-    is_late: bool = field(default=False, name="is_late")
-    was_late: bool = field(default=False, name="was_late")
-    is_passing: bool = field(default=False, name="is_passing")
+    needs_repair: bool = field(default=False, name="is_spoiled")
+    is_stalled: bool = field(default=False, name="is_late")
+    was_stalled: bool = field(default=False, name="was_late")
+    is_behind: bool = field(default=False, name="is_passing")
 
 
 class SavedCadence(Struct, frozen=True):
@@ -164,7 +164,7 @@ class SavedCadence(Struct, frozen=True):
 
 class SavedState(Struct):
     round: int = 0
-    position: int = field(default=0, name="position")
+    global_step: int = field(default=0, name="position")
     leader: int | None = None
     rates: dict[str, list[float | None]] = {}
     has_old_rates: bool = False
@@ -179,16 +179,16 @@ class SavedState(Struct):
     delay: float = 0.0
     usual_norm: float = 0.0
     calls: int = 0
-    machines: dict[int, SavedReplica] = field(default={}, name="machines")
+    replicas: dict[int, SavedReplica] = field(default={}, name="machines")
     data: SavedLedger = SavedLedger()
     inputs: SavedComparison = SavedComparison()
     last_step: int | None = None
     sharing: SavedSharing = SavedSharing()
-    sums: SavedAllReduce = field(default=SavedAllReduce(), name="sums")
+    all_reduce: SavedAllReduce = field(default=SavedAllReduce(), name="sums")
 
 
 class SavedHeader(Struct):
-    record: SavedConfig = field(name="record")
+    config: SavedConfig = field(name="record")
     state: SavedState
     strategy: str
     blocks: list[int]

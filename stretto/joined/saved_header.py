@@ -11,13 +11,13 @@ from msgspec import Struct
 
 from stretto.hooks.data_messages import Reading
 from stretto.hooks.messages import Buffer
-from stretto.hooks.shared.deals import Deal
+from stretto.hooks.shared.assignments import Assignment
 from stretto.joined import saved_format as saved
 from stretto.joined.protocol.equal_inputs import Comparison
 from stretto.joined.protocol.layout import Slot
-from stretto.joined.protocol.ledger import Ledger, Mark, Reader, Share
-from stretto.joined.protocol.run_state import Cadence, Contribution, Record, RunState
-from stretto.joined.protocol.sharing import Sharing, Sums, Timing
+from stretto.joined.protocol.ledger import Ledger, Mark, Reader, Shard
+from stretto.joined.protocol.run_state import Cadence, ReplicaProgress, RunConfig, RunState
+from stretto.joined.protocol.sharing import AllReduceState, Sharing, Timing
 
 
 class Header(Struct, frozen=True, kw_only=True):
@@ -33,7 +33,7 @@ class Header(Struct, frozen=True, kw_only=True):
         buffers: of that machine's script, by name.
     """
 
-    record: Record
+    config: RunConfig
     state: RunState
     strategy: str
     blocks: list[int]
@@ -46,21 +46,21 @@ class Header(Struct, frozen=True, kw_only=True):
 
 _SAVED_TYPES: Final[dict[type, type]] = {
     Header: saved.SavedHeader,
-    Record: saved.SavedConfig,
+    RunConfig: saved.SavedConfig,
     Slot: saved.SavedSlot,
     Buffer: saved.SavedBuffer,
     RunState: saved.SavedState,
     Cadence: saved.SavedCadence,
-    Contribution: saved.SavedReplica,
+    ReplicaProgress: saved.SavedReplica,
     Ledger: saved.SavedLedger,
-    Share: saved.SavedShard,
+    Shard: saved.SavedShard,
     Reader: saved.SavedReader,
     Mark: saved.SavedMark,
     Reading: saved.SavedReading,
     Comparison: saved.SavedComparison,
     Sharing: saved.SavedSharing,
-    Deal: saved.SavedAssignment,
-    Sums: saved.SavedAllReduce,
+    Assignment: saved.SavedAssignment,
+    AllReduceState: saved.SavedAllReduce,
     Timing: saved.SavedTiming,
 }
 _PROTOCOL_TYPES: Final = {in_file: kind for kind, in_file in _SAVED_TYPES.items()}

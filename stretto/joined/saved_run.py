@@ -42,7 +42,7 @@ class SavedRun:
         return SavedRun(header, self.tensors[: len(header.blocks)])
 
     def weights(self) -> dict[Slot, Tensor]:
-        slots = [slot for stage in self.header.record.stages for slot in stage]
+        slots = [slot for stage in self.header.config.stages for slot in stage]
         blocks: dict[Slot, list[Tensor]] = {slot: [] for slot in slots}
         for index, x in zip(self.header.blocks, self.tensors, strict=False):
             blocks[slots[index]].append(x)

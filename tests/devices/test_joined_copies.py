@@ -11,7 +11,7 @@ from torch import nn
 from stretto.hooks.messages import Add, Arrival, Read, Resume, Write
 from stretto.hooks.script import copies
 from stretto.hooks.script.gradients import FlatGradients
-from stretto.hooks.script.model import Model
+from stretto.hooks.script.model import RankModel
 from stretto.hooks.script.modules import Modules
 
 
@@ -25,23 +25,23 @@ class Rank:
             self.optimizer.state[p]["master"] = x.to(device, copy=True)
         self.shared, starts = flatten(values), accumulate((x.nbytes for x in values[:-1]), initial=0)
         self.offsets = {f"0.0.{index}": start for index, start in enumerate(starts)}
-        self.model = Model(Modules(), self.connection)
+        self.model = RankModel(Modules(), self.connection)
         self.step()
-        self.meet()
+        self.sync()
 
     def step(self):
         self.model.edits.compare()
         self.model.tensors.before_step("0", self.optimizer.param_groups)
         self.model.edits.record()
 
-    def meet(self, *orders):
+    def sync(self, *orders):
         def follow(_, obey):
             for order in orders:
                 obey(order, self.shared.view(torch.uint8))
             return Resume(1)
 
-        self.connection.meet = follow
-        self.model.meet(Arrival(rank=0, ranks=1, position=1, steps=1), [self.optimizer])
+        self.connection.sync = follow
+        self.model.sync(Arrival(rank=0, ranks=1, global_step=1, steps=1), [self.optimizer])
 
 
 def flatten(tensors):
@@ -56,14 +56,14 @@ def test_tensors_of_any_shape_are_copied_in_pieces_as_they_would_be_whole(device
     torch.manual_seed(0)
     values = [torch.randn(4, 3, 20), torch.randn(()), torch.randn(3), torch.randn(7, 9).T, torch.randn(50)]
     rank, exact = Rank(values, device, dtype, has_masters=True), flatten(values)
-    rank.meet(Add({"0.0.0": 0}, {"0.0.0": (1, 3)}))
+    rank.sync(Add({"0.0.0": 0}, {"0.0.0": (1, 3)}))
     moved = exact.clone()
     moved[60:180] += exact[:120]
     assert flatten(rank.weights).equal(moved.to(dtype))
-    rank.meet(Write(rank.offsets))
+    rank.sync(Write(rank.offsets))
     assert rank.shared.equal(moved if dtype == torch.float32 else moved.to(dtype) + (exact - exact.to(dtype)))
     rank.shared.normal_()
-    rank.meet(Read(rank.offsets))
+    rank.sync(Read(rank.offsets))
     assert flatten(rank.weights).equal(rank.shared.to(dtype))
 
 
@@ -77,7 +77,7 @@ def test_an_overlapped_meeting_waits_twice_and_copies_only_pinned_memory(dtype):
     offsets = list(rank.offsets.items())
     with standin.count() as counts:
         rank.step()
-        rank.meet(Add(dict(offsets[:56])), Write(dict(offsets[56:112])))
+        rank.sync(Add(dict(offsets[:56])), Write(dict(offsets[56:112])))
     assert (counts.calls["wait"], counts.calls["pageable"]) == (2, 0), counts.places
 
 
@@ -89,7 +89,7 @@ def test_the_copies_of_a_large_tensor_need_little_memory_on_the_device():
     copies._BATCH_NUMEL = 1 << 12
     rank = Rank([torch.ones(2, 1 << 17)], DEVICE, torch.bfloat16)
     with standin.count() as counts:
-        rank.meet(Write(rank.offsets), Add(rank.offsets), Read(rank.offsets))
+        rank.sync(Write(rank.offsets), Add(rank.offsets), Read(rank.offsets))
     assert 0 < counts.peak <= 16 * copies._BATCH_NUMEL
 
 

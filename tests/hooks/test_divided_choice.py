@@ -356,7 +356,7 @@ def test_a_script_that_loads_each_epoch_before_it_trains_never_gets_the_samples_
     ranks = run_all(script, choice="loader=1", is_trusted=True)
     assert_each_sample_once_per_epoch(ranks, DATA)
     assert ranks[0].ends[-1] == len(ranks[0].batches)
-    assert ranks[0].division.steps_per_pass == 0  # not known
+    assert ranks[0].division.steps_per_epoch == 0  # not known
 
 
 @pytest.mark.parametrize(("samples", "steps"), [(1, 1), (4, 1), (50, 13)])

@@ -102,7 +102,7 @@ def test_rollouts_of_each_machine_get_one_warning_and_a_split_of_different_data_
     own = np.random.default_rng(0)
     compare(rollouts := ranks(list))
     for rank in rollouts:
-        rank.division.on_meeting(None)
+        rank.division.on_sync(None)
     compare(rollouts)
     assert ["--data own" in line for line in warned] == [True]
     with pytest.raises(Disagreement, match="training dataset 1"):

@@ -56,7 +56,7 @@ def test_a_look_at_a_batch_or_an_evaluation_on_one_rank_changes_no_end():
 
 def test_a_thread_that_reads_the_batches_announces_no_end():
     def script(rank):
-        rank.division.on_pass_end = lambda: pytest.fail("the thread would exchange weights during a step")
+        rank.division.on_epoch_end = lambda: pytest.fail("the thread would exchange weights during a step")
         batches = iter(LOADERS["shuffle"]())
         with ThreadPoolExecutor(1) as pool:
             while (batch := pool.submit(next, batches, None).result()) is not None:
@@ -68,7 +68,7 @@ def test_a_thread_that_reads_the_batches_announces_no_end():
 def test_only_the_end_of_a_training_pass_is_announced():
     def script(rank):
         ends = []
-        rank.division.on_pass_end = lambda: ends.append(len(rank.batches))
+        rank.division.on_epoch_end = lambda: ends.append(len(rank.batches))
         for _ in range(2):
             rank.train(LOADERS["shuffle"]())
             list(DataLoader(range(8), 4))

@@ -56,14 +56,14 @@ class Run:
             unsent.extend((epoch, sample) for sample in batch.tolist())
             if (steps := len(rank.batches)) <= 2 and loaded:
                 rank.division.on_resume(loaded + steps)
-            if steps % 2 == 0 or rank.division.ends_pass:
+            if steps % 2 == 0 or rank.division.ends_epoch:
                 reading, started = rank.division.describe().reading, {machine: [loaded]} if steps == 2 else {}
                 after = ledger.commit(self.ledger, {machine: reading}, started, [] if steps in uncounted else [machine])
                 self.ledger = msgspec.msgpack.decode(msgspec.msgpack.encode(after), type=ledger.Ledger)
                 self.seen.update([] if steps in uncounted else unsent)
                 unsent.clear()
                 shortfall = ledger.shortfall_for(self.ledger, machine)
-                rank.division.on_meeting(ledger.order_for(self.ledger, machine), shortfall)
+                rank.division.on_sync(ledger.order_for(self.ledger, machine), shortfall)
 
         def command(rank):
             rank.division.on_optimizer()

@@ -26,7 +26,7 @@ from torch.utils.data import (
     IterableDataset,
 )
 
-from stretto.hooks.data import Division
+from stretto.hooks.data import RankData
 
 
 def test_the_set_up_is_equal_on_all_machines_and_later_random_numbers_differ():
@@ -141,13 +141,13 @@ def test_steps_while_a_thread_is_inside_a_stream_change_neither_its_order_nor_sh
 
 
 @pytest.mark.parametrize(
-    ("name", "is_late", "streams"),
+    ("name", "is_stalled", "streams"),
     [("SpawnPoolWorker-1", True, 2), ("SpawnPoolWorker-1", False, 1), ("SpawnProcess-1", True, 1)],
 )
-def test_only_a_pool_that_is_spawned_after_the_optimizer_differs_by_machine(monkeypatch, name, is_late, streams):
+def test_only_a_pool_that_is_spawned_after_the_optimizer_differs_by_machine(monkeypatch, name, is_stalled, streams):
     def first_draw(machine):
         with patches_are_undone():
-            Division(machine, 2, 7, "auto", print).install(parent_has_optimizer=is_late)
+            RankData(machine, 2, 7, "auto", print).install(parent_has_optimizer=is_stalled)
             return draw()
 
     monkeypatch.setattr(multiprocessing.current_process(), "name", name)

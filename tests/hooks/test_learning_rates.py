@@ -7,7 +7,7 @@ from stretto.hooks.messages import Resume
 from stretto.hooks.script.learning_rates import LearningRates
 from stretto.hooks.settings import Options
 from stretto.joined.protocol.rates import default_factor, describe_factor, has_default_factor
-from stretto.joined.protocol.run_state import Record, RunState
+from stretto.joined.protocol.run_state import RunConfig, RunState
 
 
 def test_the_factor_ramps_up_to_the_root_of_the_machines_that_contribute():
@@ -18,7 +18,7 @@ def test_the_factor_ramps_up_to_the_root_of_the_machines_that_contribute():
 
 def test_machines_that_cannot_shorten_an_epoch_do_not_raise_the_factor():
     assert [default_factor(RunState(steps=32), [1] * 4, most) for most in (1, 2, 9)] == [1, 2**0.5, 2]
-    assert not describe_factor(Record(options=Options(), machines=4), makes_fewer_steps=True, max_shortening=1)
+    assert not describe_factor(RunConfig(options=Options(), machines=4), makes_fewer_steps=True, max_shortening=1)
 
 
 @pytest.mark.parametrize(

@@ -399,11 +399,11 @@ def stopped(number):
     optimizer = torch.optim.SGD(model.parameters(), 1e-2)
     signal.signal(number, lambda *_: signals.append(1))
     for step in range(1_000_000):
-        is_last = bool(signals)
+        needs_full_sync = bool(signals)
         loss_of(model).backward()
         optimizer.step()
         optimizer.zero_grad()
-        if is_last:
+        if needs_full_sync:
             return save(step=step)
         if (step, MACHINE) == (10, 0):
             os.kill(int(os.environ["LAUNCHER"]), number)

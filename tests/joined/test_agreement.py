@@ -4,7 +4,7 @@ import pytest
 
 from stretto.hooks.settings import Options
 from stretto.joined.protocol import agreement
-from stretto.joined.protocol.run_state import Record, RunState
+from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Status
 
 
@@ -13,5 +13,5 @@ def test_more_epochs_are_advised_only_if_the_machines_repeat_each_other(common, 
     sketches = [[common, *(float(i == machine) for i in range(8))] for machine in range(8)]
     statuses = [Status(label=m, machine=m, state="waiting", sketch=sketch) for m, sketch in enumerate(sketches)]
     state = agreement.measure(RunState(factor=2), statuses)
-    said = agreement.advise(state, Record(options=Options(), machines=8))
+    said = agreement.advise(state, RunConfig(options=Options(), machines=8))
     assert state.agreement == cosine and (advice in said if advice else said is None)

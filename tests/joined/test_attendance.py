@@ -4,10 +4,10 @@ import pytest
 
 from stretto.hooks.settings import Options
 from stretto.joined.protocol import attendance
-from stretto.joined.protocol.run_state import Contribution, Record, RunState
+from stretto.joined.protocol.run_state import ReplicaProgress, RunConfig, RunState
 from stretto.joined.protocol.status import Report, Status
 
-TRAINED = RunState(round=9, leader=0, machines=dict.fromkeys(range(3), Contribution(round=9)))
+TRAINED = RunState(round=9, leader=0, replicas=dict.fromkeys(range(3), ReplicaProgress(round=9)))
 
 
 def silent(states, hours=0):
@@ -19,7 +19,7 @@ def silent(states, hours=0):
 
 
 def test_the_first_round_waits_an_hour_for_a_script():
-    late = [attendance.find_late(silent("waiting starting", hours), RunState()) for hours in (1, 1.1)]
+    late = [attendance.find_stalled(silent("waiting starting", hours), RunState()) for hours in (1, 1.1)]
     assert [[status.machine for status in found] for found in late] == [[], [1]]
 
 
@@ -32,5 +32,5 @@ def test_the_end_waits_longest_for_the_script_with_the_result(states, hours):
 
 @pytest.mark.parametrize(("shares", "source"), [((), 0), ((2, 1, 1), 1)])
 def test_a_replacement_gets_the_files_of_a_machine_with_its_share(shares, source):
-    record = Record(options=Options(), machines=3, shares=shares)
-    assert attendance.find_source(2, silent("stepping stepping starting"), TRAINED, record).machine == source
+    config = RunConfig(options=Options(), machines=3, shares=shares)
+    assert attendance.find_source(2, silent("stepping stepping starting"), TRAINED, config).machine == source

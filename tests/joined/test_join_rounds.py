@@ -8,36 +8,36 @@ from msgspec.structs import replace as replace_fields
 from stretto.errors import Disagreement, UsageError
 from stretto.hooks.data_messages import DataState
 from stretto.hooks.messages import Arrival, NewTensor
-from stretto.hooks.script.iterations import Iterations, Part
+from stretto.hooks.script.iterations import Iterations, ParameterSet
 from stretto.hooks.settings import Options
 from stretto.joined.protocol import checks, data_checks
 from stretto.joined.protocol.attendance import is_over
 from stretto.joined.protocol.divisions.paces import measure_speeds
 from stretto.joined.protocol.layout import Slot, find_slots
-from stretto.joined.protocol.ledger import Ledger, Mark, Share
+from stretto.joined.protocol.ledger import Ledger, Mark, Shard
 from stretto.joined.protocol.notices import Notices
 from stretto.joined.protocol.plan import commit, plan_round
-from stretto.joined.protocol.run_state import Contribution, Record, RunState
+from stretto.joined.protocol.run_state import ReplicaProgress, RunConfig, RunState
 from stretto.joined.protocol.shares import assign_machines
-from stretto.joined.protocol.status import Report, Status, Training
+from stretto.joined.protocol.status import Participant, Report, Status
 
 SLOT = Slot("0.0.0.0", "", (3,), "torch.float32")
-RECORD = Record(options=Options(), machines=2)
+CONFIG = RunConfig(options=Options(), machines=2)
 
 
 def plan_of(state, scripts):
     """Return the plan of a full round, with the state after its exchange."""
-    plan = plan_round(state, RECORD, scripts, {})
+    plan = plan_round(state, CONFIG, scripts, {})
     return replace(plan, state=commit(plan, range(1), 1, [one.machine for one in scripts]))
 
 
-def progress_at(position, **missed):
-    machines = {int(name[1]): Contribution(round=5, missed=n, reached=position - n) for name, n in missed.items()}
-    return RunState(round=5, position=position, rates={"0.0": [1.0]}, machines=machines)
+def progress_at(global_step, **missed):
+    machines = {int(name[1]): ReplicaProgress(round=5, missed=n, reached=global_step - n) for name, n in missed.items()}
+    return RunState(round=5, global_step=global_step, rates={"0.0": [1.0]}, replicas=machines)
 
 
-def training(machine, position, rate=1.0, **report):
-    return Training(machine, position, Report(**{"steps": 4, "rates": {"0.0": [rate]}} | report))
+def training(machine, global_step, rate=1.0, **report):
+    return Participant(machine, global_step, Report(**{"steps": 4, "rates": {"0.0": [rate]}} | report))
 
 
 def test_a_machine_that_lags_counts_less_when_the_learning_rate_has_decayed_since():
@@ -46,7 +46,7 @@ def test_a_machine_that_lags_counts_less_when_the_learning_rate_has_decayed_sinc
 
 
 def test_of_scripts_that_restart_together_the_one_leads_whose_share_is_furthest():
-    data = Ledger(shares={0: Share(mark=Mark(1, 90)), 1: Share(mark=Mark(3, 10))})
+    data = Ledger(shards={0: Shard(mark=Mark(1, 90)), 1: Shard(mark=Mark(3, 10))})
     state = replace_fields(progress_at(100, m0=0, m1=0), data=data)
     assert plan_of(state, [training(machine, 2, is_first=True) for machine in (0, 1)]).state.leader == 1
 
@@ -64,42 +64,42 @@ def test_a_restarted_script_counts_only_from_its_second_interval():
         both = [training(0, 104 + 4 * number), training(1, 2 + 4 * number, is_first=number == 0)]
         plan = plan_of(progress, both)
         progress, weights = plan.state, [*weights, plan.weights.get(1, 0)]
-    assert weights == [0, 0, 1] and progress.machines[1].missed == 102
+    assert weights == [0, 0, 1] and progress.replicas[1].missed == 102
 
 
 def test_a_machine_that_was_cut_off_sends_no_update_of_old_weights():
     progress = RunState(
-        round=7, position=108, machines={0: Contribution(round=7), 1: Contribution(round=5, reached=100)}
+        round=7, global_step=108, replicas={0: ReplicaProgress(round=7), 1: ReplicaProgress(round=5, reached=100)}
     )
     plan = plan_of(progress, [training(0, 112), training(1, 104)])
     assert plan.weights == {0: 1.0}
-    assert (plan.state.machines[1].missed, plan.state.machines[1].dropped) == (8, 4)
+    assert (plan.state.replicas[1].missed, plan.state.replicas[1].dropped) == (8, 4)
 
 
 def test_a_script_goes_on_lagging_while_the_furthest_one_restarts():
     away = plan_of(progress_at(100, m0=0, m1=60), [training(1, 44)])
     assert (away.state.has_old_rates, away.state.rates, away.weights) == (True, {"0.0": [1.0]}, {1: 1.0})
     back = plan_of(away.state, [training(0, 92, is_first=True), training(1, 48)]).state
-    assert (back.machines[0].missed, back.machines[1].missed) == (8, 60)
+    assert (back.replicas[0].missed, back.replicas[1].missed) == (8, 60)
 
 
 def test_a_script_that_resumes_ahead_of_the_run_makes_the_others_lag():
     plan = plan_of(progress_at(100, m0=0), [training(1, 500, is_first=True), training(0, 104)])
-    assert (plan.state.machines[0].missed, plan.state.machines[1].missed) == (396, 0)
+    assert (plan.state.replicas[0].missed, plan.state.replicas[1].missed) == (396, 0)
 
 
 def test_a_script_that_is_saving_is_not_ended_because_another_one_made_a_later_round():
-    progress = RunState(round=7, position=100, machines={0: Contribution(round=6), 1: Contribution(round=7)})
+    progress = RunState(round=7, global_step=100, replicas={0: ReplicaProgress(round=6), 1: ReplicaProgress(round=7)})
     statuses = [
-        Status(label=0, machine=0, state="ending", position=100),
-        Status(label=1, machine=1, state="finished", position=100),
+        Status(label=0, machine=0, state="ending", global_step=100),
+        Status(label=1, machine=1, state="finished", global_step=100),
     ]
     assert not is_over(statuses, progress)
 
 
 def test_checkpoints_that_differ_by_a_few_skipped_steps_do_not_lag():
     plan = plan_of(RunState(), [training(0, 500), training(1, 497), training(2, 400)])
-    assert [own.missed for own in plan.state.machines.values()] == [0, 0, 100]
+    assert [own.missed for own in plan.state.replicas.values()] == [0, 0, 100]
 
 
 def test_a_script_that_lags_cannot_roll_the_run_back():
@@ -115,8 +115,8 @@ def test_a_script_that_lags_cannot_roll_the_run_back():
 def test_a_run_without_a_leader_ends_with_the_furthest_script(finished_at, other, missed, over):
     report = Report(steps=4) if other == "waiting" else None
     statuses = [
-        Status(label=0, machine=0, state="finished", position=finished_at),
-        Status(label=1, machine=1, state=other, report=report, position=0 if other == "starting" else 100 - missed),
+        Status(label=0, machine=0, state="finished", global_step=finished_at),
+        Status(label=1, machine=1, state=other, report=report, global_step=0 if other == "starting" else 100 - missed),
     ]
     assert is_over(statuses, progress_at(100, m0=0, m1=missed)) == over
 
@@ -132,7 +132,7 @@ def arrive(*checksums_by_rank, shard=None):
         Arrival(
             rank=rank,
             ranks=len(checksums_by_rank),
-            position=2,
+            global_step=2,
             steps=2,
             new=[NewTensor(f"0.0.0.{i}", (3,), "f", shard and shard[rank], 0, value) for i, value in enumerate(own)],
         )
@@ -183,19 +183,19 @@ def test_machines_with_the_same_batches_are_stopped():
 def test_weights_are_exchanged_after_the_last_optimizer_but_after_the_first_of_swapped_tensors(calls, expected):
     iterations, found = Iterations(), ""
     for call in calls:
-        iterations.on_call(Part("ab".index(call.lower()), int(call.isupper())))
-        found += "x" if iterations.can_exchange(is_last=False) else "-"
+        iterations.on_call(ParameterSet("ab".index(call.lower()), int(call.isupper())))
+        found += "x" if iterations.can_exchange(needs_full_sync=False) else "-"
     assert found == expected
 
 
 def test_a_slow_machine_and_one_that_makes_no_step_are_each_named_once():
     said = []
     notices = Notices(said.append)
-    state, data = replace_fields(progress_at(100, m0=0, m1=0), leader=0), DataState(is_divided=True, steps_per_pass=50)
+    state, data = replace_fields(progress_at(100, m0=0, m1=0), leader=0), DataState(is_divided=True, steps_per_epoch=50)
     both = [training(m, 104, step_seconds=1 + 2 * m, optimizers=frozenset("0"), data=data) for m in (0, 1)]
-    record = Record(options=Options(strategy="diloco"), machines=2)
+    config = RunConfig(options=Options(strategy="diloco"), machines=2)
     for _ in range(20):
-        notices.on_round(state, plan_of(state, both), record, measure_speeds(record, both))
+        notices.on_round(state, plan_of(state, both), config, measure_speeds(config, both))
     for seconds in range(200):
         notices.on_waiting([Status(label=2, machine=2, state="stepping", quiet_seconds=seconds)])
     assert len(said) == 2

@@ -60,7 +60,7 @@ def test_a_step_counts_as_skipped_only_if_all_ranks_have_skipped_it(join, monkey
 
 
 def test_machines_end_a_pass_together_although_only_one_trains_its_generator_last(join, monkeypatch):
-    monkeypatch.setattr("stretto.hooks.data.shares.Seat.fills", False)  # as in a run of an earlier release
+    monkeypatch.setattr("stretto.hooks.data.shards.Seat.fills", False)  # as in a run of an earlier release
     ended = join("with_clamped_critic")
     assert ended.has_one_model() and EQUAL in ended.said and "lacks" not in ended.said
 

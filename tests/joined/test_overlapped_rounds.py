@@ -44,7 +44,7 @@ def test_a_streamed_model_exchanges_two_fragments_in_a_round(join, monkeypatch):
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(("samples", "options"), [(81, ()), (85, ()), (81, ("--strategy=local_sgd(4)",))], ids=str)
 def test_machines_end_a_pass_together_although_one_has_a_batch_more(join, monkeypatch, samples, options):
-    monkeypatch.setattr("stretto.hooks.data.shares.Seat.fills", False)  # as in a run of an earlier release
+    monkeypatch.setattr("stretto.hooks.data.shards.Seat.fills", False)  # as in a run of an earlier release
     assert_each_sample_counts_once(join("counting", *options, samples=samples, epochs=4))
 
 

@@ -49,7 +49,7 @@ def test_a_machine_without_a_state_gets_the_exact_weights_and_momentum_of_anothe
     assert "continues from its saved state" in join("train", *options, fails_at=0).said
     after = read_run(files[0])
     assert any(x.any() for x in before.tensors[len(before.header.blocks) :])
-    assert after.header.state == before.header.state and after.header.state.position > 16
+    assert after.header.state == before.header.state and after.header.state.global_step > 16
     torch.testing.assert_close(after.tensors, before.tensors, rtol=0, atol=0)
 
 
@@ -112,8 +112,8 @@ def test_shards_are_put_together_and_equal_names_are_kept_apart():
     shard = Shard(0)
     parts = [("a", f"{shard}:1/2"), ("a", f"{shard}:0/2"), ("b", ""), ("c", ""), ("d", "0/2")]
     header = read_run(FORMAT_1).header
-    record = replace(header.record, stages=[[Slot(place, part, (1,), "torch.float32") for place, part in parts]])
-    header = replace(header, record=record, blocks=[*range(5)], names={"a": "w", "b": "bias", "c": "bias"})
+    config = replace(header.config, stages=[[Slot(place, part, (1,), "torch.float32") for place, part in parts]])
+    header = replace(header, config=config, blocks=[*range(5)], names={"a": "w", "b": "bias", "c": "bias"})
     header = replace(header, buffers={"left out": Buffer("torch.uint16", [1], "AAA=")})
     named = SavedRun(header, list(torch.arange(5).split(1))).named_weights()
     assert {name: x.tolist() for name, x in named.items()} == {"w": [1, 0], "bias@b": [2], "bias@c": [3], "@d@0/2": [4]}

@@ -14,13 +14,13 @@ from stretto.joined.machine.host import ThisHost
 from stretto.joined.protocol import frozen, start
 from stretto.joined.protocol.divisions.paces import set_paces
 from stretto.joined.protocol.plan import plan_round
-from stretto.joined.protocol.run_state import Contribution, Record, RunState
+from stretto.joined.protocol.run_state import ReplicaProgress, RunConfig, RunState
 from stretto.joined.protocol.shares import Speed
-from stretto.joined.protocol.status import Report, Training
+from stretto.joined.protocol.status import Participant, Report
 
 
-def record(*shares):
-    return Record(options=Options(), machines=len(shares), shares=shares, stages=[[]])
+def config(*shares):
+    return RunConfig(options=Options(), machines=len(shares), shares=shares, stages=[[]])
 
 
 @pytest.fixture
@@ -44,13 +44,13 @@ def begin(monkeypatch):
             return {m: (own[0], speed) if isinstance(own, tuple) else own for m, speed in enumerate(found)}
 
         monkeypatch.setattr(start, "gather", gather)
-        weights, said = Mock(record=Record(options=Options(**options), machines=len(found))), []
+        weights, said = Mock(config=RunConfig(options=Options(**options), machines=len(found))), []
         weights.publish = lambda new: setattr(weights, "record", new)
         (starting := start.Start(Mock(now=float), None, weights, said.append)).agree()
         report = Report(steps=2, has_loaded_state=resumes, data=DataState(is_divided=True), frozen=frozen.pack([]))
-        shares = [weights.record.shares]
-        while len(shares) < 3 and not starting.check([], [Training(0, 2, report)], None):
-            shares.append(weights.record.shares)
+        shares = [weights.config.shares]
+        while len(shares) < 3 and not starting.check([], [Participant(0, 2, report)], None):
+            shares.append(weights.config.shares)
         return shares, "\n".join(said)
 
     return run
@@ -96,7 +96,7 @@ def test_the_python_of_the_command_measures_the_gpus_of_the_command(tmp_path, pr
 
 def test_the_last_run_counts_until_a_machine_has_other_gpus(host, begin):
     for machine, speed in enumerate([1.0, 3.0]):
-        host(machine).keep_speed(machine, record(8, 7), speed)
+        host(machine).keep_speed(machine, config(8, 7), speed)
     for line, shares in ("train", (1, 3)), ("train --resume", (8, 7)), ("train --num_gpus 4", (1, 4)):
         assert begin(host(0).find_speed(), host(1, line).find_speed())[0] == [shares]
 
@@ -104,7 +104,7 @@ def test_the_last_run_counts_until_a_machine_has_other_gpus(host, begin):
 @pytest.mark.parametrize("survivor", [0, 1])
 def test_a_resume_keeps_its_shares_if_one_machine_knows_them(host, begin, survivor, monkeypatch):
     monkeypatch.setattr("stretto.joined.machine.host.RunningScript", Mock())
-    host(survivor).start_script(survivor, record(3, 1))  # as a replacement does
+    host(survivor).start_script(survivor, config(3, 1))  # as a replacement does
     found = [host(machine).find_speed() for machine in (0, 1)]
     assert begin(*found, resumes=True)[0] == [(), (3, 1)]
     assert begin(*reversed(found), resumes=True)[0] == [(), (1, 3)]
@@ -121,14 +121,14 @@ def test_a_resume_with_unknown_shares_gets_equal_or_given_ones(begin):
 def test_a_script_that_restarts_in_an_earlier_phase_keeps_its_pace():
     def script(machine, samples, steps):
         reading = Reading(loader=f"loader {machine + 1} (list of {samples} samples)")
-        data = DataState(is_divided=True, steps_per_pass=steps, reading=reading)
-        return Training(machine, 2, Report(steps=2, is_first=machine == 1, data=data))
+        data = DataState(is_divided=True, steps_per_epoch=steps, reading=reading)
+        return Participant(machine, 2, Report(steps=2, is_first=machine == 1, data=data))
 
     paces = [set_paces(RunState(), [script(0, 800, 100), script(1, size, 25)]).of(1).pace for size in (200, 800)]
     assert paces == [1, 0.25]
 
 
 def test_a_small_share_and_fewer_steps_lower_the_weight_only_once():
-    state = RunState(round=5, machines={0: Contribution(round=5), 1: Contribution(round=5, speed=0.25)})
-    both = [Training(0, 16, Report(steps=16)), Training(1, 4, Report(steps=4))]
-    assert plan_round(state, record(4, 1), both, {}).weights == {0: 4, 1: 1}
+    state = RunState(round=5, replicas={0: ReplicaProgress(round=5), 1: ReplicaProgress(round=5, speed=0.25)})
+    both = [Participant(0, 16, Report(steps=16)), Participant(1, 4, Report(steps=4))]
+    assert plan_round(state, config(4, 1), both, {}).weights == {0: 4, 1: 1}

@@ -14,7 +14,7 @@ from stretto.hooks.settings import VARIABLE, Options
 from stretto.joined.launch import Launch
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.script import RunningScript
-from stretto.joined.protocol.run_state import Record
+from stretto.joined.protocol.run_state import RunConfig
 from stretto.launch.process_groups import adopt_orphans
 
 TORCHRUN = "python -m torch.distributed.run --standalone --local-addr=127.0.0.1 train.py"
@@ -42,7 +42,7 @@ def start(tmp_path, monkeypatch):
         Path("train.py").write_text(code)
         words = tuple(shlex.split(line.replace("python", sys.executable)))
         started.append(
-            RunningScript(Launch(command=words, **options), Record(options=Options(), machines=2), 0, SharedMemory())
+            RunningScript(Launch(command=words, **options), RunConfig(options=Options(), machines=2), 0, SharedMemory())
         )
         return started[-1]
 

@@ -11,7 +11,7 @@ from stretto.cli.attach import attach
 from stretto.cli.join import join
 from stretto.hooks.settings import Options
 from stretto.joined.protocol.rates import describe_factor
-from stretto.joined.protocol.run_state import Record
+from stretto.joined.protocol.run_state import RunConfig
 from stretto.launch.wording import speak_of_machines, without_echoes
 
 ROOT = Path(stretto.__file__).parent
@@ -64,8 +64,8 @@ def test_the_words_of_the_user_stay(text):
 
 @pytest.mark.parametrize(("shares", "factor"), [((1, 1, 1), "1.73"), ((3, 1), "1.15"), ((1,) * 9, "2.83")])
 def test_the_factor_of_the_learning_rate_is_stated(shares, factor):
-    record = Record(options=Options(), machines=len(shares), shares=shares)
-    assert f"get {factor} times" in describe_factor(record, makes_fewer_steps=True)
+    config = RunConfig(options=Options(), machines=len(shares), shares=shares)
+    assert f"get {factor} times" in describe_factor(config, makes_fewer_steps=True)
 
 
 def test_what_every_machine_says_is_shown_once():

@@ -98,8 +98,8 @@ def test_a_loss_is_shown_although_a_spare_takes_over_at_once():
     replaced = [*timed.statuses[:2], Status(label=3, machine=2, state="starting", host="d")]
     notices = Notices(said.append)
     for statuses in (timed.statuses, replaced, replaced):
-        notices.on_statuses(statuses, [], timed.state, timed.record)
-        timed.observers[0].on_statuses(statuses, timed.state, timed.record)
+        notices.on_statuses(statuses, [], timed.state, timed.config)
+        timed.observers[0].on_statuses(statuses, timed.state, timed.config)
     for (line,) in (said, [event.what for event in seen(timed, (0,)).happenings]):
         assert line.startswith("machine 2 (<b>2) has left") and line.endswith("spare takes over as 2 (d)")
 
@@ -216,12 +216,12 @@ def test_trackers_get_the_loss_of_the_scripts():
 @pytest.mark.parametrize(("position", "is_said"), [(1600, False), (800, True)])
 def test_a_script_has_ended_early_only_if_its_share_is_not_trained(position, is_said):
     timed, said = TimedRun().train(10).train(2, without=2), []
-    shares = timed.state.data.shares
+    shares = timed.state.data.shards
     shares[2] = replace(shares[2], mark=Mark(0, position))
     notices = Notices(said.append)
     for _ in range(3):
         notices.on_statuses(
-            [*timed.statuses, Status(label=2, machine=2, state="finished")], [], timed.state, timed.record
+            [*timed.statuses, Status(label=2, machine=2, state="finished")], [], timed.state, timed.config
         )
     assert ["has ended early" in line for line in said] == [True] * is_said
 
@@ -229,9 +229,9 @@ def test_a_script_has_ended_early_only_if_its_share_is_not_trained(position, is_
 @pytest.mark.parametrize(("epoch", "is_said"), [(0, False), (3, True)])
 def test_the_last_lines_say_if_the_script_has_ended_before_it_came_to_new_data(epoch, is_said):
     timed = TimedRun().train(20)
-    shares = timed.state.data.shares
+    shares = timed.state.data.shards
     shares[0] = replace(shares[0], mark=Mark(epoch, 1600))
-    lines = describe_end([replace(one, state="finished") for one in timed.statuses], timed.state, timed.record)
+    lines = describe_end([replace(one, state="finished") for one in timed.statuses], timed.state, timed.config)
     assert any("may be incomplete" in line for line in lines) == is_said
 
 

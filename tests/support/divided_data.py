@@ -19,14 +19,14 @@ from torch.utils.data import (
     get_worker_info,
 )
 
-from stretto.hooks.data import Division, patches
+from stretto.hooks.data import RankData, patches
 
 
 @dataclass
 class Rank:
     """What a script has done."""
 
-    division: Division
+    division: RankData
     said: list
     batches: list = field(default_factory=list)
     ends: list = field(default_factory=list)
@@ -36,7 +36,7 @@ class Rank:
         self.batches.append(torch.as_tensor(batch).tolist())
         torch.rand(len(self.said) + sum(self.batches[-1]) % 5)  # as dropout does, by the size of a batch
         self.division.on_step()
-        if self.division.ends_pass:
+        if self.division.ends_epoch:
             self.ends.append(len(self.batches))
 
     def train(self, loader):
@@ -71,7 +71,7 @@ def patches_are_undone():
 
 def run(script, machine=0, machines=2, choice="auto", seed=7, **options):
     said = []
-    rank = Rank(Division(machine, machines, seed, choice, said.append, **options), said)
+    rank = Rank(RankData(machine, machines, seed, choice, said.append, **options), said)
     with patches_are_undone():
         rank.division.install()
         rank.result = script(rank)

@@ -8,8 +8,8 @@ from stretto.hooks.settings import Options
 from stretto.joined.protocol.divisions import division_of
 from stretto.joined.protocol.plan import plan_round
 from stretto.joined.protocol.progress import Progress
-from stretto.joined.protocol.run_state import Record, RunState
-from stretto.joined.protocol.status import Effort, Overhead, Report, Status, find_training
+from stretto.joined.protocol.run_state import RunConfig, RunState
+from stretto.joined.protocol.status import Effort, Overhead, Report, Status, find_participants
 
 
 class TimedRun:
@@ -21,7 +21,7 @@ class TimedRun:
         self.step_seconds, self.pause, self.is_divided = step_seconds, pause, is_divided
         self.overhead = Overhead(step=hooks)
         self.round_seconds = 10 * max(step_seconds) + pause + exchange
-        self.record = Record(options=Options(last_step=last_step), machines=len(step_seconds))
+        self.config = RunConfig(options=Options(last_step=last_step), machines=len(step_seconds))
         self.state, self.time, self.events = RunState(), 0.0, []
         self.rounds = [0] * len(step_seconds)
         self.observers = [self._start(machine) for machine in range(len(step_seconds))]
@@ -52,7 +52,7 @@ class TimedRun:
             effort=Effort(10 * rounds, working * rounds, (self.round_seconds - working) * rounds),
             overhead=self.overhead,
             is_first=rounds == 1,
-            is_last=rounds % 20 == 0,
+            needs_full_sync=rounds % 20 == 0,
             loss=loss + machine,
             used_rate=0.003,
             data=DataState(reading=reading if self.is_divided else None),
@@ -63,30 +63,30 @@ class TimedRun:
             machine=machine,
             state="waiting",
             host=host,
-            position=10 * rounds,
+            global_step=10 * rounds,
             report=report,
             sent=rounds * 10**6,
         )
 
     def train(self, rounds, *, without=None, loss=1.0, delay=0.0):
-        present = [machine for machine in range(self.record.machines) if machine != without]
+        present = [machine for machine in range(self.config.machines) if machine != without]
         for _ in range(rounds):
             self.time += self.round_seconds
             self.statuses = [self._arrive(machine, loss) for machine in present]
             before = self.state if self.state.leader in present else replace(self.state, leader=None)
-            plan = plan_round(before, self.record, find_training(self.statuses, before), {})
-            self.state = division_of(self.record).commit(plan, range(1), 1, present)
+            plan = plan_round(before, self.config, find_participants(self.statuses, before), {})
+            self.state = division_of(self.config).commit(plan, range(1), 1, present)
             for machine in present:
-                self.observers[machine].on_statuses(self.statuses, before, self.record)
+                self.observers[machine].on_statuses(self.statuses, before, self.config)
             self.time += delay
             for machine in present:
-                self.observers[machine].on_round(self.statuses, before, self.state, self.record)
+                self.observers[machine].on_round(self.statuses, before, self.state, self.config)
         return self
 
     def finish(self):
         """Return the last lines of the report as one, and its advice."""
         for status in self.statuses:
-            lines = self.observers[status.label].finish(self.statuses, self.state, self.record, ["the result"], None)
+            lines = self.observers[status.label].finish(self.statuses, self.state, self.config, ["the result"], None)
         last = self.events[-1]["overview"]
         assert lines == last["last_lines"][:1]
         self.write("end", -1)

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any
 from .choice import check_choice as check_choice
 
 if TYPE_CHECKING:
-    from .division import Division as Division
     from .passes import Place as Place
+    from .rank_data import RankData as RankData
 
-_MODULES = {"Division": "division", "Place": "passes"}
+_MODULES = {"RankData": "rank_data", "Place": "passes"}
 
 
 def __getattr__(name: str) -> Any:

@@ -43,7 +43,7 @@ class Backlog:
         open_places = list(compress(range(len(order)), cycle(machine in self.vacant for machine in self.owners)))
         arranged = list(order)
         for machine in set(present):
-            places = [*_share(range(len(order)), self.owners, machine), *_share(open_places, present, machine)]
+            places = [*_shard(range(len(order)), self.owners, machine), *_shard(open_places, present, machine)]
             samples = sorted((order[at] for at in places), key=lambda index: -self.waits.get(index, 0))
             for at, index in zip(places, samples, strict=True):
                 arranged[at] = index
@@ -53,9 +53,9 @@ class Backlog:
 def find_backlog(order: Sequence[Any], former: Backlog | None, shortfall: Shortfall, owners: Sequence[int]) -> Backlog:
     """Return the backlog after an epoch that had this order, and that had inherited ``former``."""
     before = former.waits if former is not None else {}
-    gaps = (islice(_share(order, owners, machine), start, stop) for machine, start, stop in shortfall.gaps)
+    gaps = (islice(_shard(order, owners, machine), start, stop) for machine, start, stop in shortfall.gaps)
     return Backlog({index: before.get(index, 0) + 1 for gap in gaps for index in gap}, shortfall.vacant, owners)
 
 
-def _share(order: Sequence[Any], owners: Sequence[int], machine: int) -> compress[Any]:
+def _shard(order: Sequence[Any], owners: Sequence[int], machine: int) -> compress[Any]:
     return compress(order, cycle(owner == machine for owner in owners))

@@ -22,7 +22,7 @@ class Bookmark:
     """Follows the divided passes that count the epochs.
 
     Attributes:
-        passed_over: the batches that the script has drawn before those of its first step.
+        skipped_over: the batches that the script has drawn before those of its first step.
         loaded_steps: those of its checkpoint; None if it has loaded no optimizer.
         left_out_steps: those that the batches would have made which the script did not get.
     """
@@ -31,7 +31,7 @@ class Bookmark:
         self._progress, self._turns = progress, turns
         self._pass: Pass | None = None
         self._counted = WeakKeyDictionary[Pass, int]()
-        self._passes = self._epoch = self._position = self._trained = self.passed_over = self.left_out_steps = 0
+        self._passes = self._epoch = self._position = self._trained = self.skipped_over = self.left_out_steps = 0
         self._is_regular = True
         self._order: DataOrder | None = None
         self.loaded_steps: int | None = None
@@ -60,8 +60,8 @@ class Bookmark:
     def _count(self, current: Pass) -> None:
         if self._passes == 1 and current.steps == 2 and not current.drew_last and current.thread == get_ident():
             extra = current.drawn - 2 * self._progress.batches_per_step
-            self.passed_over = extra if extra > _READ_AHEAD else 0
-            self._trained -= self.passed_over * current.stride
+            self.skipped_over = extra if extra > _READ_AHEAD else 0
+            self._trained -= self.skipped_over * current.stride
         unseen = current.skipped
         if unseen + current.drawn > current.left_out.start:
             unseen += len(current.left_out)
@@ -77,7 +77,7 @@ class Bookmark:
     def hand_on(self, shortfall: Shortfall | None) -> None:
         """In the last step of an epoch, give the next pass its backlog. All ranks get the same one."""
         current = self._pass
-        if current is None or shortfall is None or shortfall.epoch != self._epoch or not self._progress.ends_pass:
+        if current is None or shortfall is None or shortfall.epoch != self._epoch or not self._progress.ends_epoch:
             return
         if current.may_be_shortened and self._is_regular:
             backlog = find_backlog(current.order.indices, current.order.backlog, shortfall, self._turns.owners)
@@ -110,7 +110,7 @@ class Bookmark:
             trained=self._trained,
             order="" if current.restored else current.order.first_batch or current.order.digest or "",
             seed=current.order.seed,
-            resumes_first_epoch=self._passes == 1 and 0 < loaded <= current.skipped + self.passed_over,
+            resumes_first_epoch=self._passes == 1 and 0 < loaded <= current.skipped + self.skipped_over,
             is_regular=self._is_regular and not self._progress.has_other_data,
             is_shortened=bool(current.left_out),
             has_backlog=current.order.backlog is not None,

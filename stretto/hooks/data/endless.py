@@ -16,7 +16,7 @@ from .digests import length_of
 from .orders import Order
 from .passes import Pass
 from .random_streams import common_seed
-from .shares import Seat, divide
+from .shards import Seat, divide
 
 
 def find_wrapped(loader: DataLoader[Any], original: object) -> str | None:
@@ -27,7 +27,7 @@ def find_wrapped(loader: DataLoader[Any], original: object) -> str | None:
     return next((name for name, value in getattr(wrapper, "__dict__", {}).items() if value is original), None)
 
 
-class EpochShares:
+class EpochShards:
     """A batch sampler whose each use yields the share of the next epoch.
 
     Data workers read ahead, and not equally far on all machines. So an order depends only on the number of its epoch.

@@ -15,10 +15,10 @@ from torch.utils.data import DataLoader, get_worker_info
 from ..shared.errors import UsageError
 from ..shared.torch_internals import has_process_group
 from .digests import length_of
-from .endless import EndlessBatches, EpochShares, find_wrapped
+from .endless import EndlessBatches, EpochShards, find_wrapped
 from .passes import DataProgress, Pass
 from .random_streams import is_main_thread
-from .shares import LateSampler, Seat, StreamShare, divide, find_rest, is_divided_by_samples, restored_batches
+from .shards import LateSampler, Seat, StreamShard, divide, find_rest, is_divided_by_samples, restored_batches
 from .slices import Slices
 from .sources import Source, Sources, batch_samplers_of, dataset_of, sampler_of
 
@@ -32,7 +32,7 @@ class _Made:
     source: Source
     batch_sampler: Any
     is_endless: bool = False
-    shares: EpochShares | None = None
+    shares: EpochShards | None = None
     """If it is endless and divided."""
 
 
@@ -94,8 +94,8 @@ class Loaders:
         """Return ``len(loader)``. With a sampler, the loader's own length is already that of the share."""
         source = self.sources.of(loader)
         if self.sources.may_train and not self.seat.parts.are_shared:
-            source.told_share = self._divides_now(source)
-            source.told_batches = own_length * (source.told_share and is_divided_by_samples(loader.batch_sampler))
+            source.told_shard = self._divides_now(source)
+            source.told_batches = own_length * (source.told_shard and is_divided_by_samples(loader.batch_sampler))
         return self.seat.count(own_length) if source.is_stream and self._divides_now(source) else own_length
 
     def start(self, loader: DataLoader[Any], make_iterator: Callable[[], Any]) -> tuple[Pass, Any]:
@@ -104,7 +104,7 @@ class Loaders:
         self._begin(current, batch_samplers_of(loader))
         if current.divided and current.source.is_stream:
             _refuse_unordered(loader, current.source)
-            batches = StreamShare(make_iterator, self.seat, current.order)
+            batches = StreamShard(make_iterator, self.seat, current.order)
             current.skipped += self.seat.turns.count(restored_batches(batches.inner))
             return current, batches
         if current.divided and self.sources.choice == "auto" and not (current.source.is_named or current.restored):
@@ -135,11 +135,11 @@ class Loaders:
         source, layers = self.sources.of(loader), batch_samplers_of(loader)
         if self.sources.may_train:
             self.sources.on_loop(source)
-        divided, told_share = self._divides_now(source), source.told_share
+        divided, told_shard = self._divides_now(source), source.told_shard
         if divided:
             self.on_divide(source, loader)
         skipped, length = sum(getattr(layer, "skip_batches", 0) for layer in layers[:-1]), length_of(loader)
-        source.told_share = told_share  # that len() was not the script's
+        source.told_shard = told_shard  # that len() was not the script's
         epoch = getattr(sampler_of(loader), "epoch", None)
         epoch = epoch if isinstance(epoch, int) else 0
         return Pass(
@@ -239,7 +239,7 @@ class Loaders:
     def _divide_endless(self, loader: DataLoader[Any], made: _Made, name: str) -> None:
         self.on_divide(made.source, loader)
         seed = made.source.begin_order().take_seed()
-        made.shares = EpochShares(made.batch_sampler, self.seat, seed, partial(self.slices.cut, made.source))
+        made.shares = EpochShards(made.batch_sampler, self.seat, seed, partial(self.slices.cut, made.source))
         setattr(loader.batch_sampler, name, made.shares)
         if len(loader) != len(made.shares):
             raise UsageError(
@@ -307,7 +307,7 @@ class _Batches:
         return getattr(self._own_iterator(), name)
 
     def _own_iterator(self) -> Any:
-        return self._batches.inner if isinstance(self._batches, StreamShare) else self._batches
+        return self._batches.inner if isinstance(self._batches, StreamShard) else self._batches
 
 
 def _unknown_name(batches: object) -> str:

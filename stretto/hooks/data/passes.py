@@ -93,7 +93,7 @@ class DataProgress:
         """The training pass that counts the epochs."""
         self.latest: Pass | None = None
         """The divided pass that has yielded a batch last."""
-        self.ends_pass = False
+        self.ends_epoch = False
         self.resumed_inside_epoch = False
         self.samples = ""
         self.forwards = ForwardWatch()
@@ -165,7 +165,7 @@ class DataProgress:
     def _follow(self, training: list[Pass]) -> None:
         """Find the leading pass: the longest open one. A look at one batch between two steps does not replace it."""
         if not training:
-            self.ends_pass = self._ends_after_several_steps()
+            self.ends_epoch = self._ends_after_several_steps()
             return
         leading = max(reversed(training), key=self._priority)
         if leading is self.leading:
@@ -177,7 +177,7 @@ class DataProgress:
             self.leading, self.epoch = leading, max(self.epoch + 1, leading.first_epoch)
         if not self.samples and len(set(leading.contents)) == _SAMPLED_BATCHES:  # constant batches tell nothing
             self.samples = digest(leading.contents)
-        self.ends_pass = _is_reliable(leading) and _has_no_further_step(leading)
+        self.ends_epoch = _is_reliable(leading) and _has_no_further_step(leading)
 
     def _priority(self, current: Pass) -> tuple[bool, bool, int, bool]:
         return not current.finished, current.divided, current.length or 0, current is self.leading
@@ -205,7 +205,7 @@ class DataProgress:
         return self.has_ended(current) and current.divided and is_main_thread() and not self.has_other_data
 
     @property
-    def steps_per_pass(self) -> int:
+    def steps_per_epoch(self) -> int:
         if (current := self.leading) is None or not current.length:
             return 0
         if self.has_other_data and not current.source.trains:  # (the script trains on batches that it has kept)

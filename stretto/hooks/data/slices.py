@@ -16,7 +16,7 @@ from ..shared.recipes import SLICES
 from .optional_numpy import HAS_NUMPY, np
 from .orders import Order
 from .passes import DataProgress, Pass
-from .shares import pass_on_state
+from .shards import delegate_state
 from .sources import Source
 from .step_parts import StepParts
 
@@ -59,12 +59,12 @@ class Slices:
             return batch
         number, ahead = self._locate(current, order)
         self.read_ahead = max(self.read_ahead, ahead)
-        step = self._parts.position + 1 + ahead
-        part = self._parts.find(step, self._parts.recipe.batches)
+        step = self._parts.global_step + 1 + ahead
+        part = self._parts.find(step, self._parts.recipe.micro_batches)
         if not source.trains:
-            order.slices.append(part.of_batch)
+            order.slices.append(part.slice_fraction)
             return batch
-        own = part.slice(len(batch), size, number) if part.batches else range(0)
+        own = part.slice(len(batch), size, number) if part.micro_batches else range(0)
         order.slices.append(len(own) / len(batch))
         own = own or range(2)  # (the script needs a batch, and batch norm a pair)
         if order.withheld is not None and (rest := [*batch[: own.start], *batch[own.stop :]]):
@@ -79,7 +79,7 @@ class Slices:
             waiting -= current.discarded + current.drawn_at_last_step
         elif current is not None:  # (an endless loader reads on into the next epoch)
             waiting += (current.length or 0) - current.drawn_at_last_step
-        batches = max(self._parts.recipe.batches, self._progress.batches_per_step)
+        batches = max(self._parts.recipe.micro_batches, self._progress.batches_per_step)
         return number, max(0, waiting) // batches * self._progress.steps_per_batch
 
 
@@ -104,7 +104,7 @@ class _Sampler:
 class _Iterator:
     def __init__(self, batches: Iterator[Any], cut: Callable[[Any], Any]) -> None:
         self._batches, self._cut = batches, cut
-        pass_on_state(self, batches)
+        delegate_state(self, batches)
 
     def __iter__(self) -> _Iterator:
         return self

@@ -16,7 +16,7 @@ from .choice import named_loaders
 from .digests import length_of
 from .orders import Order, Seeds
 from .random_streams import RandomStreams
-from .shares import is_accelerate_wrapper
+from .shards import is_accelerate_wrapper
 
 PATIENCE: Final = 3
 """After this number of steps it is clear which loaders train."""
@@ -44,7 +44,7 @@ class Source:
     """Whether a framework trains on it. A framework may load a whole pass before it computes anything."""
     evaluates: bool = False
     """Whether the present training has used it only without gradients."""
-    told_share: bool | None = None
+    told_shard: bool | None = None
     """Whether its latest ``len()`` with gradients enabled was that of a share. None if there was none."""
     told_batches: int = 0
     """That length, if it was a share of samples."""

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import torch
 
-from ..shared.deals import Deal, Part, deal_at, find_part
+from ..shared.assignments import Assignment, StepAssignment, assign_step, assignment_at
 from ..shared.recipes import EPOCHS, Recipe, choose
 from ..shared.torch_internals import has_process_group
 
@@ -19,13 +19,13 @@ class StepParts:
         parts: of all machines, until the first deal comes.
 
     Attributes:
-        position: the steps that the script has made.
+        global_step: the steps that the script has made.
     """
 
     def __init__(self, wanted: str, machine: int, parts: tuple[float, ...]) -> None:
         self._wanted, self._machine, self._machines = wanted, machine, len(parts)
-        self._deals: tuple[Deal, ...] = (Deal(0, parts),)
-        self._passes_until = self.position = 0
+        self._assignments: tuple[Assignment, ...] = (Assignment(0, parts),)
+        self._passes_until = self.global_step = 0
         self.recipe = Recipe()
         self.division = choose(wanted, self.recipe, self._machines).division
 
@@ -44,21 +44,23 @@ class StepParts:
         if not has_told_length or self.are_shared == (self.chosen != EPOCHS):
             self.division = self.chosen
 
-    def follow(self, deals: tuple[Deal, ...], passes_until: int) -> None:
-        self._deals, self._passes_until = deals or self._deals, passes_until
+    def follow(self, assignments: tuple[Assignment, ...], fast_forward_until: int) -> None:
+        self._assignments, self._passes_until = assignments or self._assignments, fast_forward_until
 
     def passes(self, step: int) -> bool:
         """Whether the run has made this step without this script."""
         return step <= self._passes_until
 
-    def find(self, step: int, batches: int) -> Part:
+    def find(self, step: int, batches: int) -> StepAssignment:
         if self.passes(step):
-            return Part()
-        return find_part(deal_at(self._deals, step), self._machine, step, batches, self.recipe.batches)
+            return StepAssignment()
+        return assign_step(
+            assignment_at(self._assignments, step), self._machine, step, batches, self.recipe.micro_batches
+        )
 
     def average(self, step: int) -> float:
         """Return this machine's part of the steps around this one."""
-        return deal_at(self._deals, step).part_of(self._machine)
+        return assignment_at(self._assignments, step).fraction_of(self._machine)
 
     def describe(self, batch_size: int, slices: int) -> Recipe:
         """Return the recipe, with what the training loader has shown."""

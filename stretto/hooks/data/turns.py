@@ -25,7 +25,7 @@ class Turns:
     """
 
     def __init__(self, machine: int, shares: Sequence[int]) -> None:
-        counts = [share // math.gcd(*shares) for share in shares]
+        counts = [shard // math.gcd(*shares) for shard in shares]
         due = sorted(((2 * turn + 1) / count, owner) for owner, count in enumerate(counts) for turn in range(count))
         self.owners = [owner for _, owner in due]
         self._is_own = [owner == machine for owner in self.owners]

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from ..shared.recipes import SLICES
 from .passes import DataProgress, Pass
-from .shares import Seat
+from .shards import Seat
 from .sources import Source, Sources
 
 

@@ -19,7 +19,7 @@ from ..messages import (
     CHECKSUMS,
     HAS_STEPPED,
     HEADER_BYTES,
-    PULSE,
+    HEARTBEAT,
     STEPS,
     Arrival,
     Order,
@@ -65,12 +65,12 @@ class MachineConnection:
         """Let the machine process see the steps since the last arrival, also after this process has ended."""
         self._header[STEPS], self._header[HAS_STEPPED] = steps, 1
 
-    def publish_pulse(self) -> None:
+    def publish_heartbeat(self) -> None:
         """A rank that waits shows no life. Otherwise its other threads would renew its patience forever."""
         if not self._is_waiting:
-            self._header[PULSE] += 1
+            self._header[HEARTBEAT] += 1
 
-    def meet(self, arrival: Arrival, obey: _Obey) -> Resume:
+    def sync(self, arrival: Arrival, obey: _Obey) -> Resume:
         """Follow the orders of the machine process. All ranks wait here, so none waits in a collective that times out.
 
         ``obey`` gets each order about tensors, and the shared memory. It may return an answer.
@@ -87,9 +87,9 @@ class MachineConnection:
         return resume
 
     def offer(self, gradients: Gradients, obey: _Obey) -> Proceed:
-        """Follow the orders about these gradients, as :meth:`meet` does."""
+        """Follow the orders about these gradients, as :meth:`sync` does."""
         answer = None if self._connection.closed else self._converse(gradients, obey)
-        return answer if isinstance(answer, Proceed) else Proceed(has_sum=False, meets=True)
+        return answer if isinstance(answer, Proceed) else Proceed(is_reduced=False, needs_sync=True)
 
     def _converse(self, arrival: Message, obey: _Obey) -> Resume | Proceed:
         self._is_waiting = True

@@ -37,7 +37,7 @@ class FinalModel:
         atexit.register(self._on_exit)
         Finalize(None, self._on_exit, exitpriority=0)  # (a forked process runs no atexit functions)
 
-    def on_meeting(self, new: Iterable[str]) -> None:
+    def on_sync(self, new: Iterable[str]) -> None:
         """The training goes on, so what the script has dropped so far is not its result."""
         self._checksums.clear()
         if names := list(new):

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from ..data import Division
+from ..data import RankData
 from ..gradient_messages import CopyGradients, Gradients, Proceed
 from ..messages import Order
 from ..settings import ALLREDUCE, Settings
@@ -25,23 +25,23 @@ class GradientSums:
 
     Attributes:
         are_hidden: whether it has used other gradients.
-        needs_meeting: whether the run wants the rank to arrive after this step.
-        flaw: why an adapter doubts that the script trains as it does alone.
+        needs_sync: whether the run wants the rank to arrive after this step.
+        deviation: why an adapter doubts that the script trains as it does alone.
     """
 
     def __init__(
         self,
         settings: Settings,
-        division: Division,
+        division: RankData,
         optimizers: Iterable[Optimizer],
         connect: Callable[[], MachineConnection],
     ) -> None:
-        self._is_wanted, self._is_required = settings.sums_gradients, settings.options.strategy == ALLREDUCE
+        self._is_wanted, self._is_required = settings.all_reduces, settings.options.strategy == ALLREDUCE
         self._division, self._optimizers, self._connect = division, optimizers, connect
         self._summed: set[int] | None = None
         self._place = 0, 0
-        self.are_hidden = self.needs_meeting = False
-        self.flaw = ""
+        self.are_hidden = self.needs_sync = False
+        self.deviation = ""
         self.clock = WorkClock()
 
     @property
@@ -54,7 +54,7 @@ class GradientSums:
         return any(p.grad is not None or has_process_group() for p in parameters_of(self._optimizers))
 
     def follow(self, is_wanted: bool) -> None:
-        self._is_wanted, self.needs_meeting, self._place = is_wanted, False, (0, 0)
+        self._is_wanted, self.needs_sync, self._place = is_wanted, False, (0, 0)
 
     def exchange(self, *, weight: float, part: float, loss: float = 0.0, others: tuple[int, ...] = ()) -> Proceed:
         """Replace the gradients by their sum. If the run declines, make them a mean over this machine's part.
@@ -63,8 +63,8 @@ class GradientSums:
             weight: the factor that makes the gradients a summand of the step's gradients.
         """
         connection, flat = self._connect(), FlatGradients(self._optimizers)
-        position = self._division.parts.position + 1
-        turn = self._place[1] + 1 if self._place[0] == position else 0
+        global_step = self._division.parts.global_step + 1
+        turn = self._place[1] + 1 if self._place[0] == global_step else 0
 
         def obey(order: Order, memory: Tensor) -> None:
             assert isinstance(order, CopyGradients)
@@ -77,11 +77,11 @@ class GradientSums:
             offer = Gradients(
                 rank=connection.rank,
                 ranks=connection.ranks,
-                position=position,
+                global_step=global_step,
                 turn=turn,
                 numel=flat.numel,
                 is_double=flat.is_double,
-                part=part,
+                fraction=part,
                 others=others,
                 loss=loss,
                 seconds=self.clock.lap(),
@@ -89,12 +89,12 @@ class GradientSums:
                 content=flat.digest_gradients() if connection.ranks > 1 else 0,
             )
             answer = connection.offer(offer, obey)
-            if not answer.has_sum and part not in (0, weight):
+            if not answer.is_reduced and part not in (0, weight):
                 self.multiply(weight / part)
-        if not answer.batches:
-            self._place, self._is_wanted = (position, turn), answer.has_sum
+        if not answer.recompute:
+            self._place, self._is_wanted = (global_step, turn), answer.is_reduced
             self._summed = (self._summed or set()) | {id(p) for p in flat.parameters if p.grad is not None}
-        self.needs_meeting |= answer.meets
+        self.needs_sync |= answer.needs_sync
         return answer
 
     @torch.no_grad()
@@ -117,4 +117,4 @@ class GradientSums:
         """
         if self._is_required:
             raise UsageError(f"--strategy {ALLREDUCE} cannot sum the gradients, because {reason}; leave the option out")
-        self.are_hidden = self.needs_meeting = True
+        self.are_hidden = self.needs_sync = True

@@ -19,7 +19,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau, SequentialLR
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from ..data import Division
+from ..data import RankData
 from ..encoding import decode, encode
 from ..settings import VARIABLE, Settings
 from ..shared.logging import logger
@@ -36,13 +36,13 @@ from .transparency import hide_hooks
 def install() -> None:
     """Follow the optimizers, the modules and the data loaders of this process."""
     settings: Settings = decode(os.environ[VARIABLE])
-    division = Division.from_settings(settings, _say)
+    division = RankData.from_settings(settings, _say)
     division.install(parent_has_optimizer=settings.parent_has_optimizer)
     if settings.store_port:
         replace_store_ports(settings.store_port)
     modules, schedules = Modules(), Schedules(settings.options, division, _say)
     rank = Rank(settings, division, modules, schedules)
-    division.on_pass_end = rank.on_loader_end
+    division.on_epoch_end = rank.on_loader_end
     os.register_at_fork(after_in_child=rank.after_fork)
     has_hooks = False
 

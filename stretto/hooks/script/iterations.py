@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 
-class Part(NamedTuple):
+class ParameterSet(NamedTuple):
     """What one call of ``step()`` updates: the tensors of an optimizer.
 
     DeepSpeed calls one optimizer once for each parameter group, and swaps its tensors in between. Each such set of
@@ -35,12 +35,12 @@ class Iterations:
     """
 
     def __init__(self) -> None:
-        self._previous: set[Part] = set()
-        self._present: set[Part] = set()
-        self._seen: set[Part] = set()
-        self._regular: set[Part] = set()
+        self._previous: set[ParameterSet] = set()
+        self._present: set[ParameterSet] = set()
+        self._seen: set[ParameterSet] = set()
+        self._regular: set[ParameterSet] = set()
         """Those that were updated in each step since their first one."""
-        self._occasional: set[Part] = set()
+        self._occasional: set[ParameterSet] = set()
         """Those that were updated again after a pause."""
         self.begins_step = False
 
@@ -54,10 +54,10 @@ class Iterations:
         """Whether a part that is updated now and then is missing from this step so far."""
         return not self._present >= self._occasional
 
-    def would_begin_step(self, part: Part) -> bool:
+    def would_begin_step(self, part: ParameterSet) -> bool:
         return part in self._present or not self._present
 
-    def on_call(self, part: Part) -> None:
+    def on_call(self, part: ParameterSet) -> None:
         self.begins_step = self.would_begin_step(part)
         if self.begins_step:
             self._regular = self._present - (self._seen - self._regular)
@@ -67,15 +67,15 @@ class Iterations:
             self._occasional.add(part)
         self._present.add(part)
 
-    def can_exchange(self, *, is_last: bool) -> bool:
+    def can_exchange(self, *, needs_full_sync: bool) -> bool:
         """Return whether weights can be exchanged after the latest call.
 
         That is after the last call of a step, as far as the step before tells. The first step tells which parts there
-        are, so it has no exchange unless it ``is_last``. The last step waits for no part that has ever paused.
+        are, so it has no exchange unless it ``needs_full_sync``. The last step waits for no part that has ever paused.
 
         A library that swaps tensors copies each part into the model right after its call. There the exchange follows
         the first call, so that all copies see it. In the last step it follows each call.
         """
         if len({part.optimizer for part in self._previous}) < len(self._previous):
-            return self.begins_step or is_last
-        return self.may_be_complete if is_last else bool(self._previous) and self._present >= self._previous
+            return self.begins_step or needs_full_sync
+        return self.may_be_complete if needs_full_sync else bool(self._previous) and self._present >= self._previous

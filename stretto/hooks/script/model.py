@@ -13,30 +13,30 @@ from torch.optim import Optimizer
 from ..messages import (
     Add,
     Arrival,
-    ListMoments,
+    ListOptimizerState,
     Order,
     Read,
-    ReadFollowers,
+    ReadState,
     RestoreStatistics,
     Resume,
     Write,
-    WriteFollowers,
+    WriteState,
 )
 from ..shared.master_weights import MasterWeights
 from .buffers import Buffers
+from .changed_buffers import ChangedBuffers
 from .connection import MachineConnection
 from .edits import Edits
 from .final_model import FinalModel
-from .followers import Followers
 from .frozen import FrozenWeights
 from .modules import Modules, unwrapped
-from .moments import Companions, Moments
 from .optimizer_states import OptimizerStates, WeightKeys
+from .optimizer_transfer import Companions, OptimizerTransfer
 from .overhead import Stopwatch
 from .tensors import TrainedTensors
 
 
-class Model:
+class RankModel:
     """Create it before the first step, while moving averages are still equal on all machines."""
 
     def __init__(self, modules: Modules, connection: MachineConnection) -> None:
@@ -45,14 +45,14 @@ class Model:
         self._frozen: FrozenWeights | None = FrozenWeights(modules.name_parameters())
         self.tensors = TrainedTensors()
         self.edits = Edits(self.tensors)
-        self._followers = Followers(modules, self.tensors)
+        self._changed_buffers = ChangedBuffers(modules, self.tensors)
         self._buffers = Buffers(modules, self.tensors)
         self._final = FinalModel(modules, self.tensors, connection.publish_checksum)
         self._masters, self._weight_keys = MasterWeights([]), WeightKeys()
         self._arriving, self._copying = Stopwatch(), Stopwatch()
-        self._moments: Moments | None = None
+        self._optimizer_transfer: OptimizerTransfer | None = None
 
-    def meet(self, arrival: Arrival, optimizers: Sequence[Optimizer], companions: Companions | None = None) -> Resume:
+    def sync(self, arrival: Arrival, optimizers: Sequence[Optimizer], companions: Companions | None = None) -> Resume:
         """Complete the arrival, and follow the orders of the machine process."""
         with torch.inference_mode(False), torch.no_grad():
             with self._arriving:
@@ -61,16 +61,16 @@ class Model:
                     self._masters = MasterWeights(list(self.tensors.living.values()))
                 self._masters.find(optimizers)
                 self._weight_keys.find(optimizers)
-            resume = self._connection.meet(
+            resume = self._connection.sync(
                 arrival, partial(self._obey, optimizers, companions or Companions(), set(arrival.written))
             )
             self._masters.check()
-        is_usual = not (arrival.new or arrival.is_last)
+        is_usual = not (arrival.new or arrival.needs_full_sync)
         self._arriving.end_lap(is_usual)
         self._copying.end_lap(is_usual * self.tensors.received_part)
-        self._followers.release()
-        self._moments = None
-        self._final.on_meeting(x.name for x in arrival.new)
+        self._changed_buffers.release()
+        self._optimizer_transfer = None
+        self._final.on_sync(x.name for x in arrival.new)
         self.tensors.begin_interval()
         return resume
 
@@ -84,11 +84,11 @@ class Model:
             names=self._find_names() if new else {},
             trained=self.tensors.trained,
             written=written,
-            followers=self._followers.describe(optimizers) if arrival.is_last else [],
+            changed_buffers=self._changed_buffers.describe(optimizers) if arrival.needs_full_sync else [],
             buffers=self._buffers.copy_if_due() if arrival.rank == 0 and not new else {},
             frozen=self._pop_frozen(),
             hook_seconds=self.edits.stopwatch.usual_seconds,
-            meeting_seconds=self._arriving.usual_seconds,
+            sync_seconds=self._arriving.usual_seconds,
             copy_seconds=self._copying.usual_seconds,
         )
 
@@ -105,10 +105,10 @@ class Model:
 
     def _obey(
         self, optimizers: Sequence[Optimizer], companions: Companions, written: set[str], order: Order, memory: Tensor
-    ) -> ListMoments | None:
-        if isinstance(order, ListMoments):
-            self._moments = Moments(optimizers, self.tensors.living, companions)
-            return ListMoments(self._moments.describe())
+    ) -> ListOptimizerState | None:
+        if isinstance(order, ListOptimizerState):
+            self._optimizer_transfer = OptimizerTransfer(optimizers, self.tensors.living, companions)
+            return ListOptimizerState(self._optimizer_transfer.describe())
         with self._copying:
             self._copy(optimizers, written, order, memory)
         return None
@@ -125,10 +125,10 @@ class Model:
                 self.tensors.read(memory, order, states)
                 if order.repairs:
                     states.restart(self._weight_keys)
-                    self._followers.heal(optimizers)
-            case WriteFollowers():
-                (self._moments or self._followers).write(memory, order.offsets)
+                    self._changed_buffers.heal(optimizers)
+            case WriteState():
+                (self._optimizer_transfer or self._changed_buffers).write(memory, order.offsets)
             case RestoreStatistics():
                 self._buffers.restore_statistics(order.buffers)
-            case ReadFollowers():
-                (self._moments or self._followers).read(memory, order.offsets)
+            case ReadState():
+                (self._optimizer_transfer or self._changed_buffers).read(memory, order.offsets)

@@ -11,21 +11,21 @@ from weakref import WeakKeyDictionary, ref
 from torch.optim import Optimizer
 from torch.utils.data import get_worker_info
 
-from ..data import Division
+from ..data import RankData
 from ..messages import Arrival, Proposal, Resume
 from ..settings import Settings
 from ..shared.devices import check_not_captured
 from .backward import BackwardPasses
 from .connection import MachineConnection
 from .gradient_sums import GradientSums
-from .iterations import Iterations, Part
+from .heartbeat import Heartbeat
+from .iterations import Iterations, ParameterSet
 from .learning_rates import LearningRates
 from .mirrors import keeping_mirrors
-from .model import Model
+from .model import RankModel
 from .modules import Modules
-from .moments import Companions
 from .optimizer_states import count_steps
-from .pulse import Pulse
+from .optimizer_transfer import Companions
 from .refusals import InnerOptimizers, UpdatesByHand
 from .schedules import Schedules
 from .shared_step import SharedStep
@@ -44,12 +44,12 @@ class Rank:
     ``torch.distributed.checkpoint`` makes such a step before it loads a checkpoint.
     """
 
-    def __init__(self, settings: Settings, division: Division, modules: Modules, schedules: Schedules) -> None:
+    def __init__(self, settings: Settings, division: RankData, modules: Modules, schedules: Schedules) -> None:
         self._settings, self._division, self._modules = settings, division, modules
         self._iterations, self.backward = Iterations(), BackwardPasses()
         self._by_hand, self._inner_optimizers = UpdatesByHand(), InnerOptimizers()
-        self._model: Model | None = None
-        self._in_backward: dict[Part, None] = {}
+        self._model: RankModel | None = None
+        self._in_backward: dict[ParameterSet, None] = {}
         """What the backward pass in progress has updated. Its hooks may call ``step()`` for each parameter."""
         self._has_ended_pass = False
         """Whether the end of the loader needs no further meeting."""
@@ -58,13 +58,13 @@ class Rank:
         self._optimizers = WeakKeyDictionary[Optimizer, int]()
         self._created = 0
         self._calls = 0
-        self._parts: dict[tuple[int, int], Part] = {}
+        self._parts: dict[tuple[int, int], ParameterSet] = {}
         self._connection: MachineConnection | None = None
         self._is_linked = True
         """False in a process that takes no part, or no longer."""
         self._outermost: Optimizer | None = None
         """The optimizer whose step is in progress. It may call the steps of other optimizers."""
-        self._part: Part | None = None
+        self._part: ParameterSet | None = None
         """What that step updates; None if the step does not count."""
         self._has_arrived = False
         self._has_loaded_state = False
@@ -86,7 +86,7 @@ class Rank:
         self.step = SharedStep(division, self.sums)
         self.plateaus = WeakKeyDictionary[Any, None]()
         self.on_step: Callable[[], None] = lambda: None
-        self._position = 0
+        self._global_step = 0
         self._clock = self.sums.clock
 
     def add_optimizer(self, optimizer: Optimizer) -> None:
@@ -104,12 +104,12 @@ class Rank:
         parts = self._division.parts
         if self._model is not None and parts.are_shared and not parts.recipe.counts_steps:
             for group in state["param_groups"]:
-                group[_POSITION] = self._position
+                group[_POSITION] = self._global_step
 
     def _connect(self) -> MachineConnection:
         if self._connection is None:
             self._connection = MachineConnection(self._settings.address)
-            Pulse(lambda: self._calls + self._division.batches, self._connection.publish_pulse).start()
+            Heartbeat(lambda: self._calls + self._division.batches, self._connection.publish_heartbeat).start()
         return self._connection
 
     def _end_step(self) -> None:
@@ -145,15 +145,15 @@ class Rank:
         if self._passes(part):
             self.step.withhold_gradients(optimizer)
 
-    def _passes(self, part: Part) -> bool:
+    def _passes(self, part: ParameterSet) -> bool:
         """Whether this call belongs to a step that the run has made without this script."""
-        return self._division.parts.passes(self._position + self._iterations.would_begin_step(part))
+        return self._division.parts.passes(self._global_step + self._iterations.would_begin_step(part))
 
-    def _find_part(self, optimizer: Optimizer) -> Part:
+    def _find_part(self, optimizer: Optimizer) -> ParameterSet:
         number = self._optimizers[optimizer]
         key = number, next((id(p) for group in optimizer.param_groups for p in group["params"]), 0)
         if key not in self._parts:
-            self._parts[key] = Part(number, sum(other == number for other, _ in self._parts))
+            self._parts[key] = ParameterSet(number, sum(other == number for other, _ in self._parts))
         return self._parts[key]
 
     def _before_early_step(self, optimizer: Optimizer, *, has_closure: bool) -> None:
@@ -169,12 +169,12 @@ class Rank:
 
     def _begin(self, optimizer: Optimizer) -> None:
         counted = max(count_steps(optimizer), *(group.get(_POSITION, 0) for group in optimizer.param_groups))
-        own = self._position + self._empty_steps
+        own = self._global_step + self._empty_steps
         self._has_loaded_state = counted > own or (own == 0 and any(optimizer.state.values()))
         if counted > own:
-            self._position = counted
+            self._global_step = counted
         self._iterations = Iterations()
-        self._model = Model(self._modules, self._connect())
+        self._model = RankModel(self._modules, self._connect())
         self._resumed_at = self._clock.now()
 
     def after_step(self, optimizer: Optimizer, *_: object) -> None:
@@ -191,21 +191,21 @@ class Rank:
         else:
             self._after_updates([self._part])
 
-    def _after_updates(self, parts: Iterable[Part]) -> None:
+    def _after_updates(self, parts: Iterable[ParameterSet]) -> None:
         for part in parts:
             self._iterations.on_call(part)
             if self._iterations.begins_step:
                 self._count_step()
         if self._iterations.may_be_complete:
-            self._division.parts.position = self._position
+            self._division.parts.global_step = self._global_step
         if self._connection is None or self._model is None:
             return
         self._has_ended_pass = False
         if self._connection.rank == 0:
             self._connection.publish_steps(self._steps)
-        is_due = self._is_last or self.sums.needs_meeting or self._steps >= (self._resume.steps or 0)
-        if is_due and self._iterations.can_exchange(is_last=self._is_last):
-            self._meet(self._model)
+        is_due = self._is_last or self.sums.needs_sync or self._steps >= (self._resume.steps or 0)
+        if is_due and self._iterations.can_exchange(needs_full_sync=self._is_last):
+            self._sync(self._model)
         if self._iterations.may_be_complete:
             self._model.edits.record()
 
@@ -229,9 +229,9 @@ class Rank:
 
     # What the adapters of frameworks tell
 
-    def announce(self, number: int, *, is_last: bool) -> None:
-        """The step with this number begins. ``is_last``: the script evaluates, saves or ends after it."""
-        self._announced, self._division.parts.position = (number, is_last), number - 1
+    def announce(self, number: int, *, needs_full_sync: bool) -> None:
+        """The step with this number begins. ``needs_full_sync``: the script evaluates, saves or ends after it."""
+        self._announced, self._division.parts.global_step = (number, needs_full_sync), number - 1
 
     def pass_step(self) -> None:
         """Count a step that the framework makes without its optimizer."""
@@ -242,20 +242,22 @@ class Rank:
         """Call :meth:`end_pass` if all ranks are here. Return False if they are not."""
         if self._connection is None or not self._can_end_pass():
             return True
-        is_agreed = self._connection.propose(Proposal(self._connection.ranks, self._position))
+        is_agreed = self._connection.propose(Proposal(self._connection.ranks, self._global_step))
         if is_agreed:
             self.end_pass()
         return is_agreed
 
     def _can_end_pass(self) -> bool:
         is_between_steps = self._model is not None and self._is_linked and self._outermost is None
-        has_ended_pass = self._has_ended_pass or (self._position == self._resume.ended_pass and not self._is_last)
+        has_ended_pass = self._has_ended_pass or (
+            self._global_step == self._resume.last_full_sync and not self._is_last
+        )
         return is_between_steps and not (has_ended_pass or self.has_passed)
 
     @property
     def has_passed(self) -> bool:
         """Whether the run has made the latest step without this script, which lacks the weights of that step."""
-        return 0 < self._position <= self._resume.passes_until - self._resume.is_level
+        return 0 < self._global_step <= self._resume.fast_forward_until - self._resume.is_active
 
     def on_zero_grad(self) -> None:
         """A library that skips the step that ``--steps`` names only drops the gradients."""
@@ -267,7 +269,7 @@ class Rank:
         if self._model is not None and self._can_end_pass():
             self._model.edits.compare()
             self._is_last = True
-            self._meet(self._model)
+            self._sync(self._model)
             self._is_last = False
             self._model.edits.record()
 
@@ -275,9 +277,9 @@ class Rank:
         """Return whether ``--steps`` has just been reached through skipped steps, by the count of each rank."""
         if (last := self._settings.options.last_step) is None or self._connection is None or not self._is_linked:
             return False
-        before, self._attempts = self._attempts, self._position + self.backward.skipped_steps
-        is_reached = max(before, self._position) < last == self._attempts
-        return is_reached and self._connection.propose(Proposal(self._connection.ranks, self._position))
+        before, self._attempts = self._attempts, self._global_step + self.backward.skipped_steps
+        is_reached = max(before, self._global_step) < last == self._attempts
+        return is_reached and self._connection.propose(Proposal(self._connection.ranks, self._global_step))
 
     def step_with_scaler(self, optimizer: Optimizer, step: Callable[[], T]) -> T:
         """Return ``step()``, of a ``GradScaler``. A step that it skips counts too, as it does for the script."""
@@ -289,11 +291,11 @@ class Rank:
         return result
 
     def _count_step(self) -> None:
-        parts, (number, is_announced) = self._division.parts, self._announced or (self._position + 1, False)
-        made = max(1, number - self._position) if self._has_arrived else 1  # (DeepSpeed skips steps unseen)
+        parts, (number, is_announced) = self._division.parts, self._announced or (self._global_step + 1, False)
+        made = max(1, number - self._global_step) if self._has_arrived else 1  # (DeepSpeed skips steps unseen)
         if parts.are_shared:
             self.step.end()
-        self._position, parts.position = number, number - 1
+        self._global_step, parts.global_step = number, number - 1
         self._announced = None
         self.on_step()
         self.backward.count_step()
@@ -303,41 +305,41 @@ class Rank:
             return
         self._model.edits.count_step()
         if self._has_loaded_state and not self._has_arrived:
-            self._division.on_resume(self._position)
+            self._division.on_resume(self._global_step)
         if not (self._has_arrived or self._steps):  # (the first step warms up, and is not timed)
             self._resumed_at = self._clock.now()
         elif self._follows_pass and not self._steps:
             self._pause_seconds = self._clock.now() - self._resumed_at
         was_postponed = self._is_last and self._steps > 0
-        is_named = self._attempts_last_step() or self._position == self._settings.options.last_step
+        is_named = self._attempts_last_step() or self._global_step == self._settings.options.last_step
         self._is_last = (was_postponed or is_named or is_announced or self._ends_pass()) and not parts.passes(number)
         self._steps += made
 
     def _ends_pass(self) -> bool:
         """Short passes need no round each, if the framework tells when it needs the shared weights."""
         parts = self._division.parts
-        is_short = parts.are_shared and parts.recipe.counts_steps and self._division.steps_per_pass < _SHORT_PASS
-        return self._division.ends_pass and not (is_short or self._awaits_named_step())
+        is_short = parts.are_shared and parts.recipe.counts_steps and self._division.steps_per_epoch < _SHORT_PASS
+        return self._division.ends_epoch and not (is_short or self._awaits_named_step())
 
     def _awaits_named_step(self) -> bool:
         """Return whether passes are short, and ``--steps`` says that this one is not the last."""
-        is_short = 0 < self._division.steps_per_pass < _TINY_PASS and not self._settings.shares
-        return is_short and self._has_arrived and self._position < (self._settings.options.last_step or 0)
+        is_short = 0 < self._division.steps_per_epoch < _TINY_PASS and not self._settings.shares
+        return is_short and self._has_arrived and self._global_step < (self._settings.options.last_step or 0)
 
     def on_loader_end(self) -> None:
         if not self._awaits_named_step():
             self.end_pass()
 
-    def _meet(self, model: Model) -> None:
+    def _sync(self, model: RankModel) -> None:
         arrival = self._describe()
-        needs_mirrors = arrival.is_last and len(self._optimizers) > 1
+        needs_mirrors = arrival.needs_full_sync and len(self._optimizers) > 1
         mirrors = keeping_mirrors(self._modules, model.tensors.living.values()) if needs_mirrors else nullcontext()
         with self._clock.stopped(), mirrors:
-            resume = model.meet(arrival, list(self._optimizers), Companions(self.backward.scaler, list(self.plateaus)))
+            resume = model.sync(arrival, list(self._optimizers), Companions(self.backward.scaler, list(self.plateaus)))
         if not self._has_arrived:
             self._waited_at_start = self._clock.waited
-        self.sums.follow(resume.sums_gradients)
-        self._follows_pass, self._pause_seconds = arrival.is_last, 0.0
+        self.sums.follow(resume.all_reduces)
+        self._follows_pass, self._pause_seconds = arrival.needs_full_sync, 0.0
         # A machine with one batch more or less may call a further optimizer, and meet again. Then this one must, too.
         meets_again = self._iterations.may_go_on and self._settings.options.strategy is None
         self._has_ended_pass = self._is_last and not meets_again
@@ -345,10 +347,10 @@ class Rank:
         if resume.steps is None:
             self._is_linked = False
         else:
-            self._resume, self._position = resume, resume.position
-            self._division.parts.position = resume.position
-            self._division.parts.follow(resume.deals, resume.passes_until)
-            self._division.on_meeting(resume.data, resume.shortfall)
+            self._resume, self._global_step = resume, resume.global_step
+            self._division.parts.global_step = resume.global_step
+            self._division.parts.follow(resume.assignments, resume.fast_forward_until)
+            self._division.on_sync(resume.data, resume.shortfall)
 
     def _describe(self) -> Arrival:
         rates = {name: [None if lr is None else float(lr) for lr in found] for name, found in self._rates.items()}
@@ -356,16 +358,17 @@ class Rank:
         return Arrival(
             rank=self._connect().rank,
             ranks=self._connect().ranks,
-            position=self._position,
+            global_step=self._global_step,
             steps=self._steps,
             seconds=self._clock.now() - self._resumed_at,
-            is_last=self._is_last,
-            loss=loss and loss * self._division.parts.recipe.batches,  # (a framework has divided it by their number)
+            needs_full_sync=self._is_last,
+            loss=loss
+            and loss * self._division.parts.recipe.micro_batches,  # (a framework has divided it by their number)
             used_rate=self._learning_rates.take_used(),
             pause_seconds=self._pause_seconds,
             waited_seconds=self._clock.waited - self._waited_at_start if self._has_arrived else 0.0,
             work=self._clock.describe(),
-            flaw=self.sums.flaw,
+            deviation=self.sums.deviation,
             hides_gradients=self.sums.are_hidden,
             rates=rates,
             data=self._division.describe(),

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from ..shared.checksum import checksum
 from ..shared.errors import UsageError
-from .iterations import Part
+from .iterations import ParameterSet
 from .parts import local_part, plain_parts
 
 _UPDATES: Final = 50
@@ -64,7 +64,7 @@ class InnerOptimizers:
         self._at_last_call: dict[int, tuple[int, int]] = {}
         """For each optimizer: the new ones so far, and how many of its calls in a row have followed a new one."""
 
-    def check(self, part: Part, *, has_new_tensors: bool) -> None:
+    def check(self, part: ParameterSet, *, has_new_tensors: bool) -> None:
         self._new += has_new_tensors and part.optimizer not in self._at_last_call
         new, streak = self._at_last_call.get(part.optimizer, (self._new, 0))
         streak = streak + 1 if self._new > new else 0

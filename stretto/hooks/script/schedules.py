@@ -20,7 +20,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import CosineAnnealingWarmRestarts, CyclicLR, LRScheduler, ReduceLROnPlateau
 
-from ..data import Division
+from ..data import RankData
 from ..settings import Options
 from ..shared.errors import UsageError
 from ..shared.torch_internals import INNER_SCHEDULERS
@@ -82,7 +82,7 @@ class _Clock:
 class Schedules:
     """Follows the script's schedulers. Of several with one optimizer, the last one is taken to contain the others."""
 
-    def __init__(self, options: Options, division: Division, say: Callable[[str], None]) -> None:
+    def __init__(self, options: Options, division: RankData, say: Callable[[str], None]) -> None:
         self._is_divided, self._division, self._say = options.divides_schedule, division, say
         self._may_warn = options.last_step is None or options.divides_schedule
         self._clocks = WeakKeyDictionary[Any, _Clock]()

@@ -49,9 +49,9 @@ class WorkClock:
             self._batch_seconds += self.now() - self._batch_begun
         self._batch_begun = None
 
-    def end_step(self, part: float) -> None:
-        if part:
-            self._steps.append(Work(part, self.now() - self._step_begun, self._batch_seconds))
+    def end_step(self, fraction: float) -> None:
+        if fraction:
+            self._steps.append(Work(fraction, self.now() - self._step_begun, self._batch_seconds))
         else:
             self._steps.clear()
         self._step_begun, self._batch_seconds = self.now(), 0.0
@@ -59,9 +59,9 @@ class WorkClock:
     def describe(self) -> Work | None:
         if len(self._steps) < _LEAST_STEPS:
             return None
-        usual = sorted(self._steps, key=lambda step: step.seconds / step.part)[:-_OUTLIERS]
+        usual = sorted(self._steps, key=lambda step: step.seconds / step.fraction)[:-_OUTLIERS]
         return Work(
-            part=fmean(step.part for step in usual),
+            fraction=fmean(step.fraction for step in usual),
             seconds=fmean(step.seconds for step in usual),
             batch_seconds=fmean(step.batch_seconds for step in usual),
         )

@@ -18,7 +18,7 @@ class Recipe(Message):
 
     Attributes:
         framework: that runs the loop.
-        batches: of a step, as far as the framework lets them be dealt.
+        micro_batches: of a step, as far as the framework lets them be dealt.
         batch_size: of one rank; 0 if it is not fixed.
         slices: into how many a batch can be cut.
         is_mean: whether the loss is known to be a mean over independent samples or tokens.
@@ -30,7 +30,7 @@ class Recipe(Message):
     """
 
     framework: str = ""
-    batches: int = 1
+    micro_batches: int = 1
     batch_size: int = 0
     slices: int = 1
     ranks: int = 1
@@ -44,7 +44,7 @@ class Recipe(Message):
     @property
     def shape(self) -> str:
         """Machines can share steps only if this is equal."""
-        return f"batch size {self.batch_size or 'unknown'}, accumulation {self.batches}, world size {self.ranks}"
+        return f"batch size {self.batch_size or 'unknown'}, accumulation {self.micro_batches}, world size {self.ranks}"
 
 
 class Choice(NamedTuple):
@@ -54,7 +54,7 @@ class Choice(NamedTuple):
 
 def choose(wanted: str, recipe: Recipe, machines: int) -> Choice:
     """Return the division. ``wanted`` is the value of ``--divide``, or a division that is fixed already."""
-    has_batches = recipe.batches >= machines
+    has_batches = recipe.micro_batches >= machines
     if wanted == "steps":
         return Choice(BATCHES if has_batches else SLICES, "")
     if wanted != "auto":
@@ -62,10 +62,10 @@ def choose(wanted: str, recipe: Recipe, machines: int) -> Choice:
     if recipe.checkpoint == "divided":
         return Choice(EPOCHS, "the epochs of the checkpoint had fewer steps, as divided ones have")
     if has_batches:
-        return Choice(BATCHES, f"{recipe.framework} accumulates {recipe.batches} batches")
+        return Choice(BATCHES, f"{recipe.framework} accumulates {recipe.micro_batches} batches")
     if not recipe.framework:
         return Choice(EPOCHS, "no framework accumulates batches")
-    if recipe.batches * recipe.slices < machines or not recipe.is_mean:
+    if recipe.micro_batches * recipe.slices < machines or not recipe.is_mean:
         doubt = "" if recipe.is_mean else ", and slices of a batch might change its loss"
         return Choice(EPOCHS, f"{recipe.framework} accumulates fewer batches than there are machines{doubt}")
     if recipe.last_step:

@@ -87,14 +87,14 @@ class ThisDisk(Disk):
                 raise UsageError(f"no machine has a saved state of {self._launch.resumes[0]}; leave --resume out")
             self._result.begin()
             return None
-        if header.record.machines != self._launch.machines and not header.record.shares_steps:
+        if header.config.machines != self._launch.machines and not header.config.shares_steps:
             raise UsageError(
-                f"the saved run has divided its epochs among {header.record.machines} machines, and continues only "
+                f"the saved run has divided its epochs among {header.config.machines} machines, and continues only "
                 "with that number. With --min-machines, fewer of them may begin"
             )
         self._machine = own.header.machine if own is not None else None
         self.adopt(Extras(header.names, header.buffers))
-        self._say(f"the run continues from its saved state, after step {header.state.position:,}")
+        self._say(f"the run continues from its saved state, after step {header.state.global_step:,}")
         return self.advance(lambda: header.state), self._machine
 
     def _find_saved(self) -> list[Path]:
@@ -121,15 +121,15 @@ class ThisDisk(Disk):
         self._machine = machine
         if self._folder is not None:
             self._folder.forget_result()  # (all machines may have failed at the very end)
-        return self._result.is_ready(machine, leader, self._model.record)
+        return self._result.is_ready(machine, leader, self._model.config)
 
     def deliver(self, holders: Sequence[Status], machine: int | None, state: RunState) -> bool:
         if self._folder is not None:
             self._keep_final(self._folder, state)
         weights = sum(math.prod(slot.shape) for slot in self._model.slots)
         is_saved = self._result.deliver(holders, machine, weights, lambda: self._offer_final(state))
-        if self._launch.output and not is_saved and (last := reach(holders[0], state)) > state.position:
-            self._say(f"the final weights are those after step {state.position:,} of {last:,}, the last shared ones")
+        if self._launch.output and not is_saved and (last := reach(holders[0], state)) > state.global_step:
+            self._say(f"the final weights are those after step {state.global_step:,} of {last:,}, the last shared ones")
         return is_saved and self._launch.gpus is None and not self._launch.is_invited
 
     def _keep_final(self, folder: RunFolder, state: RunState) -> None:

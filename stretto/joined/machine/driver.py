@@ -10,16 +10,16 @@ from stretto.joined.machine.host import ThisHost
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.model import Model
 from stretto.joined.protocol.machine import Machine
-from stretto.joined.protocol.run_state import Record
+from stretto.joined.protocol.run_state import RunConfig
 from stretto.monitoring.overview import Overview
 
 
 def make_machine(agent: Agent, launch: Launch) -> tuple[Machine, ThisDisk]:
     """Return this machine, when it has entered the run, and its disk, which the caller closes."""
-    memory, record = SharedMemory(), Record(options=launch.options, machines=agent.launched_size)
-    host = ThisHost(launch, memory, agent.label, record.machines, agent.event_log)
+    memory, config = SharedMemory(), RunConfig(options=launch.options, machines=agent.launched_size)
+    host = ThisHost(launch, memory, agent.label, config.machines, agent.event_log)
     host.show(Overview())  # (so the page never takes the agent for the training)
-    model = Model(agent, memory, host, record, has_gpu=launch.exchange_gpu is not None)
+    model = Model(agent, memory, host, config, has_gpu=launch.exchange_gpu is not None)
     group = AgentGroup(agent)
     disk = ThisDisk(launch, host, group, model)
     machine = Machine(host, group, model, disk)

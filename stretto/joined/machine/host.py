@@ -21,7 +21,7 @@ from stretto.joined.machine.script import RunningScript
 from stretto.joined.machine.speeds import Speeds
 from stretto.joined.protocol.checks import find_lack_of_memory
 from stretto.joined.protocol.layout import Slot
-from stretto.joined.protocol.run_state import Record
+from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.shares import Speed
 from stretto.joined.protocol.status import Status
 from stretto.monitoring.overview import Overview
@@ -66,17 +66,17 @@ class ThisHost:
     def find_speed(self) -> Speed:
         return replace(self._speeds.find(), has_unfilled_shares=working_folder.has_unfilled_shares())
 
-    def keep_speed(self, machine: int, record: Record, measured: float) -> None:
-        self._speeds.keep(machine, record, measured)
+    def keep_speed(self, machine: int, config: RunConfig, measured: float) -> None:
+        self._speeds.keep(machine, config, measured)
 
-    def start_script(self, machine: int, record: Record) -> RunningScript:
+    def start_script(self, machine: int, config: RunConfig) -> RunningScript:
         if self.speaks_for_all:
-            logger.info(f"this is machine {machine} of machines 0 to {record.machines - 1}")
-        if not (record.stages or self.mark):
+            logger.info(f"this is machine {machine} of machines 0 to {config.machines - 1}")
+        if not (config.stages or self.mark):
             self.mark = working_folder.put_mark()
-        if record.stages:
-            self._keep_run(machine, record)
-        script = RunningScript(self._launch, record, machine, self._memory)
+        if config.stages:
+            self._keep_run(machine, config)
+        script = RunningScript(self._launch, config, machine, self._memory)
         script.buffers, self.script = self.buffers, script
         return script
 
@@ -84,7 +84,7 @@ class ThisHost:
     def buffers(self) -> dict[str, Buffer]:
         return self.saved_buffers if self.script is None else self.script.buffers
 
-    def on_training_begun(self, machine: int | None, statuses: Sequence[Status], record: Record) -> None:
+    def on_training_begun(self, machine: int | None, statuses: Sequence[Status], config: RunConfig) -> None:
         sharing = [s.machine for s in statuses if s.mark not in ("", self.mark) and Path(s.mark).exists()]
         may_collide = sharing and not names_machine(self._launch.command)
         if may_collide and machine is not None and all(machine < (other or 0) for other in sharing):
@@ -92,13 +92,13 @@ class ThisHost:
                 f"machines {machine} and {sharing[0]} share their working folder, and each script takes itself for "
                 "rank 0; if they write the same files, put {machine} into the output path"
             )
-        self._keep_run(machine, record)
+        self._keep_run(machine, config)
 
-    def _keep_run(self, machine: int | None, record: Record) -> None:
+    def _keep_run(self, machine: int | None, config: RunConfig) -> None:
         """A later resume must know how the data of this folder's checkpoints was divided."""
-        working_folder.save_machines(1 if record.shares_steps else record.machines, fills_shares=record.fills_shares)
-        if machine is not None and not record.shares_steps:
-            self._speeds.keep(machine, record, 0.0)
+        working_folder.save_machines(1 if config.shares_steps else config.machines, fills_shares=config.fills_shares)
+        if machine is not None and not config.shares_steps:
+            self._speeds.keep(machine, config, 0.0)
 
     def remove_mark(self) -> None:
         working_folder.remove_mark(self.mark)

@@ -20,7 +20,7 @@ class LifeCycle:
         self._restarts = RestartPolicy(max_restarts)
         self._is_given_up = False
         self._failed_at = -1
-        self._seen_pulse = 0
+        self._seen_heartbeat = 0
         self.on_start()
 
     def on_start(self) -> None:
@@ -37,9 +37,9 @@ class LifeCycle:
         if steps != self._seen_steps:
             self.on_release(steps)
 
-    def see_pulse(self, pulse: int) -> None:
-        if pulse != self._seen_pulse:
-            self._seen_pulse, self._active_at = pulse, self._now()
+    def see_heartbeat(self, heartbeat: int) -> None:
+        if heartbeat != self._seen_heartbeat:
+            self._seen_heartbeat, self._active_at = heartbeat, self._now()
 
     def on_exit(self, exit_code: int) -> None:
         self.exit_code, self._active_at = exit_code, self._now()
@@ -67,11 +67,11 @@ class LifeCycle:
     def is_start_due(self) -> bool:
         return self._restart_at is not None and self._now() >= self._restart_at
 
-    def plan_restart(self, position: int) -> str:
+    def plan_restart(self, global_step: int) -> str:
         """If the command has just failed in this step, decide whether it starts again, and return the warning."""
         if not self.exit_code or self._is_given_up or self._restart_at is not None:
             return ""
-        is_stuck, self._failed_at = position <= self._failed_at, max(self._failed_at, position)
+        is_stuck, self._failed_at = global_step <= self._failed_at, max(self._failed_at, global_step)
         self._restarts = self._restarts.after_death(self._now() - self._started_at, by_error=is_stuck)
         event = f"the command of machine {self._machine} ended with exit code {self.exit_code}"
         if refusal := self._restarts.refusal:

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from stretto.core.linux import memory_file
 from stretto.core.storages import own_storage
-from stretto.hooks.messages import CHECKSUMS, HAS_STEPPED, HEADER_BYTES, PULSE, STEPS
+from stretto.hooks.messages import CHECKSUMS, HAS_STEPPED, HEADER_BYTES, HEARTBEAT, STEPS
 from stretto.joined.protocol.layout import Slot
 
 _ALIGNMENT: Final = 64
@@ -47,9 +47,9 @@ class SharedMemory:
         return bool(self._header[HAS_STEPPED])
 
     @property
-    def pulse(self) -> int:
+    def heartbeat(self) -> int:
         """Changes while the script shows signs of life."""
-        return self._header[PULSE]
+        return self._header[HEARTBEAT]
 
     def checksum_of(self, rank: int) -> int:
         """Of the model with which this rank has ended; 0 if it has not told."""

@@ -20,11 +20,11 @@ from stretto.errors import NetworkError, TurnedAway
 from stretto.joined.machine.gradients import GradientBuffer
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.updates import Updates, divide
-from stretto.joined.protocol.followers import Parcel
+from stretto.joined.protocol.followers import Bucket
 from stretto.joined.protocol.gathering import CutOff, gather
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.ports import Block, Exchange, Group, Host, Script
-from stretto.joined.protocol.run_state import Record, RunState
+from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.saved_header import Header
 from stretto.joined.saved_run import SavedRun
 from stretto.joined.strategy import default_strategy, steps_to_next_exchange
@@ -45,15 +45,15 @@ class Model:
     With the default strategy, the memory has the shared weights after each round.
 
     Args:
-        record: holds until the machines have agreed on one.
+        config: holds until the machines have agreed on one.
         has_gpu: whether the agent computes its exchanges on a GPU.
 
     Attributes:
         slots: their tensors.
     """
 
-    def __init__(self, agent: Agent, memory: SharedMemory, host: Host, record: Record, *, has_gpu: bool) -> None:
-        self._agent, self._memory, self._host, self.record, self._has_gpu = agent, memory, host, record, has_gpu
+    def __init__(self, agent: Agent, memory: SharedMemory, host: Host, config: RunConfig, *, has_gpu: bool) -> None:
+        self._agent, self._memory, self._host, self.config, self._has_gpu = agent, memory, host, config, has_gpu
         self._module, self._clock = nn.ParameterList(), Clock()
         self.slots: dict[Slot, Tensor] = {}
         self._parameters: dict[Block, nn.Parameter] = {}
@@ -71,7 +71,7 @@ class Model:
     @property
     def fragments(self) -> int:
         """Their number. A named strategy decides itself what it exchanges, so the protocol sees one fragment."""
-        return len(self._agent.loop.local_steps.pseudo_gradients.fragments) if self.record.is_default else 1
+        return len(self._agent.loop.local_steps.pseudo_gradients.fragments) if self.config.is_default else 1
 
     @property
     def steps_to_exchange(self) -> int:
@@ -97,15 +97,15 @@ class Model:
     def cores(self) -> int:
         return 0 if self._has_gpu and not self._agent.loop.device_lacks_room else torch.get_num_threads()
 
-    def publish(self, record: Record) -> None:
+    def publish(self, config: RunConfig) -> None:
         """Adopt this record, and keep it for machines that join."""
-        self.record = record
-        self._agent.loop.keep_record(zlib.compress(msgspec.msgpack.encode(record)))
+        self.config = config
+        self._agent.loop.keep_record(zlib.compress(msgspec.msgpack.encode(config)))
 
     def _allocate(self, slots: Sequence[Slot]) -> None:
         self._host.check_memory(slots)
         self.slots |= zip(slots, self._memory.add(slots), strict=True)
-        for block in divide(slots) if self.record.is_default else map(Block, slots):
+        for block in divide(slots) if self.config.is_default else map(Block, slots):
             x = self.slots[block.slot]
             if block.rows is not None:
                 rows = x[slice(*block.rows)]
@@ -120,7 +120,7 @@ class Model:
     def _prepare(self) -> None:
         self._add_to_module()
         self._agent.loop.allow_idle_agents()
-        self._agent.prepare(self._module, self._clock, strategy=self.record.strategy, grow=self._add_next_stage)
+        self._agent.prepare(self._module, self._clock, strategy=self.config.strategy, grow=self._add_next_stage)
 
     # A machine that joins a run in progress
 
@@ -128,11 +128,11 @@ class Model:
         """Wait for a round of the other machines, which gives this machine their weights."""
         if not self.slots:
             self._fetch_record()
-            self._allocate(self.record.stages[0])
+            self._allocate(self.config.stages[0])
             self._prepare()
         members, has_returned, self._has_returned = self._agent.members, self._has_returned, False
         while self._agent.members is members and not has_returned:
-            order = ExchangeOrder(range(self.fragments), admits=True) if self.record.is_default else None
+            order = ExchangeOrder(range(self.fragments), admits=True) if self.config.is_default else None
             self._agent.loop.exchange(self._clock, 1, 0.0, order)
         self._agent.loop.catch_up()
 
@@ -145,19 +145,19 @@ class Model:
         deadline = self._host.now() + _RECORD_SECONDS
         while self._host.now() < deadline:
             if data := self._agent.loop.fetch_record():
-                record = msgspec.msgpack.decode(zlib.decompress(data), type=Record)
-                if len(record.stages) > self._stages:  # (another newcomer may answer with an old record)
-                    self.publish(record)
+                config = msgspec.msgpack.decode(zlib.decompress(data), type=RunConfig)
+                if len(config.stages) > self._stages:  # (another newcomer may answer with an old record)
+                    self.publish(config)
                     return
-                if not record.stages:
+                if not config.stages:
                     deadline = self._host.now() + _RECORD_SECONDS
             self._host.sleep(0.5)
         raise TurnedAway("this machine cannot join, because the other machines do not answer; they may have finished")
 
     def _add_next_stage(self) -> None:
-        if self._stages == len(self.record.stages):
+        if self._stages == len(self.config.stages):
             self._fetch_record()
-        self._allocate(self.record.stages[self._stages])
+        self._allocate(self.config.stages[self._stages])
         self._add_to_module()
 
     # The saved run
@@ -172,7 +172,7 @@ class Model:
         shared, outer = self.shared_tensors(), flatten(self._agent.loop.local_steps.pseudo_gradients.shared_state())
         blocks, buckets = self._layout()
         header = Header(
-            record=self.record,
+            config=self.config,
             state=state,
             strategy=str(self._agent.strategy),
             blocks=blocks,
@@ -214,8 +214,8 @@ class Model:
     def _load(self, saved: SavedRun) -> None:
         """Go through the stages as the run did, so that the agent is like that of a machine which joins later."""
         header, weights = saved.header, saved.weights()
-        self.publish(header.record)
-        for index, slots in enumerate(header.record.stages):
+        self.publish(header.config)
+        for index, slots in enumerate(header.config.stages):
             self._allocate(slots)
             for slot in slots:
                 self.slots[slot].copy_(weights.pop(slot))
@@ -224,7 +224,7 @@ class Model:
         self._add_to_module()
         if self._stages > 1 or header.strategy != str(self._agent.strategy):
             self._agent.loop.switch_now(header.strategy)
-        for _ in range(header.state.steps * header.record.is_default):  # (a named schedule begins again)
+        for _ in range(header.state.steps * header.config.is_default):  # (a named schedule begins again)
             self._agent.loop.count_step()
         if self._layout() != (header.blocks, header.buckets):
             self._host.warn("the saved run has divided its weights differently, so its outer momentum begins at zero")
@@ -272,11 +272,11 @@ class Model:
             chunk.copy_(chunk if chosen is None else chosen)
 
     def begin_exchanging(self, slots: Sequence[Slot], *, equalizes: bool) -> None:
-        record = self.record
-        named = None if record.is_default else record.options.strategy
+        config = self.config
+        named = None if config.is_default else config.options.strategy
         strategy = named or default_strategy(len(self._parameters), equalizes=equalizes)
-        self.publish(replace(record, strategy=record.strategy or strategy, stages=[*record.stages, list(slots)]))
-        if record.stages:
+        self.publish(replace(config, strategy=config.strategy or strategy, stages=[*config.stages, list(slots)]))
+        if config.stages:
             self._add_to_module()
             self._agent.loop.switch_now(strategy)
         else:
@@ -301,19 +301,19 @@ class Model:
         ids = set(map(id, parameters))
         return [block for key, block in self._blocks.items() if key in ids]
 
-    def share(self, parcel: Parcel, script: Script | None, weight: float) -> None:
+    def share(self, bucket: Bucket, script: Script | None, weight: float) -> None:
         """Give the script these followers. If a source is lost meanwhile, all scripts keep their own."""
-        [(start, raw)] = self._memory.scratch([torch.empty(parcel.nbytes, dtype=torch.uint8, device="meta")])
-        starts = accumulate((x.nbytes for x in parcel.followers), initial=start)
-        offsets, has_written = {x.name: at for x, at in zip(parcel.followers, starts, strict=False)}, False
-        values = raw.zero_().view(dtype_named(parcel.followers[0].dtype.removeprefix("torch.")))
-        if script is not None and self._agent.label in parcel.sources:
-            script.copy_followers(offsets, writes=True)
+        [(start, raw)] = self._memory.scratch([torch.empty(bucket.nbytes, dtype=torch.uint8, device="meta")])
+        starts = accumulate((x.nbytes for x in bucket.tensors), initial=start)
+        offsets, has_written = {x.name: at for x, at in zip(bucket.tensors, starts, strict=False)}, False
+        values = raw.zero_().view(dtype_named(bucket.tensors[0].dtype.removeprefix("torch.")))
+        if script is not None and self._agent.label in bucket.sources:
+            script.copy_state(offsets, writes=True)
             has_written = script.is_waiting
-        self._unite([values], parcel.sources, weight)
+        self._unite([values], bucket.sources, weight)
         complete = self._agent.loop.peers_for(_CALL).sum([has_written], _CALL)
-        if script is not None and complete is not None and round(float(complete)) == len(parcel.sources):
-            script.copy_followers(offsets, writes=False)
+        if script is not None and complete is not None and round(float(complete)) == len(bucket.sources):
+            script.copy_state(offsets, writes=False)
 
     def _unite_written(self, exchange: Exchange) -> list[Tensor]:
         """Give all machines the mean of what scripts have written, and return these parameters."""
@@ -340,7 +340,7 @@ class Model:
             CutOff: the others have gone on without this machine. :meth:`join` follows.
         """
         loop, steps, order = self._agent.loop, exchange.steps, None
-        if self.record.is_default:
+        if self.config.is_default:
             order = ExchangeOrder(exchange.fragments, exchange.outer, exchange.admits)
         else:
             steps = min(steps, self.steps_to_exchange)
@@ -351,7 +351,7 @@ class Model:
             written, order = [], ExchangeOrder(range(0))
         try:
             is_together = loop.exchange(self._clock, steps, exchange.share, order, written=written)
-            if is_together and exchange.is_last and order is None:
+            if is_together and exchange.needs_full_sync and order is None:
                 loop.synchronize_weights()
             self._has_returned = loop.states_received != received
             if self._has_returned or loop.local_steps.last_result.not_in_world:

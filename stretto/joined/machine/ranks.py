@@ -95,7 +95,7 @@ class Ranks:
             first = next(iter(self._arrivals.values()))
             missing = min(rank for rank in range(first.ranks) if type(self._arrivals.get(rank)) is not type(first))
             raise UsageError(
-                f"rank {first.rank} has waited for {_PATIENCE:g} s in optimizer step {first.position:,}, which rank "
+                f"rank {first.rank} has waited for {_PATIENCE:g} s in optimizer step {first.global_step:,}, which rank "
                 f"{missing} has not reached; stretto join needs all ranks to call backward() and "
                 "optimizer.step() equally often"
             )
@@ -137,7 +137,7 @@ class Ranks:
         elif isinstance(arrival, Proposal):
             self._proposals[connection], self._proposed_at = arrival, time.monotonic()
         elif isinstance(arrival, Gradients) and self._connections[connection] is None and self._has_trained(arrival):
-            _send(connection, Proceed(has_sum=False))
+            _send(connection, Proceed(is_reduced=False))
         elif isinstance(arrival, Arrival) and self._connections[connection] is None and not self._admits(arrival):
             _send(connection, Refuse(_SECOND_TRAINING))
         else:

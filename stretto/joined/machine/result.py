@@ -25,7 +25,7 @@ from stretto.joined.output_files import OWN, Listing, list_files, name_some
 from stretto.joined.output_folder import Copy
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.ports import Group
-from stretto.joined.protocol.run_state import Record
+from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.status import Status
 from stretto.joined.result import handover
 from stretto.joined.result.places import folder_of
@@ -83,8 +83,8 @@ class MachineResult:
 
     def _wait_for_step(self) -> None:
         if (script := self._host.script) is not None:
-            position = script.position
-            while script.state in ("stepping", "ending") and script.position == position:
+            global_step = script.global_step
+            while script.state in ("stepping", "ending") and script.global_step == global_step:
                 time.sleep(0.005)
 
     # The start
@@ -113,12 +113,12 @@ class MachineResult:
         if self._is_home:
             save_ticket(name, Ticket(destination=found.folder, found=found.files))
 
-    def is_ready(self, machine: int, leader: Status | None, record: Record) -> bool:
+    def is_ready(self, machine: int, leader: Status | None, config: RunConfig) -> bool:
         """Return whether the command for this share may start. It may need the files of the leader first."""
         if leader is not None:
             self._source = leader.label
         if self._fetching is None and leader is not None and self._service is not None:
-            if record.shares_steps or record.share_of(machine) == record.share_of(leader.machine or 0):
+            if config.shares_steps or config.share_of(machine) == config.share_of(leader.machine or 0):
                 logger.info(f"machine {machine} fetches the files of machine {leader.name} before its command starts")
                 self._fetching = threading.Thread(target=self._catch_up, args=(self._service, machine), daemon=True)
                 self._fetching.start()

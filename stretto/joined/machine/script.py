@@ -19,26 +19,26 @@ from stretto.hooks.messages import (
     Add,
     Arrival,
     Buffer,
-    Follower,
-    ListMoments,
+    ListOptimizerState,
     Order,
     Read,
     RestoreStatistics,
     Resume,
+    StateTensor,
     Write,
 )
 from stretto.hooks.settings import Settings
 from stretto.joined.launch import Launch
 from stretto.joined.machine import working_folder
 from stretto.joined.machine.command import Command, find_free_port, names_machine
-from stretto.joined.machine.followers import RankFollowers, find_replicas
 from stretto.joined.machine.life_cycle import LifeCycle
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.ranks import Ranks
+from stretto.joined.machine.state_holders import StateHolders, find_replicas
 from stretto.joined.protocol import frozen
 from stretto.joined.protocol.layout import Slot, find_slots, optimizer_of
 from stretto.joined.protocol.ports import Block
-from stretto.joined.protocol.run_state import Record
+from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.status import Effort, Overhead, Report, State
 
 _POLL_SECONDS: Final = 0.1
@@ -54,16 +54,16 @@ class RunningScript:
     """Trains one share of the data.
 
     Attributes:
-        record: with which each start of the command begins.
+        config: with which each start of the command begins.
         report: what its ranks have sent, while they wait in an optimizer step.
         buffers: the latest copies, which each start of the command gets back.
         released_at: when its ranks last went on after a meeting or a sum, by ``time.monotonic``.
     """
 
-    def __init__(self, launch: Launch, record: Record, machine: int, memory: SharedMemory) -> None:
-        self.machine, self._launch, self.record, self._memory = machine, launch, record, memory
+    def __init__(self, launch: Launch, config: RunConfig, machine: int, memory: SharedMemory) -> None:
+        self.machine, self._launch, self.config, self._memory = machine, launch, config, memory
         self.folder = os.getcwd()
-        self._followers = RankFollowers({}, [])
+        self._state_holders = StateHolders({}, [])
         self._life = LifeCycle(machine, launch.restarts, time.monotonic)
         self.released_at = time.monotonic()
         self.names: dict[str, str] = {}
@@ -76,22 +76,22 @@ class RunningScript:
         port = 0 if self._launch.gpus is None else find_free_port()
         settings = Settings(
             machine=self.machine,
-            machines=self.record.machines,
-            shares=self.record.shares,
-            fills_shares=self.record.fills_shares,
-            options=self.record.options,
+            machines=self.config.machines,
+            shares=self.config.shares,
+            fills_shares=self.config.fills_shares,
+            options=self.config.options,
             address=self._ranks.address,
             store_port=port,
-            division=self.record.division,
-            parts=self.record.first_parts,
-            sums_gradients=self.record.may_sum_gradients,
+            division=self.config.division,
+            fractions=self.config.first_fractions,
+            all_reduces=self.config.may_all_reduce,
         )
         self._memory.reset_steps()
         self._command = Command(self._launch, settings)
         self._life.on_start()
         self._search_at = time.monotonic()
         self._holders: dict[Slot, list[int]] = {}
-        self._position = 0
+        self._global_step = 0
         self._effort = Effort()
         self.report: Report | None = None
 
@@ -107,9 +107,9 @@ class RunningScript:
         return self._life.exit_code
 
     @property
-    def position(self) -> int:
+    def global_step(self) -> int:
         """The steps that the script has made."""
-        return self._position + (0 if self.report else self._memory.steps)
+        return self._global_step + (0 if self.report else self._memory.steps)
 
     @property
     def has_stepped(self) -> bool:
@@ -127,8 +127,8 @@ class RunningScript:
         return sum(found) if all(found) else 0
 
     @property
-    def followers(self) -> list[Follower]:
-        return self._followers.offered
+    def changed_buffers(self) -> list[StateTensor]:
+        return self._state_holders.offered
 
     # Between two rounds
 
@@ -143,7 +143,7 @@ class RunningScript:
         while self.state == state and not self._ranks.gradients and (left := deadline - time.monotonic()) > 0:
             self._poll(min(left, _POLL_SECONDS))
         self._life.see_steps(self._memory.steps)
-        self._life.see_pulse(self._memory.pulse)
+        self._life.see_heartbeat(self._memory.heartbeat)
 
     @property
     def quiet_seconds(self) -> float:
@@ -178,7 +178,7 @@ class RunningScript:
         if is_first := bool(first.frozen):
             self._holders.clear()
         self._holders |= {slot: ranks for slot, (_, ranks) in found.items()}
-        self._position = max(arrival.position for arrival in arrivals)
+        self._global_step = max(arrival.global_step for arrival in arrivals)
         self.names = self.names | {place: name for arrival in arrivals for place, name in arrival.names.items()}
         self.buffers = self.buffers | first.buffers
         trained = {name for arrival in arrivals for name in arrival.trained}
@@ -187,8 +187,10 @@ class RunningScript:
         elif (timed := first.steps - is_first) > 0:
             self._step_seconds.append(first.seconds / timed)
         distinct = arrivals if any(slot.part for slot in found) else [first]
-        followers = {arrival.rank: arrival.followers for arrival in arrivals}
-        self._followers = RankFollowers(followers, find_replicas(self._holders) if first.is_last else [])
+        changed_buffers = {arrival.rank: arrival.changed_buffers for arrival in arrivals}
+        self._state_holders = StateHolders(
+            changed_buffers, find_replicas(self._holders) if first.needs_full_sync else []
+        )
         before = Effort() if is_first else self._effort
         self._effort = Effort(before.steps + first.steps, before.working + first.seconds, first.waited_seconds)
         losses = [arrival.loss for arrival in arrivals if arrival.loss is not None]
@@ -196,13 +198,13 @@ class RunningScript:
             steps=first.steps,
             step_seconds=statistics.median(self._step_seconds or [0.0]),
             effort=self._effort,
-            overhead=Overhead(first.hook_seconds, first.meeting_seconds, first.copy_seconds),
+            overhead=Overhead(first.hook_seconds, first.sync_seconds, first.copy_seconds),
             loss=sum(losses) / len(losses) if losses else None,
             used_rate=first.used_rate,
             is_first=is_first,
-            is_last=first.is_last,
+            needs_full_sync=first.needs_full_sync,
             written=frozenset(name for arrival in arrivals for name in arrival.written),
-            has_followers=bool(self.followers),
+            has_changed_buffers=bool(self.changed_buffers),
             new=[(slot, checksum) for slot, (checksum, _) in found.items()],
             idle=sorted({slot.tensor for slot in self._holders} - trained),
             optimizers=frozenset(map(optimizer_of, trained)),
@@ -211,7 +213,7 @@ class RunningScript:
             frozen=frozen.pack(arrival.frozen for arrival in distinct) if is_first else b"",
             has_loaded_state=any(arrival.has_loaded_state for arrival in arrivals),
             work=first.work,
-            flaw=first.flaw,
+            deviation=first.deviation,
             hides_gradients=any(arrival.hides_gradients for arrival in arrivals),
             former_machines=working_folder.load_machines() if is_first else 0,
         )
@@ -249,19 +251,19 @@ class RunningScript:
                 order.rows.update({slot.tensor: rows} if rows else {})
         self._order(orders)
 
-    def copy_followers(self, offsets: Mapping[str, int], *, writes: bool) -> None:
+    def copy_state(self, offsets: Mapping[str, int], *, writes: bool) -> None:
         """Let the ranks write these followers into the shared memory, or read them."""
-        self._order(self._followers.orders(offsets, writes=writes))
+        self._order(self._state_holders.orders(offsets, writes=writes))
 
-    def list_moments(self) -> list[Follower]:
-        """Return the state of the optimizers. From now on, :meth:`copy_followers` copies that."""
+    def list_optimizer_state(self) -> list[StateTensor]:
+        """Return the state of the optimizers. From now on, :meth:`copy_state` copies that."""
         replicas = find_replicas(self._holders)
-        self._order({rank: ListMoments() for ranks in replicas for rank in ranks})
+        self._order({rank: ListOptimizerState() for ranks in replicas for rank in ranks})
         if not self.is_waiting:
             return []
         found = {ranks[0]: decode(self._ranks.answers[ranks[0]]).found for ranks in replicas}
-        self._followers = RankFollowers(found, replicas)
-        return self._followers.offered
+        self._state_holders = StateHolders(found, replicas)
+        return self._state_holders.offered
 
     def _order(self, orders: Mapping[int, Order]) -> None:
         """A rank that hangs while it copies could write into the shared memory at any time, so it is killed."""
@@ -321,7 +323,7 @@ class RunningScript:
 
     def restart_if_failed(self) -> None:
         """Other scripts are training, so this one can rejoin them. If all scripts fail, none is restarted."""
-        if warning := self._life.plan_restart(self.position):
+        if warning := self._life.plan_restart(self.global_step):
             logger.warning(warning)
             self._start_if_due()
 

@@ -22,7 +22,7 @@ from msgspec import Struct
 
 from stretto.hooks import gpu_benchmark
 from stretto.joined.launch import Launch
-from stretto.joined.protocol.run_state import Record
+from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.shares import Speed
 from stretto.launch.state_folder import state_folder
 
@@ -70,8 +70,8 @@ class Speeds:
             gpus=gpus,
         )
 
-    def keep(self, machine: int, record: Record, speed: float) -> None:
-        shares = tuple(map(record.share_of, range(record.machines)))
+    def keep(self, machine: int, config: RunConfig, speed: float) -> None:
+        shares = tuple(map(config.share_of, range(config.machines)))
         last = _LastRun(self._command, shares[machine], shares, self._gpus, speed)
         with suppress(OSError):  # (the next run then goes by the GPUs, and says so)
             self._file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -12,7 +12,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from stretto.joined.protocol.run_state import Record, RunState
+from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Status
 
 FIRST_INTERVALS: Final = 2
@@ -35,12 +35,12 @@ def measure(state: RunState, statuses: Sequence[Status]) -> RunState:
     return replace(state, agreement=round(cosine, 3))
 
 
-def advise(state: RunState, record: Record) -> str | None:
+def advise(state: RunState, config: RunConfig) -> str | None:
     """Return advice for the next run, if the machines have divided their epochs and repeated each other."""
-    repeated = 1 + (record.machines - 1) * max(0.0, state.agreement)
+    repeated = 1 + (config.machines - 1) * max(0.0, state.agreement)
     if state.factor == 1 or repeated < _WORTH_SAYING:
         return None
     return (
-        f"{record.machines} machines are more than this training can use: their updates are much alike (cosine "
+        f"{config.machines} machines are more than this training can use: their updates are much alike (cosine "
         f"{state.agreement:.2f}). If the model is worse than on one machine, train more epochs, or use fewer machines"
     )

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from stretto.joined.protocol.run_state import MIN_INTERVAL, Cadence, RunState
-from stretto.joined.protocol.status import Status, Training
+from stretto.joined.protocol.status import Participant, Status
 
 FRAGMENTS: Final = 8
 MIN_OUTER_STEPS: Final = MIN_INTERVAL // 2
@@ -45,13 +45,13 @@ _EQUALIZING_STEPS: Final = 8
 class Costs:
     """In seconds: a step of the run, the exchange of all weights, and the delays of each round.
 
-    Scripts stand still for each ``meeting``, and for the ``copies`` of all weights, even if the exchange overlaps.
+    Scripts stand still for each ``sync_point``, and for the ``copies`` of all weights, even if the exchange overlaps.
     """
 
     step: float
     exchange: float
     delays: float
-    meeting: float = 0.0
+    sync_point: float = 0.0
     copies: float = 0.0
 
     def of_round(self, parts: int) -> float:
@@ -59,7 +59,7 @@ class Costs:
 
     def of_step(self, cadence: Cadence) -> float:
         exchange = self.of_round(cadence.parts) / cadence.stride
-        pause = (self.meeting + self.copies / cadence.parts) / cadence.stride
+        pause = (self.sync_point + self.copies / cadence.parts) / cadence.stride
         return pause + (self.step + exchange if cadence.parts == 1 else max(self.step, _JITTER * exchange))
 
 
@@ -67,13 +67,13 @@ def delays_of_round(state: RunState) -> float:
     return _GATHERS_IN_ROUND * state.delay + _ROUND_SECONDS
 
 
-def measure(state: RunState, statuses: Sequence[Status], training: Sequence[Training], weights: int) -> Costs:
+def measure(state: RunState, statuses: Sequence[Status], participants: Sequence[Participant], weights: int) -> Costs:
     """The slowest script and the slowest exchange set the pace."""
-    step = max(one.report.step_seconds * state.of(one.machine).steps_per_step for one in training)
+    step = max(one.report.step_seconds * state.of(one.machine).steps_per_step for one in participants)
     exchange = max(status.exchange_seconds for status in statuses) or weights * _SECONDS_PER_WEIGHT
-    meeting = max(one.report.overhead.meeting for one in training)
-    copies = max(one.report.overhead.copies for one in training)
-    return Costs(max(step, 1e-6), exchange, delays_of_round(state), meeting, copies)
+    sync_point = max(one.report.overhead.sync_point for one in participants)
+    copies = max(one.report.overhead.copies for one in participants)
+    return Costs(max(step, 1e-6), exchange, delays_of_round(state), sync_point, copies)
 
 
 def choose(costs: Costs, *, steps: int, fragments: int = FRAGMENTS, slowest: float = 1.0) -> Cadence:

@@ -9,8 +9,8 @@ from typing import Final
 from stretto.errors import Disagreement
 from stretto.joined.protocol import frozen
 from stretto.joined.protocol.layout import Slot, find_difference
-from stretto.joined.protocol.run_state import Record
-from stretto.joined.protocol.status import Report, Training
+from stretto.joined.protocol.run_state import RunConfig
+from stretto.joined.protocol.status import Participant, Report
 
 _SAME_LAYOUT: Final = "Give all machines the same model and options, and with a sharded model the same number of ranks"
 _SAME_FROZEN: Final = (
@@ -22,12 +22,12 @@ _BYTES_PER_WEIGHT: Final = 16
 """Four times float32: the present and the shared weights, the momentum, and the residual of the codec."""
 
 
-def check_first_reports(training: Sequence[Training]) -> None:
+def check_first_reports(participants: Sequence[Participant]) -> None:
     """Raise Disagreement if the scripts do not begin to train the same model."""
-    first = training[0]
-    for one in training[1:]:
+    first = participants[0]
+    for one in participants[1:]:
         both, own, other = f"machines {first.machine} and {one.machine}", first.report, one.report
-        if problem := _compare_slots(_slots(own), _slots(other), is_complete=first.position == one.position):
+        if problem := _compare_slots(_slots(own), _slots(other), is_complete=first.global_step == one.global_step):
             raise Disagreement(f"{both} train different tensors: {problem}. {_SAME_LAYOUT}")
         checksums = [[checksum for _, checksum in report.new] for report in (own, other)]
         if dict(own.new) != dict(other.new) and sorted(checksums[0]) == sorted(checksums[1]):
@@ -40,7 +40,7 @@ def check_first_reports(training: Sequence[Training]) -> None:
             raise Disagreement(f"{both} have different frozen weights: {problem}. {_SAME_FROZEN}")
 
 
-def find_misfit(one: Training, slots: Collection[Slot], frozen_of_run: bytes) -> str | None:
+def find_misfit(one: Participant, slots: Collection[Slot], frozen_of_run: bytes) -> str | None:
     """Return why a script cannot take part in a training that has begun; None if it can.
 
     Args:
@@ -57,12 +57,12 @@ def find_misfit(one: Training, slots: Collection[Slot], frozen_of_run: bytes) ->
     return None
 
 
-def find_other_steps(one: Training, record: Record) -> str | None:
+def find_other_steps(one: Participant, config: RunConfig) -> str | None:
     """Return why a script that has just started cannot share the steps of the run; None if it can."""
     shape = one.report.data.recipe.shape
-    if not (record.shares_steps and one.report.is_first) or shape == record.shape:
+    if not (config.shares_steps and one.report.is_first) or shape == config.shape:
         return None
-    return f"the run has {record.shape}, and machine {one.machine} has {shape}. Make them equal, and start it again"
+    return f"the run has {config.shape}, and machine {one.machine} has {shape}. Make them equal, and start it again"
 
 
 def find_lack_of_memory(slots: Collection[Slot], free: int, machines: int) -> str | None:

@@ -12,7 +12,7 @@ from stretto.errors import Disagreement, UsageError
 from stretto.hooks.data.choice import DIFFERENT_DATA_ADVICE
 from stretto.hooks.data_messages import Measure, Probe
 from stretto.joined.protocol.run_state import RunState
-from stretto.joined.protocol.status import Status, Training
+from stretto.joined.protocol.status import Participant, Status
 
 _SAME_UPDATE: Final = 1e-3
 """Updates count as the same if they differ by less than this part of their norm. GPUs do not round reproducibly."""
@@ -31,13 +31,13 @@ _OTHER_SAMPLES: Final = (
 )
 
 
-def check_resume(training: Sequence[Training], machines: int) -> str | None:
+def check_resume(participants: Sequence[Participant], machines: int) -> str | None:
     """Check that the scripts divide the epoch that they resume as before. Return a warning if that is not known.
 
     Raises:
         UsageError: they do not.
     """
-    for one in training:
+    for one in participants:
         if sampler := one.report.data.skipping_sampler:
             raise UsageError(
                 f"the script of machine {one.machine} resumes with the batch sampler {sampler}, which skips as many "
@@ -45,7 +45,7 @@ def check_resume(training: Sequence[Training], machines: int) -> str | None:
                 f"samples. Let it skip those of all machines, which is {machines} times as many with equal shares, or "
                 "resume from the end of an epoch. To accept the repeats, add --trust-data"
             )
-    resumed = [one.report for one in training if one.report.data.is_resumed_inside_epoch]
+    resumed = [one.report for one in participants if one.report.data.is_resumed_inside_epoch]
     known = {report.former_machines for report in resumed} - {0}
     advice = "the rest of that epoch would repeat some samples and leave out others"
     if former := known - {machines}:
@@ -58,7 +58,7 @@ def check_resume(training: Sequence[Training], machines: int) -> str | None:
         return (
             f"the scripts resume inside an epoch. If the checkpoint is not of a run with {_count(machines)}, {advice}"
         )
-    divided = [one.report for one in training if one.report.data.is_divided]
+    divided = [one.report for one in participants if one.report.data.is_divided]
     known = {report.former_machines for report in divided} - {0}
     risk = (
         "an epoch has another number of steps. That is right only if the checkpoint is from the end of an epoch, and "
@@ -76,10 +76,12 @@ def _count(machines: int) -> str:
     return "one machine" if machines == 1 else f"{machines} machines"
 
 
-def check_data(training: Sequence[Training], progress: RunState) -> None:
+def check_data(participants: Sequence[Participant], progress: RunState) -> None:
     """Raise Disagreement if the machines divide different data. A restarted script may draw other random numbers."""
-    lagging = {machine for machine, own in progress.machines.items() if own.missed}
-    compared = [one for one in training if one.machine not in lagging and not (progress.round and one.report.is_first)]
+    lagging = {machine for machine, own in progress.replicas.items() if own.missed}
+    compared = [
+        one for one in participants if one.machine not in lagging and not (progress.round and one.report.is_first)
+    ]
     seen: dict[str, tuple[int, str]] = {}
     for one in compared:
         for subject, digest in one.report.data.fingerprints.items():
@@ -89,9 +91,9 @@ def check_data(training: Sequence[Training], progress: RunState) -> None:
                     f"{subject} differs between machines {machine} and {one.machine}, so they cannot divide the data "
                     f"between them. {DIFFERENT_DATA_ADVICE}"
                 )
-    if progress.round or len({one.position for one in compared}) == 1:  # other checkpoints may have other datasets
+    if progress.round or len({one.global_step for one in compared}) == 1:  # other checkpoints may have other datasets
         _check_probes(compared)
-    for one, other in combinations((one for one in training if one.report.data.samples), 2):
+    for one, other in combinations((one for one in participants if one.report.data.samples), 2):
         if one.report.data.samples == other.report.data.samples:
             raise Disagreement(
                 f"machines {one.machine} and {other.machine} get the same batches, {_SAME_DATA}. "
@@ -99,10 +101,10 @@ def check_data(training: Sequence[Training], progress: RunState) -> None:
             )
 
 
-def _check_probes(training: Sequence[Training]) -> None:
+def _check_probes(participants: Sequence[Participant]) -> None:
     seen: dict[str, tuple[int, Probe]] = {}
     warnings: dict[str, str] = {}
-    for one in training:
+    for one in participants:
         for subject, probe in one.report.data.probes.items():
             machine, first = seen.setdefault(subject, (one.machine, probe))
             found = _find_differences(first, probe)

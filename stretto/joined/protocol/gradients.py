@@ -28,8 +28,8 @@ _PROBED_NUMEL: Final = 1 << 20
 def is_asked(status: Status, state: RunState) -> bool:
     """Return whether the gradients of this script belong to a step of the run."""
     own = state.of(status.machine)
-    is_level = status.state == "stepping" and own.round == state.round and not (own.is_passing or own.is_late)
-    return state.sums.until is None and (is_level or not (state.round or own.is_late))
+    is_active = status.state == "stepping" and own.round == state.round and not (own.is_behind or own.is_stalled)
+    return state.all_reduce.until is None and (is_active or not (state.round or own.is_stalled))
 
 
 class GradientSums:
@@ -41,60 +41,60 @@ class GradientSums:
         waiting = {s.machine: s.gradients for s in statuses if s.machine is not None and s.gradients}
         script = script if script is not None and script.machine in waiting else None
         if (declined := self._decline(state, statuses, waiting)) is not None:
-            _answer(script, Proceed(has_sum=False, meets=True))
+            _answer(script, Proceed(is_reduced=False, needs_sync=True))
             return declined
-        earliest = min((x.position, x.turn) for x in waiting.values())
-        offers = {machine: x for machine, x in waiting.items() if (x.position, x.turn) == earliest}
+        earliest = min((x.global_step, x.turn) for x in waiting.values())
+        offers = {machine: x for machine, x in waiting.items() if (x.global_step, x.turn) == earliest}
         script = script if script is not None and script.machine in offers else None
-        if rest := _deal_rest(offers):
+        if rest := _assign_rest(offers):
             if script is not None and script.machine in rest:
-                script.proceed(Proceed(batches=rest[script.machine]))
+                script.proceed(Proceed(recompute=rest[script.machine]))
             return state
-        part = math.fsum(x.part for x in offers.values())
-        part = 1.0 if math.isclose(part, 1) else part
-        if (seconds := self._sum(statuses, offers, script, part or 1.0)) is None:
+        fraction = math.fsum(x.fraction for x in offers.values())
+        fraction = 1.0 if math.isclose(fraction, 1) else fraction
+        if (seconds := self._sum(statuses, offers, script, fraction or 1.0)) is None:
             return state
-        after = _note_gaps(state, earliest[0], part, {*waiting, *find_done(statuses)})
+        after = _note_gaps(state, earliest[0], fraction, {*waiting, *find_done(statuses)})
         timing = Timing(seconds + state.delay, {machine: x.seconds for machine, x in offers.items()})
-        after = summing.add_timing(after, timing, self._weights.record)
-        meets = after.machines != state.machines or bool(after.sums.obstacle)
-        meets |= any(_asks_for_round(status, after) for status in statuses)
-        _answer(script, Proceed(loss=sum(x.loss for x in offers.values()) / (part or 1.0), meets=meets))
+        after = summing.add_timing(after, timing, self._weights.config)
+        needs_sync = after.replicas != state.replicas or bool(after.all_reduce.obstacle)
+        needs_sync |= any(_asks_for_round(status, after) for status in statuses)
+        _answer(script, Proceed(loss=sum(x.loss for x in offers.values()) / (fraction or 1.0), needs_sync=needs_sync))
         return after
 
     def _decline(
         self, state: RunState, statuses: Sequence[Status], waiting: Mapping[int, Gradients]
     ) -> RunState | None:
         """Return the state if the scripts must keep their own gradients until the next round; else None."""
-        first, is_required = next(iter(waiting.values())), self._weights.record.options.strategy is not None
-        starts = {(x.position, x.numel, x.origin) for x in waiting.values()}
+        first, is_required = next(iter(waiting.values())), self._weights.config.options.strategy is not None
+        starts = {(x.global_step, x.numel, x.origin) for x in waiting.values()}
         if not state.round and (len(starts) > 1 or any(status.report for status in statuses)):
-            return summing.with_flaw(state, "the scripts began with different weights or steps", are_apart=True)
+            return summing.with_flaw(state, "the scripts began with different weights or steps", optimizers_differ=True)
         if len({(x.numel, x.is_double) for x in waiting.values()}) > 1:
-            problem = f"the optimizers of the machines hold different parameters in step {first.position:,}"
+            problem = f"the optimizers of the machines hold different parameters in step {first.global_step:,}"
             if is_required:
                 raise Disagreement(f"{problem}, so their gradients cannot be summed; leave --strategy out")
             return summing.with_obstacle(state, problem)
         numel = first.numel * max(x.ranks for x in waiting.values())
-        if is_required or state.round or state.sums.timings or numel <= _PROBED_NUMEL:
+        if is_required or state.round or state.all_reduce.timings or numel <= _PROBED_NUMEL:
             return None
         ratio = 1 + self._probe() * numel / max(1e-6, *(x.seconds for x in waiting.values()))
         if ratio <= summing.CLEARLY_SLOWER:
             return None
-        return replace(state, sums=replace(state.sums, until=0, obstacle=summing.describe_cost(ratio)))
+        return replace(state, all_reduce=replace(state.all_reduce, until=0, obstacle=summing.describe_cost(ratio)))
 
     def _probe(self) -> float:
         """Return the seconds for each element. On a slow link, the first whole sum would take minutes."""
         begun = self._host.now()
-        self._weights.gradients.sum(None, Gradients(position=0, numel=_PROBED_NUMEL, part=0.0), 1.0)
+        self._weights.gradients.sum(None, Gradients(global_step=0, numel=_PROBED_NUMEL, fraction=0.0), 1.0)
         return min(gather(self._group, self._host.now() - begun, float).values()) / _PROBED_NUMEL
 
     def _sum(
-        self, statuses: Sequence[Status], offers: Mapping[int, Gradients], script: Script | None, part: float
+        self, statuses: Sequence[Status], offers: Mapping[int, Gradients], script: Script | None, fraction: float
     ) -> float | None:
         """Give the scripts the sum, and return its seconds; None if a machine or a script has failed meanwhile."""
         begun, layout = self._host.now(), max(offers.values(), key=lambda x: x.ranks)
-        offsets = self._weights.gradients.sum(script, layout, len(statuses) / part)
+        offsets = self._weights.gradients.sum(script, layout, len(statuses) / fraction)
         has_written = script is None or script.gradients is not None
         found = gather(self._group, (has_written, self._host.now() - begun), tuple[bool, float])
         if len(found) != len(statuses) or not all(has_written for has_written, _ in found.values()):
@@ -116,23 +116,23 @@ def _asks_for_round(status: Status, state: RunState) -> bool:
     """
     if (report := status.report) is None:
         return status.sees_newcomer
-    is_placed = status.position <= state.sums.step and can_catch_up(report, status.position, state)
+    is_placed = status.global_step <= state.all_reduce.step and can_catch_up(report, status.global_step, state)
     return is_placed and (report.is_first or report.steps > state.cadence.interval)
 
 
-def _deal_rest(offers: Mapping[int, Gradients]) -> dict[int, tuple[int, ...]]:
+def _assign_rest(offers: Mapping[int, Gradients]) -> dict[int, tuple[int, ...]]:
     """Return who computes the batches that no script has computed. Faster machines come first."""
     rest = sorted(set.intersection(*(set(x.others) for x in offers.values())))
-    machines = sorted(offers, key=lambda machine: (-offers[machine].part, machine))
+    machines = sorted(offers, key=lambda machine: (-offers[machine].fraction, machine))
     return {machine: tuple(rest[turn :: len(machines)]) for turn, machine in enumerate(machines[: len(rest)])}
 
 
-def _note_gaps(state: RunState, step: int, part: float, present: set[int | None]) -> RunState:
+def _note_gaps(state: RunState, step: int, fraction: float, present: set[int | None]) -> RunState:
     """A script that has missed a sum must catch up."""
-    absent = {m: replace(own, is_passing=True) for m, own in state.machines.items() if m not in present}
-    state = replace(state, machines=state.machines | absent, sums=replace(state.sums, step=step))
-    if part == 1 or step == state.sums.short_step:
+    absent = {m: replace(own, is_behind=True) for m, own in state.replicas.items() if m not in present}
+    state = replace(state, replicas=state.replicas | absent, all_reduce=replace(state.all_reduce, step=step))
+    if fraction == 1 or step == state.all_reduce.short_step:
         return state
-    sharing = replace(state.sharing, missed=state.sharing.missed + max(0.0, 1 - part))
-    state = replace(state, sharing=sharing, sums=replace(state.sums, short_step=step))
-    return summing.with_flaw(state, f"step {step:,} had {part:.0%} of its samples")
+    sharing = replace(state.sharing, missed=state.sharing.missed + max(0.0, 1 - fraction))
+    state = replace(state, sharing=sharing, all_reduce=replace(state.all_reduce, short_step=step))
+    return summing.with_flaw(state, f"step {step:,} had {fraction:.0%} of its samples")

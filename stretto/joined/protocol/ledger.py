@@ -53,7 +53,7 @@ class Reader(Struct, frozen=True, kw_only=True, array_like=True):
     may_skip: bool = True
 
 
-class Share(Struct, frozen=True, kw_only=True, array_like=True):
+class Shard(Struct, frozen=True, kw_only=True, array_like=True):
     """One machine's part of the data.
 
     Attributes:
@@ -87,7 +87,7 @@ class Ledger(Struct, frozen=True, kw_only=True):
         taken_over: by share, the latest such epoch in which the share was vacant.
     """
 
-    shares: dict[int, Share] = {}
+    shards: dict[int, Shard] = {}
     first: Reading | None = None
     origins: tuple[int, ...] = ()
     orders: dict[int, tuple[str, int | None]] = {}
@@ -117,49 +117,49 @@ def commit(
         ledger = replace(ledger, origins=tuple(sorted(set(map(origin_of, started.values())))))
     is_beginning, entered = ledger.first is None, []
     for machine, reading in sorted(readings.items()):
-        share = ledger.shares.get(machine, Share())
+        shard = ledger.shards.get(machine, Shard())
         if machine in started:
             reader = Reader(
-                is_fresh=origin_of(started[machine]) in ledger.origins, may_skip=not share.reader.ends_early
+                is_fresh=origin_of(started[machine]) in ledger.origins, may_skip=not shard.reader.ends_early
             )
-            share = replace(share, reader=reader)
+            shard = replace(shard, reader=reader)
         if reading is not None:
-            if share.reader.offset is None:
-                share = _begin(share, reading) if is_beginning else _place(ledger, share, reading)
-                share = _give_up(share, ledger.taken_over.get(machine, 0), reading.size)
-                entered.append((share.mark or Mark()).epoch)
-            share = _advance(share, reading, is_counted=machine in counted)
-            ledger = _note(ledger, share.reader, reading)
-        ledger = replace(ledger, shares=ledger.shares | {machine: share})
+            if shard.reader.offset is None:
+                shard = _begin(shard, reading) if is_beginning else _place(ledger, shard, reading)
+                shard = _give_up(shard, ledger.taken_over.get(machine, 0), reading.size)
+                entered.append((shard.mark or Mark()).epoch)
+            shard = _advance(shard, reading, is_counted=machine in counted)
+            ledger = _note(ledger, shard.reader, reading)
+        ledger = replace(ledger, shards=ledger.shards | {machine: shard})
     return replace(ledger, is_exact=ledger.is_exact and all(epoch > ledger.rearranged for epoch in entered))
 
 
 def order_for(ledger: Ledger, machine: int) -> DataOrder | None:
     """Return what the script of a machine must know, once its first report is committed."""
-    share = ledger.shares.get(machine, Share())
-    reader = share.reader
-    if reader.offset is None or share.mark is None or not ledger.is_regular:
+    shard = ledger.shards.get(machine, Shard())
+    reader = shard.reader
+    if reader.offset is None or shard.mark is None or not ledger.is_regular:
         return None
     if reader.is_guessed:
         _, seed = ledger.orders.get(reader.mark.epoch, ("", None))
         return None if seed is None else DataOrder(epoch=reader.mark.epoch - reader.offset, seed=seed)
-    if reader.mark >= share.mark or not reader.may_skip:
+    if reader.mark >= shard.mark or not reader.may_skip:
         return None
-    return DataOrder(epoch=share.mark.epoch - reader.offset, position=share.mark.position)
+    return DataOrder(epoch=shard.mark.epoch - reader.offset, position=shard.mark.position)
 
 
 def shortfall_for(ledger: Ledger, machine: int) -> Shortfall | None:
     """Return what stays untrained in the epoch of a machine's script. A script that lags will train its rest itself."""
-    own = ledger.shares.get(machine, Share())
+    own = ledger.shards.get(machine, Shard())
     if own.reader.offset is None or own.reader.is_guessed or not ledger.is_regular:
         return None
     epoch, gaps, vacant = own.reader.mark.epoch, list[tuple[int, int, int | None]](), set[int]()
-    for number in sorted(ledger.shares.keys() | ledger.vacant):
-        share = ledger.shares.get(number, Share())
-        mark = share.mark or ledger.beginning(own.size)
+    for number in sorted(ledger.shards.keys() | ledger.vacant):
+        shard = ledger.shards.get(number, Shard())
+        mark = shard.mark or ledger.beginning(own.size)
         if number in ledger.vacant and number != machine and mark.epoch <= epoch:
             vacant.add(number)
-        for start, stop in (*share.gaps, (mark, Mark(epoch + 1) if number in vacant else share.reader.mark)):
+        for start, stop in (*shard.gaps, (mark, Mark(epoch + 1) if number in vacant else shard.reader.mark)):
             if (first := max(start, Mark(epoch))) < min(stop, Mark(epoch + 1)):
                 gaps.append((number, first.position, stop.position if stop.epoch == epoch else None))
     if not gaps or (own.mark or Mark()).epoch > epoch:  # (an earlier script has begun the next epoch)
@@ -175,25 +175,25 @@ def _start_of(reading: Reading) -> Mark:
     return Mark(reading.epoch, reading.position - reading.trained)
 
 
-def _begin(share: Share, reading: Reading) -> Share:
-    return replace(share, mark=_start_of(reading), reader=Reader(offset=0, mark=_start_of(reading)))
+def _begin(shard: Shard, reading: Reading) -> Shard:
+    return replace(shard, mark=_start_of(reading), reader=Reader(offset=0, mark=_start_of(reading)))
 
 
-def _place(ledger: Ledger, share: Share, reading: Reading) -> Share:
-    mark = share.mark or ledger.beginning(reading.size)
-    found = reading.epoch if share.reader.is_fresh else _find_epoch(ledger, reading)
-    is_between = 0 < share.size <= mark.position and _start_of(reading).position <= 0
+def _place(ledger: Ledger, shard: Shard, reading: Reading) -> Shard:
+    mark = shard.mark or ledger.beginning(reading.size)
+    found = reading.epoch if shard.reader.is_fresh else _find_epoch(ledger, reading)
+    is_between = 0 < shard.size <= mark.position and _start_of(reading).position <= 0
     epoch = mark.epoch + is_between if found is None else found
     start = Mark(epoch, _start_of(reading).position)
-    reader = replace(share.reader, offset=epoch - reading.epoch, is_guessed=found is None, mark=start)
-    return replace(share, mark=mark, reader=reader)
+    reader = replace(shard.reader, offset=epoch - reading.epoch, is_guessed=found is None, mark=start)
+    return replace(shard, mark=mark, reader=reader)
 
 
-def _give_up(share: Share, epoch: int, size: int) -> Share:
+def _give_up(shard: Shard, epoch: int, size: int) -> Shard:
     """Continue with this epoch at the earliest. Other machines have made up for what the earlier ones lack."""
-    if share.mark is None or share.mark.epoch >= epoch or share.reader.is_guessed:
-        return share
-    return replace(share, mark=Mark(epoch), missed=share.missed + share.mark.distance_to(Mark(epoch), size))
+    if shard.mark is None or shard.mark.epoch >= epoch or shard.reader.is_guessed:
+        return shard
+    return replace(shard, mark=Mark(epoch), missed=shard.missed + shard.mark.distance_to(Mark(epoch), size))
 
 
 def _find_epoch(ledger: Ledger, reading: Reading) -> int | None:
@@ -204,23 +204,23 @@ def _find_epoch(ledger: Ledger, reading: Reading) -> int | None:
     return epochs[0] if len(epochs) == 1 else None
 
 
-def _advance(share: Share, reading: Reading, *, is_counted: bool) -> Share:
-    before, mark = share.reader, share.mark or Mark()
+def _advance(shard: Shard, reading: Reading, *, is_counted: bool) -> Shard:
+    before, mark = shard.reader, shard.mark or Mark()
     now, count = Mark(reading.epoch + (before.offset or 0), reading.position), reading.trained - before.trained
     ends_early = reading.is_shortened and reading.position == reading.size
     reader = replace(before, mark=now, trained=reading.trained, ends_early=ends_early)
-    share = replace(share, size=reading.size or share.size, reader=reader)
+    shard = replace(shard, size=reading.size or shard.size, reader=reader)
     if not is_counted:
-        return share
-    covered = count if before.mark == mark else mark.distance_to(now, share.size)
+        return shard
+    covered = count if before.mark == mark else mark.distance_to(now, shard.size)
     new = count if before.mark >= mark else min(count, covered)
     return replace(
-        share,
+        shard,
         mark=max(mark, now),
-        trained=share.trained + new,
-        repeated=share.repeated + count - new,
-        missed=share.missed + max(0, covered - new),
-        gaps=(*share.gaps, (mark, before.mark))[-_KEPT_GAPS:] if before.mark > mark else share.gaps,
+        trained=shard.trained + new,
+        repeated=shard.repeated + count - new,
+        missed=shard.missed + max(0, covered - new),
+        gaps=(*shard.gaps, (mark, before.mark))[-_KEPT_GAPS:] if before.mark > mark else shard.gaps,
     )
 
 

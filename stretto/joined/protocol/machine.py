@@ -1,6 +1,6 @@
 """One machine of a run, from its start to its last lines.
 
-1. The machine waits until its script has made its steps (:mod:`~stretto.joined.protocol.meetings`).
+1. The machine waits until its script has made its steps (:mod:`~stretto.joined.protocol.sync_points`).
 2. All machines gather their statuses, and see whether the run goes on, and with whom
    (:mod:`~stretto.joined.protocol.attendance`).
 3. A round takes what the machines offer (:mod:`~stretto.joined.protocol.rounds`), or the machines sum the gradients of
@@ -23,15 +23,15 @@ from stretto.joined.protocol.divisions import division_of
 from stretto.joined.protocol.gathering import CutOff, gather
 from stretto.joined.protocol.gradients import GradientSums, is_asked
 from stretto.joined.protocol.history import History
-from stretto.joined.protocol.meetings import Meetings
 from stretto.joined.protocol.notices import Notices
 from stretto.joined.protocol.ports import Group, Host, Script, Weights
 from stretto.joined.protocol.progress import Progress
 from stretto.joined.protocol.rounds import Rounds
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.start import Start, ended_early
-from stretto.joined.protocol.status import RUNNING, Status, Training, find_training
+from stretto.joined.protocol.status import RUNNING, Participant, Status, find_participants
 from stretto.joined.protocol.summary import describe_end, find_holders
+from stretto.joined.protocol.sync_points import SyncPoints
 
 _STEPPING_SECONDS: Final = 10.0
 """A machine whose script takes longer for its steps tells the others that it is still there."""
@@ -56,7 +56,7 @@ class Machine:
         self._start = Start(host, group, weights, self._say)
         self._rounds = Rounds(host, group, weights, self._notices)
         self._sums = GradientSums(host, group, weights)
-        self._meetings: Meetings | None = None
+        self._sync_points: SyncPoints | None = None
         self._lacks_state = False
         self._informed: set[int] = set()
         """The labels of the last gather. Any other member has just joined, and waits for the state."""
@@ -71,8 +71,8 @@ class Machine:
     @property
     def script(self) -> Script | None:
         """None while this machine has no share of the data."""
-        meetings = self._meetings
-        return meetings.script if meetings is not None else None
+        sync_points = self._sync_points
+        return sync_points.script if sync_points is not None else None
 
     def enter(self) -> None:
         """Begin or resume the run with the others, or join it."""
@@ -114,28 +114,28 @@ class Machine:
             self._host.say(text)
 
     def _join(self) -> None:
-        if self._meetings is not None:
-            self._meetings.forget_weights()
+        if self._sync_points is not None:
+            self._sync_points.forget_weights()
         self._disk.advance(RunState)  # (the weights that come belong to no state that this machine knows)
         self._weights.join()
         self.state, self._lacks_state, self._others_wait = RunState(), True, True
         self._has_asked_again = False
 
     def _close_script(self) -> None:
-        if self._meetings is not None:
-            self._meetings.withdraw()
-            self._meetings.script.close()
-            self._meetings = None
+        if self._sync_points is not None:
+            self._sync_points.withdraw()
+            self._sync_points.script.close()
+            self._sync_points = None
 
     # The statuses
 
     def _wait(self) -> Status:
-        meetings, error = self._meetings, ""
-        if meetings is not None:
+        sync_points, error = self._sync_points, ""
+        if sync_points is not None:
             try:
-                meetings.wait(self._patience(meetings.script), self.state)
+                sync_points.wait(self._patience(sync_points.script), self.state)
             except UsageError as e:
-                error = f"on machine {meetings.script.machine}, {e}"
+                error = f"on machine {sync_points.script.machine}, {e}"
         own = Status(
             label=self._group.label,
             machine=self._share,
@@ -149,16 +149,16 @@ class Machine:
             cores=self._weights.cores,
             mark=self._host.mark,
         )
-        return own if meetings is None else meetings.describe(own)
+        return own if sync_points is None else sync_points.describe(own)
 
     def _patience(self, script: Script) -> float:
         """Only the machines that all others wait for take their time. The others wait in the gather."""
         if not self._informed.issuperset(self._group.labels):
             return 0.0
         own = self.state.of(script.machine)
-        if own.is_passing and script.state == "stepping":
+        if own.is_behind and script.state == "stepping":
             return _IDLE_SECONDS * (self._is_awaited or not self._others_wait)
-        if script.state == "stepping" and not (own.is_late or self._lacks_state):
+        if script.state == "stepping" and not (own.is_stalled or self._lacks_state):
             return _STEPPING_SECONDS
         return _IDLE_SECONDS if script.state in RUNNING and not self._others_wait else 0.0
 
@@ -174,13 +174,13 @@ class Machine:
                 raise UsageError(status.error)
             if status.state in ("finished", "failed") and not self._weights.slots:
                 raise ended_early(status)
-        if self.state.intervals <= agreement.FIRST_INTERVALS and not self._weights.record.shares_steps:
+        if self.state.intervals <= agreement.FIRST_INTERVALS and not self._weights.config.shares_steps:
             data_checks.check_updates(statuses)
         self.state = agreement.measure(self.state, statuses)
-        late = attendance.find_late(statuses, self.state)
-        self.state = attendance.check_leader(statuses, attendance.mark_late(self.state, late), self._weights.record)
-        self._notices.on_statuses(statuses, late, self.state, self._weights.record)
-        self._progress.on_statuses(statuses, self.state, self._weights.record)
+        stalled = attendance.find_stalled(statuses, self.state)
+        self.state = attendance.check_leader(statuses, attendance.mark_late(self.state, stalled), self._weights.config)
+        self._notices.on_statuses(statuses, stalled, self.state, self._weights.config)
+        self._progress.on_statuses(statuses, self.state, self._weights.config)
         return statuses
 
     def _drop_stray_gradients(self, status: Status) -> Status:
@@ -188,7 +188,7 @@ class Machine:
         if status.gradients is None or is_asked(status, self.state):
             return status
         if status.label == self._group.label and self.script is not None:
-            self.script.proceed(Proceed(has_sum=False, meets=True))
+            self.script.proceed(Proceed(is_reduced=False, needs_sync=True))
         return replace(status, gradients=None)
 
     def _share_state(self, statuses: Sequence[Status]) -> list[Status]:
@@ -209,19 +209,19 @@ class Machine:
 
     def _follow_assignment(self, statuses: Sequence[Status]) -> list[Status]:
         """Start the command if this machine has got a share of the data. Return the statuses with these shares."""
-        record, script = self._weights.record, self.script
-        if (count := division_of(record).count_machines(self.state, statuses)) != record.machines:
-            self._weights.publish(record := replace(record, machines=count))
-        assigned = shares.assign_machines(statuses, record.machines)
+        config, script = self._weights.config, self.script
+        if (count := division_of(config).count_machines(self.state, statuses)) != config.machines:
+            self._weights.publish(config := replace(config, machines=count))
+        assigned = shares.assign_machines(statuses, config.machines)
         machine = self._share = assigned.get(self._group.label)
         statuses = [_with_share(status, assigned.get(status.label)) for status in statuses]
         if script is not None and script.machine != machine:
             self._host.warn(f"another machine has taken the place of machine {script.machine} while it was away")
             self._close_script()
-        if self._meetings is None and machine is not None and not self.is_stopping:
-            source = attendance.find_source(machine, statuses, self.state, record)
+        if self._sync_points is None and machine is not None and not self.is_stopping:
+            source = attendance.find_source(machine, statuses, self.state, config)
             if self._disk.has_output(machine, source):
-                self._meetings = Meetings(self._host.start_script(machine, record), self._weights)
+                self._sync_points = SyncPoints(self._host.start_script(machine, config), self._weights)
         return statuses
 
     # The rounds
@@ -229,72 +229,76 @@ class Machine:
     def _train(self, statuses: Sequence[Status]) -> None:
         awaited, ended = attendance.find_awaited(statuses, self.state), attendance.find_ended(statuses, self.state)
         offers = [status for status in statuses if status not in ended]
-        training = division_of(self._weights.record).select(self.state, statuses, find_training(offers, self.state))
+        participants = division_of(self._weights.config).select(
+            self.state, statuses, find_participants(offers, self.state)
+        )
         has_gradients = any(status.gradients for status in statuses)
         self._is_awaited = any(status.label == self._group.label for status in awaited)
         is_starting = any(status.state == "starting" for status in awaited)
-        self._others_wait = bool(self.state.round and (awaited or training or has_gradients)) and not is_starting
-        if awaited and (training or has_gradients or any(status.state == "finished" for status in statuses)):
+        self._others_wait = bool(self.state.round and (awaited or participants or has_gradients)) and not is_starting
+        if awaited and (participants or has_gradients or any(status.state == "finished" for status in statuses)):
             self._notices.on_waiting(awaited)
         if has_gradients and not awaited:
             self.state = self._sums.run(self.state, statuses, self.script)
-        if awaited or has_gradients or not training:
+        if awaited or has_gradients or not participants:
             return
         self._has_asked_again = not self._has_asked_again and self._may_have_caught_up(statuses)
         if self._has_asked_again:
             return
         if self._weights.slots:
-            training = [one for one in training if self._fits(one)]
-        elif not self._start.check(statuses, training, self.script):
+            participants = [one for one in participants if self._fits(one)]
+        elif not self._start.check(statuses, participants, self.script):
             self._close_script()
             self.state = RunState(delay=self.state.delay)
             return
-        if training:
+        if participants:
             if self.script is not None:
                 self.script.restart_if_failed()
             before = self.state
-            self.state = self._disk.advance(lambda: self._rounds.run(self.state, statuses, training, self._meetings))
-            self._progress.on_round(statuses, before, self.state, self._weights.record)
+            self.state = self._disk.advance(
+                lambda: self._rounds.run(self.state, statuses, participants, self._sync_points)
+            )
+            self._progress.on_round(statuses, before, self.state, self._weights.config)
 
     def _may_have_caught_up(self, statuses: Sequence[Status]) -> bool:
         """A machine that nobody awaits has sent its status right after the last round, so that status is old.
 
         Overlapped rounds follow each other soon, and have no time for a further gather.
         """
-        has_time = bool(self.state.sharing.deals) and self.state.cadence.parts == 1
+        has_time = bool(self.state.sharing.assignments) and self.state.cadence.parts == 1
         return has_time and any(status.state in ("starting", "stepping") for status in statuses)
 
-    def _fits(self, one: Training) -> bool:
-        problem = checks.find_misfit(one, self._weights.slots, self._weights.record.frozen)
-        problem = problem or checks.find_other_steps(one, self._weights.record)
-        if problem and self._meetings is not None and self._meetings.script.machine == one.machine:
+    def _fits(self, one: Participant) -> bool:
+        problem = checks.find_misfit(one, self._weights.slots, self._weights.config.frozen)
+        problem = problem or checks.find_other_steps(one, self._weights.config)
+        if problem and self._sync_points is not None and self._sync_points.script.machine == one.machine:
             self._host.warn(f"{problem}. The others continue without it")
-            self._meetings.withdraw()
-            self._meetings.script.give_up(Disagreement.exit_code)
+            self._sync_points.withdraw()
+            self._sync_points.script.give_up(Disagreement.exit_code)
         return problem is None
 
     def _end(self, statuses: Sequence[Status]) -> int:
         """Say what the run has produced. A failure counts unless a finished script has trained on after it."""
-        record, state, final = self._weights.record, self.state, attendance.find_final(statuses, self.state)
+        config, state, final = self._weights.config, self.state, attendance.find_final(statuses, self.state)
         if final is not None:
             equal_inputs.check(state.inputs)
-        division = division_of(record)
-        lines = [division.describe(statuses, state), *describe_end(statuses, state, record)]
-        if record.shares_steps and final is not None:
-            lines[0] += f"; {summing.describe_result(state, record)}"
+        division = division_of(config)
+        lines = [division.describe(statuses, state), *describe_end(statuses, state, config)]
+        if config.shares_steps and final is not None:
+            lines[0] += f"; {summing.describe_result(state, config)}"
         if final is None:
             self._progress.fail(lines)
         else:
             included = replace(state, data=(final.state_of_script or state).data)
-            advice = division.warn_of_loss(statuses, state) or agreement.advise(state, record)
-            lines = self._progress.finish(statuses, included, record, lines, advice)
+            advice = division.warn_of_loss(statuses, state) or agreement.advise(state, config)
+            lines = self._progress.finish(statuses, included, config, lines, advice)
         for line in lines:
             self._say(line)
         own = next(status for status in statuses if status.label == self._group.label)
         if own.state in RUNNING:
             self._host.say(f"the command of machine {own.machine} is ended, because the training is over")
         if final is not None and own.machine is not None and (speed := self._rounds.best_speeds.get(own.machine)):
-            self._host.keep_speed(own.machine, record, speed)
+            self._host.keep_speed(own.machine, config, speed)
         if final is not None:
             self._close_script()
             is_ahead = attendance.reach(own, state) > attendance.reach(final, state)

@@ -7,9 +7,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from stretto.hooks.messages import Follower
+from stretto.hooks.messages import StateTensor
 from stretto.joined.protocol import summing
-from stretto.joined.protocol.followers import pack_parcels
+from stretto.joined.protocol.followers import pack_buckets
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.plan import Plan
 from stretto.joined.protocol.ports import Group, Script, Weights
@@ -26,19 +26,19 @@ def is_affordable(plan: Plan, statuses: Sequence[Status]) -> bool:
     return plan.is_exact or _EXCHANGES * max(status.exchange_seconds for status in statuses) <= _SECONDS
 
 
-def share_moments(
+def transfer_optimizer_state(
     group: Group, weights: Weights, state: RunState, plan: Plan, statuses: Sequence[Status], script: Script | None
 ) -> RunState:
     """Copy the state to the scripts that have caught up, or to all if they must be equal and are not.
 
     If the sender fails, the next script whose update has counted takes its place.
     """
-    level = [one.machine for one in plan.training if not state.of(one.machine).is_passing]
-    takers = set(level if plan.is_exact and state.sums.are_apart else plan.admitted)
-    sources = list(plan.weights or level)
+    active = [one.machine for one in plan.participants if not state.of(one.machine).is_behind]
+    takers = set(active if plan.is_exact and state.all_reduce.optimizers_differ else plan.admitted)
+    sources = list(plan.weights or active)
     if not (takers.difference(sources[:1]) and is_affordable(plan, statuses)):
         return state
-    state = replace(state, sums=replace(state.sums, are_apart=False))
+    state = replace(state, all_reduce=replace(state.all_reduce, optimizers_differ=False))
     for source in sources:
         label = next(status.label for status in statuses if status.machine == source)
         own = script if script is not None and script.machine in (source, *takers) else None
@@ -47,19 +47,19 @@ def share_moments(
             if all(fitting.values()):
                 return state
             break
-    return summing.with_flaw(state, f"a part of the optimizer state could not be copied in step {state.position:,}")
+    return summing.with_flaw(state, f"a part of the optimizer state could not be copied in step {state.global_step:,}")
 
 
 def _copy(group: Group, weights: Weights, sender: int, script: Script | None) -> dict[int, bool]:
     """Return whether each script that has outlived the copy has the same kinds of state as the sender, by label."""
     own = _list(script)
-    offered = gather(group, own if sender == group.label else [], list[Follower]).get(sender, [])
-    for parcel in pack_parcels(((sender,), x) for x in offered):
-        weights.share(parcel, script, 1.0)
+    offered = gather(group, own if sender == group.label else [], list[StateTensor]).get(sender, [])
+    for bucket in pack_buckets(((sender,), x) for x in offered):
+        weights.share(bucket, script, 1.0)
     own = _list(script)
     fits = [set(own) == set(offered)] if script is not None and script.is_waiting else []
     return {label: found[0] for label, found in gather(group, fits, list[bool]).items() if found}
 
 
-def _list(script: Script | None) -> list[Follower]:
-    return script.list_moments() if script is not None and script.is_waiting else []
+def _list(script: Script | None) -> list[StateTensor]:
+    return script.list_optimizer_state() if script is not None and script.is_waiting else []

@@ -11,8 +11,8 @@ from stretto.joined.protocol.advice import advise_shares
 from stretto.joined.protocol.cadence import Costs
 from stretto.joined.protocol.divisions import can_catch_up, division_of
 from stretto.joined.protocol.plan import Plan, is_current
-from stretto.joined.protocol.run_state import MIN_INTERVAL, Cadence, Record, RunState
-from stretto.joined.protocol.status import Status, Training
+from stretto.joined.protocol.run_state import MIN_INTERVAL, Cadence, RunConfig, RunState
+from stretto.joined.protocol.status import Participant, Status
 
 _FIRST_NOTICE_SECONDS: Final = 120.0
 _SLOW_FACTOR, _SLOW_STEPS = 1.5, 3 * MIN_INTERVAL
@@ -30,35 +30,37 @@ class Notices:
         self._has_peaked = False
         self._present: dict[int, Status] | None = None
 
-    def on_statuses(self, statuses: Sequence[Status], late: Sequence[Status], state: RunState, record: Record) -> None:
+    def on_statuses(
+        self, statuses: Sequence[Status], stalled: Sequence[Status], state: RunState, config: RunConfig
+    ) -> None:
         """Say which shares of the data have lost their machine or their script, and which have got a machine."""
         before, self._present = self._present, {s.machine: s for s in statuses if s.machine is not None}
         if before is None:
             return
         for machine in before.keys() - self._present.keys():
-            self._say(f"machine {before[machine].name} has left the run or is lost. {division_of(record).vacancy}")
+            self._say(f"machine {before[machine].name} has left the run or is lost. {division_of(config).vacancy}")
         for machine in before.keys() & self._present.keys():
             if (lost := before[machine]).label != (spare := self._present[machine]).label:
                 self._say(f"machine {lost.name} has left the run or is lost. A spare takes over as {spare.name}")
         for machine in self._present.keys() - before.keys():
             self._say(f"machine {self._present[machine].name} has joined the run")
-        for status in late:
+        for status in stalled:
             self._say(
                 f"the script of machine {status.name} has been stalled for {status.quiet_seconds:.0f} s, so the others "
                 f"go on without it. It may return until {attendance.LAST_PATIENCE_SECONDS:g} s after their end"
             )
-        if record.shares_steps:
+        if config.shares_steps:
             self._name_unplaced(statuses, state)
             return
         for status in (s for s in statuses if s.state == "finished" and s.machine != state.leader):
             if 0 < state.of(status.machine).round < state.of(state.leader).round and not _is_trained(status, state):
                 self._say_once(
-                    f"the script of machine {status.name} has ended early, after step {status.position:,}. The others "
+                    f"the script of machine {status.name} has ended early, after step {status.global_step:,}. The others "
                     "go on without its share of the data"
                 )
 
     def _name_unplaced(self, statuses: Sequence[Status], state: RunState) -> None:
-        for status in (s for s in statuses if s.report and not can_catch_up(s.report, s.position, state)):
+        for status in (s for s in statuses if s.report and not can_catch_up(s.report, s.global_step, state)):
             self._say_once(
                 f"the script of machine {status.name} cannot catch up, because it has loaded weights without the state "
                 "of their optimizer, which tells the step. It trains only if no other script is left"
@@ -74,16 +76,16 @@ class Notices:
     def on_different_weights(self, source: Status) -> None:
         self._say(f"the scripts begin with different weights; all get those of machine {source.name}")
 
-    def on_start(self, present: int, record: Record, weights: int, state: RunState) -> None:
-        count = f"{present} of {record.machines}" if present < record.machines else present
-        strategy = "" if record.is_default else f", with {record.strategy}"
+    def on_start(self, present: int, config: RunConfig, weights: int, state: RunState) -> None:
+        count = f"{present} of {config.machines}" if present < config.machines else present
+        strategy = "" if config.is_default else f", with {config.strategy}"
         divided = [s.report.data for s in (self._present or {}).values() if s.report and s.report.data.is_divided]
         parts = [
             f"{count} machines train {weights:,} weights together{strategy}",
-            summing.describe_start(state, record) if record.shares_steps else "",
+            summing.describe_start(state, config) if config.shares_steps else "",
             rates.describe_factor(
-                record,
-                makes_fewer_steps=bool(divided) and not (record.shares_steps or state.last_step),
+                config,
+                makes_fewer_steps=bool(divided) and not (config.shares_steps or state.last_step),
                 max_shortening=divided[0].max_shortening if divided else 0,
             ),
         ]
@@ -101,14 +103,14 @@ class Notices:
         """Users find the interval in ``stretto status`` and in the report."""
         logger.debug("%s, because of %s", cadence, costs)
 
-    def on_round(self, before: RunState, plan: Plan, record: Record, speeds: Mapping[int, float]) -> None:
+    def on_round(self, before: RunState, plan: Plan, config: RunConfig, speeds: Mapping[int, float]) -> None:
         self._next_notice, state = _FIRST_NOTICE_SECONDS, plan.state
         if before.round and state.leader not in (None, before.leader):
             self._say(f"machine {self._name(state.leader)} leads from now on, so its files are the result")
-        for one in plan.training:
+        for one in plan.participants:
             own = state.of(one.machine)
-            if record.shares_steps and one.machine not in plan.weights:
-                self._describe_passing(one, plan)
+            if config.shares_steps and one.machine not in plan.weights:
+                self._describe_fast_forward(one, plan)
             elif own.missed and one.machine not in plan.weights and not is_current(before, one.machine, one.report):
                 self._say(
                     f"machine {self._name(one.machine)} has the current weights. Its script is {own.missed:,} steps "
@@ -122,44 +124,46 @@ class Notices:
                     key=pair,
                 )
         self._name_rejected(plan)
-        if record.shares_steps:
-            self._describe_changes(before, state, record)
+        if config.shares_steps:
+            self._describe_changes(before, state, config)
         else:
             self._find_slow_machines(plan, speeds)
             self._find_long_warm_up(before, plan)
-        self._find_separate_models([one for one in plan.training if one.report.steps > 1])
+        self._find_separate_models([one for one in plan.participants if one.report.steps > 1])
 
-    def _describe_passing(self, one: Training, plan: Plan) -> None:
+    def _describe_fast_forward(self, one: Participant, plan: Plan) -> None:
         if one.machine in plan.admitted:
             self._say(
                 f"machine {self._name(one.machine)} has caught up, and shares the steps after step "
-                f"{plan.state.position:,}"
+                f"{plan.state.global_step:,}"
             )
-        elif one.report.is_first and one.position < plan.state.position:
+        elif one.report.is_first and one.global_step < plan.state.global_step:
             how = "" if one.report.data.recipe.counts_steps else ". Its loop still computes a little, so it may never"
             self._say(
-                f"machine {self._name(one.machine)} passes through {plan.state.position - one.position:,} finished "
+                f"machine {self._name(one.machine)} passes through {plan.state.global_step - one.global_step:,} finished "
                 f"steps, and gets no work until it has caught up{how}"
             )
 
-    def _describe_changes(self, before: RunState, state: RunState, record: Record) -> None:
-        if before.round and before.sums_gradients(record) and not state.sums_gradients(record):
-            self._say(f"from step {state.position + 1:,} on, {summing.describe_start(state, record)}")
-        old, new = before.sharing.deals[-1], state.sharing.deals[-1]
+    def _describe_changes(self, before: RunState, state: RunState, config: RunConfig) -> None:
+        if before.round and before.all_reduces(config) and not state.all_reduces(config):
+            self._say(f"from step {state.global_step + 1:,} on, {summing.describe_start(state, config)}")
+        old, new = before.sharing.assignments[-1], state.sharing.assignments[-1]
         if new != old:
-            spares = [m for m, own in state.machines.items() if own.round == state.round and not new.part_of(m)]
+            spares = [m for m, own in state.replicas.items() if own.round == state.round and not new.fraction_of(m)]
             self._say_once(
-                f"from step {new.start:,} on, the parts of a step are {' : '.join(f'{x:.0%}' for x in new.parts)}"
-                + "".join(f"; machine {self._name(machine)} is a spare" for machine in spares if old.part_of(machine)),
-                key=tuple(round(4 * part / max(new.parts) + 0.49) for part in new.parts),
+                f"from step {new.start:,} on, the parts of a step are {' : '.join(f'{x:.0%}' for x in new.fractions)}"
+                + "".join(
+                    f"; machine {self._name(machine)} is a spare" for machine in spares if old.fraction_of(machine)
+                ),
+                key=tuple(round(4 * part / max(new.fractions) + 0.49) for part in new.fractions),
             )
 
     def _find_long_warm_up(self, before: RunState, plan: Plan) -> None:
         """A plain loop does not tell its warm-up, but its rates show it."""
-        data = plan.training[0].report.data
+        data = plan.participants[0].report.data
         pair = rates.differ(before.rates, plan.state.rates)
         if pair and pair[0] < pair[1] and data.is_divided and not data.recipe.steps and not self._has_peaked:
-            if plan.state.position >= max(data.steps_per_pass, 2 * MIN_INTERVAL) and data.steps_per_pass:
+            if plan.state.global_step >= max(data.steps_per_epoch, 2 * MIN_INTERVAL) and data.steps_per_epoch:
                 self._say_once(
                     "the learning rate still rises after a whole epoch. If the script warms up for a fixed number of "
                     "steps, divide that number by the number of machines, or start again with --divide steps"
@@ -182,7 +186,7 @@ class Notices:
             )
 
     def _find_slow_machines(self, plan: Plan, speeds: Mapping[int, float]) -> None:
-        seconds = {one.machine: one.report.step_seconds * plan.state.of(one.machine).pace for one in plan.training}
+        seconds = {one.machine: one.report.step_seconds * plan.state.of(one.machine).pace for one in plan.participants}
         fastest = min(seconds, key=seconds.__getitem__)
         for machine, own in seconds.items():
             factor = own / max(seconds[fastest], 1e-3)
@@ -196,14 +200,14 @@ class Notices:
                 self._say_once(f"{fact}, so it makes fewer", key=("slow", machine))
             elif speeds:
                 self._say_once(f"{fact}, which waits for it. {advise_shares([*speeds.values()])}", key="shares")
-            elif not plan.training[0].report.data.is_divided:
+            elif not plan.participants[0].report.data.is_divided:
                 self._say_once(f"{fact}, which waits for it. Give it smaller batches", key=("slow", machine))
 
-    def _find_separate_models(self, training: Sequence[Training]) -> None:
-        for other in training[1:]:
-            if training[0].report.optimizers.isdisjoint(other.report.optimizers):
+    def _find_separate_models(self, participants: Sequence[Participant]) -> None:
+        for other in participants[1:]:
+            if participants[0].report.optimizers.isdisjoint(other.report.optimizers):
                 self._say_once(
-                    f"machines {self._name(training[0].machine)} and {self._name(other.machine)} train the parameters "
+                    f"machines {self._name(participants[0].machine)} and {self._name(other.machine)} train the parameters "
                     f"of different optimizers, "
                     "so they do not learn from each other now. That happens if only one script creates its model anew",
                     key="separate",
@@ -217,7 +221,7 @@ class Notices:
 
 def _is_trained(status: Status, state: RunState) -> bool:
     """Return whether the share of a machine is trained to the end of the leader's epoch."""
-    own, leading = (None if m is None else state.data.shares.get(m) for m in (status.machine, state.leader))
+    own, leading = (None if m is None else state.data.shards.get(m) for m in (status.machine, state.leader))
     return bool(
         own and own.mark and own.size and leading and leading.mark and own.mark >= (leading.mark.epoch, own.size)
     )

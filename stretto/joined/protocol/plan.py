@@ -17,8 +17,8 @@ from msgspec import structs
 
 from stretto.joined.protocol import ledger, rates
 from stretto.joined.protocol.layout import Slot
-from stretto.joined.protocol.run_state import Contribution, Record, RunState
-from stretto.joined.protocol.status import Report, Training
+from stretto.joined.protocol.run_state import ReplicaProgress, RunConfig, RunState
+from stretto.joined.protocol.status import Participant, Report
 
 _SKIPPED_STEPS, _STEPS_PER_SKIPPED = 16, 1000
 """Checkpoints of the same step may differ by this many steps: optimizers do not count what a ``GradScaler`` skips."""
@@ -40,7 +40,7 @@ class Plan:
     Attributes:
         weights: by machine, the weight of its update in the mean. Other machines have 0.
         steps: the steps of the run that the round covers.
-        is_last: whether a script may save its model next.
+        needs_full_sync: whether a script may save its model next.
         written: by machine, the tensors that its script has written. They become the exact mean of such machines.
         state: after the round, apart from what depends on the exchange.
         rejected: the machines whose updates are not finite, or far out of line.
@@ -51,10 +51,10 @@ class Plan:
         has_outer_step: false if a single machine trains whole steps, as it does alone.
     """
 
-    training: Sequence[Training]
+    participants: Sequence[Participant]
     weights: dict[int, float]
     steps: int
-    is_last: bool
+    needs_full_sync: bool
     written: dict[int, frozenset[str]]
     state: RunState
     rejected: frozenset[int] = frozenset()
@@ -65,9 +65,9 @@ class Plan:
     has_outer_step: bool = True
 
 
-def find_new_slots(training: Sequence[Training], known: Collection[Slot]) -> NewSlots:
+def find_new_slots(participants: Sequence[Participant], known: Collection[Slot]) -> NewSlots:
     found: dict[Slot, tuple[int, int]] = {}
-    for one in training:
+    for one in participants:
         for slot, checksum in one.report.new:
             if slot not in known:
                 found.setdefault(slot, (one.machine, checksum))
@@ -82,105 +82,115 @@ def matching_slots(report: Report, new: NewSlots) -> set[Slot]:
 def is_current(state: RunState, machine: int, report: Report) -> bool:
     """Return whether a script has trained on from the weights of the last round."""
     own = state.of(machine)
-    return own.round == state.round and not (report.is_first or own.is_spoiled or own.is_passing)
+    return own.round == state.round and not (report.is_first or own.needs_repair or own.is_behind)
 
 
-def plan_round(state: RunState, record: Record, training: Sequence[Training], new: NewSlots) -> Plan:
+def plan_round(state: RunState, config: RunConfig, participants: Sequence[Participant], new: NewSlots) -> Plan:
     """Return the plan of a round, before the updates are known."""
-    reach = {one.machine: state.of(one.machine).in_run(one.position) for one in training}
-    position = max(state.position, *reach.values())
-    machines = _after_jump(state, training, reach)
-    current = {one.machine for one in training if _has_common_start(state, one, new)}
-    for one in training:
-        machines[one.machine] = _find_lag(
-            state, machines.get(one.machine, Contribution()), one, position - reach[one.machine], one.machine in current
+    reach = {one.machine: state.of(one.machine).in_run(one.global_step) for one in participants}
+    global_step = max(state.global_step, *reach.values())
+    replicas = _after_jump(state, participants, reach)
+    current = {one.machine for one in participants if _has_common_start(state, one, new)}
+    for one in participants:
+        replicas[one.machine] = _find_lag(
+            state,
+            replicas.get(one.machine, ReplicaProgress()),
+            one,
+            global_step - reach[one.machine],
+            one.machine in current,
         )
-    ahead = [one for one in training if not machines[one.machine].missed or reach[one.machine] >= position]
-    leader = _choose_leader(state, machines, training)
+    ahead = [one for one in participants if not replicas[one.machine].missed or reach[one.machine] >= global_step]
+    leader = _choose_leader(state, replicas, participants)
     ahead.sort(key=lambda one: one.machine != leader)
     present = state.rates | ahead[0].report.rates if ahead else state.rates
-    written = _find_written(state, ahead or training[:1], current)
+    written = _find_written(state, ahead or participants[:1], current)
     weights = {}
-    for one in training:
-        own, report = machines[one.machine], one.report
-        differs = record.is_default and rates.differ(report.rates, present) is not None
+    for one in participants:
+        own, report = replicas[one.machine], one.report
+        differs = config.is_default and rates.differ(report.rates, present) is not None
         follows = all(one is not other for other in ahead) or differs
-        machines[one.machine] = structs.replace(own, follows_rates=follows)
+        replicas[one.machine] = structs.replace(own, follows_rates=follows)
         weight = rates.discount(rates.used_by(state, one), present) if follows else 1.0
         if report.written:
             weight = float(one.machine in written)
         elif one.machine not in current or state.of(one.machine).warm_up or (not state.round and weight < _WRONG_RATE):
             weight = 0.0
         if weight:
-            by_steps = max(record.shares, default=1) * state.of(one.machine).speed  # (a share follows the speed, too)
-            weights[one.machine] = weight * min(record.share_of(one.machine), by_steps)
-    contributing = [one for one in training if one.machine in weights]
+            by_steps = max(config.shares, default=1) * state.of(one.machine).speed  # (a share follows the speed, too)
+            weights[one.machine] = weight * min(config.share_of(one.machine), by_steps)
+    contributing = [one for one in participants if one.machine in weights]
     leading = [one for one in ahead if one.machine in weights] or contributing
     steps = max((max(1, one.report.steps) for one in contributing), default=0)
-    is_last = bool(written) or any(one.report.is_last for one in leading or ahead)
+    needs_full_sync = bool(written) or any(one.report.needs_full_sync for one in leading or ahead)
     after = structs.replace(
         state,
         round=state.round + 1,
-        position=position,
+        global_step=global_step,
         leader=leader,
         rates=present,
         has_old_rates=not ahead,
         idle=frozenset.intersection(*(frozenset(one.report.idle) for one in leading)) if leading else frozenset(),
         steps=state.steps + steps,
         calls=0,
-        machines=machines,
+        replicas=replicas,
     )
-    return Plan(training, weights, steps, is_last, written, after)
+    return Plan(participants, weights, steps, needs_full_sync, written, after)
 
 
-def _has_common_start(state: RunState, one: Training, new: NewSlots) -> bool:
+def _has_common_start(state: RunState, one: Participant, new: NewSlots) -> bool:
     if state.round:
         return is_current(state, one.machine, one.report)
     return len(matching_slots(one.report, new)) == len(one.report.new)
 
 
-def _find_lag(state: RunState, before: Contribution, one: Training, behind: int, has_update: bool) -> Contribution:
+def _find_lag(
+    state: RunState, before: ReplicaProgress, one: Participant, behind: int, has_update: bool
+) -> ReplicaProgress:
     """Return the contribution of a script that is this number of steps ``behind`` the furthest one."""
     was_present = before.round == state.round and not one.report.is_first
     missed = before.missed if was_present and before.speed == 1 else behind
-    if not state.round and missed <= max(_SKIPPED_STEPS, (one.position + behind) // _STEPS_PER_SKIPPED):
+    if not state.round and missed <= max(_SKIPPED_STEPS, (one.global_step + behind) // _STEPS_PER_SKIPPED):
         missed = 0
     is_cold = not has_update and missed > 0 and one.report.is_first and not one.report.has_loaded_state
     return structs.replace(
         before,
         round=state.round + 1,
         missed=missed,
-        reached=before.reached if state.round else one.position - one.report.steps,
+        reached=before.reached if state.round else one.global_step - one.report.steps,
         warm_up=state.cadence.parts if is_cold else max(0, before.warm_up - 1),
-        is_spoiled=False,
-        is_late=False,
-        was_late=before.was_late and not one.report.is_first,
+        needs_repair=False,
+        is_stalled=False,
+        was_stalled=before.was_stalled and not one.report.is_first,
     )
 
 
-def _after_jump(state: RunState, training: Sequence[Training], reach: Mapping[int, int]) -> dict[int, Contribution]:
+def _after_jump(
+    state: RunState, participants: Sequence[Participant], reach: Mapping[int, int]
+) -> dict[int, ReplicaProgress]:
     """Return the contributions. If a script has resumed from a checkpoint ahead of the run, all others lag."""
-    known = max([state.position, *(reach[one.machine] for one in training if not one.report.is_first)])
+    known = max([state.global_step, *(reach[one.machine] for one in participants if not one.report.is_first)])
     gap = max(0, max(reach.values()) - known)
-    return {machine: structs.replace(own, missed=own.missed + gap) for machine, own in state.machines.items()}
+    return {machine: structs.replace(own, missed=own.missed + gap) for machine, own in state.replicas.items()}
 
 
-def _choose_leader(state: RunState, machines: Mapping[int, Contribution], training: Sequence[Training]) -> int:
+def _choose_leader(
+    state: RunState, replicas: Mapping[int, ReplicaProgress], participants: Sequence[Participant]
+) -> int:
     """The leader stays while its script evaluates, saves or ends. A leader that is lost has been removed already."""
 
-    def lag(one: Training) -> tuple[float, ...]:
-        own, share = machines[one.machine], state.data.shares.get(one.machine, ledger.Share())
-        epoch, position = share.mark or ledger.Mark()  # (after a power cut, all scripts may lag by the same steps)
+    def lag(one: Participant) -> tuple[float, ...]:
+        own, shard = replicas[one.machine], state.data.shards.get(one.machine, ledger.Shard())
+        epoch, position = shard.mark or ledger.Mark()  # (after a power cut, all scripts may lag by the same steps)
         return own.missed, -own.pace, -epoch, -position, one.machine
 
-    best = min(training, key=lag)
+    best = min(participants, key=lag)
     if state.leader is None:
         return best.machine
-    own = machines[state.leader]
-    return best.machine if own.missed > machines[best.machine].missed and not own.was_late else state.leader
+    own = replicas[state.leader]
+    return best.machine if own.missed > replicas[best.machine].missed and not own.was_stalled else state.leader
 
 
-def _find_written(state: RunState, ahead: Sequence[Training], current: Collection[int]) -> dict[int, frozenset[str]]:
+def _find_written(state: RunState, ahead: Sequence[Participant], current: Collection[int]) -> dict[int, frozenset[str]]:
     """A script may also roll back after an update that was rejected."""
     present = (one for one in ahead if one.machine in current or 0 < state.round == state.of(one.machine).round)
     return {one.machine: one.report.written for one in present if one.report.written}
@@ -214,23 +224,23 @@ def commit(plan: Plan, fragments: range, count: int, survivors: Collection[int |
         fragments: those that were exchanged, of ``count``.
         survivors: the machines that were still there at the end of the exchange.
     """
-    machines = dict(plan.state.machines)
-    for one in plan.training:
-        own = machines[one.machine]
+    replicas = dict(plan.state.replicas)
+    for one in plan.participants:
+        own = replicas[one.machine]
         if one.machine not in survivors:
             own = structs.replace(own, round=own.round - 1)  # (its script has not got the weights of this round)
         elif one.machine in plan.weights:
-            sent = own.sent | dict.fromkeys(fragments, one.position)
+            sent = own.sent | dict.fromkeys(fragments, one.global_step)
             reached = max(own.reached, min(sent.get(fragment, 0) for fragment in range(count)))
             own = structs.replace(own, reached=reached, sent={f: at for f, at in sent.items() if at > reached})
         else:
-            lost = max(0, one.position - own.reached)
+            lost = max(0, one.global_step - own.reached)
             own = structs.replace(own, reached=own.reached + lost, dropped=own.dropped + lost, sent={})
-        is_spoiled = one.machine in plan.rejected and 0 < len(fragments) < count and not plan.has_diverged
-        machines[one.machine] = structs.replace(own, is_spoiled=is_spoiled)
+        needs_repair = one.machine in plan.rejected and 0 < len(fragments) < count and not plan.has_diverged
+        replicas[one.machine] = structs.replace(own, needs_repair=needs_repair)
     before = plan.state.ages if len(plan.state.ages) == count else (0,) * count
     ages = tuple(0 if fragment in fragments else age + plan.steps for fragment, age in enumerate(before))
     intervals = plan.state.intervals + (fragments.stop == count)
     return structs.replace(
-        plan.state, machines=machines, intervals=intervals, ages=ages, next_fragment=fragments.stop % count
+        plan.state, replicas=replicas, intervals=intervals, ages=ages, next_fragment=fragments.stop % count
     )

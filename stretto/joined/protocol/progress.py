@@ -11,11 +11,11 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from stretto.joined.protocol.advice import advise
-from stretto.joined.protocol.attendance import is_level
+from stretto.joined.protocol.attendance import is_active
 from stretto.joined.protocol.divisions import Division, division_of
 from stretto.joined.protocol.history import History
 from stretto.joined.protocol.plan import is_current
-from stretto.joined.protocol.run_state import Record, RunState
+from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Effort, Report, Status
 from stretto.joined.protocol.traffic import HourlyRate
 from stretto.monitoring.overview import MachineRow, MachineState, Overview
@@ -37,7 +37,7 @@ _STATES: Final[Mapping[str, MachineState]] = {
 }
 
 
-class _Moment(NamedTuple):
+class _RoundEnd(NamedTuple):
     """The end of a round. ``work``: the units that all machines have trained while this one has watched."""
 
     time: float
@@ -54,10 +54,10 @@ class Progress:
         self._overview, self._shown_at = Overview(), -math.inf
         self._rows: dict[int, MachineRow] = {}
         self._efforts: dict[int, Effort] = {}
-        self._moments = deque[_Moment]()
+        self._round_ends = deque[_RoundEnd]()
         self._losses: list[float] = []
         self._rate: float | None = None
-        self._has_ended_pass = True
+        self._follows_full_sync = True
         self._gathered_at = 0.0
         self._idle = deque[float](maxlen=2)
         """The seconds without steps in the last rounds. In one of them, the machines wait for one that is lost."""
@@ -73,29 +73,29 @@ class Progress:
     def adopt(self, recalled: History) -> None:
         """This machine has joined or returned. Show what it has missed."""
         self._history, self._efforts = recalled.shifted(self._now()), {}
-        self._moments.clear()
+        self._round_ends.clear()
         self._hourly = HourlyRate()
         for time, overview in recalled.overviews:
             self._rows, self._rate = {row.number: row for row in overview.machines}, overview.rate
             self._show(replace(overview, age=-time))
 
-    def on_statuses(self, statuses: Sequence[Status], state: RunState, record: Record) -> None:
+    def on_statuses(self, statuses: Sequence[Status], state: RunState, config: RunConfig) -> None:
         self._gathered_at = self._now()
         traffic = self._history.traffic = self._history.traffic.after(statuses)
         if state.round:  # (the first weights travel only once)
             self._hourly.add(self._gathered_at, traffic.total)
         present = {status.machine: status for status in statuses}
-        division = division_of(record)
-        for number in range(record.machines):
-            row = replace(self._rows.get(number, MachineRow(number=number)), share=division.part_of(state, number))
+        division = division_of(config)
+        for number in range(config.machines):
+            row = replace(self._rows.get(number, MachineRow(number=number)), share=division.fraction_of(state, number))
             self._rows[number] = _update(
                 replace(row, sent=traffic.sent.get(number, 0)), present.get(number), state, division
             )
         shown, roles = self._overview, (state.leader, [row.state for row in self._rows.values()])
         if roles != shown.roles or self._now() >= self._shown_at + shown.pause:
-            self._publish(self._describe(statuses, state, record))
+            self._publish(self._describe(statuses, state, config))
 
-    def on_round(self, statuses: Sequence[Status], before: RunState, state: RunState, record: Record) -> None:
+    def on_round(self, statuses: Sequence[Status], before: RunState, state: RunState, config: RunConfig) -> None:
         if state.round == before.round:
             return
         reports = {s.machine: s.report for s in statuses if s.machine is not None and s.report}
@@ -103,7 +103,7 @@ class Progress:
         self._add_losses(current if before.round else [*reports.values()], _count_steps(state))
         if state.leader is not None and state.leader in reports:
             self._rate = reports[state.leader].used_rate
-        division = division_of(record)
+        division = division_of(config)
         _, trained, epoch = division.measure_extent(state)
         earlier = division.measure_extent(before).trained or 0
         work = sum(one.steps for one in current) if trained is None else trained - earlier
@@ -113,12 +113,14 @@ class Progress:
             if _is_timed(report) and (speed := division.measure_pace(state, report).alone):
                 self._speeds_alone[number] = speed
         self._add_times(work, reports)
-        self._add_moment(state, epoch, work)
+        self._add_round_end(state, epoch, work)
 
     def _add_losses(self, reports: Sequence[Report], step: int) -> None:
         """The last batch of a pass may be tiny, so it counts only if the pass had no other round."""
-        losses = [one.loss for one in reports if one.loss is not None and (self._has_ended_pass or not one.is_last)]
-        self._has_ended_pass = any(one.is_last for one in reports)
+        losses = [
+            one.loss for one in reports if one.loss is not None and (self._follows_full_sync or not one.needs_full_sync)
+        ]
+        self._follows_full_sync = any(one.needs_full_sync for one in reports)
         self._losses += losses
         if losses:
             recent = [one for one in self._history.losses if one[0] >= (1 - _LAST_PART) * step]
@@ -150,21 +152,21 @@ class Progress:
         history.seconds += seconds
         history.measured_at = now
 
-    def _add_moment(self, state: RunState, epoch: float | None, work: int) -> None:
+    def _add_round_end(self, state: RunState, epoch: float | None, work: int) -> None:
         if state.round == 1:  # (scripts train on while it is set up, so the next round would seem too quick)
             return
-        now, moments = self._now(), self._moments
-        work += moments[-1].work if moments else 0
-        moments.append(_Moment(now, state.position, epoch, work))
-        while len(moments) > 2 and moments[1].time < now - _RECENT_SECONDS:
-            moments.popleft()
+        now, round_ends = self._now(), self._round_ends
+        work += round_ends[-1].work if round_ends else 0
+        round_ends.append(_RoundEnd(now, state.global_step, epoch, work))
+        while len(round_ends) > 2 and round_ends[1].time < now - _RECENT_SECONDS:
+            round_ends.popleft()
 
-    def _describe(self, statuses: Sequence[Status], state: RunState, record: Record) -> Overview:
+    def _describe(self, statuses: Sequence[Status], state: RunState, config: RunConfig) -> Overview:
         rows, finite = list(self._rows.values()), [loss for loss in self._losses if abs(loss) < 1e300]
-        extent, last_step = division_of(record).measure_extent(state), record.options.last_step or state.last_step
-        interval = "every step" if state.sums_gradients(record) else f"every {state.cadence.interval} steps"
+        extent, last_step = division_of(config).measure_extent(state), config.options.last_step or state.last_step
+        interval = "every step" if state.all_reduces(config) else f"every {state.cadence.interval} steps"
         overview = Overview(
-            shares_steps=record.shares_steps,
+            shares_steps=config.shares_steps,
             machines=rows,
             spares=sum(status.machine is None for status in statuses),
             leader=state.leader,
@@ -172,7 +174,7 @@ class Progress:
             is_resumed=self._history.is_resumed,
             follows_saved_state=state.round > 0 and not self._history.overviews,
             round=state.round,
-            step=state.position if last_step or record.shares_steps else _count_steps(state),
+            step=state.global_step if last_step or config.shares_steps else _count_steps(state),
             last_step=last_step,
             epoch=extent.epoch,
             unit=extent.unit,
@@ -182,13 +184,13 @@ class Progress:
             rate=self._rate,
             sent=self._history.traffic.total,
             sent_per_hour=self._hourly.estimate(),
-            strategy=interval if record.is_default else record.strategy,
+            strategy=interval if config.is_default else config.strategy,
             pause=max(1.0, self._history.seconds / _OVERVIEWS) * max(1.0, len(rows) / _MANY_MACHINES),
         )
         return self._with_estimates(self._with_pace(overview))
 
     def _with_pace(self, overview: Overview) -> Overview:
-        if not self._moments or (first := self._moments[0]).time == (last := self._moments[-1]).time:
+        if not self._round_ends or (first := self._round_ends[0]).time == (last := self._round_ends[-1]).time:
             return overview
         seconds, left, done = last.time - first.time, 0.0, 0.0
         if overview.last_step is not None:
@@ -219,10 +221,10 @@ class Progress:
         self._show(overview)
 
     def finish(
-        self, statuses: Sequence[Status], state: RunState, record: Record, said: Sequence[str], advice: str | None
+        self, statuses: Sequence[Status], state: RunState, config: RunConfig, said: Sequence[str], advice: str | None
     ) -> list[str]:
         """Return the last lines. ``advice`` is for a better model; advice for speed goes only to the report."""
-        last, lines = self._describe(statuses, state, record), list(said)
+        last, lines = self._describe(statuses, state, config), list(said)
         if last.speedup is not None and not last.is_imitated:  # (alone, a script would have all the shared cores)
             lines[0] += f"; the training was {last.describe_speedup()}"
         reported = [line for line in (*lines, self._summarize(last)) if line]
@@ -247,11 +249,11 @@ class Progress:
 def _update(row: MachineRow, status: Status | None, state: RunState, division: Division) -> MachineRow:
     if status is None:
         return row if row.state == "absent" else replace(row, state="lost")
-    running: MachineState = "stalled" if state.of(row.number).is_late else "training"
-    if running == "training" and state.sharing.deals and not is_level(status, state):
-        is_near = state.position - status.position <= 2 * state.cadence.interval
+    running: MachineState = "stalled" if state.of(row.number).is_stalled else "training"
+    if running == "training" and state.sharing.assignments and not is_active(status, state):
+        is_near = state.global_step - status.global_step <= 2 * state.cadence.interval
         running = "spare" if is_near else "catching up"
-    row = replace(row, label=status.label, host=status.host, step=status.position)
+    row = replace(row, label=status.label, host=status.host, step=status.global_step)
     row = replace(row, state=_STATES.get(status.state, running))
     if (report := status.report) is None or not _is_timed(report):
         return row
@@ -265,4 +267,4 @@ def _is_timed(report: Report) -> bool:
 
 def _count_steps(state: RunState) -> int:
     """The step of the furthest script stands still after all scripts have restarted without a checkpoint."""
-    return state.steps if state.steps > state.position + state.cadence.interval else state.position
+    return state.steps if state.steps > state.global_step + state.cadence.interval else state.global_step

@@ -11,8 +11,8 @@ from typing import Final
 
 from stretto.hooks.messages import Rates
 from stretto.hooks.settings import Options
-from stretto.joined.protocol.run_state import Record, RunState
-from stretto.joined.protocol.status import Training
+from stretto.joined.protocol.run_state import RunConfig, RunState
+from stretto.joined.protocol.status import Participant
 
 _RAMP_STEPS: Final = 32
 _MAX_MACHINES: Final = 8
@@ -31,7 +31,7 @@ def differ(one: Rates, other: Rates) -> tuple[float, float] | None:
     return next((pair for pair in _pairs(one, other) if not math.isclose(*pair, rel_tol=_TOLERANCE)), None)
 
 
-def used_by(state: RunState, one: Training) -> Rates:
+def used_by(state: RunState, one: Participant) -> Rates:
     """Return the learning rates with which a script has trained since the last round."""
     follows = state.of(one.machine).follows_rates and not state.has_old_rates
     return one.report.rates | state.rates if follows else one.report.rates
@@ -53,13 +53,13 @@ def default_factor(state: RunState, shares: Collection[int], max_shortening: int
     return math.pow(min(machines, max_shortening or machines, _MAX_MACHINES), ramp / 2)
 
 
-def describe_factor(record: Record, *, makes_fewer_steps: bool, max_shortening: int = 0) -> str:
+def describe_factor(config: RunConfig, *, makes_fewer_steps: bool, max_shortening: int = 0) -> str:
     """Return nothing if the learning rates stay as they are."""
-    options = record.options
+    options = config.options
     if options.lr_factor not in (None, 1):
         return f"all learning rates are multiplied by {options.lr_factor:g}"
     if max_shortening == 1 or not has_default_factor(options, is_divided=makes_fewer_steps):
         return ""
-    shares = [*map(record.share_of, range(record.machines))]
+    shares = [*map(config.share_of, range(config.machines))]
     factor = default_factor(RunState(steps=_RAMP_STEPS), shares, max_shortening)
     return f"Adam and its relatives get {factor:.3g} times their learning rate (--lr-factor 1 keeps it)"

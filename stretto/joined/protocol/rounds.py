@@ -16,13 +16,12 @@ from typing import Final
 from msgspec.structs import replace
 
 from stretto.errors import StrettoError
-from stretto.hooks.messages import Follower
+from stretto.hooks.messages import StateTensor
 from stretto.joined.protocol import agreement, cadence, moments, summing
 from stretto.joined.protocol.divisions import Division, division_of
-from stretto.joined.protocol.followers import plan_parcels
+from stretto.joined.protocol.followers import plan_buffer_buckets
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.layout import Slot
-from stretto.joined.protocol.meetings import Meetings
 from stretto.joined.protocol.notices import Notices
 from stretto.joined.protocol.plan import (
     NewSlots,
@@ -33,7 +32,8 @@ from stretto.joined.protocol.plan import (
 )
 from stretto.joined.protocol.ports import Block, Exchange, Group, Host, Weights
 from stretto.joined.protocol.run_state import MIN_INTERVAL, RunState
-from stretto.joined.protocol.status import Status, Training, furthest_first
+from stretto.joined.protocol.status import Participant, Status, furthest_first
+from stretto.joined.protocol.sync_points import SyncPoints
 
 _MEASURED_ROUNDS: Final = 7
 _MEASURED_SECONDS: Final = 5.0
@@ -62,25 +62,25 @@ class Rounds:
 
     @property
     def _division(self) -> Division:
-        return division_of(self._weights.record)
+        return division_of(self._weights.config)
 
     def run(
-        self, state: RunState, statuses: Sequence[Status], training: Sequence[Training], own: Meetings | None
+        self, state: RunState, statuses: Sequence[Status], participants: Sequence[Participant], own: SyncPoints | None
     ) -> RunState:
         """Make a round, or call the scripts together for a full one. Return the new state."""
-        if own is not None and own.script.machine not in (one.machine for one in training):
+        if own is not None and own.script.machine not in (one.machine for one in participants):
             own.discard()
             if own.is_released:
                 own.withdraw()
             own = None
-        state = self._division.prepare(state, statuses, training)
-        training = furthest_first(training, state)
-        new = find_new_slots(training, self._weights.slots)
-        plan = self._division.plan(state, statuses, training, new)
-        if state.sums_gradients(self._weights.record):
+        state = self._division.prepare(state, statuses, participants)
+        participants = furthest_first(participants, state)
+        new = find_new_slots(participants, self._weights.slots)
+        plan = self._division.plan(state, statuses, participants, new)
+        if state.all_reduces(self._weights.config):
             plan = summing.make_exact(plan, (slot.tensor for slot in (*self._weights.slots, *new)))
-        offers = [status for status in statuses if status.machine in {one.machine for one in training}]
-        if state.cadence.parts > 1 and not (plan.is_last or plan.is_full or new or _has_newcomer(statuses)):
+        offers = [status for status in statuses if status.machine in {one.machine for one in participants}]
+        if state.cadence.parts > 1 and not (plan.needs_full_sync or plan.is_full or new or _has_newcomer(statuses)):
             return self._run_partial(state, plan, statuses, offers, own)
         if any(status.is_released for status in offers):
             if own is not None and own.is_released:
@@ -94,7 +94,7 @@ class Rounds:
         return self._run_full(state, plan, statuses, new, own)
 
     def _run_partial(
-        self, state: RunState, plan: Plan, statuses: Sequence[Status], offers: Sequence[Status], own: Meetings | None
+        self, state: RunState, plan: Plan, statuses: Sequence[Status], offers: Sequence[Status], own: SyncPoints | None
     ) -> RunState:
         norms = {s.machine: s.norm for s in offers if s.machine is not None and s.norm is not None}
         plan = judge_updates(plan, norms)
@@ -103,7 +103,7 @@ class Rounds:
         if own is not None and own.report is not None:
             machine = own.script.machine
             if machine not in norms:
-                own.give(self._weights.slots, after, repairs=state.of(machine).is_spoiled)
+                own.give(self._weights.slots, after, repairs=state.of(machine).needs_repair)
             elif machine not in plan.rejected:
                 own.correct_later(after)
                 if own.report.new:
@@ -112,7 +112,7 @@ class Rounds:
         return after
 
     def _run_full(
-        self, state: RunState, plan: Plan, statuses: Sequence[Status], new: NewSlots, own: Meetings | None
+        self, state: RunState, plan: Plan, statuses: Sequence[Status], new: NewSlots, own: SyncPoints | None
     ) -> RunState:
         weights = self._weights
         if own is not None:
@@ -120,7 +120,7 @@ class Rounds:
         if new:
             self._add_slots(state, statuses, plan, new, own)
         lacks_fastest = plan.weights and all(state.of(machine).pace < 1 for machine in plan.weights)
-        if lacks_fastest and state.round and not (weights.record.is_default or plan.is_last):
+        if lacks_fastest and state.round and not (weights.config.is_default or plan.needs_full_sync):
             plan = dataclasses.replace(plan, steps=weights.steps_to_exchange)  # (their fewer steps are the interval)
         fragments, written, changed = self._find_extent(state, plan, statuses)
         if written:
@@ -131,38 +131,38 @@ class Rounds:
         if own is not None and not (plan.has_diverged and own.script.machine in plan.rejected):
             machine = own.script.machine
             slots = dict.fromkeys(block.slot for block in changed) if machine in plan.weights else weights.slots
-            own.give(slots, after, repairs=machine in plan.rejected or state.of(machine).is_spoiled)
+            own.give(slots, after, repairs=machine in plan.rejected or state.of(machine).needs_repair)
             has_read_all = len(slots) == len(weights.slots)
-        if is_together and plan.is_last:
-            self._share_followers(plan, statuses, own)
+        if is_together and plan.needs_full_sync:
+            self._sync_buffers(plan, statuses, own)
         if is_together:
             script = None if own is None else own.script
-            after = moments.share_moments(self._group, weights, after, plan, statuses, script)
+            after = moments.transfer_optimizer_state(self._group, weights, after, plan, statuses, script)
         after = self._adapt(state, after, plan, statuses, may_switch=is_together)
         if own is not None:
-            steps = cadence.steps_after_full_round(after) if weights.record.is_default else weights.steps_to_exchange
+            steps = cadence.steps_after_full_round(after) if weights.config.is_default else weights.steps_to_exchange
             if self._only_compares(state, plan, statuses):
                 steps = MIN_INTERVAL - plan.steps
             own.end_round(after, steps, has_shared_weights=has_read_all and not weights.differ)
         return after
 
-    def _share_followers(self, plan: Plan, statuses: Sequence[Status], own: Meetings | None) -> None:
+    def _sync_buffers(self, plan: Plan, statuses: Sequence[Status], own: SyncPoints | None) -> None:
         """Give the scripts that end a pass the same buffers. Only those whose updates count offer theirs."""
-        ended = {one.machine: one.report for one in plan.training if one.report.is_last}
-        if len(ended) < 2 or not any(report.has_followers for report in ended.values()):
+        ended = {one.machine: one.report for one in plan.participants if one.report.needs_full_sync}
+        if len(ended) < 2 or not any(report.has_changed_buffers for report in ended.values()):
             return
         script = own.script if own is not None and own.script.machine in ended else None
         weight = plan.weights.get(script.machine, 0.0) if script is not None else 0.0
-        offers = gather(self._group, script.followers if script is not None and weight else [], list[Follower])
+        offers = gather(self._group, script.changed_buffers if script is not None and weight else [], list[StateTensor])
         ordered = sorted(statuses, key=lambda s: s.machine != plan.state.leader)
         scripts = {s.label: plan.state.of(s.machine) for s in ordered if s.machine in ended}
-        for parcel in plan_parcels({label: offers[label] for label in scripts if label in offers}, scripts):
-            self._weights.share(parcel, script, weight)
+        for bucket in plan_buffer_buckets({label: offers[label] for label in scripts if label in offers}, scripts):
+            self._weights.share(bucket, script, weight)
 
     def _only_compares(self, state: RunState, plan: Plan, statuses: Sequence[Status]) -> bool:
         """Return whether this is the first round of the default strategy, and has no reason to exchange updates."""
-        return self._weights.record.is_default and not (
-            state.round or plan.is_last or plan.is_full or _has_newcomer(statuses)
+        return self._weights.config.is_default and not (
+            state.round or plan.needs_full_sync or plan.is_full or _has_newcomer(statuses)
         )
 
     def _find_extent(
@@ -172,13 +172,13 @@ class Rounds:
         weights = self._weights
         every = range(weights.fragments)
         blocks = weights.blocks_of(every)
-        if weights.record.is_default:
+        if weights.config.is_default:
             return (range(0), [], []) if self._only_compares(state, plan, statuses) else (every, blocks, blocks)
-        fragments = every if plan.is_last or plan.steps >= weights.steps_to_exchange else range(0)
-        needs_all = plan.is_last or any(one.report.new for one in plan.training)
+        fragments = every if plan.needs_full_sync or plan.steps >= weights.steps_to_exchange else range(0)
+        needs_all = plan.needs_full_sync or any(one.report.new for one in plan.participants)
         return (fragments, blocks, blocks) if needs_all else (fragments, *weights.blocks_of_schedule())
 
-    def _take_updates(self, plan: Plan, blocks: list[Block], new: NewSlots, own: Meetings | None) -> dict[int, float]:
+    def _take_updates(self, plan: Plan, blocks: list[Block], new: NewSlots, own: SyncPoints | None) -> dict[int, float]:
         """Return the norms of all updates. A script has none for slots that it began from other values than the run."""
         norms = {}
         if own is not None and own.report is not None and own.script.machine in plan.weights:
@@ -188,7 +188,7 @@ class Rounds:
         return {m: norm for found in gather(self._group, norms, dict[int, float]).values() for m, norm in found.items()}
 
     def _exchange(
-        self, state: RunState, plan: Plan, statuses: Sequence[Status], fragments: range, own: Meetings | None
+        self, state: RunState, plan: Plan, statuses: Sequence[Status], fragments: range, own: SyncPoints | None
     ) -> tuple[RunState, bool]:
         """Return the state after the exchange, and whether all present machines have been in this round."""
         weights, count = self._weights, self._weights.fragments
@@ -197,7 +197,7 @@ class Rounds:
             own.discard()
         elif own is not None and state.round and not plan.written and agreement.is_sketched(state):
             own.add_to_sketch(completes=fragments.stop == count)
-        admits = weights.record.is_default and _has_newcomer(statuses)
+        admits = weights.config.is_default and _has_newcomer(statuses)
         ages = state.ages if len(state.ages) == count else (0,) * count
         aged = [fragment for fragment in fragments if ages[fragment] + plan.steps >= cadence.MIN_OUTER_STEPS]
         exchange = Exchange(
@@ -206,7 +206,7 @@ class Rounds:
             fragments=fragments,
             outer=aged if plan.has_outer_step and not admits else [],
             is_exact=plan.is_exact,
-            is_last=plan.is_last,
+            needs_full_sync=plan.needs_full_sync,
             admits=admits,
             written={s.label: plan.written[s.machine] for s in statuses if s.machine in plan.written},
         )
@@ -224,19 +224,19 @@ class Rounds:
         self, before: RunState, state: RunState, plan: Plan, statuses: Sequence[Status], *, may_switch: bool = True
     ) -> RunState:
         """Return the state with the cadence and the factor for the next rounds."""
-        weights, record, training = self._weights, self._weights.record, plan.training
-        is_timed = state.steps >= 2 * MIN_INTERVAL and len(training) == record.machines
-        if is_timed and state.steps * min(one.report.step_seconds for one in training) >= _MEASURED_SECONDS:
-            self.speeds = self._division.measure_speeds(training)
+        weights, config, participants = self._weights, self._weights.config, plan.participants
+        is_timed = state.steps >= 2 * MIN_INTERVAL and len(participants) == config.machines
+        if is_timed and state.steps * min(one.report.step_seconds for one in participants) >= _MEASURED_SECONDS:
+            self.speeds = self._division.measure_speeds(participants)
             self.best_speeds |= {m: max(speed, self.best_speeds.get(m, 0.0)) for m, speed in self.speeds.items()}
-        self._notices.on_round(before, plan, record, self.speeds)
-        if not record.is_default or state.sums_gradients(record):
+        self._notices.on_round(before, plan, config, self.speeds)
+        if not config.is_default or state.all_reduces(config):
             return state
-        costs = cadence.measure(state, statuses, training, _count_weights(weights.slots))
+        costs = cadence.measure(state, statuses, participants, _count_weights(weights.slots))
         if may_switch and weights.equalizes and not _can_equalize(weights.slots, statuses, 2 * costs.step):
             weights.stop_equalizing()
             self._notices.on_cheap_outer_step()
-        slowest = min(state.of(one.machine).steps_per_step for one in training)
+        slowest = min(state.of(one.machine).steps_per_step for one in participants)
         chosen = cadence.choose(costs, steps=state.steps, fragments=weights.fragments, slowest=min(1.0, slowest))
         if chosen.parts == state.cadence.parts or not state.next_fragment:
             state = replace(state, cadence=chosen)
@@ -245,12 +245,12 @@ class Rounds:
         return replace(state, factor=self._division.find_factor(state, plan))
 
     def _add_slots(
-        self, state: RunState, statuses: Sequence[Status], plan: Plan, new: NewSlots, own: Meetings | None
+        self, state: RunState, statuses: Sequence[Status], plan: Plan, new: NewSlots, own: SyncPoints | None
     ) -> None:
         """Give all machines the initial values of new slots. Values that all machines have already do not travel."""
-        weights, is_start, slots, training = self._weights, not self._weights.slots, list(new), plan.training
+        weights, is_start, slots, participants = self._weights, not self._weights.slots, list(new), plan.participants
         weights.add(slots)
-        matching = {one.machine: matching_slots(one.report, new) for one in training}
+        matching = {one.machine: matching_slots(one.report, new) for one in participants}
         if own is not None:
             own.script.write(map(Block, matching[own.script.machine]), initial=True)
             if not own.script.is_waiting:
@@ -258,7 +258,7 @@ class Rounds:
             if self._only_compares(state, plan, statuses) and own.script.machine in plan.weights:
                 own.release(plan.state, MIN_INTERVAL - plan.steps)
         if is_start and any(len(found) < len(slots) for found in matching.values()):
-            self._notices.on_different_weights(next(s for s in statuses if s.machine == training[0].machine))
+            self._notices.on_different_weights(next(s for s in statuses if s.machine == participants[0].machine))
         by_holders: dict[tuple[int, ...], list[Slot]] = {}
         for slot in slots:
             holders = tuple(s.label for s in statuses if s.machine is not None and slot in matching.get(s.machine, ()))
@@ -266,12 +266,12 @@ class Rounds:
                 by_holders.setdefault(holders, []).append(slot)
         for holders, missing in by_holders.items():
             weights.spread(missing, holders)
-        equalizes = _can_equalize(weights.slots, statuses, cadence.measure(state, statuses, training, 0).step)
+        equalizes = _can_equalize(weights.slots, statuses, cadence.measure(state, statuses, participants, 0).step)
         weights.begin_exchanging(slots, equalizes=equalizes)
         if is_start:
             self._host.remove_mark()
-            self._notices.on_start(len(training), weights.record, _count_weights(slots), plan.state)
-        if weights.record.is_default and not (equalizes or plan.is_exact):
+            self._notices.on_start(len(participants), weights.config, _count_weights(slots), plan.state)
+        if weights.config.is_default and not (equalizes or plan.is_exact):
             self._notices.on_cheap_outer_step()
 
 

@@ -12,7 +12,7 @@ from stretto.hooks.shared.recipes import EPOCHS
 from stretto.joined.protocol.equal_inputs import Comparison
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.ledger import Ledger
-from stretto.joined.protocol.sharing import Sharing, Sums
+from stretto.joined.protocol.sharing import AllReduceState, Sharing
 
 MIN_INTERVAL: Final = 16
 """Of the default strategy: see ``Steady``."""
@@ -20,7 +20,7 @@ FIRST_STEPS: Final = 2
 """Every script makes these before its first round, whatever its share is."""
 
 
-class Record(Struct, kw_only=True):
+class RunConfig(Struct, kw_only=True):
     """What a machine needs to know before it can join a run that has begun.
 
     Attributes:
@@ -55,11 +55,11 @@ class Record(Struct, kw_only=True):
         return self.division not in ("", EPOCHS)
 
     @property
-    def may_sum_gradients(self) -> bool:
+    def may_all_reduce(self) -> bool:
         return self.is_default and (self.division or self.options.divide) != EPOCHS
 
     @property
-    def first_parts(self) -> tuple[float, ...]:
+    def first_fractions(self) -> tuple[float, ...]:
         """Of a shared step, before any speed is measured."""
         sizes = [self.share_of(machine) if self.has_given_shares else 1 for machine in range(self.machines)]
         return tuple(size / sum(sizes) for size in sizes)
@@ -68,7 +68,7 @@ class Record(Struct, kw_only=True):
         return self.shares[machine] if machine < len(self.shares) else min(self.shares, default=1)
 
 
-class Contribution(Struct, frozen=True, kw_only=True):
+class ReplicaProgress(Struct, frozen=True, kw_only=True):
     """What one share of the data has contributed to the model.
 
     Attributes:
@@ -81,10 +81,10 @@ class Contribution(Struct, frozen=True, kw_only=True):
         dropped: the steps before ``reached`` that did not get into the model.
         warm_up: the rounds for which its optimizer, which began without a checkpoint, still gets used to the weights.
         follows_rates: whether its script trains with the run's learning rates instead of its own.
-        is_spoiled: whether its last update was rejected, and its script has yet to get the shared weights.
-        is_late: whether the others have stopped waiting for its script.
-        was_late: whether they have done so since its script started.
-        is_passing: whether its script has no part of the shared steps, and passes through them behind the run.
+        needs_repair: whether its last update was rejected, and its script has yet to get the shared weights.
+        is_stalled: whether the others have stopped waiting for its script.
+        was_stalled: whether they have done so since its script started.
+        is_behind: whether its script has no part of the shared steps, and passes through them behind the run.
     """
 
     round: int = -1
@@ -96,18 +96,18 @@ class Contribution(Struct, frozen=True, kw_only=True):
     dropped: int = 0
     warm_up: int = 0
     follows_rates: bool = False
-    is_spoiled: bool = False
-    is_late: bool = False
-    was_late: bool = False
-    is_passing: bool = False
+    needs_repair: bool = False
+    is_stalled: bool = False
+    was_stalled: bool = False
+    is_behind: bool = False
 
     @property
     def steps_per_step(self) -> float:
         return self.pace * self.speed
 
-    def in_run(self, position: int) -> int:
+    def in_run(self, global_step: int) -> int:
         """Return the step of the run at which its script has made this number of steps."""
-        return position if position <= FIRST_STEPS else round(position / self.pace)
+        return global_step if global_step <= FIRST_STEPS else round(global_step / self.pace)
 
 
 class Cadence(Struct, frozen=True):
@@ -130,7 +130,7 @@ class RunState(Struct, frozen=True, kw_only=True):
 
     Attributes:
         round: the number of rounds in which a script took part.
-        position: the step of the furthest script.
+        global_step: the step of the furthest script.
         leader: the machine whose script decides the learning rates and the end, and whose files are the result.
         rates: the learning rates of the leader, or of the furthest script while the leader lags.
         has_old_rates: whether that script was missing from the last round.
@@ -149,7 +149,7 @@ class RunState(Struct, frozen=True, kw_only=True):
     """
 
     round: int = 0
-    position: int = 0
+    global_step: int = 0
     leader: int | None = None
     rates: Rates = {}
     has_old_rates: bool = False
@@ -164,18 +164,18 @@ class RunState(Struct, frozen=True, kw_only=True):
     delay: float = 0.0
     usual_norm: float = 0.0
     calls: int = 0
-    machines: dict[int, Contribution] = {}
+    replicas: dict[int, ReplicaProgress] = {}
     data: Ledger = Ledger()
     inputs: Comparison = Comparison()
     last_step: int | None = None
     sharing: Sharing = Sharing()
-    sums: Sums = Sums()
+    all_reduce: AllReduceState = AllReduceState()
 
-    def sums_gradients(self, record: Record) -> bool:
-        return record.may_sum_gradients and self.sums.until is None
+    def all_reduces(self, config: RunConfig) -> bool:
+        return config.may_all_reduce and self.all_reduce.until is None
 
-    def of(self, machine: int | None) -> Contribution:
-        return Contribution() if machine is None else self.machines.get(machine, Contribution())
+    def of(self, machine: int | None) -> ReplicaProgress:
+        return ReplicaProgress() if machine is None else self.replicas.get(machine, ReplicaProgress())
 
     @property
     def due_fragments(self) -> range:

@@ -17,7 +17,7 @@ from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.ports import Group, Host, Script, Weights
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.shares import Speed
-from stretto.joined.protocol.status import Status, Training
+from stretto.joined.protocol.status import Participant, Status
 
 _TIMED_GATHERS: Final = 4
 
@@ -33,17 +33,17 @@ class Start:
 
     def agree(self) -> RunState:
         """Adopt the options of the first machine, fix the shares, and return the first state of the run."""
-        record = self._weights.record
-        found = gather(self._group, (record.options, self._host.find_speed()), tuple[Options, Speed])
+        config = self._weights.config
+        found = gather(self._group, (config.options, self._host.find_speed()), tuple[Options, Speed])
         options = next(iter(found.values()))[0]
-        self._speeds = [found[machine][1] if machine in found else Speed() for machine in range(record.machines)]
+        self._speeds = [found[machine][1] if machine in found else Speed() for machine in range(config.machines)]
         may_guess = options.strategy is None and options.data != "own" and options.divide != "steps"
         sizes, source = shares.choose_shares(self._speeds, may_guess=may_guess)
         if sizes:
             self._say(f"the shares of the data are {_ratio(sizes)}, by {source}")
         is_given = any(speed.given for speed in self._speeds)
         self._weights.publish(
-            replace(record, options=options, shares=sizes, has_given_shares=is_given, fills_shares=True)
+            replace(config, options=options, shares=sizes, has_given_shares=is_given, fills_shares=True)
         )
         return RunState(delay=self._measure_delay())
 
@@ -53,39 +53,39 @@ class Start:
             gather(self._group, 0, int)
         return statistics.median(gather(self._group, (self._host.now() - begun) / _TIMED_GATHERS, float).values())
 
-    def check(self, statuses: Sequence[Status], training: Sequence[Training], script: Script | None) -> bool:
+    def check(self, statuses: Sequence[Status], participants: Sequence[Participant], script: Script | None) -> bool:
         """Return whether the training can begin. If not, the commands must start again, with another division.
 
         Raises:
             StrettoError: the scripts cannot train together.
         """
-        if not self._keeps_division(training):
+        if not self._keeps_division(participants):
             return False
-        record, first = self._weights.record, training[0].report
-        is_resumed = any(one.report.has_loaded_state or one.report.data.is_resumed_inside_epoch for one in training)
-        if is_resumed and first.data.is_divided and not (record.shares_steps or self._keeps_shares()):
+        config, first = self._weights.config, participants[0].report
+        is_resumed = any(one.report.has_loaded_state or one.report.data.is_resumed_inside_epoch for one in participants)
+        if is_resumed and first.data.is_divided and not (config.shares_steps or self._keeps_shares()):
             return False
-        checks.check_first_reports(training)
-        if not record.shares_steps and (warning := data_checks.check_resume(training, record.machines)):
+        checks.check_first_reports(participants)
+        if not config.shares_steps and (warning := data_checks.check_resume(participants, config.machines)):
             self._say(warning)
-        if any(frozen.find_difference(first.frozen, one.report.frozen) for one in training):
+        if any(frozen.find_difference(first.frozen, one.report.frozen) for one in participants):
             self._say("the resumed scripts have different frozen weights. That is right only for a moving average")
-        self._weights.publish(replace(record, frozen=b"" if first.has_loaded_state else first.frozen))
-        if line := describe_division(Choice(record.division, self._reason), record, training[0]):
+        self._weights.publish(replace(config, frozen=b"" if first.has_loaded_state else first.frozen))
+        if line := describe_division(Choice(config.division, self._reason), config, participants[0]):
             self._say(line)
         if script is not None:
-            script.record = record
-        self._host.on_training_begun(None if script is None else script.machine, statuses, record)
+            script.config = config
+        self._host.on_training_begun(None if script is None else script.machine, statuses, config)
         return True
 
-    def _keeps_division(self, training: Sequence[Training]) -> bool:
+    def _keeps_division(self, participants: Sequence[Participant]) -> bool:
         """A script may have taken the length of its loader before its framework has shown the recipe."""
-        choice, shape = settle_division(self._weights.record, training), training[0].report.data.recipe.shape
+        choice, shape = settle_division(self._weights.config, participants), participants[0].report.data.recipe.shape
         self._reason = choice.reason or self._reason
-        self._weights.publish(replace(self._weights.record, division=choice.division, shape=shape))
-        if all(one.report.data.division == choice.division for one in training):
+        self._weights.publish(replace(self._weights.config, division=choice.division, shape=shape))
+        if all(one.report.data.division == choice.division for one in participants):
             return True
-        how = "share their steps" if self._weights.record.shares_steps else "divide their epochs"
+        how = "share their steps" if self._weights.config.shares_steps else "divide their epochs"
         self._say(
             f"the scripts start again, to {how}. Next time, --divide {how.rsplit(maxsplit=1)[-1]} saves this restart"
         )
@@ -93,12 +93,12 @@ class Start:
 
     def _keeps_shares(self) -> bool:
         """A script finds its place in the data and in its schedule by the length of its loader."""
-        record, former = self._weights.record, shares.shares_of_checkpoints(self._speeds)
+        config, former = self._weights.config, shares.shares_of_checkpoints(self._speeds)
         is_given = any(speed.given for speed in self._speeds)
-        has_other_lengths = record.fills_shares and any(speed.has_unfilled_shares for speed in self._speeds)
+        has_other_lengths = config.fills_shares and any(speed.has_unfilled_shares for speed in self._speeds)
         if has_other_lengths:
-            self._weights.publish(record := replace(record, fills_shares=False))
-        if (former or ()) == record.shares or (former is None and is_given):
+            self._weights.publish(config := replace(config, fills_shares=False))
+        if (former or ()) == config.shares or (former is None and is_given):
             if has_other_lengths:
                 self._say("the scripts resume, so they start again with shares as long as those of their checkpoints")
             return not has_other_lengths
@@ -109,7 +109,7 @@ class Start:
         which = "equal shares. If their checkpoints are of a run with other shares, stop, and give those with --share"
         which = which if former is None else f"the former shares, which are {_ratio(former)}"
         self._say(f"the scripts resume, so they start again with {which}")
-        self._weights.publish(replace(record, shares=former or ()))
+        self._weights.publish(replace(config, shares=former or ()))
         return False
 
 

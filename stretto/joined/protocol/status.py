@@ -33,7 +33,7 @@ class Overhead(Struct, frozen=True, array_like=True):
     """The seconds that Stretto takes from a script: in a step, in a meeting, and to write and read all weights."""
 
     step: float = 0.0
-    meeting: float = 0.0
+    sync_point: float = 0.0
     copies: float = 0.0
 
 
@@ -57,9 +57,9 @@ class Report(Struct, frozen=True, kw_only=True, omit_defaults=True):
     loss: float | None = None
     used_rate: float | None = None
     is_first: bool = False
-    is_last: bool = False
+    needs_full_sync: bool = False
     written: frozenset[str] = frozenset()
-    has_followers: bool = False
+    has_changed_buffers: bool = False
     new: list[tuple[Slot, int]] = []
     idle: list[str] = []
     optimizers: frozenset[str] = frozenset()
@@ -70,7 +70,7 @@ class Report(Struct, frozen=True, kw_only=True, omit_defaults=True):
     former_machines: int = 0
     work: Work | None = None
     hides_gradients: bool = False
-    flaw: str = ""
+    deviation: str = ""
 
 
 class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -80,7 +80,7 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
         label: its number as an agent.
         host: its host name; empty if it is imitated.
         machine: its share of the data; None for a spare.
-        position: the steps of its script.
+        global_step: the steps of its script.
         quiet_seconds: for how long its script has made no step, or has been ended.
         report: if it is waiting.
         gradients: if its script waits for their sum. ``ranks`` is the number of different vectors that it has.
@@ -104,7 +104,7 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
     machine: int | None
     state: State
     host: str = ""
-    position: int = 0
+    global_step: int = 0
     exit_code: int = 0
     quiet_seconds: float = 0.0
     report: Report | None = None
@@ -131,19 +131,19 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Training:
-    """A machine whose script takes part in this round. ``position`` counts the steps of that script."""
+class Participant:
+    """A machine whose script takes part in this round. ``global_step`` counts the steps of that script."""
 
     machine: int
-    position: int
+    global_step: int
     report: Report
 
 
-def find_training(statuses: Sequence[Status], state: RunState) -> list[Training]:
+def find_participants(statuses: Sequence[Status], state: RunState) -> list[Participant]:
     """Return the machines whose scripts have made their steps, the furthest one first."""
-    found = [Training(s.machine, s.position, s.report) for s in statuses if s.machine is not None and s.report]
+    found = [Participant(s.machine, s.global_step, s.report) for s in statuses if s.machine is not None and s.report]
     return furthest_first(found, state)
 
 
-def furthest_first(training: Sequence[Training], state: RunState) -> list[Training]:
-    return sorted(training, key=lambda one: (-state.of(one.machine).in_run(one.position), one.machine))
+def furthest_first(participants: Sequence[Participant], state: RunState) -> list[Participant]:
+    return sorted(participants, key=lambda one: (-state.of(one.machine).in_run(one.global_step), one.machine))

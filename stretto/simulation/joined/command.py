@@ -59,7 +59,7 @@ class ToyCommand:
         self.weights, self.cells = self.start.weights.copy(), list(self.start.cells)
         self.gradient = np.zeros(training.cells, np.float32)
         self.moment = np.array([self.start.moment], np.float32)
-        self.position, self.new_steps = self.start.position, 0
+        self.global_step, self.new_steps = self.start.global_step, 0
         self.rows: dict[Slot, int] = {}
         self.report: Report | None = None
         self.offer: Gradients | None = None
@@ -112,14 +112,14 @@ class ToyCommand:
     # Called by its loop
 
     def count_step(self) -> None:
-        self.position += 1
+        self.global_step += 1
         self.new_steps += 1
         if self.computes_nan:
             self.weights[:COUNTING], self.computes_nan = np.nan, False
 
     @property
     def is_checkpoint_due(self) -> bool:
-        return bool(self.training.saves_every) and self.position % self.training.saves_every == 0
+        return bool(self.training.saves_every) and self.global_step % self.training.saves_every == 0
 
     def save(self, checkpoint: Checkpoint) -> None:
         if np.isfinite(checkpoint.weights).all():
@@ -131,9 +131,9 @@ class ToyCommand:
         self.report = replace(
             report,
             is_first=not self.rows,
-            has_followers=report.is_last and self.training.has_buffer,
+            has_changed_buffers=report.needs_full_sync and self.training.has_buffer,
             new=[(x, zlib.crc32(initial[row].tobytes())) for row, x in enumerate(slots) if x not in self.rows],
-            has_loaded_state=self.start.position > 0,
+            has_loaded_state=self.start.global_step > 0,
             optimizers=frozenset("0"),
             frozen=b"" if self.rows else frozen.pack([]),
         )

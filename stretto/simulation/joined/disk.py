@@ -26,7 +26,7 @@ class Checkpoint(NamedTuple):
     """What a toy command saves by itself."""
 
     weights: NDArray[np.float32]
-    position: int = 0
+    global_step: int = 0
     cells: tuple[int, ...] = ()
     epoch: int = 0
     batch: int = 0
@@ -63,7 +63,7 @@ class ToyDisk(Disk):
         return state.round > 0 and self._random.random() < _SAVED_ROUNDS
 
     def has_output(self, machine: int, leader: Status | None) -> bool:
-        self._machine, share_of = machine, self._model.record.share_of
+        self._machine, share_of = machine, self._model.config.share_of
         if leader is not None and share_of(machine) == share_of(leader.machine or 0):
             self._files[self._group.label].checkpoint = self._files[leader.label].checkpoint
         return True

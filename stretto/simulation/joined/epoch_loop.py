@@ -20,7 +20,7 @@ class EpochLoop:
         self._epoch, self._batch = command.start.epoch, min(command.start.batch, self._size)
         self._left_out = 0
         self._has_edited = False
-        self._is_frozen = self._training.twist == "unfreeze" and command.position <= self._middle
+        self._is_frozen = self._training.twist == "unfreeze" and command.global_step <= self._middle
 
     def run(self) -> Pauses:
         command = self._command
@@ -38,7 +38,7 @@ class EpochLoop:
         """The script has not noticed the batches that were left out."""
         command = self._command
         batch = self._batch if self._batch == self._size else self._batch - self._left_out
-        command.save(Checkpoint(command.weights.copy(), command.position, tuple(command.cells), self._epoch, batch))
+        command.save(Checkpoint(command.weights.copy(), command.global_step, tuple(command.cells), self._epoch, batch))
 
     def _find_batch(self) -> None:
         """As with the hooks, a shortened pass keeps its first and its last batch."""
@@ -50,7 +50,7 @@ class EpochLoop:
 
     def _step(self) -> None:
         cell, command, training = len(self._all_steps), self._command, self._training
-        if command.position == self._middle:
+        if command.global_step == self._middle:
             self._is_frozen, self._has_edited = False, training.twist == "edit"
             command.weights[COUNTING] *= 0.5 if self._has_edited else 1.0
         command.weights[:, cell] += [1] * COUNTING + [not self._is_frozen, training.has_buffer]
@@ -61,12 +61,12 @@ class EpochLoop:
 
     def _arrive(self) -> Pauses:
         slots = self._training.slots[: COUNTING if self._is_frozen else None]
-        made = self._command.position - self._command.start.position
+        made = self._command.global_step - self._command.start.global_step
         report = Report(
             steps=self._command.new_steps,
             step_seconds=self._seconds,
             effort=Effort(made, made * self._seconds, self._command.waited),
-            is_last=self._batch == self._size,
+            needs_full_sync=self._batch == self._size,
             written=frozenset([slots[-1].tensor] if self._has_edited else []),
             data=self._describe_data() if self._training.is_divided else DataState(),
         )
@@ -81,9 +81,9 @@ class EpochLoop:
             epoch=self._epoch,
             position=self._batch,
             size=self._size,
-            trained=self._command.position - start.position,
+            trained=self._command.global_step - start.global_step,
             order=str(self._epoch),
             is_shortened=self._left_out > 0,
-            resumes_first_epoch=start.position > 0 and not self._epoch,
+            resumes_first_epoch=start.global_step > 0 and not self._epoch,
         )
-        return DataState(is_divided=True, steps_per_pass=self._size, reading=reading)
+        return DataState(is_divided=True, steps_per_epoch=self._size, reading=reading)

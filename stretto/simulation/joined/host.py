@@ -7,7 +7,7 @@ from functools import partial
 
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.protocol.layout import Slot
-from stretto.joined.protocol.run_state import Record
+from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.shares import Speed
 from stretto.joined.protocol.status import Status
 from stretto.monitoring.overview import Overview
@@ -57,19 +57,19 @@ class ToyHost:
     def find_speed(self) -> Speed:
         return Speed(given=self._observer.training.shares[self._process.label])
 
-    def start_script(self, machine: int, record: Record) -> ToyScript:
-        self.script = ToyScript(machine, record, partial(self._start_command, machine), self._memory, self._timer)
+    def start_script(self, machine: int, config: RunConfig) -> ToyScript:
+        self.script = ToyScript(machine, config, partial(self._start_command, machine), self._memory, self._timer)
         return self.script
 
-    def _start_command(self, machine: int, record: Record) -> ToyCommand:
+    def _start_command(self, machine: int, config: RunConfig) -> ToyCommand:
         training, steps = self._observer.training, self._observer.steps
         command = ToyCommand(self._process, training, machine, self._files, self._timer.notify)
-        loop = StepLoop(command, steps, training.shared, record) if training.shared else EpochLoop(command, steps)
+        loop = StepLoop(command, steps, training.shared, config) if training.shared else EpochLoop(command, steps)
         command.run(loop.run())
         self._observer.commands.append(command)
         return command
 
-    def keep_speed(self, machine: int, record: Record, measured: float) -> None:
+    def keep_speed(self, machine: int, config: RunConfig, measured: float) -> None:
         """No later run reads it."""
 
     def check_memory(self, slots: Sequence[Slot]) -> None:
@@ -78,5 +78,5 @@ class ToyHost:
     def remove_mark(self) -> None:
         """There is no working folder."""
 
-    def on_training_begun(self, machine: int | None, statuses: Sequence[Status], record: Record) -> None:
+    def on_training_begun(self, machine: int | None, statuses: Sequence[Status], config: RunConfig) -> None:
         """There is no working folder."""

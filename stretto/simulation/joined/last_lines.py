@@ -36,7 +36,7 @@ def check_last_lines(lines: Sequence[str], observer: Observer, faults: int) -> T
         _check_lacking_steps(text, observer, final, is_calm=is_calm)
         if training.is_divided:
             _check_tally(text, observer, final, is_calm=is_calm)
-    has_spares = any(own.is_passing for own in observer.snapshots[-1].state.machines.values())
+    has_spares = any(own.is_behind for own in observer.snapshots[-1].state.replicas.values())
     if is_calm and training.is_divided and not has_spares and ("lacks" in text or "all machines have" not in text):
         raise InvariantError("nothing has failed, but not all machines have a model with all steps")
     return final
@@ -61,7 +61,7 @@ def _check_holders(text: str, observer: Observer, final: ToyCommand) -> None:
     named = [_command_of(observer, uid) for uid in re.findall(r"process (\d+)", line[1])]
     if not (set(named) <= set(equal) if named else len({c.machine for c in equal}) >= len(observer.training.shares)):
         raise InvariantError(f"'{line[0]}', but only {[command.machine for command in equal]} have it")
-    if (steps := {command.position for command in (equal if line[3] else [final])}) != {int(line[2])}:
+    if (steps := {command.global_step for command in (equal if line[3] else [final])}) != {int(line[2])}:
         raise InvariantError(f"'{line[0]}', but the steps were {sorted(steps)}")
 
 

@@ -46,7 +46,7 @@ class _WatchedModel(Model):
     observer: Observer
 
     def copy_shared(self) -> NDArray[np.float32]:
-        shared = self.shared_tensors() if self.record.stages else {}
+        shared = self.shared_tensors() if self.config.stages else {}
         return np.array([shared[key].numpy() for key in self._blocks if key in shared], np.float32)
 
     def exchange(self, exchange: Exchange) -> bool:
@@ -143,7 +143,7 @@ class SimulatedMachine:
         self._host = host = ToyHost(
             self._process, Timer(self._process, self._thread), memory, observer, self._files[self._process.label]
         )
-        model = _WatchedModel(agent, memory, host, observer.training.record, has_gpu=False)
+        model = _WatchedModel(agent, memory, host, observer.training.config, has_gpu=False)
         model.observer = observer
 
         def take_snapshot() -> Snapshot:

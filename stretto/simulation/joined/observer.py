@@ -53,7 +53,7 @@ class Observer:
         if not np.isfinite(snapshot.shared).all():
             raise InvariantError(f"the shared weights of {snapshot.name} are not finite")
         if len(own) >= _IDLE_GATHERS and snapshot.time - own[-_IDLE_GATHERS].time < _IDLE_SECONDS:
-            progress = {(x.state.round, x.state.sums.step) for x in own[-_IDLE_GATHERS:]}
+            progress = {(x.state.round, x.state.all_reduce.step) for x in own[-_IDLE_GATHERS:]}
             if len(progress) == 1:
                 raise InvariantError(f"{snapshot.name} gathers without a pause after round {snapshot.state.round}")
         own.append(snapshot)

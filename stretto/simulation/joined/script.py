@@ -11,12 +11,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from stretto.hooks.gradient_messages import Gradients, Proceed
-from stretto.hooks.messages import Follower, Resume
+from stretto.hooks.messages import Resume, StateTensor
 from stretto.joined.machine.life_cycle import LifeCycle
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.ports import Block
-from stretto.joined.protocol.run_state import Record
+from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.status import Report, State
 from stretto.simulation.joined.command import ToyCommand
 from stretto.simulation.joined.timer import Timer
@@ -36,16 +36,21 @@ class ToyScript:
     """
 
     def __init__(
-        self, machine: int, record: Record, start: Callable[[Record], ToyCommand], memory: SharedMemory, timer: Timer
+        self,
+        machine: int,
+        config: RunConfig,
+        start: Callable[[RunConfig], ToyCommand],
+        memory: SharedMemory,
+        timer: Timer,
     ) -> None:
         self._start_command, self._memory, self._timer = start, memory, timer
-        self.record = record
+        self.config = config
         self._life = LifeCycle(machine, None, lambda: timer.now)
         self.machine, self.folder, self.orders_left = machine, "/", 0
         self._start()
 
     def _start(self) -> None:
-        self.command, self.is_waiting = self._start_command(self.record), False
+        self.command, self.is_waiting = self._start_command(self.config), False
         self._life.on_start()
         self.slots: Collection[Slot] = ()
         self.report: Report | None = None
@@ -65,8 +70,8 @@ class ToyScript:
         return self._life.exit_code
 
     @property
-    def position(self) -> int:
-        return self.command.position
+    def global_step(self) -> int:
+        return self.command.global_step
 
     @property
     def quiet_seconds(self) -> float:
@@ -85,9 +90,9 @@ class ToyScript:
         return self.command.checksum
 
     @property
-    def followers(self) -> list[Follower]:
+    def changed_buffers(self) -> list[StateTensor]:
         raw = self.command.weights[-1].tobytes()
-        return [Follower("buffer", "torch.float32", len(raw), zlib.crc32(raw), is_averaged=True)]
+        return [StateTensor("buffer", "torch.float32", len(raw), zlib.crc32(raw), is_averaged=True)]
 
     def wait(self, seconds: float) -> None:
         self._start_if_due()
@@ -120,12 +125,12 @@ class ToyScript:
         for row, offset in self._order(kept):
             row[:] += self._load(row, offset)
 
-    def list_moments(self) -> list[Follower]:
+    def list_optimizer_state(self) -> list[StateTensor]:
         moment = self.command.moment
         self._order([(moment, 0)])
-        return [Follower("moment", "torch.float32", moment.nbytes, 0, is_averaged=False)] if self.is_waiting else []
+        return [StateTensor("moment", "torch.float32", moment.nbytes, 0, is_averaged=False)] if self.is_waiting else []
 
-    def copy_followers(self, offsets: Mapping[str, int], *, writes: bool) -> None:
+    def copy_state(self, offsets: Mapping[str, int], *, writes: bool) -> None:
         rows = {"buffer": self.command.weights[-1], "moment": self.command.moment}
         self._copy([(rows[name], offset) for name, offset in offsets.items()], writes=writes)
 
@@ -178,7 +183,7 @@ class ToyScript:
     # Failures
 
     def restart_if_failed(self) -> None:
-        if warning := self._life.plan_restart(self.position):
+        if warning := self._life.plan_restart(self.global_step):
             self.command.process.log_message(warning)
             self._start_if_due()
 

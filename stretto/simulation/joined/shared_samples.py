@@ -30,9 +30,9 @@ def check_shared_steps(text: str, observer: Observer, final: ToyCommand, toy: To
     if _ROUGH in text and toy.saves_only_weights:
         return
     if observer.training.is_exact and not observer.has_begun_anew:
-        if int(line[1]) != final.position:
-            raise InvariantError(f"the machines {line[0]}, but the script has made {final.position}")
-        _check_tally(float(line[2] or 0) / 100 * final.position, observer, final, toy, faults)
+        if int(line[1]) != final.global_step:
+            raise InvariantError(f"the machines {line[0]}, but the script has made {final.global_step}")
+        _check_tally(float(line[2] or 0) / 100 * final.global_step, observer, final, toy, faults)
 
 
 def count_samples(observer: Observer, toy: ToySteps, has_cell: NDArray[np.bool_]) -> NDArray[np.int_]:
@@ -67,7 +67,7 @@ def _check_tally(said: float, observer: Observer, final: ToyCommand, toy: ToySte
         raise InvariantError(f"the final model has samples of step {repeated.argmax() + 1} twice")
     counts = count_samples(observer, toy, np.asarray(has_cell.all(0)))
     missed, gaps = (counts == 0).sum() / toy.samples, np.flatnonzero((counts == 0).any(1)) + 1
-    rounding = faults * 2 / max(2, toy.recipe.batches) if said else 0
+    rounding = faults * 2 / max(2, toy.recipe.micro_batches) if said else 0
     interval = max(x.state.cadence.interval for x in observer.snapshots) + MIN_OUTER_STEPS
     if not missed - rounding <= said <= missed + faults * interval:
         raise InvariantError(

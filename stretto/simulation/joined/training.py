@@ -15,7 +15,7 @@ from stretto.hooks.settings import ALLREDUCE, Options
 from stretto.hooks.shared.recipes import Recipe
 from stretto.joined.protocol.cadence import FRAGMENTS
 from stretto.joined.protocol.layout import Slot
-from stretto.joined.protocol.run_state import MIN_INTERVAL, Record
+from stretto.joined.protocol.run_state import MIN_INTERVAL, RunConfig
 
 COUNTING: Final = FRAGMENTS
 """The tensors that only steps change. A script may edit one more, or begin to train it later."""
@@ -45,23 +45,23 @@ class ToySteps:
     """How a script shares its steps.
 
     Attributes:
-        repeats_batches: whether it can compute the batches of a lost machine, as ``Trainer`` can.
+        recomputes: whether it can compute the batches of a lost machine, as ``Trainer`` can.
         read_ahead: the steps whose slices its loader cuts in advance.
-        passing_seconds: for a step that the run has made.
+        fast_forward_seconds: for a step that the run has made.
         saves_only_weights: whether it begins with its first step again when it resumes.
     """
 
     recipe: Recipe
-    repeats_batches: bool = False
+    recomputes: bool = False
     read_ahead: int = 0
-    passing_seconds: float = 0.005
+    fast_forward_seconds: float = 0.005
     hides_gradients: bool = False
     saves_only_weights: bool = False
 
     @property
     def samples(self) -> int:
         """Of a step."""
-        return self.recipe.batches * self.recipe.batch_size
+        return self.recipe.micro_batches * self.recipe.batch_size
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -107,7 +107,7 @@ class ToyTraining:
         return [Slot(f"0.0.0.{index}", "", (self.cells,), "torch.float32") for index in range(COUNTING + 1)]
 
     @property
-    def record(self) -> Record:
+    def config(self) -> RunConfig:
         """With which each machine starts."""
         options = Options(
             strategy=self.strategy,
@@ -115,7 +115,7 @@ class ToyTraining:
             divide="steps" if self.shared else "epochs",
         )
         strategy = _EXACT if self.is_exact and self.strategy in (None, ALLREDUCE) else ""
-        return Record(options=options, machines=len(self.shares), strategy=strategy)
+        return RunConfig(options=options, machines=len(self.shares), strategy=strategy)
 
 
 def draw_training(rng: random.Random, machines: int, seconds: float) -> ToyTraining:
@@ -168,10 +168,12 @@ def _draw_steps(rng: random.Random, machines: int, step_seconds: float, *, may_h
     batches = rng.choice((1, 2, machines, machines + 1, 2 * machines + 1)) if framework else 1
     size = rng.choice((2, 8, 2 * machines)) if batches < machines else 1
     return ToySteps(
-        recipe=Recipe(framework=framework, batches=batches, batch_size=size, slices=size, counts_steps=bool(framework)),
-        repeats_batches=framework == "Trainer",
+        recipe=Recipe(
+            framework=framework, micro_batches=batches, batch_size=size, slices=size, counts_steps=bool(framework)
+        ),
+        recomputes=framework == "Trainer",
         read_ahead=rng.choice((0, 1, 4)),
-        passing_seconds=step_seconds * rng.choice((0.02, 0.02, 0.5, 1.5)),
+        fast_forward_seconds=step_seconds * rng.choice((0.02, 0.02, 0.5, 1.5)),
         hides_gradients=may_hide and rng.random() < 0.35,
         saves_only_weights=not framework and rng.random() < 0.3,
     )

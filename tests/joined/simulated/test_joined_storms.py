@@ -59,10 +59,10 @@ def test_a_seed_determines_the_run():
 @pytest.mark.parametrize(
     ("target", "planted", "kinds", "finding"),
     [
-        ("meetings.Meetings.correct_later", lambda *_: None, [], "no sum of steps"),
+        ("sync_points.SyncPoints.correct_later", lambda *_: None, [], "no sum of steps"),
         ("start.Start._measure_delay", lambda self: self._host.now(), [], "different states: delay"),
         ("rounds.judge_updates", lambda plan, _: plan, ["nan"], "no sum of steps"),
-        ("attendance.find_late", lambda *_: [], ["hang"], "did not end"),
+        ("attendance.find_stalled", lambda *_: [], ["hang"], "did not end"),
         ("machine._STEPPING_SECONDS", 0.0, ["hang"], "without a pause"),
         ("summary._steps", lambda count: f"{count + 1} steps", [], "but the steps were"),
     ],

@@ -15,7 +15,9 @@ from stretto.simulation.joined.training import ROUNDING, ToySteps, ToyTraining
 
 pytestmark = pytest.mark.slow
 
-TRAINER = ToySteps(recipe=Recipe(framework="Trainer", batches=6, batch_size=1, counts_steps=True), repeats_batches=True)
+TRAINER = ToySteps(
+    recipe=Recipe(framework="Trainer", micro_batches=6, batch_size=1, counts_steps=True), recomputes=True
+)
 PLAIN = ToySteps(recipe=Recipe(batch_size=12, slices=12), read_ahead=2)
 
 
@@ -93,7 +95,7 @@ def test_a_slow_link_ends_the_sums():
 
 
 def test_a_spare_that_ends_last_does_not_spoil_the_result():
-    two_batches = replace(TRAINER, recipe=replace(TRAINER.recipe, batches=2))
+    two_batches = replace(TRAINER, recipe=replace(TRAINER.recipe, micro_batches=2))
     assert ONE_MACHINE in said(run(sharing(3, two_batches, steps=6)))
 
 
@@ -107,15 +109,15 @@ def test_weights_that_were_not_finite_end_the_claim_of_one_machine():
 
 @pytest.mark.parametrize("machine", [0, 2], ids=["source", "taker"])
 def test_a_script_that_dies_while_optimizer_states_are_copied_does_no_harm(monkeypatch, machine):
-    list_moments, struck = ToyScript.list_moments, []
+    list_optimizer_state, struck = ToyScript.list_optimizer_state, []
 
     def die_in_copy(script):
         if script.machine == machine and not struck:
             script.orders_left = 2
             struck.append(script)
-        return list_moments(script)
+        return list_optimizer_state(script)
 
-    monkeypatch.setattr(ToyScript, "list_moments", die_in_copy)
+    monkeypatch.setattr(ToyScript, "list_optimizer_state", die_in_copy)
     assert ONE_MACHINE in said(run(sharing(3, steps=4), Fault(1.5, "crash", (2,)), epochs=3)) and struck
 
 
@@ -123,7 +125,7 @@ def test_steps_that_are_lost_with_the_only_script_that_has_them_end_the_claim_of
     write, struck = ToyScript.write, []
 
     def die_in_write(script, blocks, **options):
-        script.orders_left = int(script.machine == 0 and script.position > 4 and not struck)
+        script.orders_left = int(script.machine == 0 and script.global_step > 4 and not struck)
         struck.extend([script] * script.orders_left)
         write(script, blocks, **options)
 
@@ -147,7 +149,7 @@ def test_after_a_power_cut_the_steps_between_the_saved_run_and_a_newer_checkpoin
         ("summing.describe_result", lambda *_: ONE_MACHINE, sharing(2, PLAIN), "kill", "has the samples of step"),
         ("divisions.step_tally.count", lambda *_: (48, 0.0), local(2), "kill", "but the final model lacks"),
         ("divisions.shared_steps._count_lead", lambda _: 0, local(2, PLAIN, 40), "add", "twice"),
-        ("divisions.shared_steps.SharedSteps._deal", lambda _, state, *__: state.sharing, local(2), "leave", "cost"),
+        ("divisions.shared_steps.SharedSteps._assign", lambda _, state, *__: state.sharing, local(2), "leave", "cost"),
     ],
 )
 def test_a_planted_fault_is_found(monkeypatch, target, planted, training, kind, finding):

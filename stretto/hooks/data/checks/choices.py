@@ -8,7 +8,7 @@ from typing import Final
 
 from ...shared.errors import UsageError
 from ..passes import DataProgress, Pass
-from ..shares import Seat
+from ..shards import Seat
 from ..sources import PATIENCE, Source, Sources
 from ..watch import withholds
 
@@ -31,7 +31,7 @@ class ChoiceChecks:
             return
         for each in self._progress.find_beginning(used):
             if each.steps == 1 and each.drew_last and each.drawn > leading.drawn and each.thread == get_ident():
-                self._warn_of_share(each.source)  # Ignite asks for no batch after the last one
+                self._warn_of_shard(each.source)  # Ignite asks for no batch after the last one
             elif each.source.is_in_order and not (each.finished or self._seat.parts.are_shared):
                 self._warn_of_turns(each.source)
 
@@ -46,7 +46,7 @@ class ChoiceChecks:
             self._on_evaluation(current)
         elif not current.divided:
             self.warn_of_length(source)
-        elif source.told_share is False:
+        elif source.told_shard is False:
             self._say(
                 f"The script has evaluated {source}, so its len() was that of all the data. Now it is divided. If a "
                 f"schedule uses that length, divide it by {self._seat.machines}."
@@ -86,16 +86,16 @@ class ChoiceChecks:
                 "torch.no_grad(). If the script loads a whole pass and then trains on it, add --data "
                 f"loader={current.source.number} --trust-data. {self._how_to_choose()}"
             )
-        self._warn_of_share(current.source)
+        self._warn_of_shard(current.source)
 
     def warn_of_length(self, whole: Source) -> None:
-        if whole.told_share:
+        if whole.told_shard:
             self._say(
                 f"The script gets all of {whole}, but an earlier len() has counted only this machine's batches. Take "
                 "that length inside torch.no_grad(), or name the training loader with --data."
             )
 
-    def _warn_of_share(self, source: Source) -> None:
+    def _warn_of_shard(self, source: Source) -> None:
         if withholds(self._seat, source):
             self._say(
                 f"{_without_step(source)} That is right if the script keeps these batches to train on them. To see all "

@@ -12,13 +12,13 @@ from ..digests import digest, length_of, split_digest
 from ..orders import Order
 from ..passes import DataProgress, Pass
 from ..random_streams import is_main_thread
-from ..shares import Seat
+from ..shards import Seat
 from ..sources import Source, dataset_of
 from .inputs import ModelInputs
 from .probes import has_position, probe, tells_apart
 
 _KEPT_EPOCHS: Final = 3
-_PROBED_MEETINGS: Final = 4
+_PROBED_SYNCS: Final = 4
 """A probe is sent this often, since another machine may reach its dataset a little later."""
 
 
@@ -29,7 +29,7 @@ class Comparisons:
         self._seat, self._progress, self._say, self._is_trusted = seat, progress, say, is_trusted
         self.inputs = ModelInputs(is_enabled=not is_trusted)
         self._probes: dict[str, Probe] = {}
-        self._probed = self._meetings_since_probe = 0
+        self._probed = self._syncs_since_probe = 0
         self._resumed = False
         self._splits: dict[Source, dict[str, str]] = {}
         self._unsent: dict[Source, Probe] = {}
@@ -47,8 +47,8 @@ class Comparisons:
         if leading is not None and divided and self._progress.epoch not in self._compared:
             self._keep_fingerprints(leading, [each for each in divided if each.source is not leading.source])
 
-    def on_meeting(self) -> None:
-        self._meetings_since_probe += 1
+    def on_sync(self) -> None:
+        self._syncs_since_probe += 1
         self._probes = {subject: one for subject, one in self._probes.items() if not one.may_differ}  # (one warning)
 
     def on_adopted_seed(self) -> None:
@@ -67,7 +67,7 @@ class Comparisons:
     @property
     def probes(self) -> dict[str, Probe]:
         """Samples of new training data, which must be equal on all machines, by a phrase for an error message."""
-        return self._probes if self._meetings_since_probe < _PROBED_MEETINGS else {}
+        return self._probes if self._syncs_since_probe < _PROBED_SYNCS else {}
 
     def fingerprints(self) -> dict[str, str]:
         """Return digests that must be equal on the first ranks of all machines, by a phrase for an error message."""
@@ -112,12 +112,12 @@ class Comparisons:
 
     def _keep_probes(self, sources: list[Source]) -> None:
         if sources:
-            self._probes, self._meetings_since_probe = dict(self.probes), 0
+            self._probes, self._syncs_since_probe = dict(self.probes), 0
         for source in dict.fromkeys(sources):
             self._probed += 1  # (the loaders' numbers differ if one machine makes more loaders)
             subject = f"training dataset {self._probed} ({source.kind})"
             self._probes[subject] = self._unsent.pop(source)
-        for subject in list(self._probes)[:-_PROBED_MEETINGS]:
+        for subject in list(self._probes)[:-_PROBED_SYNCS]:
             del self._probes[subject]
 
     def _keep_fingerprints(self, leading: Pass, others: list[Pass]) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from ..bookmark import Bookmark
 from ..passes import DataProgress, Pass
-from ..shares import Seat
+from ..shards import Seat
 
 
 class ResumeChecks:
@@ -19,7 +19,7 @@ class ResumeChecks:
 
     @property
     def is_inside_epoch(self) -> bool:
-        has_skipped = self._bookmark.loaded_steps is not None and self._bookmark.passed_over > 0
+        has_skipped = self._bookmark.loaded_steps is not None and self._bookmark.skipped_over > 0
         return self._progress.place.resumed_inside_epoch or has_skipped or self._batches_before_skipping() > 0
 
     def on_resume(self) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ...data import Division
+from ...data import RankData
 from ...settings import Options
 from ...shared.import_watch import fall_back, when_imported
 from ..rank import Rank
@@ -14,7 +14,7 @@ from .loop import Loop
 from .transformers import TrainerAdapter
 
 
-def install(rank: Rank, division: Division, options: Options, say: Callable[[str], None]) -> None:
+def install(rank: Rank, division: RankData, options: Options, say: Callable[[str], None]) -> None:
     loop = Loop(rank, division, options, say)
     when_imported("transformers.trainer", fall_back(TrainerAdapter(loop).patch, say))
     when_imported("accelerate.accelerator", fall_back(AccelerateAdapter(loop).patch, say))

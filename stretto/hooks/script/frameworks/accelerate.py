@@ -43,7 +43,7 @@ class AccelerateAdapter:
         self._events: str | None = ""
         """Of the first step; None after it."""
         self._sampler: object = None
-        self._is_dealing = self._is_in_loop = self._has_batch = self._reads_sync = self._is_after_backward = False
+        self._is_sharing = self._is_in_loop = self._has_batch = self._reads_sync = self._is_after_backward = False
         self._rates: list[float] | None = None
         self._idle_steps = 0
         self._hand: Hand | None = None
@@ -74,7 +74,7 @@ class AccelerateAdapter:
         is_free = self._events is not None and not self._loop.has_trainer
         if is_free and batches > 1 and not counts_batches_itself(accelerator):
             self._accelerator = accelerator
-            self._loop.division.on_recipe(Recipe(framework=_NAME, batches=batches))
+            self._loop.division.on_recipe(Recipe(framework=_NAME, micro_batches=batches))
 
     # The first step
 
@@ -100,7 +100,7 @@ class AccelerateAdapter:
         if self._loop.has_trainer:
             return
         self._loop.step.accumulates = not accelerator.sync_gradients
-        if self._is_dealing and not self._has_batch:
+        if self._is_sharing and not self._has_batch:
             raise UsageError(
                 "the script trains batches that do not come from its loader, as with itertools.cycle(), so they "
                 "cannot be dealt; loop over the loader again, or add --divide epochs"
@@ -123,7 +123,7 @@ class AccelerateAdapter:
         if events is None or self._loop.parts.recipe.framework != _NAME:
             return
         if _REGULAR_STEP.fullmatch(events) and self._accelerator.gradient_state.sync_gradients:
-            self._is_dealing = self._loop.parts.are_shared
+            self._is_sharing = self._loop.parts.are_shared
         else:
             self._loop.say_once(
                 "Accelerate's batches cannot be dealt. That needs one prepared loader, accumulate() and one "
@@ -136,35 +136,35 @@ class AccelerateAdapter:
     def _iterate(self, original: Callable[..., Iterator[Any]], loader: Any) -> Iterator[Any]:
         if self._loop.has_trainer or not torch.is_grad_enabled():
             return original(loader)
-        return self._deal(original(loader), loader)
+        return self._assign(original(loader), loader)
 
-    def _deal(self, batches: Iterator[Any], loader: Any) -> Iterator[Any]:
+    def _assign(self, batches: Iterator[Any], loader: Any) -> Iterator[Any]:
         """A loader is dealt once it has fed a step. A resumed loader has the sampler of the whole one."""
         sampler, parts = sampler_of(loader), self._loop.parts
         if self._events is not None and not (self._is_in_loop and self._events.endswith(_LOAD)):
             self._events, self._sampler, self._rates = "", sampler, None
-        if sampler is self._sampler and self._is_dealing and not self._slot:
+        if sampler is self._sampler and self._is_sharing and not self._slot:
             self._hand = None
-        position = parts.position
+        global_step = parts.global_step
         try:
             for number, batch in enumerate(batches):
-                if parts.position > position and not self._is_in_loop:
+                if parts.global_step > global_step and not self._is_in_loop:
                     self._sampler = sampler
                 trains = sampler is self._sampler
                 self._is_in_loop |= trains
                 self._has_batch = True
                 self._note(_LOAD if trains else _OTHER)
-                yield from self._choose(batch, loader, number) if trains and self._is_dealing else [batch]
+                yield from self._choose(batch, loader, number) if trains and self._is_sharing else [batch]
         except GeneratorExit:
-            if sampler is self._sampler and parts.position > position and not self._reads_sync:
+            if sampler is self._sampler and parts.global_step > global_step and not self._reads_sync:
                 self._doubt("has left its loop without ever reading sync_gradients")
             raise
         finally:
             self._is_in_loop &= sampler is not self._sampler
 
     def _doubt(self, sign: str) -> None:
-        if self._is_dealing:
-            self._loop.rank.sums.flaw = "the script seems to count batches, of which each machine gets fewer"
+        if self._is_sharing:
+            self._loop.rank.sums.deviation = "the script seems to count batches, of which each machine gets fewer"
             self._loop.say_once(
                 f"the script {sign}. If it ends after a number of batches, it makes more steps than alone, since it "
                 "gets only this machine's batches; let it count when accelerator.sync_gradients is true"
@@ -179,26 +179,26 @@ class AccelerateAdapter:
         """Accelerate counts the other machines' batches too, and so steps when it does alone."""
         accelerator, counted = self._accelerator, self._accelerator.step
         left = accelerator.gradient_accumulation_steps - self._slot
-        ends_with_pass = accelerator.gradient_state.sync_with_dataloader
-        ends_pass = ends_with_pass and loader.end_of_dataloader
+        ends_with_epoch = accelerator.gradient_state.sync_with_dataloader
+        ends_epoch = ends_with_epoch and loader.end_of_dataloader
         if self._hand is None:
-            length = length_of(loader) if ends_with_pass else None
+            length = length_of(loader) if ends_with_epoch else None
             self._hand = Hand(
                 self._loop.step, left if length is None else max(1, min(left, length - number)), scales_loss=True
             )
-        hand, ends_step = self._hand, left == 1 or ends_pass
+        hand, ends_step = self._hand, left == 1 or ends_epoch
         self._hand = None if ends_step else hand
         for own in hand.take(batch, ends_step=ends_step):
-            position = self._loop.parts.position
+            global_step = self._loop.parts.global_step
             yield own
             if ends_step and accelerator.step != counted and accelerator.distributed_type != "DEEPSPEED":
-                self._check_step(was_made=self._loop.parts.position > position)
-            if accelerator.step == counted and not ends_pass:
+                self._check_step(was_made=self._loop.parts.global_step > global_step)
+            if accelerator.step == counted and not ends_epoch:
                 self._loop.say_once(
                     "the script has read its training loader outside accumulate(), and got only this machine's "
                     "batches. If that loop evaluates, put it inside torch.no_grad()"
                 )
-        accelerator.step = 0 if ends_pass else counted + 1
+        accelerator.step = 0 if ends_epoch else counted + 1
 
     def _check_step(self, *, was_made: bool) -> None:
         """A script may leave out a step now and then, as after a loss that is not finite."""

@@ -90,9 +90,11 @@ class _Fit:
         trainer = self._trainer
         if not self._is_automatic:
             return Recipe()
-        ends_by_steps = trainer.max_steps > 0 and trainer.max_epochs in (None, -1) and not self._loop.parts.position
+        ends_by_steps = trainer.max_steps > 0 and trainer.max_epochs in (None, -1) and not self._loop.parts.global_step
         last_step = trainer.max_steps if ends_by_steps else None
-        return Recipe(framework=_NAME, batches=trainer.accumulate_grad_batches, last_step=last_step, counts_steps=True)
+        return Recipe(
+            framework=_NAME, micro_batches=trainer.accumulate_grad_batches, last_step=last_step, counts_steps=True
+        )
 
     def _judge_checkpoint(self) -> None:
         """A run that has divided its epochs has made fewer steps than these epochs have."""
@@ -109,7 +111,7 @@ class _Fit:
         if self._is_first_batch:
             self._is_first_batch = False
             self._judge_checkpoint()
-        self._loop.announce(trainer.global_step + 1, is_last=trainer.global_step + 1 == trainer.max_steps)
+        self._loop.announce(trainer.global_step + 1, needs_full_sync=trainer.global_step + 1 == trainer.max_steps)
         if not self._loop.parts.are_shared:
             return original(owner, optimizer, index, inputs)
         left = trainer.accumulate_grad_batches - index % trainer.accumulate_grad_batches

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from ...data import Division
+from ...data import RankData
 from ...settings import Options
 from ...shared.recipes import Recipe
 from ..rank import Rank
@@ -18,7 +18,7 @@ from ..shared_step import SharedStep
 class Loop:
     """``has_trainer``: whether a framework runs the whole loop now."""
 
-    def __init__(self, rank: Rank, division: Division, options: Options, say: Callable[[str], None]) -> None:
+    def __init__(self, rank: Rank, division: RankData, options: Options, say: Callable[[str], None]) -> None:
         self.rank, self.step, self.division, self.parts = rank, rank.step, division, division.parts
         self.options, self._say = options, say
         self._said: set[str] = set()
@@ -49,15 +49,15 @@ class Loop:
             self.step.cancel()
             self.division.on_recipe(Recipe())
 
-    def announce(self, number: int, *, is_last: bool) -> None:
+    def announce(self, number: int, *, needs_full_sync: bool) -> None:
         """A step begins. A later training of the same script continues the count of the earlier one.
 
         Where epochs are divided, ``--steps`` counts the optimizer's steps, which differ after some resumes.
         """
         if self._offset is None:
-            self._offset = self.parts.position + 1 - number if self.parts.position else 0
+            self._offset = self.parts.global_step + 1 - number if self.parts.global_step else 0
         if self.parts.are_shared or self.options.last_step is None:
-            self.rank.announce(number + self._offset, is_last=is_last)
+            self.rank.announce(number + self._offset, needs_full_sync=needs_full_sync)
 
     def warn_of_best_model(self) -> None:
         self.say_once(
@@ -74,7 +74,7 @@ class Hand:
 
     def __init__(self, step: SharedStep, count: int, *, scales_loss: bool) -> None:
         self._scales_loss = scales_loss
-        self._step, self._own, self._seen = step, step.deal(count), 0
+        self._step, self._own, self._seen = step, step.assignment(count), 0
         self._held: tuple[Any, float] | None = None
 
     def take(self, batch: Any, *, ends_step: bool) -> list[Any]:

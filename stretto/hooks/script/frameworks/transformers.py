@@ -79,9 +79,9 @@ class _Training:
         if not self._has_recipe:
             self._has_recipe = True
             recipe = read_recipe(self._trainer, loader, self._checkpoint)
-            if loop.parts.position:  # (the run counts on through a later training)
+            if loop.parts.global_step:  # (the run counts on through a later training)
                 recipe = replace_fields(
-                    recipe, steps=0, last_step=recipe.last_step and loop.parts.position + recipe.last_step
+                    recipe, steps=0, last_step=recipe.last_step and loop.parts.global_step + recipe.last_step
                 )
             loop.division.on_recipe(recipe, loader)
             self._check_resume()
@@ -109,9 +109,9 @@ class _Training:
         loaded = original(*args, **kwargs)
         self._batches, number = loaded[0], self._trainer.state.global_step + 1
         if self._batches:
-            self._loop.announce(number, is_last=self._needs_shared_weights(number))
+            self._loop.announce(number, needs_full_sync=self._needs_shared_weights(number))
             if self._loop.parts.are_shared and not counts_batches_itself(self._trainer.accelerator):
-                self._deal()
+                self._assign()
         return loaded
 
     def _needs_shared_weights(self, number: int) -> bool:
@@ -121,10 +121,10 @@ class _Training:
         plans = (args.save_strategy, state.save_steps), (args.eval_strategy, state.eval_steps)
         return number == state.max_steps or any(by == "steps" and every and not number % every for by, every in plans)
 
-    def _deal(self) -> None:
+    def _assign(self) -> None:
         """This machine's batches come last, because the ranks average their gradients with the last batch."""
         count = len(self._batches)
-        own = self._step.deal(count)
+        own = self._step.assignment(count)
         if self._step.is_passed and not self._trainer.is_deepspeed_enabled:  # (DeepSpeed steps the scheduler)
             own = range(0)
             self._turn_optimizer_off()
@@ -165,7 +165,7 @@ class _Training:
             if control.should_evaluate and trainer.args.metric_for_best_model:
                 loop.warn_of_best_model()
             control.should_evaluate = control.should_save = False
-        if trainer.state.global_step and loop.parts.passes(loop.parts.position):
+        if trainer.state.global_step and loop.parts.passes(loop.parts.global_step):
             control.should_log = False
             vars(trainer)["_globalstep_last_logged"] = trainer.state.global_step
             args[0].zero_()  # (the sum of the losses since that step)

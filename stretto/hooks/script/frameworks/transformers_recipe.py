@@ -29,7 +29,7 @@ def read_recipe(trainer: Any, loader: Any, checkpoint: str | None) -> Recipe:
     last_step = args.max_steps if args.max_steps > 0 else None
     return Recipe(
         framework="Trainer",
-        batches=1 if counts_batches_itself(trainer.accelerator) else batches,
+        micro_batches=1 if counts_batches_itself(trainer.accelerator) else batches,
         batch_size=args.train_batch_size,
         slices=_count_slices(loader),
         is_mean=_has_mean_loss(trainer),

@@ -8,7 +8,7 @@ from typing import NamedTuple, Protocol
 from stretto.hooks.messages import Resume
 from stretto.joined.protocol.plan import NewSlots, Plan
 from stretto.joined.protocol.run_state import RunState
-from stretto.joined.protocol.status import Report, Status, Training
+from stretto.joined.protocol.status import Participant, Report, Status
 
 
 class Extent(NamedTuple):
@@ -38,13 +38,17 @@ class Division(Protocol):
     def count_machines(self, state: RunState, statuses: Sequence[Status]) -> int:
         """Return how many machines run the command."""
 
-    def select(self, state: RunState, statuses: Sequence[Status], training: Sequence[Training]) -> list[Training]:
+    def select(
+        self, state: RunState, statuses: Sequence[Status], participants: Sequence[Participant]
+    ) -> list[Participant]:
         """Return the waiting scripts that take part in the next round. The others keep waiting."""
 
-    def prepare(self, state: RunState, statuses: Sequence[Status], training: Sequence[Training]) -> RunState:
+    def prepare(self, state: RunState, statuses: Sequence[Status], participants: Sequence[Participant]) -> RunState:
         """Check the scripts' data, and return the state from which a round is planned."""
 
-    def plan(self, state: RunState, statuses: Sequence[Status], training: Sequence[Training], new: NewSlots) -> Plan:
+    def plan(
+        self, state: RunState, statuses: Sequence[Status], participants: Sequence[Participant], new: NewSlots
+    ) -> Plan:
         """Return the plan of a round, before the updates are known."""
 
     def find_short(self, plan: Plan) -> dict[int, int]:
@@ -56,7 +60,7 @@ class Division(Protocol):
     def find_factor(self, state: RunState, plan: Plan) -> float:
         """Return the default factor on the learning rates of the next steps."""
 
-    def measure_speeds(self, training: Sequence[Training]) -> Mapping[int, float]:
+    def measure_speeds(self, participants: Sequence[Participant]) -> Mapping[int, float]:
         """Return the speeds by which a later run should divide its work; nothing if there are none."""
 
     def complete(self, order: Resume, state: RunState, machine: int) -> Resume:
@@ -72,5 +76,5 @@ class Division(Protocol):
 
     def measure_pace(self, state: RunState, report: Report) -> Pace: ...
 
-    def part_of(self, state: RunState, machine: int) -> float:
+    def fraction_of(self, state: RunState, machine: int) -> float:
         """Return a machine's part of the work, from 0 to 1."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 
-from stretto.joined.protocol.ledger import Ledger, Mark, Share
+from stretto.joined.protocol.ledger import Ledger, Mark, Shard
 
 _HARMFUL: Final = 0.03
 
@@ -25,24 +25,24 @@ def count(ledger: Ledger, parts: Sequence[int], finished: Collection[int]) -> Ta
         parts: of the data, one for each machine.
         finished: the machines whose scripts have reached their own end without lagging. They miss nothing beyond it.
     """
-    shares = [ledger.shares.get(machine, Share()) for machine in range(len(parts))]
-    ahead = max(range(len(parts)), key=lambda machine: _progress(shares[machine], parts[machine]))
-    furthest, missed = shares[ahead], 0
+    shards = [ledger.shards.get(machine, Shard()) for machine in range(len(parts))]
+    ahead = max(range(len(parts)), key=lambda machine: _progress(shards[machine], parts[machine]))
+    furthest, missed = shards[ahead], 0
     epoch, position = _read_until(furthest)
-    for machine, share in enumerate(shares):
-        size = share.size or furthest.size * parts[machine] // parts[ahead]
+    for machine, shard in enumerate(shards):
+        size = shard.size or furthest.size * parts[machine] // parts[ahead]
         scale = size / furthest.size if furthest.size else parts[machine] / parts[ahead]
-        end = share.reader.mark if machine in finished else Mark(epoch, round(position * scale))
-        missed += share.missed + (share.mark or ledger.beginning(size)).distance_to(end, size)
-    return Tally(sum(share.trained for share in shares), sum(share.repeated for share in shares), missed)
+        end = shard.reader.mark if machine in finished else Mark(epoch, round(position * scale))
+        missed += shard.missed + (shard.mark or ledger.beginning(size)).distance_to(end, size)
+    return Tally(sum(shard.trained for shard in shards), sum(shard.repeated for shard in shards), missed)
 
 
-def _read_until(share: Share) -> Mark:
-    return max(share.mark or Mark(), share.reader.mark)
+def _read_until(shard: Shard) -> Mark:
+    return max(shard.mark or Mark(), shard.reader.mark)
 
 
-def _progress(share: Share, part: int) -> tuple[int, float]:
-    epoch, position = _read_until(share)
+def _progress(shard: Shard, part: int) -> tuple[int, float]:
+    epoch, position = _read_until(shard)
     return epoch, position / part
 
 
@@ -54,7 +54,7 @@ def describe(ledger: Ledger, parts: Sequence[int], finished: Collection[int], *,
     trained, repeated, missed = count(ledger, parts, finished)
     how = "equally" if len(set(parts)) == 1 else ":".join(map(str, parts))
     is_exact = ledger.is_exact and (ledger.is_regular or not (repeated or missed))
-    is_exact &= len(ledger.shares) == len(parts)  # (else the size of a share is extrapolated)
+    is_exact &= len(ledger.shards) == len(parts)  # (else the size of a share is extrapolated)
     return (
         f"{ledger.first.loader} was divided {how}; up to the last exchange, {trained:,} {ledger.first.unit} were "
         f"trained, {repeated:,} repeated and {missed:,} missed{'' if is_exact else ', by a rough estimate'}"

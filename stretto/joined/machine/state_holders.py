@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from stretto.hooks.messages import Follower, Order, ReadFollowers, WriteFollowers
+from stretto.hooks.messages import Order, ReadState, StateTensor, WriteState
 from stretto.joined.protocol.layout import Slot
 
 
@@ -17,10 +17,10 @@ def find_replicas(holders: Mapping[Slot, Sequence[int]]) -> list[list[int]]:
     return list(groups.values())
 
 
-class RankFollowers:
+class StateHolders:
     """The first rank of each group of ``replicas`` offers its followers, and all its ranks get the result."""
 
-    def __init__(self, by_rank: Mapping[int, Sequence[Follower]], replicas: Sequence[Sequence[int]]) -> None:
+    def __init__(self, by_rank: Mapping[int, Sequence[StateTensor]], replicas: Sequence[Sequence[int]]) -> None:
         self._replicas = replicas
         self.offered = [
             replace(x, name=f"{number} {x.name}") for number, ranks in enumerate(replicas) for x in by_rank[ranks[0]]
@@ -30,5 +30,5 @@ class RankFollowers:
         orders: dict[int, Order] = {}
         for number, ranks in enumerate(self._replicas):
             own = {name.partition(" ")[2]: at for name, at in offsets.items() if name.startswith(f"{number} ")}
-            orders |= {ranks[0]: WriteFollowers(own)} if writes else dict.fromkeys(ranks, ReadFollowers(own))
+            orders |= {ranks[0]: WriteState(own)} if writes else dict.fromkeys(ranks, ReadState(own))
         return orders

@@ -13,11 +13,11 @@ from stretto.joined.protocol.attendance import find_final
 from stretto.joined.protocol.divisions import paces, tally
 from stretto.joined.protocol.divisions.interface import Extent, Pace
 from stretto.joined.protocol.plan import NewSlots, Plan, commit, plan_round
-from stretto.joined.protocol.run_state import Record, RunState
-from stretto.joined.protocol.status import RUNNING, Report, Status, Training, furthest_first
+from stretto.joined.protocol.run_state import RunConfig, RunState
+from stretto.joined.protocol.status import RUNNING, Participant, Report, Status, furthest_first
 
 
-class EpochShares:
+class DividedEpochs:
     """Implements :class:`~stretto.joined.protocol.divisions.interface.Division`."""
 
     vacancy = (
@@ -25,53 +25,57 @@ class EpochShares:
         "else with the invitation"
     )
 
-    def __init__(self, record: Record) -> None:
-        self._record = record
+    def __init__(self, config: RunConfig) -> None:
+        self._config = config
 
     def count_machines(self, state: RunState, statuses: Sequence[Status]) -> int:
-        return self._record.machines
+        return self._config.machines
 
-    def select(self, state: RunState, statuses: Sequence[Status], training: Sequence[Training]) -> list[Training]:
-        return list(training)
+    def select(
+        self, state: RunState, statuses: Sequence[Status], participants: Sequence[Participant]
+    ) -> list[Participant]:
+        return list(participants)
 
-    def prepare(self, state: RunState, statuses: Sequence[Status], training: Sequence[Training]) -> RunState:
-        state = paces.set_paces(state, training)
-        data_checks.check_data(furthest_first(training, state), state)
-        inputs = equal_inputs.compare(state.inputs, {one.machine: one.report.data for one in training})
+    def prepare(self, state: RunState, statuses: Sequence[Status], participants: Sequence[Participant]) -> RunState:
+        state = paces.set_paces(state, participants)
+        data_checks.check_data(furthest_first(participants, state), state)
+        inputs = equal_inputs.compare(state.inputs, {one.machine: one.report.data for one in participants})
         running = {status.machine for status in statuses if status.state in RUNNING}
-        last_step = training[0].report.data.recipe.last_step
-        vacant = frozenset(range(self._record.machines)) - running
+        last_step = participants[0].report.data.recipe.last_step
+        vacant = frozenset(range(self._config.machines)) - running
         return replace(state, inputs=inputs, data=replace(state.data, vacant=vacant), last_step=last_step)
 
-    def plan(self, state: RunState, statuses: Sequence[Status], training: Sequence[Training], new: NewSlots) -> Plan:
-        return plan_round(state, self._record, training, new)
+    def plan(
+        self, state: RunState, statuses: Sequence[Status], participants: Sequence[Participant], new: NewSlots
+    ) -> Plan:
+        return plan_round(state, self._config, participants, new)
 
     def find_short(self, plan: Plan) -> dict[int, int]:
-        return paces.find_short(plan, self._record)
+        return paces.find_short(plan, self._config)
 
     def commit(self, plan: Plan, fragments: range, count: int, survivors: Collection[int | None]) -> RunState:
-        reports = {one.machine: one.report for one in plan.training if one.machine in survivors}
+        reports = {one.machine: one.report for one in plan.participants if one.machine in survivors}
         started = {m: [checksum for _, checksum in report.new] for m, report in reports.items() if report.is_first}
         readings = {machine: report.data.reading for machine, report in reports.items()}
         data = ledger.commit(plan.state.data, readings, started, plan.weights)
         state = replace(commit(plan, fragments, count, survivors), data=data)
-        return paces.slow_down(state, self._record, plan.training) if self._record.is_default else state
+        return paces.slow_down(state, self._config, plan.participants) if self._config.is_default else state
 
     def find_factor(self, state: RunState, plan: Plan) -> float:
-        data = plan.training[0].report.data
-        if state.last_step or not rates.has_default_factor(self._record.options, is_divided=data.is_divided):
+        data = plan.participants[0].report.data
+        if state.last_step or not rates.has_default_factor(self._config.options, is_divided=data.is_divided):
             return 1.0
-        return rates.default_factor(state, [*map(self._record.share_of, plan.weights)], data.max_shortening)
+        return rates.default_factor(state, [*map(self._config.share_of, plan.weights)], data.max_shortening)
 
-    def measure_speeds(self, training: Sequence[Training]) -> Mapping[int, float]:
-        return paces.measure_speeds(self._record, training)
+    def measure_speeds(self, participants: Sequence[Participant]) -> Mapping[int, float]:
+        return paces.measure_speeds(self._config, participants)
 
     def complete(self, order: Resume, state: RunState, machine: int) -> Resume:
         data, shortfall = ledger.order_for(state.data, machine), ledger.shortfall_for(state.data, machine)
         return dataclasses.replace(order, data=data, shortfall=shortfall)
 
     def describe(self, statuses: Sequence[Status], state: RunState) -> str:
-        line = tally.describe(*self._find_result(statuses, state), has_own_data=self._record.options.data == "own")
+        line = tally.describe(*self._find_result(statuses, state), has_own_data=self._config.options.data == "own")
         return f"{line}; at first, the machines trained the same batches" if state.inputs.was_equal else line
 
     def warn_of_loss(self, statuses: Sequence[Status], state: RunState) -> str:
@@ -83,16 +87,16 @@ class EpochShares:
 
     def _find_result(self, statuses: Sequence[Status], state: RunState) -> tuple[ledger.Ledger, list[int], list[int]]:
         """Return the arguments of :func:`tally.count`."""
-        final, record = find_final(statuses, state), self._record
+        final, config = find_final(statuses, state), self._config
         included = ((final and final.state_of_script) or state).data
-        level = [status for status in statuses if status is final or not state.of(status.machine).missed]
-        finished = [status.machine for status in level if status.state == "finished" and status.machine is not None]
-        return included, [*map(record.share_of, range(record.machines))], finished
+        active = [status for status in statuses if status is final or not state.of(status.machine).missed]
+        finished = [status.machine for status in active if status.state == "finished" and status.machine is not None]
+        return included, [*map(config.share_of, range(config.machines))], finished
 
     def measure_extent(self, state: RunState) -> Extent:
         if state.data.first is None:
             return Extent("steps", None, None)
-        shares = state.data.shares.values()
+        shares = state.data.shards.values()
         epochs = (one.mark.epoch + one.mark.position / one.size for one in shares if one.mark and one.size)
         return Extent(state.data.first.unit, sum(share.trained for share in shares), max(epochs, default=None))
 
@@ -102,5 +106,5 @@ class EpochShares:
         without_hooks = report.step_seconds - report.overhead.step
         return Pace(speed, speed * report.step_seconds / without_hooks if without_hooks > 0 else speed)
 
-    def part_of(self, state: RunState, machine: int) -> float:
-        return self._record.share_of(machine) / sum(map(self._record.share_of, range(self._record.machines)))
+    def fraction_of(self, state: RunState, machine: int) -> float:
+        return self._config.share_of(machine) / sum(map(self._config.share_of, range(self._config.machines)))

@@ -34,7 +34,7 @@ class Seat:
     machine: int
     machines: int
     streams: RandomStreams
-    share: Turns
+    shard: Turns
     parts: StepParts
     may_fill: bool = False
 
@@ -50,7 +50,7 @@ class Seat:
     @property
     def turns(self) -> Turns:
         """This machine's positions in an epoch. With shared steps, each machine goes through all of them."""
-        return _WHOLE if self.parts.are_shared else self.share
+        return _WHOLE if self.parts.are_shared else self.shard
 
 
 def divide(sampler: Any, seat: Seat, order: Order, *, is_padded: bool = False) -> Any:
@@ -67,15 +67,15 @@ def divide(sampler: Any, seat: Seat, order: Order, *, is_padded: bool = False) -
         is_padded |= hasattr(sampler, "num_processes")
         return _copy_with(sampler, batch_sampler=divide(sampler.batch_sampler, seat, order, is_padded=is_padded))
     if is_divided_by_samples(sampler):
-        share = _copy_with(sampler, sampler=divide(sampler.sampler, seat, order))
-        if isinstance(share.sampler, _SampleShare):
-            share.sampler.batching = share.batch_size, share.drop_last
-        return _LastPair(share) if not (is_padded or seat.parts.are_shared) and _ends_with_one(share) else share
+        shard = _copy_with(sampler, sampler=divide(sampler.sampler, seat, order))
+        if isinstance(shard.sampler, _SampleShard):
+            shard.sampler.batching = shard.batch_size, shard.drop_last
+        return _LastPair(shard) if not (is_padded or seat.parts.are_shared) and _ends_with_one(shard) else shard
     if type(sampler) is DistributedSampler:
         if order.digest is None:  # len() also comes here, perhaps after set_epoch() for the next pass
             order.digest = digest(length_of(sampler.dataset), sampler.shuffle and sampler.seed + sampler.epoch)
-        return _RankShare(_copy_with(sampler), seat.turns, order)
-    return (_SampleShare if _is_plain_sampler(sampler) else _BatchShare)(sampler, seat, order)
+        return _RankShard(_copy_with(sampler), seat.turns, order)
+    return (_SampleShard if _is_plain_sampler(sampler) else _BatchShard)(sampler, seat, order)
 
 
 def is_divided_by_samples(batches: Any) -> bool:
@@ -141,7 +141,7 @@ def _copy_with(original: Any, **attributes: object) -> Any:
     return changed
 
 
-def pass_on_state(wrapper: object, inner: object) -> None:
+def delegate_state(wrapper: object, inner: object) -> None:
     """Let a stateful loader save and restore ``inner``. It looks for the methods without ``__getattr__``."""
     vars(wrapper).update({name: getattr(inner, name) for name in _STATE_METHODS if hasattr(inner, name)})
 
@@ -151,7 +151,7 @@ class LateSampler:
 
     def __init__(self, whole: object, current: Callable[[], Any], cursor: Callable[[], Cursor] | None) -> None:
         self._current, self._cursor = current, cursor
-        pass_on_state(self, whole)
+        delegate_state(self, whole)
 
     def __iter__(self) -> Iterator[Any]:
         batches = iter(self._current())
@@ -166,7 +166,7 @@ def _follow(cursor: Cursor, batches: Iterator[Any]) -> Iterator[Any]:
 
 
 @dataclass
-class _RankShare:
+class _RankShard:
     """The ranks take turns in their machine's share, so that the share does not depend on their number."""
 
     sampler: Any
@@ -176,8 +176,8 @@ class _RankShare:
     def __len__(self) -> int:
         """As with more ranks, the last step is filled or dropped. Equal shares thus have equal lengths."""
         size = len(self.sampler.dataset)
-        share = self.turns.part * size if self.turns.are_equal else self.turns.count(size)
-        return (math.floor if self.sampler.drop_last else math.ceil)(share / int(self.sampler.num_replicas))
+        shard = self.turns.part * size if self.turns.are_equal else self.turns.count(size)
+        return (math.floor if self.sampler.drop_last else math.ceil)(shard / int(self.sampler.num_replicas))
 
     def __iter__(self) -> Iterator[int]:
         own, size = self.sampler, len(self.sampler.dataset)
@@ -193,7 +193,7 @@ class _RankShare:
 
 
 @dataclass
-class _SampleShare:
+class _SampleShard:
     """A share of one of PyTorch's samplers. These use the global generator only for their first index."""
 
     sampler: Any
@@ -245,7 +245,7 @@ class _LastPair:
 
 
 @dataclass
-class _BatchShare:
+class _BatchShard:
     """A share of the batches of any batch sampler."""
 
     sampler: Any
@@ -260,10 +260,10 @@ class _BatchShare:
         return self.seat.count(len(self.sampler))
 
     def __iter__(self) -> Iterator[Any]:
-        return Dealer(lambda: iter(self.sampler), self.seat, self.order, _RepeatedGroups(self.sampler).check)
+        return ShardIterator(lambda: iter(self.sampler), self.seat, self.order, _RepeatedGroups(self.sampler).check)
 
 
-class Dealer:
+class ShardIterator:
     """Reads the batches of all machines, and returns this machine's.
 
     With equal shares, the inner iterator is equally far on all machines, and its saved state needs no addition.
@@ -279,7 +279,7 @@ class Dealer:
         with self._common:
             self.inner: Any = start()
         self._position = restored_batches(self.inner)
-        pass_on_state(self, self.inner)
+        delegate_state(self, self.inner)
         if hasattr(self.inner, "load_state_dict") and not self._turns.are_equal:
             self.state_dict, self.load_state_dict = self._save, self._load
 
@@ -290,7 +290,7 @@ class Dealer:
         self._position = (state := dict(state)).pop(_POSITION, 0)
         self.inner.load_state_dict(state)
 
-    def __iter__(self) -> Dealer:
+    def __iter__(self) -> ShardIterator:
         return self
 
     def __next__(self) -> Any:
@@ -325,7 +325,7 @@ class Dealer:
             self._order.later_digests = self._order.later_digests | {self._position: digest(summarize(batch))}
 
 
-class StreamShare(Dealer):
+class StreamShard(ShardIterator):
     """The share of a loader that has no sampler."""
 
     def __next__(self) -> Any:

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from ..messages import Follower
+from ..messages import StateTensor
 from .parts import local_part, plain_parts
 
 _SCHEDULED: Final = ("lr", "momentum", "weight_decay")
@@ -28,7 +28,7 @@ class Companions(NamedTuple):
     plateaus: Sequence[Any] = ()
 
 
-class Moments:
+class OptimizerTransfer:
     """Lasts for one meeting. ``trained``: the tensors of the optimizers, by name."""
 
     def __init__(self, optimizers: Sequence[Optimizer], trained: Mapping[str, Tensor], companions: Companions) -> None:
@@ -65,8 +65,8 @@ class Moments:
                 parts = plain_parts(name, local_part(value))
                 self._tensors |= {f"{label} {x.dtype} {list(x.shape)}": x for label, x in parts}
 
-    def describe(self) -> list[Follower]:
-        return [Follower(name, str(x.dtype), x.nbytes, 0, is_averaged=False) for name, x in self._tensors.items()]
+    def describe(self) -> list[StateTensor]:
+        return [StateTensor(name, str(x.dtype), x.nbytes, 0, is_averaged=False) for name, x in self._tensors.items()]
 
     def write(self, memory: Tensor, offsets: Mapping[str, int]) -> None:
         for name in offsets.keys() & self._tensors.keys():

@@ -4,31 +4,35 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from stretto.hooks.shared.deals import Deal, find_part, fit
+from stretto.hooks.shared.assignments import Assignment, assign_step, fit
 from stretto.hooks.shared.recipes import Recipe, choose
 
 SPEEDS = st.lists(st.sampled_from([0, 0.1, 1, 1, 1.7, 3]), min_size=1, max_size=9).filter(any)
 
 
-def samples_of(deal, machine, step, batches, usual, samples, batch_size):
-    part = find_part(deal, machine, step, batches, usual)
-    return [(batch, at) for batch in part.batches for at in part.slice(samples, batch_size, step)]
+def samples_of(assignment, machine, step, batches, usual, samples, batch_size):
+    part = assign_step(assignment, machine, step, batches, usual)
+    return [(batch, at) for batch in part.micro_batches for at in part.slice(samples, batch_size, step)]
 
 
 @given(SPEEDS, st.integers(1, 12), st.integers(9, 20))
 def test_each_sample_of_a_step_belongs_to_one_machine_even_if_the_step_is_short(speeds, usual, batch_size):
-    deal = Deal(0, fit(speeds, usual, batch_size))
+    assignment = Assignment(0, fit(speeds, usual, batch_size))
     for step in range(40):
         batches, samples = 1 + step % usual, 1 + step % batch_size
-        found = [x for m in range(len(speeds)) for x in samples_of(deal, m, step, batches, usual, samples, batch_size)]
+        found = [
+            x for m in range(len(speeds)) for x in samples_of(assignment, m, step, batches, usual, samples, batch_size)
+        ]
         assert sorted(found) == [(batch, at) for batch in range(batches) for at in range(samples)]
 
 
 @given(SPEEDS, st.integers(1, 12), st.integers(9, 20))
 def test_a_machine_has_something_in_each_step_and_its_part_on_average(speeds, batches, batch_size):
-    deal = Deal(0, fit(speeds, batches, batch_size))
-    for machine, part in enumerate(deal.parts):
-        counts = [len(samples_of(deal, machine, step, batches, batches, batch_size, batch_size)) for step in range(200)]
+    assignment = Assignment(0, fit(speeds, batches, batch_size))
+    for machine, part in enumerate(assignment.parts):
+        counts = [
+            len(samples_of(assignment, machine, step, batches, batches, batch_size, batch_size)) for step in range(200)
+        ]
         assert all(counts) if speeds[machine] else not any(counts)
         assert sum(counts) / (200 * batches * batch_size) == pytest.approx(part, abs=0.01)
 

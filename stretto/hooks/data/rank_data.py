@@ -21,7 +21,7 @@ from .checks.resumes import ResumeChecks
 from .loaders import Loaders
 from .passes import DataProgress, Pass, Place
 from .random_streams import RandomStreams, is_pool_worker, seed_process
-from .shares import Seat
+from .shards import Seat
 from .slices import Slices
 from .sources import Sources
 from .step_parts import StepParts
@@ -29,7 +29,7 @@ from .turns import Turns
 from .watch import Watch
 
 
-class Division:
+class RankData:
     """The data of one rank.
 
     Args:
@@ -62,15 +62,15 @@ class Division:
         self._seed, self._say = seed, say
         self._choice = choice if machines > 1 else "own"
         self.parts = parts or StepParts(EPOCHS, machine, ())
-        share = Turns(machine, shares or [1] * machines)
+        shard = Turns(machine, shares or [1] * machines)
         self._seat = Seat(
-            machine, machines, RandomStreams(machine, keeps_orders=keeps_orders), share, self.parts, fills_shares
+            machine, machines, RandomStreams(machine, keeps_orders=keeps_orders), shard, self.parts, fills_shares
         )
         self._sources = Sources(self._choice, self._seat.streams)
         self._progress = DataProgress()
-        self._bookmark = Bookmark(self._progress, share)
+        self._bookmark = Bookmark(self._progress, shard)
         self.slices = Slices(self.parts, self._progress)
-        self.on_pass_end: Callable[[], None] = lambda: None
+        self.on_epoch_end: Callable[[], None] = lambda: None
         """Called on all ranks when the script asks the training pass for a batch after its last one."""
         self._watch = Watch(self._seat, self._sources, self._progress)
         say = Notes(say).say_once
@@ -79,9 +79,9 @@ class Division:
         self.comparisons = Comparisons(self._seat, self._progress, say, is_trusted=is_trusted)
 
     @classmethod
-    def from_settings(cls, settings: Settings, say: Callable[[str], None]) -> Division:
+    def from_settings(cls, settings: Settings, say: Callable[[str], None]) -> RankData:
         seat, options = (settings.machine, settings.machines), settings.options
-        parts = StepParts(settings.division or options.divide, settings.machine, settings.parts)
+        parts = StepParts(settings.division or options.divide, settings.machine, settings.fractions)
         return cls(
             *seat,
             options.seed,
@@ -164,9 +164,9 @@ class Division:
         self._bookmark.loaded_steps = position - self._progress.steps
         self._resumes.on_resume()
 
-    def on_meeting(self, order: DataOrder | None, shortfall: Shortfall | None = None) -> None:
+    def on_sync(self, order: DataOrder | None, shortfall: Shortfall | None = None) -> None:
         """Note that the machines have compared their data, and follow what the run says about this share."""
-        self.comparisons.on_meeting()
+        self.comparisons.on_sync()
         self._bookmark.hand_on(shortfall)
         if order is not None and order.seed is None:
             self._bookmark.follow(order)
@@ -179,7 +179,7 @@ class Division:
             fingerprints=self.comparisons.fingerprints(),
             samples=self.comparisons.samples,
             is_divided=self.is_divided,
-            steps_per_pass=self._progress.steps_per_pass,
+            steps_per_epoch=self._progress.steps_per_epoch,
             max_shortening=self._progress.max_shortening,
             inputs=tuple(self.comparisons.inputs.digests),
             has_all_inputs=self.comparisons.inputs.is_done,
@@ -199,16 +199,16 @@ class Division:
         return self.parts.describe(current.batch_size or 0, self.slices.count_slices(current.source))
 
     @property
-    def steps_per_pass(self) -> int:
-        return self._progress.steps_per_pass
+    def steps_per_epoch(self) -> int:
+        return self._progress.steps_per_epoch
 
     @property
-    def ends_pass(self) -> bool:
+    def ends_epoch(self) -> bool:
         """Whether the latest step may be the last of a pass over the training data. Equal on all ranks.
 
         It is true for two steps of a pass if the first of them cannot know about the second.
         """
-        return self._progress.ends_pass
+        return self._progress.ends_epoch
 
     @property
     def is_divided(self) -> bool:
@@ -247,6 +247,6 @@ class Division:
 
     def _on_finish(self, current: Pass) -> None:
         if self._progress.has_ended(current):
-            self.on_pass_end()
+            self.on_epoch_end()
         self._watch.pause_after(current)
         self._choices.on_finish(current)

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from torch import Tensor
 from torch.optim import Optimizer
 
-from ..messages import Follower
+from ..messages import StateTensor
 from ..shared.checksum import checksum
 from ..shared.dtypes import byte_view
 from .modules import Contents, Modules
@@ -24,7 +24,7 @@ class _Found(NamedTuple):
     is_averaged: bool
 
 
-class Followers:
+class ChangedBuffers:
     """A follower is named by the class of its module, its key, its form, and its number among those that are alike.
 
     So a wrapper such as DDP, which only one machine may have, changes no name. Trained tensors are counted too, since a
@@ -36,12 +36,12 @@ class Followers:
         self._found: dict[str, _Found] = {}
         self._healed: set[str] = set()
 
-    def describe(self, optimizers: Sequence[Optimizer]) -> list[Follower]:
+    def describe(self, optimizers: Sequence[Optimizer]) -> list[StateTensor]:
         """Return those that have changed and are healthy. All can be read until :meth:`release`."""
         self._find(optimizers)
         healed, self._healed = self._healed, set()
         return [
-            Follower(name, str(x.dtype), x.nbytes, checksum(x), is_averaged and x.is_floating_point())
+            StateTensor(name, str(x.dtype), x.nbytes, checksum(x), is_averaged and x.is_floating_point())
             for name, (x, has_changed, is_averaged) in self._found.items()
             if has_changed and name not in healed and not x.isnan().any()
         ]

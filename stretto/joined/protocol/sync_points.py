@@ -20,7 +20,7 @@ from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Report, Status
 
 
-class Meetings:
+class SyncPoints:
     """Owns the offer of this machine, from the arrival of its ranks until a round has taken it.
 
     Attributes:
@@ -32,7 +32,7 @@ class Meetings:
         self.script, self._weights = script, weights
         self.report: Report | None = None
         self.is_released = False
-        self._position = 0
+        self._global_step = 0
         self._taken: Sequence[Block] = ()
         self._norm: float | None = None
         self._corrections: dict[Block, int] = {}
@@ -54,13 +54,13 @@ class Meetings:
         if self.script.report is None:
             self.withdraw()
         elif self.report is None:
-            self._meet(self.script.report, state)
+            self._sync(self.script.report, state)
 
-    def _meet(self, report: Report, state: RunState) -> None:
+    def _sync(self, report: Report, state: RunState) -> None:
         script = self.script
         if report.is_first:
             self._earlier_steps = 0
-        self.report, self._position = replace(report, steps=report.steps + self._earlier_steps), script.position
+        self.report, self._global_step = replace(report, steps=report.steps + self._earlier_steps), script.global_step
         corrections, self._corrections = self._corrections, {}
         if not is_current(state, script.machine, report):
             return
@@ -74,7 +74,7 @@ class Meetings:
         if not script.is_waiting:
             self.withdraw()
             return
-        if not (report.is_last or report.new or state.calls):
+        if not (report.needs_full_sync or report.new or state.calls):
             self.release(state, state.cadence.stride)
         self._weights.updates.keep_sent(self._taken)
         self._norm = self._weights.updates.measure(self._taken)
@@ -87,19 +87,19 @@ class Meetings:
             status, self._sketch, self._is_sketch_due = replace(status, sketch=self._sketch), [], False
         if self.report is not None:
             status = replace(status, report=self.report, norm=self._norm, is_released=self.is_released)
-            return replace(status, state="waiting", position=self._position)
+            return replace(status, state="waiting", global_step=self._global_step)
         status = replace(status, gradients=script.gradients)
         if script.state == "finished":
             is_shared = self._has_shared_weights and not script.has_stepped
             status = replace(status, state_of_script=self._state_of_script, has_shared_weights=is_shared)
             status = replace(status, checksum=script.checksum, folder=script.folder)
-        return replace(status, state=script.state, position=script.position, exit_code=script.exit_code or 0)
+        return replace(status, state=script.state, global_step=script.global_step, exit_code=script.exit_code or 0)
 
     # The update
 
     def find_idle(self, state: RunState) -> set[Slot]:
         """A script that lags has no update for slots that the run has frozen."""
-        lags = state.of(self.script.machine).missed and not state.of(self.script.machine).is_passing
+        lags = state.of(self.script.machine).missed and not state.of(self.script.machine).is_behind
         return {slot for slot in self.script.slots if slot.tensor in state.idle} if lags else set()
 
     def _take(self, blocks: Iterable[Block], left_out: Collection[Slot]) -> None:
@@ -149,8 +149,8 @@ class Meetings:
         """Let a waiting script make its part of this number of steps of the run."""
         assert self.report is not None
         own = state.of(self.script.machine)
-        if self.report.is_first or self.report.is_last:
-            self._credit = 0.0 if self.report.is_last else self.report.steps * (own.pace - 1)
+        if self.report.is_first or self.report.needs_full_sync:
+            self._credit = 0.0 if self.report.needs_full_sync else self.report.steps * (own.pace - 1)
         self.resume(state, steps * own.steps_per_step)
         self.is_released = True
 
@@ -165,5 +165,5 @@ class Meetings:
         whole = max(1, round(steps + self._credit))
         self._credit, self._has_shared_weights = self._credit + steps - whole, False
         rates = state.rates if state.of(self.script.machine).follows_rates else {}
-        order = Resume(whole, self._position, rates, state.has_old_rates, state.factor)
-        self.script.resume(division_of(self._weights.record).complete(order, state, self.script.machine))
+        order = Resume(whole, self._global_step, rates, state.has_old_rates, state.factor)
+        self.script.resume(division_of(self._weights.config).complete(order, state, self.script.machine))

@@ -21,35 +21,35 @@ _GOLDEN: Final = Fraction(610, 987)
 
 
 @dataclass(frozen=True)
-class Deal(Message):
-    """From step ``start`` on, the machines train these ``parts`` of each step. The parts add up to 1."""
+class Assignment(Message):
+    """From step ``start`` on, the machines train these ``fractions`` of each step. The parts add up to 1."""
 
     start: int
-    parts: tuple[float, ...]
+    fractions: tuple[float, ...]
 
-    def part_of(self, machine: int) -> float:
-        return self.parts[machine] if machine < len(self.parts) else 0.0
+    def fraction_of(self, machine: int) -> float:
+        return self.fractions[machine] if machine < len(self.fractions) else 0.0
 
 
-def deal_at(deals: Sequence[Deal], step: int) -> Deal:
-    return next((deal for deal in reversed(deals) if deal.start <= step), deals[0])
+def assignment_at(assignments: Sequence[Assignment], step: int) -> Assignment:
+    return next((assignment for assignment in reversed(assignments) if assignment.start <= step), assignments[0])
 
 
 @dataclass(frozen=True)
-class Part:
+class StepAssignment:
     """What one machine trains of a step.
 
     Attributes:
-        batches: their numbers in the step. A step may be too short for all machines.
+        micro_batches: their numbers in the step. A step may be too short for all machines.
         group, place: the parts of the machines that slice these batches, and which of them is this machine's.
     """
 
-    batches: range = range(0)
+    micro_batches: range = range(0)
     group: tuple[float, ...] = (1.0,)
     place: int = 0
 
     @property
-    def of_batch(self) -> float:
+    def slice_fraction(self) -> float:
         """The part that this machine has of each of its batches, on average."""
         return self.group[self.place] / sum(self.group)
 
@@ -63,41 +63,43 @@ def least_slice(batch_size: int, machines: int) -> int:
     return 2 if batch_size >= 2 * machines else 1
 
 
-def find_part(deal: Deal, machine: int, step: int, batches: int, usual: int) -> Part:
-    """Return a machine's part of a step with this number of ``batches``. A whole step has the ``usual`` number.
+def assign_step(assignment: Assignment, machine: int, step: int, micro_batches: int, usual: int) -> StepAssignment:
+    """Return a machine's part of a step with this number of ``micro_batches``. A whole step has the ``usual`` number.
 
-    >>> [len(find_part(Deal(0, (1 / 3,) * 3), 0, step, 8, 8).batches) for step in range(1, 7)]
+    >>> [len(assign_step(Deal(0, (1 / 3,) * 3), 0, step, 8, 8).batches) for step in range(1, 7)]
     [3, 2, 3, 3, 2, 3]
     """
-    if not deal.part_of(machine):
-        return Part()
-    groups = _form_groups(deal.parts, usual)
+    if not assignment.fraction_of(machine):
+        return StepAssignment()
+    groups = _form_groups(assignment.fractions, usual)
     own = next(group for group in groups if machine in group)
-    sizes = tuple(math.fsum(deal.parts[m] for m in group) for group in groups)
+    sizes = tuple(math.fsum(assignment.fractions[m] for m in group) for group in groups)
     place = groups.index(own)
     if step % 2:  # (a sampler may sort the batches of a step by length)
         sizes, place = sizes[::-1], len(groups) - 1 - place
-    return Part(_cut(batches, sizes, place, step // 2), tuple(deal.parts[m] for m in own), own.index(machine))
+    return StepAssignment(
+        _cut(micro_batches, sizes, place, step // 2), tuple(assignment.fractions[m] for m in own), own.index(machine)
+    )
 
 
-def fit(speeds: Sequence[float], batches: int, batch_size: int) -> tuple[float, ...]:
+def fit(speeds: Sequence[float], micro_batches: int, batch_size: int) -> tuple[float, ...]:
     """Return the parts that come closest to these speeds. Each machine with a speed has something in each step.
 
     >>> fit([10, 10, 1, 0], 4, 1)
     (0.375, 0.375, 0.25, 0.0)
     """
-    groups, parts = _form_groups(speeds, batches), [0.0] * len(speeds)
-    quotas = _find_quotas(batches, tuple(math.fsum(speeds[m] for m in group) for group in groups), 1)
+    groups, fractions = _form_groups(speeds, micro_batches), [0.0] * len(speeds)
+    quotas = _find_quotas(micro_batches, tuple(math.fsum(speeds[m] for m in group) for group in groups), 1)
     for group, quota in zip(groups, quotas, strict=True):
         slices = _find_quotas(batch_size, tuple(speeds[m] for m in group), least_slice(batch_size, len(group)))
         for machine, samples in zip(group, slices, strict=True):
-            parts[machine] = float(quota * samples / (batches * batch_size))
-    return tuple(parts)
+            fractions[machine] = float(quota * samples / (micro_batches * batch_size))
+    return tuple(fractions)
 
 
-def _form_groups(parts: Sequence[float], batches: int) -> list[list[int]]:
-    machines = [machine for machine, part in enumerate(parts) if part]
-    size = math.ceil(len(machines) / batches)
+def _form_groups(fractions: Sequence[float], micro_batches: int) -> list[list[int]]:
+    machines = [machine for machine, fraction in enumerate(fractions) if fraction]
+    size = math.ceil(len(machines) / micro_batches)
     return [machines[first : first + size] for first in range(0, len(machines), size)]
 
 

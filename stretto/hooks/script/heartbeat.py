@@ -21,7 +21,7 @@ _CHECKPOINT_BYTES: Final = 1 << 20
 """Logs write less than this between two looks."""
 
 
-class Pulse:
+class Heartbeat:
     """Watches forward passes only while there is no other sign, so that steps pay nothing for it.
 
     Args:
@@ -35,7 +35,7 @@ class Pulse:
         self._forwards = ForwardWatch()
 
     def start(self) -> None:
-        threading.Thread(target=self._run, name="stretto pulse", daemon=True).start()
+        threading.Thread(target=self._run, name="stretto heartbeat", daemon=True).start()
 
     def _run(self) -> None:
         while True:

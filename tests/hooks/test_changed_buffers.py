@@ -7,12 +7,12 @@ import pytest
 import torch
 from torch import nn
 
-from stretto.hooks.messages import Follower
-from stretto.hooks.script.followers import Followers
+from stretto.hooks.messages import StateTensor
+from stretto.hooks.script.changed_buffers import ChangedBuffers
 from stretto.hooks.script.modules import Modules
 from stretto.hooks.script.tensors import TrainedTensors
-from stretto.joined.protocol.followers import plan_parcels
-from stretto.joined.protocol.run_state import Contribution
+from stretto.joined.protocol.followers import plan_buffer_buckets
+from stretto.joined.protocol.run_state import ReplicaProgress
 
 
 def follow(*layers, trained=()):
@@ -21,14 +21,14 @@ def follow(*layers, trained=()):
         modules.add(layer)
     modules.survey(begins_training=False)
     tensors.before_step("0.0", [{"params": list(trained)}])
-    return Followers(modules, tensors)
+    return ChangedBuffers(modules, tensors)
 
 
-@pytest.mark.parametrize("other", [Contribution(missed=30), Contribution(dropped=2)], ids=["missed", "dropped"])
+@pytest.mark.parametrize("other", [ReplicaProgress(missed=30), ReplicaProgress(dropped=2)], ids=["missed", "dropped"])
 def test_the_average_of_a_script_that_has_had_other_weights_is_in_no_mean(other):
-    offers = {label: [Follower("average", "torch.float32", 4, label, is_averaged=True)] for label in range(3)}
-    [parcel] = plan_parcels(offers, {0: Contribution(), 1: other, 2: Contribution()})
-    assert parcel.sources == (0, 2)
+    offers = {label: [StateTensor("average", "torch.float32", 4, label, is_averaged=True)] for label in range(3)}
+    [bucket] = plan_buffer_buckets(offers, {0: ReplicaProgress(), 1: other, 2: ReplicaProgress()})
+    assert bucket.sources == (0, 2)
 
 
 def test_names_do_not_depend_on_which_layers_are_trained_so_far():
@@ -45,18 +45,18 @@ def test_a_lazy_layer_may_stay_unused():
 
 def test_healed_statistics_are_neutral_and_are_not_offered():
     norm = nn.BatchNorm1d(1)
-    followers = follow(norm)
+    changed_buffers = follow(norm)
     norm(torch.full((2, 1), torch.nan))
-    followers.heal([])
+    changed_buffers.heal([])
     assert (norm.running_mean, norm.running_var) == (0, 1)
     norm(torch.ones(2, 1))
-    assert [x.dtype for x in followers.describe([])] == ["torch.int64"]
+    assert [x.dtype for x in changed_buffers.describe([])] == ["torch.int64"]
 
 
 def test_a_quantized_layer_whose_weight_names_it_can_be_dropped():
     layer = nn.Linear(2, 2).requires_grad_(False)
     layer.weight.module = layer
-    followers, living = follow(layer), weakref.ref(layer)
+    changed_buffers, living = follow(layer), weakref.ref(layer)
     del layer
     gc.collect()
-    assert living() is None and followers.describe([]) == []
+    assert living() is None and changed_buffers.describe([]) == []

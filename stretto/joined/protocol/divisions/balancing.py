@@ -9,8 +9,8 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from stretto.hooks.shared.deals import fit
-from stretto.joined.protocol.status import Training
+from stretto.hooks.shared.assignments import fit
+from stretto.joined.protocol.status import Participant
 
 _GAIN, _GAIN_SECONDS = 1.08, 0.03
 """Other parts must make a step this many times as fast, and this much shorter. Smaller gains may be noise."""
@@ -19,28 +19,28 @@ _REMEMBERED_STEPS: Final = 512
 
 
 def update_speeds(
-    speeds: Mapping[int, tuple[float, int]], training: Sequence[Training], position: int
+    speeds: Mapping[int, tuple[float, int]], participants: Sequence[Participant], global_step: int
 ) -> dict[int, tuple[float, int]]:
     """Return the whole steps that each machine would make in a second, with the step of that measurement."""
-    found = {machine: speed for machine, speed in speeds.items() if position - speed[1] < _REMEMBERED_STEPS}
-    for one in training:
+    found = {machine: speed for machine, speed in speeds.items() if global_step - speed[1] < _REMEMBERED_STEPS}
+    for one in participants:
         if one.report.is_first:
             found.pop(one.machine, None)
         elif (work := one.report.work) is not None and work.seconds > 0:
-            found[one.machine] = work.part / work.seconds, position
+            found[one.machine] = work.fraction / work.seconds, global_step
     return found
 
 
 @dataclass(frozen=True, kw_only=True)
-class Dealer:
-    """Deals a step of ``batches``, each of which can be cut into ``slices``.
+class Balancer:
+    """Deals a step of ``micro_batches``, each of which can be cut into ``slices``.
 
     Attributes:
         machines: the length of a deal.
         is_synchronous: whether each step waits for all machines. Then it does not help to take turns with an odd batch.
     """
 
-    batches: int
+    micro_batches: int
     slices: int
     machines: int
     is_synchronous: bool = False
@@ -54,7 +54,7 @@ class Dealer:
         """Return the parts of the ``ready`` machines. The ``present`` parts stay, unless others are clearly better."""
         usual = statistics.median(measured.values() or [1.0])
         speeds = {machine: measured.get(machine, usual) for machine in sorted(ready)}
-        holders = [machine for machine, part in enumerate(present) if part]
+        holders = [machine for machine, fraction in enumerate(present) if fraction]
         ranked = self._rank(speeds, holders)
         best = self._fit(dict.fromkeys(ranked, 1.0), ranked)
         if set(holders) <= set(ready) and len(holders) == len(ranked):
@@ -63,34 +63,34 @@ class Dealer:
             ideal = 1 / sum(speeds[machine] for machine in ranked[:count])
             if not _is_gain(_find_seconds(best, speeds), ideal):
                 break
-            parts = present if set(holders) == set(ranked[:count]) else best
-            for other in (parts, self._fit(speeds, ranked[:count])):
+            fractions = present if set(holders) == set(ranked[:count]) else best
+            for other in (fractions, self._fit(speeds, ranked[:count])):
                 if _is_gain(_find_seconds(best, speeds), _find_seconds(other, speeds)):
                     best = other
         return best
 
-    def _make_feasible(self, parts: tuple[float, ...]) -> tuple[float, ...]:
+    def _make_feasible(self, fractions: tuple[float, ...]) -> tuple[float, ...]:
         """The first parts are fixed before the shape of a step is known."""
-        fitted = fit(parts, self.batches, self.slices)
-        return parts if all(map(math.isclose, parts, fitted)) else fitted
+        fitted = fit(fractions, self.micro_batches, self.slices)
+        return fractions if all(map(math.isclose, fractions, fitted)) else fitted
 
     def _rank(self, speeds: Mapping[int, float], holders: Collection[int]) -> list[int]:
         """Return the fastest machines, as many as a step can feed."""
         ranked = sorted(speeds, key=lambda machine: (-speeds[machine] * (_GAIN if machine in holders else 1), machine))
-        return ranked[: self.batches * self.slices]
+        return ranked[: self.micro_batches * self.slices]
 
     def _fit(self, speeds: Mapping[int, float], chosen: Sequence[int]) -> tuple[float, ...]:
         sizes = {machine: speeds[machine] for machine in chosen}
-        if self.is_synchronous and len(chosen) <= self.batches and len(set(sizes.values())) > 1:
-            sizes = _count_out(self.batches, sizes)
-        return fit([sizes.get(machine, 0.0) for machine in range(self.machines)], self.batches, self.slices)
+        if self.is_synchronous and len(chosen) <= self.micro_batches and len(set(sizes.values())) > 1:
+            sizes = _count_out(self.micro_batches, sizes)
+        return fit([sizes.get(machine, 0.0) for machine in range(self.machines)], self.micro_batches, self.slices)
 
 
-def _count_out(batches: int, speeds: Mapping[int, float]) -> dict[int, float]:
+def _count_out(micro_batches: int, speeds: Mapping[int, float]) -> dict[int, float]:
     """Give each machine one batch, and each further batch to the machine that would finish it first."""
     counts = dict.fromkeys(speeds, 1.0)
     finishing = sorted((2 / speed, machine) for machine, speed in speeds.items())
-    for _ in range(batches - len(speeds)):
+    for _ in range(micro_batches - len(speeds)):
         machine = finishing[0][1]
         counts[machine] += 1
         heapq.heapreplace(finishing, ((counts[machine] + 1) / speeds[machine], machine))
@@ -101,5 +101,5 @@ def _is_gain(before: float, after: float) -> bool:
     return before > max(_GAIN * after, after + _GAIN_SECONDS)
 
 
-def _find_seconds(parts: Sequence[float], speeds: Mapping[int, float]) -> float:
-    return max(part / speeds[machine] for machine, part in enumerate(parts) if part)
+def _find_seconds(fractions: Sequence[float], speeds: Mapping[int, float]) -> float:
+    return max(fraction / speeds[machine] for machine, fraction in enumerate(fractions) if fraction)
