@@ -6,6 +6,7 @@ Each JSON object names the type that it stands for, so tuples, sets and the keys
 from __future__ import annotations
 
 import json
+from enum import Enum
 from typing import Any, Final
 
 _CONTAINERS: Final[dict[str, Any]] = {kind.__name__: kind for kind in (dict, tuple, set, frozenset)}
@@ -13,7 +14,7 @@ _MESSAGES: Final[dict[str, type]] = {}
 
 
 class Message:
-    """The base of the dataclasses that can be sent. They hold numbers, text, containers and other messages."""
+    """The base of the enums and dataclasses that can be sent. They hold numbers, text, containers and messages."""
 
     def __init_subclass__(cls) -> None:
         _MESSAGES[cls.__name__] = cls
@@ -32,6 +33,8 @@ def _to_json(x: Any) -> Any:
         return x
     if isinstance(x, list):
         return [_to_json(item) for item in x]
+    if isinstance(x, Enum):
+        return {type(x).__name__: [["value", x.value]]}
     if isinstance(x, Message):
         return {type(x).__name__: [[name, _to_json(value)] for name, value in vars(x).items()]}
     if isinstance(x, dict):

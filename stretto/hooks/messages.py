@@ -13,6 +13,7 @@ from .data_messages import DataOrder, DataState, Shortfall
 from .encoding import Message
 from .gradient_messages import CopyGradients, Proceed
 from .shared.assignments import Assignment
+from .shared.reasons import Reason
 
 HEADER_BYTES: Final = 4096
 """The shared memory begins with numbers (int64), and weights follow."""
@@ -158,7 +159,7 @@ class Arrival(Message):
     is_elastic_restart: bool = False
     work: Work | None = None
     hides_gradients: bool = False
-    deviation: str = ""
+    deviation: Reason | None = None
 
 
 @dataclass(frozen=True)

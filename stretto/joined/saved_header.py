@@ -12,11 +12,14 @@ from msgspec import Struct
 from stretto.hooks.data_messages import Reading
 from stretto.hooks.messages import Buffer
 from stretto.hooks.shared.assignments import Assignment
+from stretto.hooks.shared.reasons import Cause, because
 from stretto.joined import saved_format as saved
 from stretto.joined.protocol.equal_inputs import Comparison
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.ledger import Ledger, Mark, Reader, Shard
-from stretto.joined.protocol.run_state import Cadence, ReplicaProgress, RunConfig, RunState
+from stretto.joined.protocol.replicas import ReplicaProgress, state_after_resume
+from stretto.joined.protocol.reporting.reasons import explain
+from stretto.joined.protocol.run_state import Cadence, RunConfig, RunState
 from stretto.joined.protocol.sharing import AllReduceState, Sharing, Timing
 
 
@@ -76,11 +79,21 @@ def decode_header(data: bytes) -> Header:
 
 
 def _to_saved(value: Any) -> Any:
-    return _translate(value, _SAVED_TYPES, _to_saved)
+    given: dict[str, Any] = {}
+    if isinstance(value, AllReduceState):
+        given["obstacle"] = explain(value.obstacle) if value.obstacle else ""
+        given["deviation"] = explain(value.deviation) if value.deviation else ""
+    return _translate(value, _SAVED_TYPES, _to_saved, **given)
 
 
 def _from_saved(value: Any) -> Any:
-    return _translate(value, _PROTOCOL_TYPES, _from_saved)
+    given: dict[str, Any] = {}
+    if isinstance(value, saved.SavedAllReduce):
+        given["obstacle"] = because(Cause.SAVED, value.obstacle) if value.obstacle else None
+        given["deviation"] = because(Cause.SAVED, value.deviation) if value.deviation else None
+    elif isinstance(value, saved.SavedReplica):
+        given["state"] = state_after_resume(is_stalled=value.is_stalled, is_behind=value.is_behind)
+    return _translate(value, _PROTOCOL_TYPES, _from_saved, **given)
 
 
 def _translate(value: Any, types: dict[type, type], translate_item: Callable[[Any], Any], **given: Any) -> Any:

@@ -9,8 +9,8 @@ from stretto.collectives import AllReduce
 from stretto.core import Strategy
 from stretto.errors import UsageError
 from stretto.hooks.settings import ALLREDUCE
-from stretto.joined.protocol.cadence import FRAGMENTS
 from stretto.joined.protocol.run_state import MIN_INTERVAL
+from stretto.joined.protocol.sync.cadence import FRAGMENTS
 from stretto.strategies import streaming_diloco
 from stretto.strategies.steady_outer import Steady
 

@@ -118,7 +118,7 @@ OVERLAPPED_PLAIN_MEAN = """
 import sys
 if "stretto.joined.machine" in sys.orig_argv:
     from stretto.joined.machine import model
-    from stretto.joined.protocol import cadence
+    from stretto.joined.protocol.sync import cadence
     model.default_strategy = lambda *_, **__: "streaming_diloco(16, 8, 0, outer_lr=1, outer_momentum=0)"
     cadence.choose = lambda *_, **__: cadence.Cadence(16, 8)
 """

@@ -11,8 +11,8 @@ from stretto.hooks.messages import StateTensor
 from stretto.hooks.script.changed_buffers import ChangedBuffers
 from stretto.hooks.script.modules import Modules
 from stretto.hooks.script.tensors import TrainedTensors
-from stretto.joined.protocol.followers import plan_buffer_buckets
-from stretto.joined.protocol.run_state import ReplicaProgress
+from stretto.joined.protocol.replicas import ReplicaProgress
+from stretto.joined.protocol.state_transfer import plan_buffer_buckets
 
 
 def follow(*layers, trained=()):

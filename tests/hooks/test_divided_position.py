@@ -20,9 +20,12 @@ from torch.utils.data import (
 )
 
 from stretto.errors import UsageError
+from stretto.hooks.settings import Options
 from stretto.joined.protocol import ledger
 from stretto.joined.protocol.data_checks import check_resume
 from stretto.joined.protocol.divisions import tally
+from stretto.joined.protocol.reporting.outcome import describe_tally
+from stretto.joined.protocol.run_state import RunConfig, RunState
 
 SAMPLES = range(407)
 KINDS = {
@@ -85,7 +88,11 @@ class Run:
 
     @property
     def line(self):
-        return tally.describe(self.ledger, self.shares, self.finished, has_own_data=False)
+        counted = tally.EpochTally(
+            self.ledger.first, self.tally, tally.is_exact(self.ledger, len(self.shares), self.tally)
+        )
+        config = RunConfig(options=Options(), machines=len(self.shares), shares=self.shares)
+        return describe_tally(counted, None, RunState(), config)
 
     def counted(self, due=3 * 407):
         return len(self.seen), self.seen.total() - len(self.seen), due - len(self.seen)

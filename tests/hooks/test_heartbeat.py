@@ -14,7 +14,8 @@ from stretto.hooks.script.connection import MachineConnection
 from stretto.hooks.script.heartbeat import Heartbeat
 from stretto.hooks.settings import Options
 from stretto.joined.protocol.divisions.paces import slow_down
-from stretto.joined.protocol.run_state import ReplicaProgress, RunConfig, RunState
+from stretto.joined.protocol.replicas import ReplicaProgress
+from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Effort, Participant, Report
 
 

@@ -6,7 +6,8 @@ import torch
 from stretto.hooks.messages import Resume
 from stretto.hooks.script.learning_rates import LearningRates
 from stretto.hooks.settings import Options
-from stretto.joined.protocol.rates import default_factor, describe_factor, has_default_factor
+from stretto.joined.protocol.rates import default_factor, has_default_factor
+from stretto.joined.protocol.reporting.first_lines import describe_factor
 from stretto.joined.protocol.run_state import RunConfig, RunState
 
 

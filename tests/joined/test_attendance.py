@@ -4,7 +4,8 @@ import pytest
 
 from stretto.hooks.settings import Options
 from stretto.joined.protocol import attendance
-from stretto.joined.protocol.run_state import ReplicaProgress, RunConfig, RunState
+from stretto.joined.protocol.replicas import ReplicaProgress
+from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Report, Status
 
 TRAINED = RunState(round=9, leader=0, replicas=dict.fromkeys(range(3), ReplicaProgress(round=9)))

@@ -15,9 +15,10 @@ from stretto.joined.protocol.attendance import is_over
 from stretto.joined.protocol.divisions.paces import measure_speeds
 from stretto.joined.protocol.layout import Slot, find_slots
 from stretto.joined.protocol.ledger import Ledger, Mark, Shard
-from stretto.joined.protocol.notices import Notices
 from stretto.joined.protocol.plan import commit, plan_round
-from stretto.joined.protocol.run_state import ReplicaProgress, RunConfig, RunState
+from stretto.joined.protocol.replicas import ReplicaProgress
+from stretto.joined.protocol.reporting.notices import Notices
+from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.shares import assign_machines
 from stretto.joined.protocol.status import Participant, Report, Status
 

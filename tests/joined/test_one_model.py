@@ -16,7 +16,9 @@ EQUAL = "all machines have the final model"
 
 @pytest.fixture(autouse=True)
 def _scripts_and_overlapped_rounds(monkeypatch):
-    monkeypatch.setattr("stretto.joined.protocol.cadence.choose", lambda *_, fragments, **__: Cadence(16, fragments))
+    monkeypatch.setattr(
+        "stretto.joined.protocol.sync.cadence.choose", lambda *_, fragments, **__: Cadence(16, fragments)
+    )
     monkeypatch.setattr("test_joined_runs.SCRIPTS", str(Path(__file__).with_name("model_scripts.py")))
 
 

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.network, pytest.mark.slow]
 def _overlapped_plain_mean(monkeypatch):
     strategy = "streaming_diloco(16, 8, 0, outer_lr=1, outer_momentum=0)"
     monkeypatch.setattr("stretto.joined.machine.model.default_strategy", lambda *_, **__: strategy)
-    monkeypatch.setattr("stretto.joined.protocol.cadence.choose", lambda *_, **__: Cadence(24, 8))
+    monkeypatch.setattr("stretto.joined.protocol.sync.cadence.choose", lambda *_, **__: Cadence(24, 8))
 
 
 def assert_each_sample_counts_once(ended, machines=2):
@@ -37,7 +37,7 @@ def test_fragments_land_one_at_a_time_and_no_step_is_lost(join, arguments):
 @pytest.mark.proof
 def test_a_streamed_model_exchanges_two_fragments_in_a_round(join, monkeypatch):
     monkeypatch.setattr("stretto.agent.prepare.synchronizers.MIN_ROUND_BYTES", 1)
-    monkeypatch.setattr("stretto.joined.protocol.cadence.choose", lambda *_, **__: Cadence(16, 4))
+    monkeypatch.setattr("stretto.joined.protocol.sync.cadence.choose", lambda *_, **__: Cadence(16, 4))
     assert_each_sample_counts_once(join("counting"))
 
 

@@ -98,7 +98,7 @@ def test_no_sample_of_a_lost_share_is_missed_in_two_epochs_in_a_row(join, monkey
 def test_the_run_ends_with_its_data_although_no_script_makes_all_its_steps(join, monkeypatch, parts):
     strategy = "streaming_diloco(16, 2, 0, outer_lr=1, outer_momentum=0)"
     monkeypatch.setattr("stretto.joined.machine.model.default_strategy", lambda *_, **__: strategy)
-    monkeypatch.setattr("stretto.joined.protocol.cadence.choose", lambda *_, **__: Cadence(4, parts))
+    monkeypatch.setattr("stretto.joined.protocol.sync.cadence.choose", lambda *_, **__: Cadence(4, parts))
     monkeypatch.setattr("test_joined_runs.SCRIPTS", __file__)
     ended = join("train")
     assert ended.code == 0 and Path("killed-0").exists()

@@ -14,7 +14,8 @@ from stretto.joined.machine.host import ThisHost
 from stretto.joined.protocol import frozen, start
 from stretto.joined.protocol.divisions.paces import set_paces
 from stretto.joined.protocol.plan import plan_round
-from stretto.joined.protocol.run_state import ReplicaProgress, RunConfig, RunState
+from stretto.joined.protocol.replicas import ReplicaProgress
+from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.shares import Speed
 from stretto.joined.protocol.status import Participant, Report
 
@@ -45,7 +46,7 @@ def begin(monkeypatch):
 
         monkeypatch.setattr(start, "gather", gather)
         weights, said = Mock(config=RunConfig(options=Options(**options), machines=len(found))), []
-        weights.publish = lambda new: setattr(weights, "record", new)
+        weights.publish = lambda new: setattr(weights, "config", new)
         (starting := start.Start(Mock(now=float), None, weights, said.append)).agree()
         report = Report(steps=2, has_loaded_state=resumes, data=DataState(is_divided=True), frozen=frozen.pack([]))
         shares = [weights.config.shares]

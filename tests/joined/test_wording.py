@@ -10,7 +10,7 @@ import stretto
 from stretto.cli.attach import attach
 from stretto.cli.join import join
 from stretto.hooks.settings import Options
-from stretto.joined.protocol.rates import describe_factor
+from stretto.joined.protocol.reporting.first_lines import describe_factor
 from stretto.joined.protocol.run_state import RunConfig
 from stretto.launch.wording import speak_of_machines, without_echoes
 

@@ -7,7 +7,7 @@ from stretto.hooks.data_messages import DataState, Reading
 from stretto.hooks.settings import Options
 from stretto.joined.protocol.divisions import division_of
 from stretto.joined.protocol.plan import plan_round
-from stretto.joined.protocol.progress import Progress
+from stretto.joined.protocol.reporting.progress import Progress
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Effort, Overhead, Report, Status, find_participants
 

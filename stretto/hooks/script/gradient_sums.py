@@ -14,6 +14,7 @@ from ..gradient_messages import CopyGradients, Gradients, Proceed
 from ..messages import Order
 from ..settings import ALLREDUCE, Settings
 from ..shared.errors import UsageError
+from ..shared.reasons import Reason
 from ..shared.torch_internals import has_process_group, local_tensor, multiply_all
 from .connection import MachineConnection
 from .gradients import FlatGradients, parameters_of
@@ -41,7 +42,7 @@ class GradientSums:
         self._summed: set[int] | None = None
         self._place = 0, 0
         self.are_hidden = self.needs_sync = False
-        self.deviation = ""
+        self.deviation: Reason | None = None
         self.clock = WorkClock()
 
     @property

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple
 
 from ..encoding import Message
+from .reasons import Cause, Reason, because
 
 EPOCHS, BATCHES, SLICES = "epochs", "batches", "slices"
 """The divisions. With the last two, the machines share each step."""
@@ -49,29 +50,30 @@ class Recipe(Message):
 
 class Choice(NamedTuple):
     division: str
-    reason: str
+    reason: Reason | None = None
 
 
 def choose(wanted: str, recipe: Recipe, machines: int) -> Choice:
     """Return the division. ``wanted`` is the value of ``--divide``, or a division that is fixed already."""
-    has_batches = recipe.micro_batches >= machines
+    has_one_for_each = recipe.micro_batches >= machines
     if wanted == "steps":
-        return Choice(BATCHES if has_batches else SLICES, "")
+        return Choice(BATCHES if has_one_for_each else SLICES)
     if wanted != "auto":
-        return Choice(wanted, "")
+        return Choice(wanted)
     if recipe.checkpoint == "divided":
-        return Choice(EPOCHS, "the epochs of the checkpoint had fewer steps, as divided ones have")
-    if has_batches:
-        return Choice(BATCHES, f"{recipe.framework} accumulates {recipe.micro_batches} batches")
+        return Choice(EPOCHS, because(Cause.DIVIDED_CHECKPOINT))
+    if has_one_for_each:
+        return Choice(BATCHES, because(Cause.ACCUMULATES, recipe.framework, recipe.micro_batches))
     if not recipe.framework:
-        return Choice(EPOCHS, "no framework accumulates batches")
-    if recipe.micro_batches * recipe.slices < machines or not recipe.is_mean:
-        doubt = "" if recipe.is_mean else ", and slices of a batch might change its loss"
-        return Choice(EPOCHS, f"{recipe.framework} accumulates fewer batches than there are machines{doubt}")
+        return Choice(EPOCHS, because(Cause.NO_FRAMEWORK))
+    if not recipe.is_mean:
+        return Choice(EPOCHS, because(Cause.UNKNOWN_LOSS, recipe.framework))
+    if recipe.micro_batches * recipe.slices < machines:
+        return Choice(EPOCHS, because(Cause.FEW_MICRO_BATCHES, recipe.framework))
     if recipe.last_step:
-        return Choice(SLICES, "the loss is a mean and the training ends by steps")
+        return Choice(SLICES, because(Cause.ENDS_BY_STEPS))
     if recipe.steps < _SHORT_TRAINING:
-        return Choice(SLICES, "the loss is a mean and the training is short")
+        return Choice(SLICES, because(Cause.SHORT_TRAINING))
     if recipe.checkpoint:
-        return Choice(SLICES, "the loss is a mean and the checkpoint has whole epochs")
-    return Choice(EPOCHS, "the training is long and accumulates few batches")
+        return Choice(SLICES, because(Cause.WHOLE_CHECKPOINT))
+    return Choice(EPOCHS, because(Cause.LONG_TRAINING))

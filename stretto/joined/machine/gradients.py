@@ -20,7 +20,7 @@ class GradientBuffer:
     def __init__(self, agent: Agent, memory: SharedMemory) -> None:
         self._agent, self._memory = agent, memory
 
-    def sum(self, script: Script | None, layout: Gradients, factor: float) -> list[int]:
+    def all_reduce(self, script: Script | None, layout: Gradients, factor: float) -> list[int]:
         """Compute the mean over all machines times this factor, and return where it is for each rank.
 
         A machine without a script adds zeros. The result is right only if no machine is lost meanwhile.

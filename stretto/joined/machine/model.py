@@ -20,10 +20,9 @@ from stretto.errors import NetworkError, TurnedAway
 from stretto.joined.machine.gradients import GradientBuffer
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.updates import Updates, divide
-from stretto.joined.protocol.followers import Bucket
 from stretto.joined.protocol.gathering import CutOff, gather
 from stretto.joined.protocol.layout import Slot
-from stretto.joined.protocol.ports import Block, Exchange, Group, Host, Script
+from stretto.joined.protocol.ports import Block, Bucket, Exchange, Group, Host, Script
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.saved_header import Header
 from stretto.joined.saved_run import SavedRun

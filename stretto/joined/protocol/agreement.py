@@ -10,8 +10,8 @@ import math
 from collections.abc import Sequence
 from typing import Final
 
-from msgspec.structs import replace
-
+from stretto.joined.protocol import events
+from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Status
 
@@ -32,15 +32,10 @@ def measure(state: RunState, statuses: Sequence[Status]) -> RunState:
     if (count := len(units)) < 2:
         return state
     cosine = (sum(sum(column) ** 2 for column in zip(*units, strict=True)) - count) / (count * (count - 1))
-    return replace(state, agreement=round(cosine, 3))
+    return apply(state, events.UpdatesCompared(cosine))
 
 
-def advise(state: RunState, config: RunConfig) -> str | None:
-    """Return advice for the next run, if the machines have divided their epochs and repeated each other."""
+def has_too_many_machines(state: RunState, config: RunConfig) -> bool:
+    """Return whether the machines have divided their epochs, and have mostly repeated each other."""
     repeated = 1 + (config.machines - 1) * max(0.0, state.agreement)
-    if state.factor == 1 or repeated < _WORTH_SAYING:
-        return None
-    return (
-        f"{config.machines} machines are more than this training can use: their updates are much alike (cosine "
-        f"{state.agreement:.2f}). If the model is worse than on one machine, train more epochs, or use fewer machines"
-    )
+    return state.factor != 1 and repeated >= _WORTH_SAYING

@@ -1,14 +1,16 @@
-"""For which scripts the machines wait: before a round, and at the end of the run."""
+"""What the statuses say about the replicas: who trains, for whom the others wait, and when the run is over."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Final
 
-from msgspec.structs import replace
-
+from stretto.joined.protocol import events
+from stretto.joined.protocol.events import apply
+from stretto.joined.protocol.ledger import origin_of
+from stretto.joined.protocol.replicas import ReplicaEvent, ReplicaState
 from stretto.joined.protocol.run_state import RunConfig, RunState
-from stretto.joined.protocol.status import RUNNING, Status
+from stretto.joined.protocol.status import RUNNING, Report, Status
 
 PATIENCE_SECONDS, _PATIENCE_STEPS = 60.0, 20
 """The others wait this long for a script without a sign of life, or as long as this number of their steps takes."""
@@ -18,28 +20,74 @@ LONG_PATIENCE_SECONDS: Final = 3600.0
 """How much longer than the others a script may prepare its data at the start, or evaluate and save at the end."""
 _RESULT_PATIENCE_SECONDS: Final = 24 * 3600.0
 """The same at the end, if its files would be the result."""
-_TRAINED: Final = ("stepping", "ending", "finished")
+_DONE: Final = ("ending", "finished")
 
 
-def find_awaited(statuses: Sequence[Status], state: RunState) -> list[Status]:
-    """Return the machines without which no round begins. The first round waits for all, also after a resume."""
-    has_begun = any(not s.report.is_first if s.report else s.state in _TRAINED for s in statuses)
-    states = ("stepping",) if state.round and has_begun else ("stepping", "starting")
-    awaited = [s for s in statuses if s.state in states and not (s.gradients or state.of(s.machine).is_stalled)]
-    if any(is_active(s, state) for s in statuses):
-        return [s for s in awaited if not state.of(s.machine).is_behind]
-    return awaited
+def observe(statuses: Sequence[Status], state: RunState) -> RunState:
+    """Return the state after the restarts and exits that the statuses show."""
+    seen = {}
+    for status in statuses:
+        if status.machine is None or status.machine not in state.replicas:
+            continue
+        if not _was_in_round(status):
+            seen[status.machine] = ReplicaEvent.RESTARTED
+        elif status.state in _DONE:
+            seen[status.machine] = ReplicaEvent.EXITED
+    return apply(state, events.ReplicasChanged(seen))
+
+
+def time_out(state: RunState, stalled: Sequence[Status]) -> RunState:
+    timed_out = {status.machine: ReplicaEvent.TIMED_OUT for status in stalled if status.machine is not None}
+    return apply(state, events.ReplicasChanged(timed_out))
+
+
+def _was_in_round(status: Status) -> bool:
+    """Return whether a round has seen the present process of this script."""
+    if status.report is not None:
+        return not status.report.is_first
+    return status.state in ("stepping", *_DONE)
 
 
 def is_active(status: Status, state: RunState) -> bool:
     """Return whether a script has been training with the run since the last round."""
-    own, has_met = state.of(status.machine), not status.report.is_first if status.report else status.state in _TRAINED
-    return has_met and own.round == state.round and not own.is_behind and (bool(status.report) or not own.is_stalled)
+    own = state.of(status.machine)
+    if own.round != state.round:
+        return False
+    if own.state is ReplicaState.STALLED:
+        # It may wake up before the others have made a step without it.
+        return status.report is not None and not status.report.is_first
+    return own.state in (ReplicaState.ACTIVE, ReplicaState.DONE)
+
+
+def is_current(state: RunState, machine: int, report: Report) -> bool:
+    """Return whether a script has trained on from the weights of the last round, so that its update is valid."""
+    own = state.of(machine)
+    return own.round == state.round and not (report.is_first or own.needs_repair or own.is_behind)
+
+
+def can_catch_up(report: Report, global_step: int, state: RunState) -> bool:
+    """Return whether a script counts its steps as the run does. One that has loaded only weights may be anywhere."""
+    if not (state.round and report.is_first):
+        return True
+    has_first_weights = origin_of(report.initial_checksums) == state.sharing.origin
+    has_loaded_steps = report.has_loaded_state and global_step > report.steps
+    return has_first_weights or has_loaded_steps or report.data.recipe.counts_steps
+
+
+def find_awaited(statuses: Sequence[Status], state: RunState) -> list[Status]:
+    """Return the machines without which no round begins. The first round waits for all, also after a resume."""
+    has_begun = state.round > 0 and any(map(_was_in_round, statuses))
+    states = ("stepping",) if has_begun else ("stepping", "starting")
+    busy = [status for status in statuses if status.state in states and not status.gradients]
+    awaited = [status for status in busy if not state.of(status.machine).is_stalled]
+    if any(is_active(status, state) for status in statuses):
+        return [status for status in awaited if not state.of(status.machine).is_behind]
+    return awaited
 
 
 def find_done(statuses: Sequence[Status]) -> set[int | None]:
     """Return the machines whose scripts make no further step, and have not failed so far."""
-    return {status.machine for status in statuses if status.state in ("ending", "finished")}
+    return {status.machine for status in statuses if status.state in _DONE}
 
 
 def find_stalled(statuses: Sequence[Status], state: RunState) -> list[Status]:
@@ -59,19 +107,13 @@ def _find_waits(statuses: Sequence[Status]) -> list[tuple[float, float]]:
     return waits + [(s.quiet_seconds, s.gradients.seconds) for s in statuses if s.gradients]
 
 
-def mark_late(state: RunState, stalled: Sequence[Status]) -> RunState:
-    numbers = [status.machine for status in stalled if status.machine is not None]
-    marked = {machine: replace(state.of(machine), is_stalled=True, was_stalled=True) for machine in numbers}
-    return replace(state, replicas=state.replicas | marked)
-
-
 def check_leader(statuses: Sequence[Status], state: RunState, config: RunConfig) -> RunState:
     """Return the state without its leader, if that is lost or has less data than others. The next round chooses one."""
     leader = next((status for status in statuses if status.machine == state.leader), None)
     if state.leader is None or leader is None or leader.state in ("starting", "failed"):
-        return replace(state, leader=None)
+        return apply(state, events.LeaderChanged(None))
     has_less_data = config.options.data == "own" and bool(find_overrunning(statuses, state))
-    return replace(state, leader=None) if has_less_data else state
+    return apply(state, events.LeaderChanged(None)) if has_less_data else state
 
 
 def find_source(machine: int, statuses: Sequence[Status], state: RunState, config: RunConfig) -> Status | None:
@@ -108,22 +150,25 @@ def find_final(statuses: Sequence[Status], state: RunState) -> Status | None:
 def find_ended(statuses: Sequence[Status], state: RunState) -> list[Status]:
     """Return the machines whose scripts would train on, although a finished script has the final model."""
     final = find_final(statuses, state)
-    if final is None or not (
-        final.machine == state.leader or (state.leader is None and reach(final, state) >= state.global_step)
-    ):
+    if final is None:
         return []
-    overrunning, last = find_overrunning(statuses, state), state.of(final.machine)
+    replaces_leader = state.leader is None and reach(final, state) >= state.global_step
+    if final.machine != state.leader and not replaces_leader:
+        return []
+    overrunning = find_overrunning(statuses, state)
+    return [status for status in statuses if status in overrunning or _lags(status, final, state)]
 
-    def lags(status: Status) -> bool:
-        if state.of(status.machine).is_behind and not last.is_behind:
-            return status.state in ("starting", "stepping", "waiting") and status.global_step < final.global_step
-        if status.report is None:
-            return status.state == "starting"
-        own = state.of(status.machine)
-        is_behind = status.report.is_first or own.missed > last.missed or own.round < last.round
-        return is_behind and reach(status, state) <= reach(final, state)
 
-    return [status for status in statuses if status in overrunning or lags(status)]
+def _lags(status: Status, final: Status, state: RunState) -> bool:
+    """Return whether a script has yet to reach the step in which the ``final`` one has finished."""
+    own = state.of(status.machine)
+    finished = state.of(final.machine)
+    if own.is_behind and not finished.is_behind:
+        return status.state in ("starting", "stepping", "waiting") and status.global_step < final.global_step
+    if status.report is None:
+        return status.state == "starting"
+    was_away = status.report.is_first or own.missed > finished.missed or own.round < finished.round
+    return was_away and reach(status, state) <= reach(final, state)
 
 
 def is_over(statuses: Sequence[Status], state: RunState) -> bool:

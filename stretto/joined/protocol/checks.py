@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Collection, Sequence
 from typing import Final
 
 from stretto.errors import Disagreement
 from stretto.joined.protocol import frozen
-from stretto.joined.protocol.layout import Slot, find_difference
-from stretto.joined.protocol.run_state import RunConfig
+from stretto.joined.protocol.layout import Slot, count_weights, find_difference
 from stretto.joined.protocol.status import Participant, Report
 
 _SAME_LAYOUT: Final = "Give all machines the same model and options, and with a sharded model the same number of ranks"
@@ -29,7 +27,7 @@ def check_first_reports(participants: Sequence[Participant]) -> None:
         both, own, other = f"machines {first.machine} and {one.machine}", first.report, one.report
         if problem := _compare_slots(_slots(own), _slots(other), is_complete=first.global_step == one.global_step):
             raise Disagreement(f"{both} train different tensors: {problem}. {_SAME_LAYOUT}")
-        checksums = [[checksum for _, checksum in report.new] for report in (own, other)]
+        checksums = own.initial_checksums, other.initial_checksums
         if dict(own.new) != dict(other.new) and sorted(checksums[0]) == sorted(checksums[1]):
             raise Disagreement(
                 f"{both} give the same parameters to their optimizers in different orders; pass lists of parameters "
@@ -57,17 +55,9 @@ def find_misfit(one: Participant, slots: Collection[Slot], frozen_of_run: bytes)
     return None
 
 
-def find_other_steps(one: Participant, config: RunConfig) -> str | None:
-    """Return why a script that has just started cannot share the steps of the run; None if it can."""
-    shape = one.report.data.recipe.shape
-    if not (config.shares_steps and one.report.is_first) or shape == config.shape:
-        return None
-    return f"the run has {config.shape}, and machine {one.machine} has {shape}. Make them equal, and start it again"
-
-
 def find_lack_of_memory(slots: Collection[Slot], free: int, machines: int) -> str | None:
     """Return a warning if this number of machine processes need more than ``free`` bytes for these slots."""
-    weights = sum(math.prod(slot.shape) for slot in slots)
+    weights = count_weights(slots)
     needed = weights * _BYTES_PER_WEIGHT * machines
     if needed <= free:
         return None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 
@@ -26,6 +27,10 @@ class Slot(Struct, frozen=True, array_like=True):
     @property
     def optimizer(self) -> str:
         return optimizer_of(self.tensor)
+
+
+def count_weights(slots: Iterable[Slot]) -> int:
+    return sum(math.prod(slot.shape) for slot in slots)
 
 
 def optimizer_of(tensor: str) -> str:

@@ -3,8 +3,8 @@
 1. The machine waits until its script has made its steps (:mod:`~stretto.joined.protocol.sync_points`).
 2. All machines gather their statuses, and see whether the run goes on, and with whom
    (:mod:`~stretto.joined.protocol.attendance`).
-3. A round takes what the machines offer (:mod:`~stretto.joined.protocol.rounds`), or the machines sum the gradients of
-   a step (:mod:`~stretto.joined.protocol.gradients`).
+3. A round takes what the machines offer (:mod:`~stretto.joined.protocol.rounds`), or the machines all-reduce the
+   gradients of a step (:mod:`~stretto.joined.protocol.sync.all_reduce`).
 """
 
 from __future__ import annotations
@@ -16,21 +16,22 @@ from typing import Final
 from msgspec.structs import replace
 
 from stretto.errors import Disagreement, NetworkError, ScriptFailed, StrettoError, UsageError
-from stretto.hooks.gradient_messages import Proceed
-from stretto.joined.protocol import agreement, attendance, checks, data_checks, equal_inputs, shares, summing
+from stretto.joined.protocol import agreement, attendance, checks, data_checks, equal_inputs, events, shares
 from stretto.joined.protocol.disk import Disk, Extras
 from stretto.joined.protocol.divisions import division_of
+from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.gathering import CutOff, gather
-from stretto.joined.protocol.gradients import GradientSums, is_asked
-from stretto.joined.protocol.history import History
-from stretto.joined.protocol.notices import Notices
 from stretto.joined.protocol.ports import Group, Host, Script, Weights
-from stretto.joined.protocol.progress import Progress
+from stretto.joined.protocol.reporting.history import History
+from stretto.joined.protocol.reporting.notices import Notices
+from stretto.joined.protocol.reporting.outcome import describe_tally, warn_of_harm
+from stretto.joined.protocol.reporting.progress import Progress
+from stretto.joined.protocol.reporting.summary import describe_end, find_holders
 from stretto.joined.protocol.rounds import Rounds
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.start import Start, ended_early
 from stretto.joined.protocol.status import RUNNING, Participant, Status, find_participants
-from stretto.joined.protocol.summary import describe_end, find_holders
+from stretto.joined.protocol.sync.all_reduce import GradientReducer
 from stretto.joined.protocol.sync_points import SyncPoints
 
 _STEPPING_SECONDS: Final = 10.0
@@ -55,7 +56,7 @@ class Machine:
         self._progress = Progress(host.now, host.show)
         self._start = Start(host, group, weights, self._say)
         self._rounds = Rounds(host, group, weights, self._notices)
-        self._sums = GradientSums(host, group, weights)
+        self._reducer = GradientReducer(host, group, weights)
         self._sync_points: SyncPoints | None = None
         self._lacks_state = False
         self._informed: set[int] = set()
@@ -168,28 +169,22 @@ class Machine:
         while any(status.lacks_state for status in statuses):
             statuses = self._share_state(statuses)
         self._informed = {status.label for status in statuses}
-        statuses = [*map(self._drop_stray_gradients, self._follow_assignment(statuses))]
+        statuses = self._follow_assignment(statuses)
+        self.state = attendance.observe(statuses, self.state)
+        statuses = [self._reducer.decline_stray(self.state, status, self.script) for status in statuses]
         for status in statuses:
             if status.error:
                 raise UsageError(status.error)
             if status.state in ("finished", "failed") and not self._weights.slots:
                 raise ended_early(status)
-        if self.state.intervals <= agreement.FIRST_INTERVALS and not self._weights.config.shares_steps:
+        if self.state.intervals <= agreement.FIRST_INTERVALS and division_of(self._weights.config).has_shards:
             data_checks.check_updates(statuses)
         self.state = agreement.measure(self.state, statuses)
         stalled = attendance.find_stalled(statuses, self.state)
-        self.state = attendance.check_leader(statuses, attendance.mark_late(self.state, stalled), self._weights.config)
+        self.state = attendance.check_leader(statuses, attendance.time_out(self.state, stalled), self._weights.config)
         self._notices.on_statuses(statuses, stalled, self.state, self._weights.config)
         self._progress.on_statuses(statuses, self.state, self._weights.config)
         return statuses
-
-    def _drop_stray_gradients(self, status: Status) -> Status:
-        """A script that starts or lags keeps its own gradients, until a round has told it where the run is."""
-        if status.gradients is None or is_asked(status, self.state):
-            return status
-        if status.label == self._group.label and self.script is not None:
-            self.script.proceed(Proceed(is_reduced=False, needs_sync=True))
-        return replace(status, gradients=None)
 
     def _share_state(self, statuses: Sequence[Status]) -> list[Status]:
         """The oldest machine that has the state sends it. Return the statuses of the machines that are left."""
@@ -227,38 +222,45 @@ class Machine:
     # The rounds
 
     def _train(self, statuses: Sequence[Status]) -> None:
-        awaited, ended = attendance.find_awaited(statuses, self.state), attendance.find_ended(statuses, self.state)
-        offers = [status for status in statuses if status not in ended]
-        participants = division_of(self._weights.config).select(
-            self.state, statuses, find_participants(offers, self.state)
-        )
+        """Make an all-reduce or a round, if all scripts that it needs are waiting."""
+        ended = attendance.find_ended(statuses, self.state)
+        waiting = find_participants([status for status in statuses if status not in ended], self.state)
+        participants = division_of(self._weights.config).select(self.state, statuses, waiting)
         has_gradients = any(status.gradients for status in statuses)
+        if self._must_wait(statuses, has_offers=has_gradients or bool(participants)):
+            return
+        if has_gradients:
+            self.state = self._reducer.run(self.state, statuses, self.script)
+        elif participants:
+            self._has_asked_again = not self._has_asked_again and self._may_have_caught_up(statuses)
+            if not self._has_asked_again:
+                self._make_round(statuses, participants)
+
+    def _must_wait(self, statuses: Sequence[Status], *, has_offers: bool) -> bool:
+        """Return whether a needed script is still busy, and note who waits for whom."""
+        awaited = attendance.find_awaited(statuses, self.state)
         self._is_awaited = any(status.label == self._group.label for status in awaited)
-        is_starting = any(status.state == "starting" for status in awaited)
-        self._others_wait = bool(self.state.round and (awaited or participants or has_gradients)) and not is_starting
-        if awaited and (participants or has_gradients or any(status.state == "finished" for status in statuses)):
+        is_starting = not self.state.round or any(status.state == "starting" for status in awaited)
+        self._others_wait = (has_offers or bool(awaited)) and not is_starting
+        if awaited and (has_offers or any(status.state == "finished" for status in statuses)):
             self._notices.on_waiting(awaited)
-        if has_gradients and not awaited:
-            self.state = self._sums.run(self.state, statuses, self.script)
-        if awaited or has_gradients or not participants:
-            return
-        self._has_asked_again = not self._has_asked_again and self._may_have_caught_up(statuses)
-        if self._has_asked_again:
-            return
+        return bool(awaited)
+
+    def _make_round(self, statuses: Sequence[Status], participants: Sequence[Participant]) -> None:
         if self._weights.slots:
             participants = [one for one in participants if self._fits(one)]
         elif not self._start.check(statuses, participants, self.script):
+            # The commands start again, with another division.
             self._close_script()
-            self.state = RunState(delay=self.state.delay)
+            self.state = apply(RunState(), events.DelayMeasured(self.state.delay))
             return
-        if participants:
-            if self.script is not None:
-                self.script.restart_if_failed()
-            before = self.state
-            self.state = self._disk.advance(
-                lambda: self._rounds.run(self.state, statuses, participants, self._sync_points)
-            )
-            self._progress.on_round(statuses, before, self.state, self._weights.config)
+        if not participants:
+            return
+        if self.script is not None:
+            self.script.restart_if_failed()
+        before = self.state
+        self.state = self._disk.advance(lambda: self._rounds.run(before, statuses, participants, self._sync_points))
+        self._progress.on_round(statuses, before, self.state, self._weights.config)
 
     def _may_have_caught_up(self, statuses: Sequence[Status]) -> bool:
         """A machine that nobody awaits has sent its status right after the last round, so that status is old.
@@ -270,50 +272,60 @@ class Machine:
 
     def _fits(self, one: Participant) -> bool:
         problem = checks.find_misfit(one, self._weights.slots, self._weights.config.frozen)
-        problem = problem or checks.find_other_steps(one, self._weights.config)
+        problem = problem or division_of(self._weights.config).find_misfit(self.state, one)
         if problem and self._sync_points is not None and self._sync_points.script.machine == one.machine:
             self._host.warn(f"{problem}. The others continue without it")
             self._sync_points.withdraw()
             self._sync_points.script.give_up(Disagreement.exit_code)
         return problem is None
 
+    # The end
+
     def _end(self, statuses: Sequence[Status]) -> int:
-        """Say what the run has produced. A failure counts unless a finished script has trained on after it."""
-        config, state, final = self._weights.config, self.state, attendance.find_final(statuses, self.state)
+        """Say what the run has produced, deliver it, and return this machine's exit code."""
+        final = attendance.find_final(statuses, self.state)
         if final is not None:
-            equal_inputs.check(state.inputs)
-        division = division_of(config)
-        lines = [division.describe(statuses, state), *describe_end(statuses, state, config)]
-        if config.shares_steps and final is not None:
-            lines[0] += f"; {summing.describe_result(state, config)}"
-        if final is None:
-            self._progress.fail(lines)
-        else:
-            included = replace(state, data=(final.state_of_script or state).data)
-            advice = division.warn_of_loss(statuses, state) or agreement.advise(state, config)
-            lines = self._progress.finish(statuses, included, config, lines, advice)
-        for line in lines:
+            equal_inputs.check(self.state.inputs)
+        for line in self._summarize(statuses, final):
             self._say(line)
         own = next(status for status in statuses if status.label == self._group.label)
         if own.state in RUNNING:
             self._host.say(f"the command of machine {own.machine} is ended, because the training is over")
-        if final is not None and own.machine is not None and (speed := self._rounds.best_speeds.get(own.machine)):
-            self._host.keep_speed(own.machine, config, speed)
         if final is not None:
-            self._close_script()
-            is_ahead = attendance.reach(own, state) > attendance.reach(final, state)
-            with suppress(CutOff):
-                is_saved = self._disk.deliver(find_holders(statuses, final), own.machine, state)
-                if is_saved and own.state == "failed" and not is_ahead:
-                    self._host.warn(
-                        f"the command of machine {own.machine} has failed with exit code {own.exit_code}, but "
-                        f"machine {final.name} has saved the final model"
-                    )
-                    return 0
-        elif own.state in RUNNING:
+            return self._deliver(statuses, own, final)
+        if own.state in RUNNING:
             return ScriptFailed.exit_code
-        is_outlived = final is not None and attendance.reach(final, state) > attendance.reach(own, state)
-        return own.exit_code if own.state == "failed" and not is_outlived else 0
+        return own.exit_code if own.state == "failed" else 0
+
+    def _summarize(self, statuses: Sequence[Status], final: Status | None) -> list[str]:
+        config = self._weights.config
+        state = self.state
+        tally = division_of(config).tally(statuses, state)
+        lines = [describe_tally(tally, final, state, config), *describe_end(statuses, state, config)]
+        if final is None:
+            self._progress.fail(lines)
+            return lines
+        included = apply(state, events.LedgerUpdated((final.state_of_script or state).data))
+        return self._progress.finish(statuses, included, config, lines, warn_of_harm(tally, final, state, config))
+
+    def _deliver(self, statuses: Sequence[Status], own: Status, final: Status) -> int:
+        """Return the exit code. A failure of the script counts, unless the final model has all that it had trained."""
+        if own.machine is not None and (speed := self._rounds.best_speeds.get(own.machine)):
+            self._host.keep_speed(own.machine, self._weights.config, speed)
+        self._close_script()
+        is_saved = False
+        with suppress(CutOff):
+            is_saved = self._disk.deliver(find_holders(statuses, final), own.machine, self.state)
+        if own.state != "failed":
+            return 0
+        lead = attendance.reach(final, self.state) - attendance.reach(own, self.state)
+        if is_saved and lead >= 0:
+            self._host.warn(
+                f"the command of machine {own.machine} has failed with exit code {own.exit_code}, but "
+                f"machine {final.name} has saved the final model"
+            )
+            return 0
+        return 0 if lead > 0 else own.exit_code
 
 
 def _with_share(status: Status, machine: int | None) -> Status:

@@ -15,9 +15,12 @@ from typing import Final, TypeAlias
 
 from msgspec import structs
 
-from stretto.joined.protocol import ledger, rates
+from stretto.joined.protocol import events, ledger, rates
+from stretto.joined.protocol.attendance import is_current
+from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.layout import Slot
-from stretto.joined.protocol.run_state import ReplicaProgress, RunConfig, RunState
+from stretto.joined.protocol.replicas import ReplicaProgress
+from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Participant, Report
 
 _SKIPPED_STEPS, _STEPS_PER_SKIPPED = 16, 1000
@@ -47,8 +50,9 @@ class Plan:
         has_diverged: whether that is all of them. They then keep their weights, as they would alone.
         is_full: whether all scripts must wait, because others share the steps from now on.
         admitted: the machines whose scripts have caught up.
-        is_exact: whether the scripts have summed their gradients, so that all of them have all updates.
+        is_exact: whether the round takes the uncompressed mean of weights that an all-reduce has kept equal.
         has_outer_step: false if a single machine trains whole steps, as it does alone.
+        only_compares: whether the round exchanges no updates, and only shows that the scripts train the same model.
     """
 
     participants: Sequence[Participant]
@@ -63,6 +67,10 @@ class Plan:
     admitted: frozenset[int] = frozenset()
     is_exact: bool = False
     has_outer_step: bool = True
+    only_compares: bool = False
+
+    def after(self, *happened: events.Event) -> Plan:
+        return replace(self, state=apply(self.state, *happened))
 
 
 def find_new_slots(participants: Sequence[Participant], known: Collection[Slot]) -> NewSlots:
@@ -79,62 +87,94 @@ def matching_slots(report: Report, new: NewSlots) -> set[Slot]:
     return {slot for slot, checksum in report.new if slot in new and new[slot][1] == checksum}
 
 
-def is_current(state: RunState, machine: int, report: Report) -> bool:
-    """Return whether a script has trained on from the weights of the last round."""
-    own = state.of(machine)
-    return own.round == state.round and not (report.is_first or own.needs_repair or own.is_behind)
+def plan_round(
+    state: RunState,
+    config: RunConfig,
+    participants: Sequence[Participant],
+    new: NewSlots,
+    *,
+    aligns_rates: bool = True,
+    counts_repeated_steps: bool = True,
+) -> Plan:
+    """Return the plan of a round, before the updates are known. The division then decides the replicas' states.
 
-
-def plan_round(state: RunState, config: RunConfig, participants: Sequence[Participant], new: NewSlots) -> Plan:
-    """Return the plan of a round, before the updates are known."""
+    Args:
+        aligns_rates: whether a script that has chosen other learning rates gets those of the leader.
+        counts_repeated_steps: whether a script's steps count even if the run has been at their numbers before.
+    """
     reach = {one.machine: state.of(one.machine).in_run(one.global_step) for one in participants}
     global_step = max(state.global_step, *reach.values())
-    replicas = _after_jump(state, participants, reach)
     current = {one.machine for one in participants if _has_common_start(state, one, new)}
+    replicas = _after_jump(state, participants, reach)
     for one in participants:
-        replicas[one.machine] = _find_lag(
-            state,
-            replicas.get(one.machine, ReplicaProgress()),
-            one,
-            global_step - reach[one.machine],
-            one.machine in current,
-        )
-    ahead = [one for one in participants if not replicas[one.machine].missed or reach[one.machine] >= global_step]
+        before = replicas.get(one.machine, ReplicaProgress())
+        replicas[one.machine] = _find_lag(state, before, one, global_step - reach[one.machine], one.machine in current)
+
+    # The scripts at the run's step decide the learning rates, and only their edits of the weights count.
     leader = _choose_leader(state, replicas, participants)
-    ahead.sort(key=lambda one: one.machine != leader)
-    present = state.rates | ahead[0].report.rates if ahead else state.rates
+    ahead = _find_ahead(participants, replicas, leader, global_step)
+    run_rates = state.rates | ahead[0].report.rates if ahead else state.rates
     written = _find_written(state, ahead or participants[:1], current)
+
     weights = {}
     for one in participants:
-        own, report = replicas[one.machine], one.report
-        differs = config.is_default and rates.differ(report.rates, present) is not None
-        follows = all(one is not other for other in ahead) or differs
-        replicas[one.machine] = structs.replace(own, follows_rates=follows)
-        weight = rates.discount(rates.used_by(state, one), present) if follows else 1.0
-        if report.written:
-            weight = float(one.machine in written)
-        elif one.machine not in current or state.of(one.machine).warm_up or (not state.round and weight < _WRONG_RATE):
-            weight = 0.0
-        if weight:
-            by_steps = max(config.shares, default=1) * state.of(one.machine).speed  # (a share follows the speed, too)
-            weights[one.machine] = weight * min(config.share_of(one.machine), by_steps)
-    contributing = [one for one in participants if one.machine in weights]
-    leading = [one for one in ahead if one.machine in weights] or contributing
+        has_other_rates = aligns_rates and rates.differ(one.report.rates, run_rates) is not None
+        follows = has_other_rates or one not in ahead
+        replicas[one.machine] = structs.replace(replicas[one.machine], follows_rates=follows)
+        discount = rates.discount(rates.used_by(state, one), run_rates) if follows else 1.0
+        if weight := _weigh(state, config, one, discount, current, written):
+            weights[one.machine] = weight
+
+    steps, needs_full_sync, idle = _combine_reports(participants, ahead, weights)
+    if not counts_repeated_steps:
+        steps = min(steps, max(1, global_step - state.global_step))
+    begun = events.RoundBegun(steps, global_step, leader, run_rates, has_old_rates=not ahead, idle=idle)
+    after = apply(state, begun, events.ProgressMeasured(replicas))
+    return Plan(participants, weights, steps, needs_full_sync or bool(written), written, after)
+
+
+def _find_ahead(
+    participants: Sequence[Participant], replicas: Mapping[int, ReplicaProgress], leader: int, global_step: int
+) -> list[Participant]:
+    """Return the scripts that do not lag, the leader first."""
+
+    def is_ahead(one: Participant) -> bool:
+        own = replicas[one.machine]
+        return not own.missed or own.in_run(one.global_step) >= global_step
+
+    return sorted(filter(is_ahead, participants), key=lambda one: one.machine != leader)
+
+
+def _weigh(
+    state: RunState,
+    config: RunConfig,
+    one: Participant,
+    discount: float,
+    current: Collection[int],
+    written: Collection[int],
+) -> float:
+    """Return the weight of a script's update in the mean."""
+    own = state.of(one.machine)
+    # A share follows the speed too, so the two must not be multiplied.
+    size = min(config.share_of(one.machine), max(config.shares, default=1) * own.speed)
+    if one.report.written:
+        return float(size) if one.machine in written else 0.0
+    began_with_wrong_rate = not state.round and discount < _WRONG_RATE
+    if one.machine not in current or own.warm_up or began_with_wrong_rate:
+        return 0.0
+    return discount * size
+
+
+def _combine_reports(
+    participants: Sequence[Participant], ahead: Sequence[Participant], counted: Collection[int]
+) -> tuple[int, bool, frozenset[str]]:
+    """Return the steps of the round, whether a script that matters needs a full sync, and the idle tensors."""
+    contributing = [one for one in participants if one.machine in counted]
+    leading = [one for one in ahead if one.machine in counted] or contributing
     steps = max((max(1, one.report.steps) for one in contributing), default=0)
-    needs_full_sync = bool(written) or any(one.report.needs_full_sync for one in leading or ahead)
-    after = structs.replace(
-        state,
-        round=state.round + 1,
-        global_step=global_step,
-        leader=leader,
-        rates=present,
-        has_old_rates=not ahead,
-        idle=frozenset.intersection(*(frozenset(one.report.idle) for one in leading)) if leading else frozenset(),
-        steps=state.steps + steps,
-        calls=0,
-        replicas=replicas,
-    )
-    return Plan(participants, weights, steps, needs_full_sync, written, after)
+    needs_full_sync = any(one.report.needs_full_sync for one in leading or ahead)
+    idle = frozenset.intersection(*(frozenset(one.report.idle) for one in leading)) if leading else frozenset()
+    return steps, needs_full_sync, idle
 
 
 def _has_common_start(state: RunState, one: Participant, new: NewSlots) -> bool:
@@ -146,7 +186,7 @@ def _has_common_start(state: RunState, one: Participant, new: NewSlots) -> bool:
 def _find_lag(
     state: RunState, before: ReplicaProgress, one: Participant, behind: int, has_update: bool
 ) -> ReplicaProgress:
-    """Return the contribution of a script that is this number of steps ``behind`` the furthest one."""
+    """Return the progress of a script that is this number of steps ``behind`` the furthest one."""
     was_present = before.round == state.round and not one.report.is_first
     missed = before.missed if was_present and before.speed == 1 else behind
     if not state.round and missed <= max(_SKIPPED_STEPS, (one.global_step + behind) // _STEPS_PER_SKIPPED):
@@ -159,7 +199,6 @@ def _find_lag(
         reached=before.reached if state.round else one.global_step - one.report.steps,
         warm_up=state.cadence.parts if is_cold else max(0, before.warm_up - 1),
         needs_repair=False,
-        is_stalled=False,
         was_stalled=before.was_stalled and not one.report.is_first,
     )
 
@@ -167,7 +206,7 @@ def _find_lag(
 def _after_jump(
     state: RunState, participants: Sequence[Participant], reach: Mapping[int, int]
 ) -> dict[int, ReplicaProgress]:
-    """Return the contributions. If a script has resumed from a checkpoint ahead of the run, all others lag."""
+    """Return the progress of all replicas. If a script has resumed from a checkpoint ahead of the run, all others lag."""
     known = max([state.global_step, *(reach[one.machine] for one in participants if not one.report.is_first)])
     gap = max(0, max(reach.values()) - known)
     return {machine: structs.replace(own, missed=own.missed + gap) for machine, own in state.replicas.items()}
@@ -198,23 +237,26 @@ def _find_written(state: RunState, ahead: Sequence[Participant], current: Collec
 
 def judge_updates(plan: Plan, norms: Mapping[int, float]) -> Plan:
     """Return the plan without the updates that are missing, not finite, or far out of line."""
-    finite, usual = {m: norm for m, norm in norms.items() if math.isfinite(norm)}, plan.state.usual_norm
-
-    def is_in_line(machine: int) -> bool:
-        others = [norm for other, norm in finite.items() if other != machine and norm]
-        return not (usual and others) or finite[machine] <= _OUT_OF_LINE * max(usual, statistics.median(others))
-
-    good = {machine: norm for machine, norm in finite.items() if machine in plan.written or is_in_line(machine)}
+    finite = {machine: norm for machine, norm in norms.items() if math.isfinite(norm)}
+    usual = plan.state.usual_norm
+    good = {m: norm for m, norm in finite.items() if m in plan.written or _is_in_line(m, finite, usual)}
     if not plan.written:
         usual = max([usual * _NORM_DECAY**plan.steps, *good.values()])
     return replace(
         plan,
         weights={machine: weight for machine, weight in plan.weights.items() if machine in good},
         written={machine: tensors for machine, tensors in plan.written.items() if machine in good},
-        state=structs.replace(plan.state, usual_norm=usual),
+        state=apply(plan.state, events.UpdatesJudged(usual)),
         rejected=frozenset(norms.keys() - good.keys()),
         has_diverged=bool(norms) and not good,
     )
+
+
+def _is_in_line(machine: int, norms: Mapping[int, float], usual: float) -> bool:
+    others = [norm for other, norm in norms.items() if other != machine and norm]
+    if not (usual and others):
+        return True
+    return norms[machine] <= _OUT_OF_LINE * max(usual, statistics.median(others))
 
 
 def commit(plan: Plan, fragments: range, count: int, survivors: Collection[int | None]) -> RunState:
@@ -238,9 +280,4 @@ def commit(plan: Plan, fragments: range, count: int, survivors: Collection[int |
             own = structs.replace(own, reached=own.reached + lost, dropped=own.dropped + lost, sent={})
         needs_repair = one.machine in plan.rejected and 0 < len(fragments) < count and not plan.has_diverged
         replicas[one.machine] = structs.replace(own, needs_repair=needs_repair)
-    before = plan.state.ages if len(plan.state.ages) == count else (0,) * count
-    ages = tuple(0 if fragment in fragments else age + plan.steps for fragment, age in enumerate(before))
-    intervals = plan.state.intervals + (fragments.stop == count)
-    return structs.replace(
-        plan.state, replicas=replicas, intervals=intervals, ages=ages, next_fragment=fragments.stop % count
-    )
+    return apply(plan.state, events.ProgressMeasured(replicas), events.FragmentsExchanged(fragments, count, plan.steps))

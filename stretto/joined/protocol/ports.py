@@ -7,7 +7,6 @@ from typing import NamedTuple, Protocol
 
 from stretto.hooks.gradient_messages import Gradients, Proceed
 from stretto.hooks.messages import Resume, StateTensor
-from stretto.joined.protocol.followers import Bucket
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.shares import Speed
@@ -20,6 +19,17 @@ class Block(NamedTuple):
 
     slot: Slot
     rows: tuple[int, int] | None = None
+
+
+class Bucket(NamedTuple):
+    """Tensors of one dtype that travel together. All machines get the mean of the ``sources``, which are labels."""
+
+    sources: tuple[int, ...]
+    tensors: list[StateTensor]
+
+    @property
+    def nbytes(self) -> int:
+        return sum(x.nbytes for x in self.tensors)
 
 
 class Exchange(NamedTuple):
@@ -103,7 +113,7 @@ class Updates(Protocol):
 class GradientBuffer(Protocol):
     """See :class:`stretto.joined.machine.gradients.GradientBuffer`."""
 
-    def sum(self, script: Script | None, layout: Gradients, factor: float) -> list[int]: ...
+    def all_reduce(self, script: Script | None, layout: Gradients, factor: float) -> list[int]: ...
 
 
 class Weights(Protocol):

@@ -11,7 +11,7 @@ from typing import Final
 
 from stretto.hooks.messages import Rates
 from stretto.hooks.settings import Options
-from stretto.joined.protocol.run_state import RunConfig, RunState
+from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Participant
 
 _RAMP_STEPS: Final = 32
@@ -48,18 +48,11 @@ def has_default_factor(options: Options, *, is_divided: bool) -> bool:
 
 def default_factor(state: RunState, shares: Collection[int], max_shortening: int = 0) -> float:
     """Return the factor for the next steps. ``shares``: those of the machines that contribute."""
-    machines = sum(shares) / max(shares) if shares else 1.0
     ramp = min(1.0, (state.steps + state.cadence.stride / 2) / _RAMP_STEPS)
+    return full_factor(shares, max_shortening, ramp)
+
+
+def full_factor(shares: Collection[int], max_shortening: int = 0, ramp: float = 1.0) -> float:
+    """Return the square root of the number of machines, which the factor reaches after the first steps."""
+    machines = sum(shares) / max(shares) if shares else 1.0
     return math.pow(min(machines, max_shortening or machines, _MAX_MACHINES), ramp / 2)
-
-
-def describe_factor(config: RunConfig, *, makes_fewer_steps: bool, max_shortening: int = 0) -> str:
-    """Return nothing if the learning rates stay as they are."""
-    options = config.options
-    if options.lr_factor not in (None, 1):
-        return f"all learning rates are multiplied by {options.lr_factor:g}"
-    if max_shortening == 1 or not has_default_factor(options, is_divided=makes_fewer_steps):
-        return ""
-    shares = [*map(config.share_of, range(config.machines))]
-    factor = default_factor(RunState(steps=_RAMP_STEPS), shares, max_shortening)
-    return f"Adam and its relatives get {factor:.3g} times their learning rate (--lr-factor 1 keeps it)"

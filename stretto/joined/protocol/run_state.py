@@ -12,12 +12,11 @@ from stretto.hooks.shared.recipes import EPOCHS
 from stretto.joined.protocol.equal_inputs import Comparison
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.ledger import Ledger
+from stretto.joined.protocol.replicas import ReplicaProgress
 from stretto.joined.protocol.sharing import AllReduceState, Sharing
 
 MIN_INTERVAL: Final = 16
-"""Of the default strategy: see ``Steady``."""
-FIRST_STEPS: Final = 2
-"""Every script makes these before its first round, whatever its share is."""
+"""The fewest steps between two exchanges of a weight with the default strategy; see ``Steady``."""
 
 
 class RunConfig(Struct, kw_only=True):
@@ -60,54 +59,16 @@ class RunConfig(Struct, kw_only=True):
 
     @property
     def first_fractions(self) -> tuple[float, ...]:
-        """Of a shared step, before any speed is measured."""
+        """Each machine's fraction of a shared step, before any speed is measured."""
         sizes = [self.share_of(machine) if self.has_given_shares else 1 for machine in range(self.machines)]
         return tuple(size / sum(sizes) for size in sizes)
 
+    @property
+    def all_shares(self) -> list[int]:
+        return [self.share_of(machine) for machine in range(self.machines)]
+
     def share_of(self, machine: int) -> int:
         return self.shares[machine] if machine < len(self.shares) else min(self.shares, default=1)
-
-
-class ReplicaProgress(Struct, frozen=True, kw_only=True):
-    """What one share of the data has contributed to the model.
-
-    Attributes:
-        round: the last round in which its script got the weights.
-        pace: the steps of its script for each step of the run. A pass over a smaller share has fewer steps.
-        speed: the part of these steps that it makes. A slow script with a fixed number of steps makes fewer.
-        missed: the steps of the run by which its script lags, because the others trained while it was away.
-        reached: the last step of its script that is in all fragments of the model.
-        sent: by fragment, the later step that is in this fragment.
-        dropped: the steps before ``reached`` that did not get into the model.
-        warm_up: the rounds for which its optimizer, which began without a checkpoint, still gets used to the weights.
-        follows_rates: whether its script trains with the run's learning rates instead of its own.
-        needs_repair: whether its last update was rejected, and its script has yet to get the shared weights.
-        is_stalled: whether the others have stopped waiting for its script.
-        was_stalled: whether they have done so since its script started.
-        is_behind: whether its script has no part of the shared steps, and passes through them behind the run.
-    """
-
-    round: int = -1
-    pace: float = 1.0
-    speed: float = 1.0
-    missed: int = 0
-    reached: int = 0
-    sent: dict[int, int] = {}
-    dropped: int = 0
-    warm_up: int = 0
-    follows_rates: bool = False
-    needs_repair: bool = False
-    is_stalled: bool = False
-    was_stalled: bool = False
-    is_behind: bool = False
-
-    @property
-    def steps_per_step(self) -> float:
-        return self.pace * self.speed
-
-    def in_run(self, global_step: int) -> int:
-        """Return the step of the run at which its script has made this number of steps."""
-        return global_step if global_step <= FIRST_STEPS else round(global_step / self.pace)
 
 
 class Cadence(Struct, frozen=True):
@@ -128,6 +89,8 @@ class Cadence(Struct, frozen=True):
 class RunState(Struct, frozen=True, kw_only=True):
     """How far the run is. All machines compute the same one, and a machine that joins adopts it.
 
+    It changes only through :func:`stretto.joined.protocol.events.apply`.
+
     Attributes:
         round: the number of rounds in which a script took part.
         global_step: the step of the furthest script.
@@ -145,7 +108,10 @@ class RunState(Struct, frozen=True, kw_only=True):
         delay: the seconds that a gather takes.
         usual_norm: the largest norm of an update lately.
         calls: how often the machines have called for a full round since the last round.
-        last_step: that the leader's framework has named.
+        replicas: by the number of the machine.
+        data, inputs: the progress in divided epochs, and the comparison of scripts without a loader.
+        last_step: the last step of the training, if the leader's framework has named it.
+        sharing: the progress in shared steps.
     """
 
     round: int = 0
@@ -171,14 +137,15 @@ class RunState(Struct, frozen=True, kw_only=True):
     sharing: Sharing = Sharing()
     all_reduce: AllReduceState = AllReduceState()
 
-    def all_reduces(self, config: RunConfig) -> bool:
-        return config.may_all_reduce and self.all_reduce.until is None
-
     def of(self, machine: int | None) -> ReplicaProgress:
         return ReplicaProgress() if machine is None else self.replicas.get(machine, ReplicaProgress())
 
+    def ages_of(self, fragments: int) -> tuple[int, ...]:
+        """Return the ages of this number of fragments. They begin at 0 when the model is divided anew."""
+        return self.ages if len(self.ages) == fragments else (0,) * fragments
+
     @property
     def due_fragments(self) -> range:
-        """Those of the next round, unless it is a full one."""
+        """The fragments of the next round, unless it is a full one."""
         count = len(self.ages)
         return range(self.next_fragment, min(count, self.next_fragment + -(-count // self.cadence.parts)))

@@ -15,6 +15,7 @@ from typing import Final
 from msgspec import Struct
 
 from stretto.errors import UsageError
+from stretto.hooks.shared.reasons import Cause, Reason, because
 from stretto.joined.protocol.status import Status
 
 _NEARLY_EQUAL: Final = 1.2
@@ -61,23 +62,25 @@ def assign_machines(statuses: Sequence[Status], machines: int) -> dict[int, int]
     return {label: machine for machine, label in holders.items()}
 
 
-def choose_shares(speeds: Sequence[Speed], *, may_guess: bool) -> tuple[tuple[int, ...], str]:
+def choose_shares(speeds: Sequence[Speed], *, may_guess: bool) -> tuple[tuple[int, ...], Reason | None]:
     """Return the sizes of the shares, and where they come from."""
     if any(speed.given for speed in speeds):
         given = [speed.given or 1.0 for speed in speeds]
         if max(given) > _MAX_SHARE * min(given):
             raise UsageError(f"--share: the largest value may be at most {_MAX_SHARE} times the smallest one")
-        return to_whole_numbers(given), "--share"
-    is_unchanged = all(speed.former_share and not speed.has_other_gpus for speed in speeds)
-    if may_guess and is_unchanged and all(measured := [speed.measured for speed in speeds]):
-        return from_speeds(measured), "the speeds in the last run"
-    if may_guess and is_unchanged and (former := shares_of_checkpoints(speeds)) is not None:
-        return former, "the last run in this folder"
-    guesses: dict[str, Sequence[float]] = {
-        "the speeds of the GPUs": [speed.flops for speed in speeds],
-        "the numbers of GPUs": [speed.gpus for speed in speeds],
-    }
-    return next(((from_speeds(values), why) for why, values in guesses.items() if may_guess and all(values)), ((), ""))
+        return to_whole_numbers(given), because(Cause.SHARE_OPTION)
+    if not may_guess:
+        return (), None
+    if all(speed.former_share and not speed.has_other_gpus for speed in speeds):
+        if all(measured := [speed.measured for speed in speeds]):
+            return from_speeds(measured), because(Cause.FORMER_SPEEDS)
+        if (former := shares_of_checkpoints(speeds)) is not None:
+            return former, because(Cause.FORMER_SHARES)
+    if all(flops := [speed.flops for speed in speeds]):
+        return from_speeds(flops), because(Cause.GPU_SPEEDS)
+    if all(gpus := [speed.gpus for speed in speeds]):
+        return from_speeds(gpus), because(Cause.GPU_COUNTS)
+    return (), None
 
 
 def shares_of_checkpoints(speeds: Sequence[Speed]) -> tuple[int, ...] | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from stretto.hooks.shared.assignments import Assignment
+from stretto.hooks.shared.reasons import Reason
 
 
 class Sharing(Struct, frozen=True, kw_only=True):
@@ -51,29 +52,29 @@ class Sharing(Struct, frozen=True, kw_only=True):
 
 
 class Timing(Struct, frozen=True):
-    """The seconds of one sum of gradients, and those that each machine has computed for it."""
+    """The seconds of one all-reduce, and those that each machine has computed for it."""
 
     exchange: float
     computing: dict[int, float]
 
 
 class AllReduceState(Struct, frozen=True, kw_only=True):
-    """The sums of gradients.
+    """What the run remembers of its all-reduces.
 
     Attributes:
-        timings: the latest ones.
+        timings: the latest measurements with the present machines.
         obstacle: why the next round changes to local steps, or why an earlier one has.
-        until: the last step with a sum, after that change.
-        deviation: the first reason why the model is not the one that a single machine would train.
-        optimizers_differ: whether the optimizers may have different states.
-        step: the latest one with a sum.
-        short_step: the latest one that lacked a part.
+        until: after that change, the last step that had an all-reduce.
+        deviation: the first reason why the model is not the one that the script trains alone.
+        optimizers_differ: whether the replicas may have different optimizer states.
+        step: the latest step with an all-reduce.
+        short_step: the latest step that lacked some of its samples.
     """
 
     timings: tuple[Timing, ...] = ()
-    obstacle: str = ""
+    obstacle: Reason | None = None
     until: int | None = None
-    deviation: str = ""
+    deviation: Reason | None = None
     optimizers_differ: bool = False
     step: int = 0
     short_step: int = 0

@@ -10,11 +10,15 @@ from msgspec.structs import replace
 
 from stretto.errors import StrettoError, UsageError
 from stretto.hooks.settings import Options
+from stretto.hooks.shared.reasons import Reason
 from stretto.hooks.shared.recipes import Choice
-from stretto.joined.protocol import checks, data_checks, frozen, shares
-from stretto.joined.protocol.divisions import describe_division, settle_division
+from stretto.joined.protocol import checks, data_checks, events, frozen, shares
+from stretto.joined.protocol.divisions import division_of, settle_division
+from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.ports import Group, Host, Script, Weights
+from stretto.joined.protocol.reporting.first_lines import describe_division
+from stretto.joined.protocol.reporting.reasons import explain
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.shares import Speed
 from stretto.joined.protocol.status import Participant, Status
@@ -28,8 +32,8 @@ class Start:
     def __init__(self, host: Host, group: Group, weights: Weights, say: Callable[[str], None]) -> None:
         self._host, self._group, self._weights, self._say = host, group, weights, say
         self._speeds: list[Speed] = []
-        self._reason = ""
-        """For the division."""
+        self._reason: Reason | None = None
+        """Why the division was chosen. It outlasts a restart of the scripts."""
 
     def agree(self) -> RunState:
         """Adopt the options of the first machine, fix the shares, and return the first state of the run."""
@@ -39,13 +43,13 @@ class Start:
         self._speeds = [found[machine][1] if machine in found else Speed() for machine in range(config.machines)]
         may_guess = options.strategy is None and options.data != "own" and options.divide != "steps"
         sizes, source = shares.choose_shares(self._speeds, may_guess=may_guess)
-        if sizes:
-            self._say(f"the shares of the data are {_ratio(sizes)}, by {source}")
+        if sizes and source:
+            self._say(f"the shares of the data are {_ratio(sizes)}, by {explain(source)}")
         is_given = any(speed.given for speed in self._speeds)
         self._weights.publish(
             replace(config, options=options, shares=sizes, has_given_shares=is_given, fills_shares=True)
         )
-        return RunState(delay=self._measure_delay())
+        return apply(RunState(), events.DelayMeasured(self._measure_delay()))
 
     def _measure_delay(self) -> float:
         begun = self._host.now()
@@ -62,11 +66,11 @@ class Start:
         if not self._keeps_division(participants):
             return False
         config, first = self._weights.config, participants[0].report
-        is_resumed = any(one.report.has_loaded_state or one.report.data.is_resumed_inside_epoch for one in participants)
-        if is_resumed and first.data.is_divided and not (config.shares_steps or self._keeps_shares()):
+        has_shards = division_of(config).has_shards
+        if has_shards and _resumes_shards(participants) and not self._keeps_shares():
             return False
         checks.check_first_reports(participants)
-        if not config.shares_steps and (warning := data_checks.check_resume(participants, config.machines)):
+        if has_shards and (warning := data_checks.check_resume(participants, config.machines)):
             self._say(warning)
         if any(frozen.find_difference(first.frozen, one.report.frozen) for one in participants):
             self._say("the resumed scripts have different frozen weights. That is right only for a moving average")
@@ -85,7 +89,7 @@ class Start:
         self._weights.publish(replace(self._weights.config, division=choice.division, shape=shape))
         if all(one.report.data.division == choice.division for one in participants):
             return True
-        how = "share their steps" if self._weights.config.shares_steps else "divide their epochs"
+        how = "divide their epochs" if division_of(self._weights.config).has_shards else "share their steps"
         self._say(
             f"the scripts start again, to {how}. Next time, --divide {how.rsplit(maxsplit=1)[-1]} saves this restart"
         )
@@ -111,6 +115,11 @@ class Start:
         self._say(f"the scripts resume, so they start again with {which}")
         self._weights.publish(replace(config, shares=former or ()))
         return False
+
+
+def _resumes_shards(participants: Sequence[Participant]) -> bool:
+    is_resumed = any(one.report.has_loaded_state or one.report.data.is_resumed_inside_epoch for one in participants)
+    return is_resumed and participants[0].report.data.is_divided
 
 
 def _ratio(sizes: Sequence[int] | None) -> str:

@@ -11,6 +11,7 @@ from msgspec import Struct
 from stretto.hooks.data_messages import DataState
 from stretto.hooks.gradient_messages import Gradients
 from stretto.hooks.messages import Rates, Work
+from stretto.hooks.shared.reasons import Reason
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import RunState
 
@@ -70,7 +71,11 @@ class Report(Struct, frozen=True, kw_only=True, omit_defaults=True):
     former_machines: int = 0
     work: Work | None = None
     hides_gradients: bool = False
-    deviation: str = ""
+    deviation: Reason | None = None
+
+    @property
+    def initial_checksums(self) -> list[int]:
+        return [checksum for _, checksum in self.new]
 
 
 class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -137,6 +142,11 @@ class Participant:
     machine: int
     global_step: int
     report: Report
+
+
+def has_newcomer(statuses: Sequence[Status]) -> bool:
+    """Return whether a new machine process waits for a round to let it into the group."""
+    return any(status.sees_newcomer for status in statuses)
 
 
 def find_participants(statuses: Sequence[Status], state: RunState) -> list[Participant]:

@@ -12,9 +12,9 @@ from itertools import zip_longest
 from msgspec.structs import replace
 
 from stretto.hooks.messages import Resume
+from stretto.joined.protocol.attendance import is_current
 from stretto.joined.protocol.divisions import division_of
 from stretto.joined.protocol.layout import Slot
-from stretto.joined.protocol.plan import is_current
 from stretto.joined.protocol.ports import Block, Script, Weights
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Report, Status

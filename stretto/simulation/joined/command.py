@@ -14,7 +14,7 @@ from stretto.hooks.gradient_messages import Gradients, Proceed
 from stretto.hooks.messages import Resume
 from stretto.joined.protocol import frozen
 from stretto.joined.protocol.layout import Slot
-from stretto.joined.protocol.run_state import FIRST_STEPS
+from stretto.joined.protocol.replicas import FIRST_STEPS
 from stretto.joined.protocol.status import Report
 from stretto.simulation.joined.disk import Checkpoint, Files
 from stretto.simulation.joined.training import COUNTING, ToyTraining

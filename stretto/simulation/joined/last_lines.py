@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from stretto.joined.protocol.run_state import FIRST_STEPS
+from stretto.joined.protocol.replicas import FIRST_STEPS
 from stretto.simulation.checks import InvariantError
 from stretto.simulation.joined.command import ToyCommand
 from stretto.simulation.joined.observer import Observer

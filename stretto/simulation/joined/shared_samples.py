@@ -8,7 +8,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from stretto.joined.protocol.cadence import MIN_OUTER_STEPS
+from stretto.joined.protocol.sync.cadence import MIN_OUTER_STEPS
 from stretto.simulation.checks import InvariantError
 from stretto.simulation.joined.command import ToyCommand
 from stretto.simulation.joined.observer import Observer

@@ -16,7 +16,8 @@ from stretto.hooks.gradient_messages import Gradients
 from stretto.hooks.messages import Work
 from stretto.hooks.shared.assignments import StepAssignment
 from stretto.hooks.shared.recipes import SLICES
-from stretto.joined.protocol.run_state import FIRST_STEPS, RunConfig
+from stretto.joined.protocol.replicas import FIRST_STEPS
+from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.status import Report
 from stretto.simulation.joined.command import START_SECONDS, Pauses, ToyCommand
 from stretto.simulation.joined.disk import Checkpoint

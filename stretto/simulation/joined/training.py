@@ -13,9 +13,9 @@ from typing import Final, NamedTuple
 
 from stretto.hooks.settings import ALLREDUCE, Options
 from stretto.hooks.shared.recipes import Recipe
-from stretto.joined.protocol.cadence import FRAGMENTS
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import MIN_INTERVAL, RunConfig
+from stretto.joined.protocol.sync.cadence import FRAGMENTS
 
 COUNTING: Final = FRAGMENTS
 """The tensors that only steps change. A script may edit one more, or begin to train it later."""

@@ -64,7 +64,7 @@ def test_a_seed_determines_the_run():
         ("rounds.judge_updates", lambda plan, _: plan, ["nan"], "no sum of steps"),
         ("attendance.find_stalled", lambda *_: [], ["hang"], "did not end"),
         ("machine._STEPPING_SECONDS", 0.0, ["hang"], "without a pause"),
-        ("summary._steps", lambda count: f"{count + 1} steps", [], "but the steps were"),
+        ("reporting.summary._steps", lambda count: f"{count + 1} steps", [], "but the steps were"),
     ],
 )
 def test_a_planted_fault_is_found(monkeypatch, target, planted, kinds, finding):

@@ -8,6 +8,7 @@ import pytest
 from joined_clusters import FAR, run
 
 from stretto.hooks.shared.recipes import Recipe
+from stretto.joined.protocol.divisions import StepTally
 from stretto.simulation import Fault, InvariantError
 from stretto.simulation.joined.script import ToyScript
 from stretto.simulation.joined.shared_samples import ONE_MACHINE, count_samples
@@ -145,15 +146,21 @@ def test_after_a_power_cut_the_steps_between_the_saved_run_and_a_newer_checkpoin
 @pytest.mark.parametrize(
     ("target", "planted", "training", "kind", "finding"),
     [
-        ("moments.is_affordable", lambda *_: False, sharing(2), "crash", "wrong optimizer state"),
-        ("summing.describe_result", lambda *_: ONE_MACHINE, sharing(2, PLAIN), "kill", "has the samples of step"),
-        ("divisions.step_tally.count", lambda *_: (48, 0.0), local(2), "kill", "but the final model lacks"),
+        ("sync.AllReduce.find_receivers", lambda *_: (), sharing(2), "crash", "wrong optimizer state"),
+        (
+            "reporting.outcome._describe_model",
+            lambda *_: ONE_MACHINE,
+            sharing(2, PLAIN),
+            "kill",
+            "has the samples of step",
+        ),
+        ("divisions.step_tally.count", lambda *_: StepTally(48, 0.0), local(2), "kill", "but the final model lacks"),
         ("divisions.shared_steps._count_lead", lambda _: 0, local(2, PLAIN, 40), "add", "twice"),
         ("divisions.shared_steps.SharedSteps._assign", lambda _, state, *__: state.sharing, local(2), "leave", "cost"),
     ],
 )
 def test_a_planted_fault_is_found(monkeypatch, target, planted, training, kind, finding):
     monkeypatch.setattr(f"stretto.joined.protocol.{target}", planted)
-    monkeypatch.setattr("stretto.joined.protocol.summing.check_drift", lambda plan, _: plan)
+    monkeypatch.setattr("stretto.joined.protocol.sync.AllReduce.check_updates", lambda _, plan, __: plan)
     with pytest.raises(InvariantError, match=finding):
         run(training, Fault(1.5, kind, (1,)))

@@ -19,6 +19,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from ...data.digests import length_of
 from ...data.sources import sampler_of
 from ...shared.errors import UsageError
+from ...shared.reasons import Cause, because
 from ...shared.recipes import Recipe
 from .loop import Hand, Loop, counts_batches_itself
 from .patching import replace
@@ -164,7 +165,7 @@ class AccelerateAdapter:
 
     def _doubt(self, sign: str) -> None:
         if self._is_sharing:
-            self._loop.rank.sums.deviation = "the script seems to count batches, of which each machine gets fewer"
+            self._loop.rank.sums.deviation = because(Cause.COUNTS_MICRO_BATCHES)
             self._loop.say_once(
                 f"the script {sign}. If it ends after a number of batches, it makes more steps than alone, since it "
                 "gets only this machine's batches; let it count when accelerator.sync_gradients is true"

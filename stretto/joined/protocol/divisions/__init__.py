@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from stretto.joined.protocol.divisions.choosing import describe_division as describe_division
 from stretto.joined.protocol.divisions.choosing import settle_division as settle_division
 from stretto.joined.protocol.divisions.divided_epochs import DividedEpochs
 from stretto.joined.protocol.divisions.interface import Division as Division
 from stretto.joined.protocol.divisions.shared_steps import SharedSteps
-from stretto.joined.protocol.divisions.shared_steps import can_catch_up as can_catch_up
+from stretto.joined.protocol.divisions.step_tally import StepTally as StepTally
+from stretto.joined.protocol.divisions.tally import EpochTally as EpochTally
 from stretto.joined.protocol.run_state import RunConfig
 
 

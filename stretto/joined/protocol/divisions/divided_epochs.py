@@ -8,22 +8,23 @@ from collections.abc import Collection, Mapping, Sequence
 from msgspec.structs import replace
 
 from stretto.hooks.messages import Resume
-from stretto.joined.protocol import data_checks, equal_inputs, ledger, rates
+from stretto.joined.protocol import data_checks, equal_inputs, events, ledger, rates
 from stretto.joined.protocol.attendance import find_final
 from stretto.joined.protocol.divisions import paces, tally
 from stretto.joined.protocol.divisions.interface import Extent, Pace
+from stretto.joined.protocol.divisions.tally import EpochTally
+from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.plan import NewSlots, Plan, commit, plan_round
+from stretto.joined.protocol.replicas import ReplicaEvent
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import RUNNING, Participant, Report, Status, furthest_first
+from stretto.joined.protocol.sync import sync_mode_of
 
 
 class DividedEpochs:
     """Implements :class:`~stretto.joined.protocol.divisions.interface.Division`."""
 
-    vacancy = (
-        "Its share of the data is not trained until it returns or is replaced: by stretto add HOST under --hosts, or "
-        "else with the invitation"
-    )
+    has_shards = True
 
     def __init__(self, config: RunConfig) -> None:
         self._config = config
@@ -36,6 +37,9 @@ class DividedEpochs:
     ) -> list[Participant]:
         return list(participants)
 
+    def find_misfit(self, state: RunState, one: Participant) -> str | None:
+        return None
+
     def prepare(self, state: RunState, statuses: Sequence[Status], participants: Sequence[Participant]) -> RunState:
         state = paces.set_paces(state, participants)
         data_checks.check_data(furthest_first(participants, state), state)
@@ -43,23 +47,28 @@ class DividedEpochs:
         running = {status.machine for status in statuses if status.state in RUNNING}
         last_step = participants[0].report.data.recipe.last_step
         vacant = frozenset(range(self._config.machines)) - running
-        return replace(state, inputs=inputs, data=replace(state.data, vacant=vacant), last_step=last_step)
+        data = replace(state.data, vacant=vacant)
+        return apply(state, events.InputsCompared(inputs), events.LedgerUpdated(data), events.LastStepNamed(last_step))
 
     def plan(
         self, state: RunState, statuses: Sequence[Status], participants: Sequence[Participant], new: NewSlots
     ) -> Plan:
-        return plan_round(state, self._config, participants, new)
+        mode = sync_mode_of(self._config, state)
+        plan = plan_round(state, self._config, participants, new, aligns_rates=mode.is_managed)
+        return plan.after(events.ReplicasChanged({one.machine: ReplicaEvent.ADMITTED for one in participants}))
 
     def find_short(self, plan: Plan) -> dict[int, int]:
         return paces.find_short(plan, self._config)
 
     def commit(self, plan: Plan, fragments: range, count: int, survivors: Collection[int | None]) -> RunState:
         reports = {one.machine: one.report for one in plan.participants if one.machine in survivors}
-        started = {m: [checksum for _, checksum in report.new] for m, report in reports.items() if report.is_first}
+        started = {m: report.initial_checksums for m, report in reports.items() if report.is_first}
         readings = {machine: report.data.reading for machine, report in reports.items()}
         data = ledger.commit(plan.state.data, readings, started, plan.weights)
-        state = replace(commit(plan, fragments, count, survivors), data=data)
-        return paces.slow_down(state, self._config, plan.participants) if self._config.is_default else state
+        state = apply(commit(plan, fragments, count, survivors), events.LedgerUpdated(data))
+        if sync_mode_of(self._config, state).is_managed:
+            return paces.slow_down(state, self._config, plan.participants)
+        return state
 
     def find_factor(self, state: RunState, plan: Plan) -> float:
         data = plan.participants[0].report.data
@@ -74,24 +83,17 @@ class DividedEpochs:
         data, shortfall = ledger.order_for(state.data, machine), ledger.shortfall_for(state.data, machine)
         return dataclasses.replace(order, data=data, shortfall=shortfall)
 
-    def describe(self, statuses: Sequence[Status], state: RunState) -> str:
-        line = tally.describe(*self._find_result(statuses, state), has_own_data=self._config.options.data == "own")
-        return f"{line}; at first, the machines trained the same batches" if state.inputs.was_equal else line
-
-    def warn_of_loss(self, statuses: Sequence[Status], state: RunState) -> str:
-        if state.data.first is None:
-            return ""
-        trained, _, missed = tally.count(*self._find_result(statuses, state))
-        remedy = "With --divide steps, the others take over the work that a machine leaves undone"
-        return tally.warn_of_untrained(missed / max(1, trained + missed), remedy)
-
-    def _find_result(self, statuses: Sequence[Status], state: RunState) -> tuple[ledger.Ledger, list[int], list[int]]:
-        """Return the arguments of :func:`tally.count`."""
-        final, config = find_final(statuses, state), self._config
-        included = ((final and final.state_of_script) or state).data
-        active = [status for status in statuses if status is final or not state.of(status.machine).missed]
-        finished = [status.machine for status in active if status.state == "finished" and status.machine is not None]
-        return included, [*map(config.share_of, range(config.machines))], finished
+    def tally(self, statuses: Sequence[Status], state: RunState) -> EpochTally:
+        final = find_final(statuses, state)
+        included = state.data
+        if final is not None and final.state_of_script is not None:
+            included = final.state_of_script.data
+        if included.first is None:
+            return EpochTally(None)
+        on_time = [status for status in statuses if status is final or not state.of(status.machine).missed]
+        finished = [status.machine for status in on_time if status.state == "finished" and status.machine is not None]
+        samples = tally.count(included, self._config.all_shares, finished)
+        return EpochTally(included.first, samples, tally.is_exact(included, self._config.machines, samples))
 
     def measure_extent(self, state: RunState) -> Extent:
         if state.data.first is None:
@@ -107,4 +109,4 @@ class DividedEpochs:
         return Pace(speed, speed * report.step_seconds / without_hooks if without_hooks > 0 else speed)
 
     def fraction_of(self, state: RunState, machine: int) -> float:
-        return self._config.share_of(machine) / sum(map(self._config.share_of, range(self._config.machines)))
+        return self._config.share_of(machine) / sum(self._config.all_shares)

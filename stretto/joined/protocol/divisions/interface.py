@@ -6,6 +6,8 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from stretto.hooks.messages import Resume
+from stretto.joined.protocol.divisions.step_tally import StepTally
+from stretto.joined.protocol.divisions.tally import EpochTally
 from stretto.joined.protocol.plan import NewSlots, Plan
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Participant, Report, Status
@@ -30,10 +32,10 @@ class Division(Protocol):
     """Has no state but that of the run, so all machines get the same answers.
 
     Attributes:
-        vacancy: tells the user what becomes of the work of a lost machine.
+        has_shards: whether each script reads only its own shard of the data, and so has shorter epochs.
     """
 
-    vacancy: str
+    has_shards: bool
 
     def count_machines(self, state: RunState, statuses: Sequence[Status]) -> int:
         """Return how many machines run the command."""
@@ -42,6 +44,9 @@ class Division(Protocol):
         self, state: RunState, statuses: Sequence[Status], participants: Sequence[Participant]
     ) -> list[Participant]:
         """Return the waiting scripts that take part in the next round. The others keep waiting."""
+
+    def find_misfit(self, state: RunState, one: Participant) -> str | None:
+        """Return the error of a script that cannot take part in this division; None if it can."""
 
     def prepare(self, state: RunState, statuses: Sequence[Status], participants: Sequence[Participant]) -> RunState:
         """Check the scripts' data, and return the state from which a round is planned."""
@@ -66,11 +71,8 @@ class Division(Protocol):
     def complete(self, order: Resume, state: RunState, machine: int) -> Resume:
         """Return the order with what this machine's script is to train."""
 
-    def describe(self, statuses: Sequence[Status], state: RunState) -> str:
-        """Return the last line about the data."""
-
-    def warn_of_loss(self, statuses: Sequence[Status], state: RunState) -> str:
-        """Return the very last line if much of the data stayed untrained; else nothing."""
+    def tally(self, statuses: Sequence[Status], state: RunState) -> EpochTally | StepTally:
+        """Count how much of the data the final model has."""
 
     def measure_extent(self, state: RunState) -> Extent: ...
 

@@ -7,8 +7,11 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
+from stretto.joined.protocol import events
+from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.plan import Plan
-from stretto.joined.protocol.run_state import FIRST_STEPS, MIN_INTERVAL, RunConfig, RunState
+from stretto.joined.protocol.replicas import FIRST_STEPS
+from stretto.joined.protocol.run_state import MIN_INTERVAL, RunConfig, RunState
 from stretto.joined.protocol.status import Effort, Participant
 
 _SLOW, _SLOW_SECONDS = 1.5, 0.05
@@ -20,7 +23,7 @@ _LOST_SECONDS, _LOST_PART = 60.0, 0.1
 def measure_speeds(config: RunConfig, participants: Sequence[Participant]) -> Mapping[int, float]:
     """Return how many passes over all data each machine would make in a second; nothing if that is not known."""
     seconds = {one.machine: _steps_per_epoch(one) * one.report.step_seconds for one in participants}
-    total = sum(map(config.share_of, range(config.machines)))
+    total = sum(config.all_shares)
     return {m: config.share_of(m) / total / seconds[m] for m in sorted(seconds)} if all(seconds.values()) else {}
 
 
@@ -29,14 +32,23 @@ def set_paces(state: RunState, participants: Sequence[Participant]) -> RunState:
 
     One that restarts in an earlier phase, with another loader, keeps the pace that its machine had.
     """
+    lengths = _find_lengths(participants)
+    started = {one.machine for one in participants if one.report.is_first}
+    in_run = {machine: steps / state.of(machine).pace for machine, steps in lengths.items()}
+    known = [steps for machine, steps in in_run.items() if machine not in started]
+    longest = max(known or in_run.values(), default=0.0)
+    replicas = {}
+    for machine, steps in lengths.items():
+        if machine in started:
+            replicas[machine] = replace(state.of(machine), pace=1.0 if abs(longest - steps) <= 1 else steps / longest)
+    return apply(state, events.ProgressMeasured(replicas))
+
+
+def _find_lengths(participants: Sequence[Participant]) -> dict[int, int]:
+    """Return the steps of an epoch for each script that trains on the run's loader."""
     loaders = {_loader_of(one) for one in participants if not one.report.is_first}
-    participants = [one for one in participants if not loaders or _loader_of(one) in loaders]
-    lengths = {one.machine: steps for one in participants if (steps := _steps_per_epoch(one))}
-    first = {one.machine for one in participants if one.report.is_first}
-    known = [steps / state.of(m).pace for m, steps in lengths.items() if m not in first]
-    longest = max(known or [steps / state.of(m).pace for m, steps in lengths.items()], default=0.0)
-    paces = {m: 1.0 if abs(longest - steps) <= 1 else steps / longest for m, steps in lengths.items() if m in first}
-    return replace(state, replicas=state.replicas | {m: replace(state.of(m), pace=pace) for m, pace in paces.items()})
+    alike = [one for one in participants if not loaders or _loader_of(one) in loaders]
+    return {one.machine: steps for one in alike if (steps := _steps_per_epoch(one))}
 
 
 def slow_down(state: RunState, config: RunConfig, participants: Sequence[Participant]) -> RunState:
@@ -50,7 +62,7 @@ def slow_down(state: RunState, config: RunConfig, participants: Sequence[Partici
         is_slow &= any(_has_delayed(one.report.effort, other.report.effort) for other in participants)
         speed = max(fastest / seconds, 1 / MIN_INTERVAL) if is_slow and not has_data else 1.0
         machines[one.machine] = replace(machines[one.machine], speed=speed)
-    return replace(state, replicas=machines)
+    return apply(state, events.ProgressMeasured(machines))
 
 
 def _has_delayed(own: Effort, other: Effort) -> bool:

@@ -1,7 +1,11 @@
 """The machines train each step together, so each script makes the steps that it makes alone.
 
-The scripts with a part are *level*: they meet after the same step. Any other script *passes* through the steps that the
-run has made, and nobody waits for it. Once it is near the run, a full round admits it.
+The active replicas reach each sync point after the same step. Any other replica catches up, and nobody waits for it:
+
+1. It comes to a round, and is told to fast-forward to the run's step (:meth:`SharedSteps.complete`).
+2. The run has moved on meanwhile. So that repeats, until a round finds the replica near (:func:`_find_ready`).
+3. That round is a full one. It admits the replica, assigns it work, and gives it the weights and the optimizer state.
+4. The replica fast-forwards through its last few steps, which change neither. The others now wait for it.
 """
 
 from __future__ import annotations
@@ -16,25 +20,28 @@ from stretto.hooks.data_messages import DataOrder
 from stretto.hooks.messages import Resume
 from stretto.hooks.shared.assignments import Assignment, assignment_at
 from stretto.hooks.shared.recipes import BATCHES, SLICES
-from stretto.joined.protocol import data_checks
-from stretto.joined.protocol.attendance import find_done, find_final, is_active
+from stretto.joined.protocol import data_checks, events
+from stretto.joined.protocol.attendance import can_catch_up, find_done, find_final, is_active
 from stretto.joined.protocol.divisions import step_tally
 from stretto.joined.protocol.divisions.balancing import Balancer, update_speeds
 from stretto.joined.protocol.divisions.interface import Extent, Pace
+from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.ledger import origin_of
 from stretto.joined.protocol.plan import NewSlots, Plan, commit, plan_round
-from stretto.joined.protocol.run_state import FIRST_STEPS, MIN_INTERVAL, RunConfig, RunState
+from stretto.joined.protocol.replicas import FIRST_STEPS, ReplicaEvent, ReplicaProgress
+from stretto.joined.protocol.run_state import MIN_INTERVAL, RunConfig, RunState
 from stretto.joined.protocol.sharing import Sharing
-from stretto.joined.protocol.status import Participant, Report, Status
+from stretto.joined.protocol.status import Participant, Report, Status, has_newcomer
+from stretto.joined.protocol.sync import sync_mode_of
 
 _NEAR: Final = 2
-"""A script is admitted if it has at most this number of intervals left to pass."""
+"""A script is admitted if it has at most this number of intervals left to fast-forward."""
 
 
 class SharedSteps:
     """Implements :class:`~stretto.joined.protocol.divisions.interface.Division`."""
 
-    vacancy = "The others take over its part of each step"
+    has_shards = False
 
     def __init__(self, config: RunConfig) -> None:
         self._config = config
@@ -59,17 +66,28 @@ class SharedSteps:
         is_ending = any(status.machine in active and status.state != "finished" for status in statuses)
         return [] if is_ending else placed
 
+    def find_misfit(self, state: RunState, one: Participant) -> str | None:
+        shape = one.report.data.recipe.shape
+        if not one.report.is_first or shape == self._config.shape:
+            return None
+        return (
+            f"the run has {self._config.shape}, and machine {one.machine} has {shape}. Make them equal, and start it "
+            "again"
+        )
+
     def prepare(self, state: RunState, statuses: Sequence[Status], participants: Sequence[Participant]) -> RunState:
-        sharing, first = state.sharing, participants[0]
-        active = [one for one in participants if one.machine in _find_active(state, statuses, participants)]
-        data_checks.check_data([one for one in active if one.machine not in sharing.returned], state)
+        first = participants[0]
+        machines = _find_active(state, statuses, participants)
+        active = [one for one in participants if one.machine in machines]
+        data_checks.check_data([one for one in active if one.machine not in state.sharing.returned], state)
         if not (state.round and can_catch_up(first.report, first.global_step, state)):
             state = self._count_from(state, first)
         sharing = replace(state.sharing, machines=self._config.machines)
         if active:
             sharing = step_tally.compare_orders(sharing, active)
         recipe = first.report.data.recipe
-        return replace(state, sharing=sharing, last_step=recipe.last_step or recipe.steps or None)
+        last_step = recipe.last_step or recipe.steps or None
+        return apply(state, events.SharingUpdated(sharing), events.LastStepNamed(last_step))
 
     def _count_from(self, state: RunState, first: Participant) -> RunState:
         """Begin the count of the steps with this script's."""
@@ -79,64 +97,68 @@ class SharedSteps:
             first=begun - (state.global_step - state.sharing.first),
             settled=dict.fromkeys(range(self._config.machines), begun),
             missed=state.sharing.missed,
-            origin=_origin(first.report),
+            origin=origin_of(first.report.initial_checksums),
             had_other_data=state.round > 0,
         )
-        machines = {machine: replace(own, reached=0, sent={}) for machine, own in state.replicas.items()}
-        return replace(state, sharing=sharing, global_step=0, replicas=machines)
+        return apply(state, events.CountRestarted(sharing))
 
     def plan(
         self, state: RunState, statuses: Sequence[Status], participants: Sequence[Participant], new: NewSlots
     ) -> Plan:
-        plan, active = plan_round(state, self._config, participants, new), _find_active(state, statuses, participants)
+        is_managed = sync_mode_of(self._config, state).is_managed
+        plan = plan_round(state, self._config, participants, new, aligns_rates=is_managed, counts_repeated_steps=False)
         global_step = plan.state.global_step
-        steps = min(plan.steps, max(1, global_step - state.global_step))
-        near = -1 if active and any(s.sees_newcomer for s in statuses) else _NEAR * max(MIN_INTERVAL, steps)
-        ready = [one for one in participants if one.machine in active or global_step - one.global_step <= near]
-        if not active and _is_finished(statuses, state, global_step):
-            ready = []
+
+        # The active replicas have trained up to this round. Of those that are ready, the assigned ones train after it.
+        active = _find_active(state, statuses, participants)
+        ready = _find_ready(state, statuses, plan, active)
         delay = state.cadence.stride if any(status.is_released for status in statuses) else 0
         sharing = self._assign(state, ready, global_step, delay) if ready else state.sharing
-        sharing = replace(sharing, last_full_sync=global_step) if plan.needs_full_sync else sharing
-        horizon = max(global_step + 1, sharing.assignments[-1].start)
-        members = {
-            one.machine
-            for one in ready
-            if sharing.work(one.machine, global_step if one.machine in active else horizon - 1, horizon)
-        }
-        weights = {
-            m: self._weigh(state, m, global_step - steps, global_step) for m in sorted(active) if m in plan.weights
-        }
-        weights = {machine: weight for machine, weight in weights.items() if weight}
-        after = _seat(plan.state, active, members, find_done(statuses))
+        assigned = {one.machine for one in ready if _has_work(sharing, one.machine, global_step, active)}
+        admitted = frozenset(assigned - active)
+
+        sharing = replace(sharing, returned=sharing.returned | admitted)
+        if plan.needs_full_sync:
+            sharing = replace(sharing, last_full_sync=global_step)
+        done = find_done(statuses)
+        transitions = _find_transitions(plan, ready, assigned, done)
+        plan = plan.after(
+            events.ProgressMeasured(_reset_lags(plan.state, transitions, active)),
+            events.ReplicasChanged(transitions),
+            events.LeaderChanged(_choose_leader(plan.state, active, assigned, done)),
+            events.SharingUpdated(sharing),
+        )
+        weights = self._weigh(state, plan, sorted(active & plan.weights.keys()))
         return dataclasses.replace(
             plan,
-            state=replace(
-                after, sharing=replace(sharing, returned=sharing.returned | members - active), steps=state.steps + steps
-            ),
-            steps=steps,
             weights=weights,
             written={machine: tensors for machine, tensors in plan.written.items() if machine in weights},
-            is_full=members != active,
-            admitted=frozenset(members - active),
+            is_full=assigned != active,
+            admitted=admitted,
             has_outer_step=len(weights) > 1,
         )
 
-    def _weigh(self, state: RunState, machine: int, after: int, until: int) -> float:
-        """An update has its machine's work since each fragment was sent. With sums, each update has all work."""
-        if state.all_reduces(self._config):
-            return 1.0
-        return state.sharing.work(machine, min(after, state.sharing.settled.get(machine, after)), until)
+    def _weigh(self, state: RunState, plan: Plan, machines: Sequence[int]) -> dict[int, float]:
+        """Return how much work each update has. After all-reduces, each has all of it."""
+        if sync_mode_of(self._config, state).is_synchronous:
+            return dict.fromkeys(machines, 1.0)
+        weights = {}
+        begun = plan.state.global_step - plan.steps
+        for machine in machines:
+            unsent_after = min(begun, state.sharing.settled.get(machine, begun))
+            if work := state.sharing.work(machine, unsent_after, plan.state.global_step):
+                weights[machine] = work
+        return weights
 
     def _assign(self, state: RunState, ready: Sequence[Participant], global_step: int, delay: int) -> Sharing:
-        """A new deal begins beyond all steps that the scripts make or load before they get it."""
+        """Balance the work. A new assignment begins beyond all steps that scripts make or load before they get it."""
         sharing, config, recipe = state.sharing, self._config, ready[0].report.data.recipe
         speeds = update_speeds(sharing.speeds, ready, global_step)
         balancer = Balancer(
             micro_batches=recipe.micro_batches,
             slices=recipe.slices if ready[0].report.data.division == SLICES else 1,
             machines=config.machines,
-            is_synchronous=state.all_reduces(config),
+            is_synchronous=sync_mode_of(config, state).is_synchronous,
         )
         if config.has_given_shares:
             fractions = balancer.by_shares({one.machine: config.share_of(one.machine) for one in ready})
@@ -167,7 +189,7 @@ class SharedSteps:
 
     def commit(self, plan: Plan, fragments: range, count: int, survivors: Collection[int | None]) -> RunState:
         state = commit(plan, fragments, count, survivors)
-        return replace(state, sharing=step_tally.settle(state, plan, survivors))
+        return apply(state, events.SharingUpdated(step_tally.settle(state, plan, survivors)))
 
     def find_factor(self, state: RunState, plan: Plan) -> float:
         return 1.0
@@ -176,35 +198,31 @@ class SharedSteps:
         return {}
 
     def complete(self, order: Resume, state: RunState, machine: int) -> Resume:
-        """A script that passes stops at the run's step, so that it never ends before the run."""
-        sharing, behind = state.sharing, max(0, state.global_step - order.global_step)
+        """Tell a script what to train next, or how far to fast-forward."""
+        sharing = state.sharing
+        lag = max(0, state.global_step - order.global_step)
         if state.of(machine).is_behind:
-            steps = max(1, behind)
+            # It stops at the run's step, so that it never ends before the run.
+            steps = max(1, lag)
+            until = order.global_step + steps
             return Resume(
-                steps,
-                order.global_step,
-                assignments=sharing.assignments,
-                fast_forward_until=order.global_step + steps,
-                is_active=False,
+                steps, order.global_step, assignments=sharing.assignments, fast_forward_until=until, is_active=False
             )
+        # A replica that was just admitted has the weights of a step that its script has yet to reach.
+        settled = sharing.settled.get(machine, 0)
         epoch, seed = sharing.seeds.get(machine, (0, None))
         return dataclasses.replace(
             order,
-            steps=(order.steps or 0) + behind,
+            steps=(order.steps or 0) + lag,
             assignments=sharing.assignments,
-            fast_forward_until=sharing.settled.get(machine, 0)
-            if sharing.settled.get(machine, 0) > order.global_step
-            else 0,
+            fast_forward_until=settled if settled > order.global_step else 0,
             last_full_sync=sharing.last_full_sync,
-            all_reduces=state.all_reduces(self._config),
+            all_reduces=sync_mode_of(self._config, state).is_synchronous,
             data=None if seed is None else DataOrder(epoch=epoch, seed=seed),
         )
 
-    def describe(self, statuses: Sequence[Status], state: RunState) -> str:
-        return step_tally.describe(find_final(statuses, state), state, self._config)
-
-    def warn_of_loss(self, statuses: Sequence[Status], state: RunState) -> str:
-        return step_tally.warn(find_final(statuses, state), state, self._config)
+    def tally(self, statuses: Sequence[Status], state: RunState) -> step_tally.StepTally:
+        return step_tally.count(find_final(statuses, state), state, self._config)
 
     def measure_extent(self, state: RunState) -> Extent:
         sharing = state.sharing
@@ -229,17 +247,6 @@ class SharedSteps:
         ).fraction_of(machine)
 
 
-def can_catch_up(report: Report, global_step: int, state: RunState) -> bool:
-    """Return whether a script counts its steps as the run does. One that has loaded only weights may be anywhere."""
-    if not (state.round and report.is_first) or _origin(report) == state.sharing.origin:
-        return True
-    return report.data.recipe.counts_steps or (report.has_loaded_state and global_step > report.steps)
-
-
-def _origin(report: Report) -> int:
-    return origin_of([checksum for _, checksum in report.new])
-
-
 def _count_lead(report: Report) -> int:
     """A loader that reads ahead may reach one step further than it has so far."""
     return report.data.read_ahead + bool(report.data.read_ahead)
@@ -258,14 +265,50 @@ def _find_active(state: RunState, statuses: Sequence[Status], participants: Sequ
     return {one.machine for one in participants if one.global_step == participants[0].global_step}
 
 
-def _seat(state: RunState, active: set[int], members: set[int], done: set[int | None]) -> RunState:
-    """Return the state in which the ``members`` are level from now on, and all other scripts pass or are done."""
-    machines = {m: own if m in done else replace(own, is_behind=True, missed=1) for m, own in state.replicas.items()}
-    for machine in members:
+def _find_ready(state: RunState, statuses: Sequence[Status], plan: Plan, active: set[int]) -> list[Participant]:
+    """Return the replicas that could train the next steps: the active ones, and those that have almost caught up."""
+    global_step = plan.state.global_step
+    if not active and _is_finished(statuses, state, global_step):
+        return []
+    if active and has_newcomer(statuses):
+        # A round that lets a new machine process in ends before any optimizer state could be copied.
+        return [one for one in plan.participants if one.machine in active]
+    max_lag = _NEAR * max(MIN_INTERVAL, plan.steps)
+    return [one for one in plan.participants if one.machine in active or global_step - one.global_step <= max_lag]
+
+
+def _has_work(sharing: Sharing, machine: int, global_step: int, active: set[int]) -> bool:
+    """Return whether the newest assignment includes a machine. An active one also finishes the earlier assignments."""
+    start = max(global_step + 1, sharing.assignments[-1].start)
+    return sharing.work(machine, global_step if machine in active else start - 1, start) > 0
+
+
+def _find_transitions(
+    plan: Plan, ready: Sequence[Participant], assigned: set[int], done: set[int | None]
+) -> dict[int, ReplicaEvent]:
+    """Return what this round means for each replica. Each group is a subset of the one before it."""
+    transitions = {machine: ReplicaEvent.MISSED_STEP for machine in plan.state.replicas if machine not in done}
+    transitions |= {one.machine: ReplicaEvent.REPORTED_BEHIND for one in plan.participants}
+    transitions |= {one.machine: ReplicaEvent.NOT_NEEDED for one in ready}
+    return transitions | dict.fromkeys(assigned, ReplicaEvent.ADMITTED)
+
+
+def _reset_lags(
+    state: RunState, transitions: Mapping[int, ReplicaEvent], active: set[int]
+) -> dict[int, ReplicaProgress]:
+    """An admitted script will be at the run's step when it trains, so its own schedule has the right rates."""
+    replicas = {}
+    for machine, event in transitions.items():
         own = state.of(machine)
-        follows = own.follows_rates and machine in active
-        machines[machine] = replace(own, is_behind=False, missed=0, warm_up=0, follows_rates=follows)
-    leader = state.leader
-    if members and leader not in members | done:
-        leader = min(members, key=lambda machine: (machine not in active, machine in state.sharing.returned, machine))
-    return replace(state, replicas=machines, leader=leader if leader in members | done else None)
+        if event is ReplicaEvent.ADMITTED:
+            replicas[machine] = replace(own, missed=0, warm_up=0, follows_rates=own.follows_rates and machine in active)
+        else:
+            replicas[machine] = replace(own, missed=1)
+    return replicas
+
+
+def _choose_leader(state: RunState, active: set[int], assigned: set[int], done: set[int | None]) -> int | None:
+    """Keep the leader if it has work or is done. Otherwise prefer a replica that has never had to catch up."""
+    if state.leader in assigned | done:
+        return state.leader
+    return min(assigned, key=lambda m: (m not in active, m in state.sharing.returned, m), default=None)

@@ -3,15 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from stretto.hooks.shared.assignments import assignment_at
-from stretto.joined.protocol.divisions.tally import warn_of_untrained
 from stretto.joined.protocol.plan import Plan
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.sharing import Sharing
 from stretto.joined.protocol.status import Participant, Status
+from stretto.joined.protocol.sync import sync_mode_of
+
+
+class StepTally(NamedTuple):
+    """The steps of the run, and how many steps' worth of their samples the final model lacks."""
+
+    steps: int
+    missed: float
+
+    @property
+    def missed_fraction(self) -> float:
+        return self.missed / max(1, self.steps)
 
 
 def settle(state: RunState, plan: Plan, survivors: Collection[int | None]) -> Sharing:
@@ -54,33 +66,13 @@ def compare_orders(sharing: Sharing, active: Sequence[Participant]) -> Sharing:
     return replace(sharing, seeds=seeds, had_other_data=had_other_data, samples=samples, epoch=epoch)
 
 
-def count(final: Status | None, state: RunState, config: RunConfig) -> tuple[int, float]:
-    """Return the steps of the run, and how many steps' worth of their samples the final model lacks."""
+def count(final: Status | None, state: RunState, config: RunConfig) -> StepTally:
+    """``final`` is the machine with the final model, if a script has finished."""
     if final is None:
-        return state.global_step - state.sharing.first, state.sharing.missed
-    if state.all_reduces(config) and not state.of(final.machine).is_behind:
-        return final.global_step - state.sharing.first, state.sharing.missed
+        return StepTally(state.global_step - state.sharing.first, state.sharing.missed)
+    if sync_mode_of(config, state).is_synchronous and not state.of(final.machine).is_behind:
+        return StepTally(final.global_step - state.sharing.first, state.sharing.missed)
+    # The model lacks what the others have trained since its script last got the weights.
     sharing = (final.state_of_script or state).sharing
     others = (sharing.work(m, step, final.global_step) for m, step in sharing.settled.items() if m != final.machine)
-    return final.global_step - sharing.first, sharing.missed + sum(others)
-
-
-def describe(final: Status | None, state: RunState, config: RunConfig) -> str:
-    steps, missed = count(final, state, config)
-    line = f"the machines have shared {steps:,} steps"
-    if missed:
-        samples = f"about {missed * state.sharing.samples:,.0f} samples, or " if state.sharing.samples else ""
-        line += f", and have missed {samples}{missed / max(1, steps):.2%} of the work"
-    if state.sharing.had_other_data:
-        return f"{line}. Their scripts were not always at the same place in the data, so some samples replaced others"
-    return line if missed else f"{line}, and have missed no sample"
-
-
-def warn(final: Status | None, state: RunState, config: RunConfig) -> str:
-    if final is not None and final.global_step < state.global_step:
-        return (
-            f"the training is incomplete: the script has ended in step {final.global_step:,}, as by early stopping, while "
-            f"it passed through the {state.global_step:,} steps that the run had made"
-        )
-    steps, missed = count(final, state, config)
-    return warn_of_untrained(missed / max(1, steps), "Train longer to make up for that")
+    return StepTally(final.global_step - sharing.first, sharing.missed + sum(others))

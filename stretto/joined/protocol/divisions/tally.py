@@ -1,13 +1,12 @@
-"""The last line about the data: how it was divided, and how much of it the shared weights have."""
+"""Counts how much of the divided epochs the shared weights have."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
+from stretto.hooks.data_messages import Reading
 from stretto.joined.protocol.ledger import Ledger, Mark, Shard
-
-_HARMFUL: Final = 0.03
 
 
 class Tally(NamedTuple):
@@ -16,6 +15,18 @@ class Tally(NamedTuple):
     trained: int
     repeated: int
     missed: int
+
+
+class EpochTally(NamedTuple):
+    """The count at the end of a run. ``reading`` names the loader and its unit; None if no loader was divided."""
+
+    reading: Reading | None
+    samples: Tally = Tally(0, 0, 0)
+    is_exact: bool = True
+
+    @property
+    def missed_fraction(self) -> float:
+        return self.samples.missed / max(1, self.samples.trained + self.samples.missed)
 
 
 def count(ledger: Ledger, parts: Sequence[int], finished: Collection[int]) -> Tally:
@@ -46,23 +57,7 @@ def _progress(shard: Shard, part: int) -> tuple[int, float]:
     return epoch, position / part
 
 
-def describe(ledger: Ledger, parts: Sequence[int], finished: Collection[int], *, has_own_data: bool) -> str:
-    """Return the line. The arguments are those of :func:`count`."""
-    if ledger.first is None:
-        how = "had its own data" if has_own_data else "drew its own batches"
-        return f"no loader was divided: each machine {how}, and no samples were counted"
-    trained, repeated, missed = count(ledger, parts, finished)
-    how = "equally" if len(set(parts)) == 1 else ":".join(map(str, parts))
-    is_exact = ledger.is_exact and (ledger.is_regular or not (repeated or missed))
-    is_exact &= len(ledger.shards) == len(parts)  # (else the size of a share is extrapolated)
-    return (
-        f"{ledger.first.loader} was divided {how}; up to the last exchange, {trained:,} {ledger.first.unit} were "
-        f"trained, {repeated:,} repeated and {missed:,} missed{'' if is_exact else ', by a rough estimate'}"
-    )
-
-
-def warn_of_untrained(part: float, remedy: str) -> str:
-    """Return a warning if this part of the data is large; else nothing."""
-    if part <= _HARMFUL:
-        return ""
-    return f"{part:.0%} of the data stayed untrained, so the model may be worse than on one machine. {remedy}"
+def is_exact(ledger: Ledger, machines: int, tally: Tally) -> bool:
+    if len(ledger.shards) != machines:  # The size of a shard is extrapolated.
+        return False
+    return ledger.is_exact and (ledger.is_regular or not (tally.repeated or tally.missed))

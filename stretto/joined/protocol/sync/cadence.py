@@ -12,10 +12,11 @@ machine with ``--exchange-gpu`` is considered only if its GPU lacks room.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from stretto.joined.protocol.layout import Slot, count_weights
 from stretto.joined.protocol.run_state import MIN_INTERVAL, Cadence, RunState
 from stretto.joined.protocol.status import Participant, Status
 
@@ -34,11 +35,14 @@ _TOLERATED: Final = 1.05
 _JITTER: Final = 1.15
 _GATHERS_IN_ROUND, _ROUND_SECONDS = 3, 0.004
 _SECONDS_PER_WEIGHT: Final = 8e-8
-"""Of an exchange, until the first one is measured."""
+"""The assumed time of an exchange, until the first one is measured."""
 _EQUALIZING_SECONDS: Final = 5e-8
 """What equalizing takes for each element of a matrix, on one CPU core."""
 _EQUALIZING_STEPS: Final = 8
 """The outer step equalizes if that takes no longer than this number of training steps, or than a second."""
+_STATE_EXCHANGES: Final = 16
+"""Adam's state in float32 is as large as this number of exchanges with four bits."""
+_STATE_SECONDS: Final = 30.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,12 +108,13 @@ def _harm(cadence: Cadence) -> int:
     return cadence.interval + (_LATE_HARM * cadence.stride if cadence.parts > 1 else 0)
 
 
-def can_equalize(matrix_elements: int, statuses: Sequence[Status], step_seconds: float) -> bool:
+def can_equalize(slots: Iterable[Slot], statuses: Sequence[Status], step_seconds: float) -> bool:
     """The outer step runs on the CPU. Beside a fast GPU, only a step without equalizing may be affordable."""
+    matrix_elements = count_weights(slot for slot in slots if len(slot.shape) > 1)
     cores = min((status.cores for status in statuses if status.cores), default=math.inf)
     return matrix_elements * _EQUALIZING_SECONDS / cores <= max(1, _EQUALIZING_STEPS * step_seconds)
 
 
-def steps_after_full_round(state: RunState) -> int:
-    """Return the steps until the next round, which must be enough for an outer step."""
-    return max(MIN_OUTER_STEPS, state.cadence.stride)
+def can_copy_optimizer_state(statuses: Sequence[Status]) -> bool:
+    """Return whether that is quick enough. With local steps, a script that has caught up can do without it."""
+    return _STATE_EXCHANGES * max(status.exchange_seconds for status in statuses) <= _STATE_SECONDS

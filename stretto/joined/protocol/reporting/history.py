@@ -7,7 +7,7 @@ import math
 from msgspec import Struct
 from msgspec.structs import replace
 
-from stretto.joined.protocol.traffic import Traffic
+from stretto.joined.protocol.reporting.traffic import Traffic
 from stretto.monitoring.overview import Overview
 
 _KEPT_ROWS, _MIN_OVERVIEWS = 600, 16
@@ -21,7 +21,7 @@ class History(Struct, kw_only=True):
         measured_at: the end of the last round.
         seconds: from the first round until then.
         is_resumed: whether that round has followed a saved state.
-        away, pausing: two parts of the seconds; see :func:`~stretto.joined.protocol.advice.advise`.
+        away, pausing: two parts of the seconds; see :func:`~stretto.joined.protocol.reporting.advice.advise`.
         alone: what the fastest machine would have needed for the same data.
         losses: the step and the mean loss of the last rounds.
     """

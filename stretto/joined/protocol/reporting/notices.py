@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final
 
-from stretto.core.logging import logger
-from stretto.joined.protocol import attendance, rates, summing
-from stretto.joined.protocol.advice import advise_shares
-from stretto.joined.protocol.cadence import Costs
-from stretto.joined.protocol.divisions import can_catch_up, division_of
-from stretto.joined.protocol.plan import Plan, is_current
-from stretto.joined.protocol.run_state import MIN_INTERVAL, Cadence, RunConfig, RunState
+from stretto.joined.protocol import attendance, rates
+from stretto.joined.protocol.attendance import can_catch_up, is_current
+from stretto.joined.protocol.plan import Plan
+from stretto.joined.protocol.reporting.advice import advise_shares
+from stretto.joined.protocol.reporting.first_lines import describe_factor, describe_sync_mode
+from stretto.joined.protocol.run_state import MIN_INTERVAL, RunConfig, RunState
 from stretto.joined.protocol.status import Participant, Status
+from stretto.joined.protocol.sync import sync_mode_of
 
 _FIRST_NOTICE_SECONDS: Final = 120.0
 _SLOW_FACTOR, _SLOW_STEPS = 1.5, 3 * MIN_INTERVAL
 """A machine is slow if it takes this many times as long as another one, for this number of steps in a row."""
+_TAKEN_OVER: Final = "The others take over its part of each step"
+_VACANT_SHARD: Final = (
+    "Its share of the data is not trained until it returns or is replaced: by stretto add HOST under --hosts, or else "
+    "with the invitation"
+)
 
 
 class Notices:
@@ -37,13 +42,7 @@ class Notices:
         before, self._present = self._present, {s.machine: s for s in statuses if s.machine is not None}
         if before is None:
             return
-        for machine in before.keys() - self._present.keys():
-            self._say(f"machine {before[machine].name} has left the run or is lost. {division_of(config).vacancy}")
-        for machine in before.keys() & self._present.keys():
-            if (lost := before[machine]).label != (spare := self._present[machine]).label:
-                self._say(f"machine {lost.name} has left the run or is lost. A spare takes over as {spare.name}")
-        for machine in self._present.keys() - before.keys():
-            self._say(f"machine {self._present[machine].name} has joined the run")
+        self._name_changes(before, self._present, config)
         for status in stalled:
             self._say(
                 f"the script of machine {status.name} has been stalled for {status.quiet_seconds:.0f} s, so the others "
@@ -51,7 +50,20 @@ class Notices:
             )
         if config.shares_steps:
             self._name_unplaced(statuses, state)
-            return
+        else:
+            self._name_early_ends(statuses, state)
+
+    def _name_changes(self, before: Mapping[int, Status], now: Mapping[int, Status], config: RunConfig) -> None:
+        consequence = _TAKEN_OVER if config.shares_steps else _VACANT_SHARD
+        for machine in before.keys() - now.keys():
+            self._say(f"machine {before[machine].name} has left the run or is lost. {consequence}")
+        for machine in before.keys() & now.keys():
+            if (lost := before[machine]).label != (spare := now[machine]).label:
+                self._say(f"machine {lost.name} has left the run or is lost. A spare takes over as {spare.name}")
+        for machine in now.keys() - before.keys():
+            self._say(f"machine {now[machine].name} has joined the run")
+
+    def _name_early_ends(self, statuses: Sequence[Status], state: RunState) -> None:
         for status in (s for s in statuses if s.state == "finished" and s.machine != state.leader):
             if 0 < state.of(status.machine).round < state.of(state.leader).round and not _is_trained(status, state):
                 self._say_once(
@@ -73,8 +85,8 @@ class Notices:
             self._next_notice = 2 * last.quiet_seconds
             self._say(f"the others wait for machine {last.name}, which has been stalled for {last.quiet_seconds:.0f} s")
 
-    def on_different_weights(self, source: Status) -> None:
-        self._say(f"the scripts begin with different weights; all get those of machine {source.name}")
+    def on_different_weights(self, source: int) -> None:
+        self._say(f"the scripts begin with different weights; all get those of machine {self._name(source)}")
 
     def on_start(self, present: int, config: RunConfig, weights: int, state: RunState) -> None:
         count = f"{present} of {config.machines}" if present < config.machines else present
@@ -82,8 +94,8 @@ class Notices:
         divided = [s.report.data for s in (self._present or {}).values() if s.report and s.report.data.is_divided]
         parts = [
             f"{count} machines train {weights:,} weights together{strategy}",
-            summing.describe_start(state, config) if config.shares_steps else "",
-            rates.describe_factor(
+            describe_sync_mode(state, config) if config.shares_steps else "",
+            describe_factor(
                 config,
                 makes_fewer_steps=bool(divided) and not (config.shares_steps or state.last_step),
                 max_shortening=divided[0].max_shortening if divided else 0,
@@ -99,9 +111,11 @@ class Notices:
             "the CPU is too slow for the best outer step, so a cheaper one is used; --exchange-gpu avoids that"
         )
 
-    def on_cadence(self, cadence: Cadence, costs: Costs) -> None:
-        """Users find the interval in ``stretto status`` and in the report."""
-        logger.debug("%s, because of %s", cadence, costs)
+    def on_missing_optimizer_state(self, machines: Collection[int]) -> None:
+        for machine in sorted(machines):
+            self._say_once(
+                f"machine {self._name(machine)} keeps its own optimizer state, since a copy would take too long"
+            )
 
     def on_round(self, before: RunState, plan: Plan, config: RunConfig, speeds: Mapping[int, float]) -> None:
         self._next_notice, state = _FIRST_NOTICE_SECONDS, plan.state
@@ -145,8 +159,12 @@ class Notices:
             )
 
     def _describe_changes(self, before: RunState, state: RunState, config: RunConfig) -> None:
-        if before.round and before.all_reduces(config) and not state.all_reduces(config):
-            self._say(f"from step {state.global_step + 1:,} on, {summing.describe_start(state, config)}")
+        if (
+            before.round
+            and sync_mode_of(config, before).is_synchronous
+            and not sync_mode_of(config, state).is_synchronous
+        ):
+            self._say(f"from step {state.global_step + 1:,} on, {describe_sync_mode(state, config)}")
         old, new = before.sharing.assignments[-1], state.sharing.assignments[-1]
         if new != old:
             spares = [m for m, own in state.replicas.items() if own.round == state.round and not new.fraction_of(m)]

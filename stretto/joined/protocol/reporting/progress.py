@@ -10,14 +10,15 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from stretto.joined.protocol.advice import advise
-from stretto.joined.protocol.attendance import is_active
+from stretto.joined.protocol.attendance import is_active, is_current
 from stretto.joined.protocol.divisions import Division, division_of
-from stretto.joined.protocol.history import History
-from stretto.joined.protocol.plan import is_current
+from stretto.joined.protocol.replicas import ReplicaState
+from stretto.joined.protocol.reporting.advice import advise
+from stretto.joined.protocol.reporting.history import History
+from stretto.joined.protocol.reporting.traffic import HourlyRate
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Effort, Report, Status
-from stretto.joined.protocol.traffic import HourlyRate
+from stretto.joined.protocol.sync import sync_mode_of
 from stretto.monitoring.overview import MachineRow, MachineState, Overview
 
 _RECENT_SECONDS: Final = 60.0
@@ -164,7 +165,9 @@ class Progress:
     def _describe(self, statuses: Sequence[Status], state: RunState, config: RunConfig) -> Overview:
         rows, finite = list(self._rows.values()), [loss for loss in self._losses if abs(loss) < 1e300]
         extent, last_step = division_of(config).measure_extent(state), config.options.last_step or state.last_step
-        interval = "every step" if state.all_reduces(config) else f"every {state.cadence.interval} steps"
+        interval = (
+            "every step" if sync_mode_of(config, state).is_synchronous else f"every {state.cadence.interval} steps"
+        )
         overview = Overview(
             shares_steps=config.shares_steps,
             machines=rows,
@@ -251,8 +254,7 @@ def _update(row: MachineRow, status: Status | None, state: RunState, division: D
         return row if row.state == "absent" else replace(row, state="lost")
     running: MachineState = "stalled" if state.of(row.number).is_stalled else "training"
     if running == "training" and state.sharing.assignments and not is_active(status, state):
-        is_near = state.global_step - status.global_step <= 2 * state.cadence.interval
-        running = "spare" if is_near else "catching up"
+        running = "spare" if state.of(row.number).state is ReplicaState.SPARE else "catching up"
     row = replace(row, label=status.label, host=status.host, step=status.global_step)
     row = replace(row, state=_STATES.get(status.state, running))
     if (report := status.report) is None or not _is_timed(report):

@@ -1,0 +1,61 @@
+"""Why a run trains as it does. ``joined/protocol/reporting/reasons.py`` has the sentence for each cause."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from ..encoding import Message
+
+
+class Cause(Message, Enum):
+    # Why the work is divided as it is
+    ACCUMULATES = auto()
+    NO_FRAMEWORK = auto()
+    FEW_MICRO_BATCHES = auto()
+    UNKNOWN_LOSS = auto()
+    ENDS_BY_STEPS = auto()
+    SHORT_TRAINING = auto()
+    LONG_TRAINING = auto()
+    WHOLE_CHECKPOINT = auto()
+    DIVIDED_CHECKPOINT = auto()
+    DIVIDED_LAST_RUN = auto()
+    UNEQUAL_STEPS = auto()
+
+    # Why the shards have their sizes
+    SHARE_OPTION = auto()
+    FORMER_SPEEDS = auto()
+    FORMER_SHARES = auto()
+    GPU_SPEEDS = auto()
+    GPU_COUNTS = auto()
+
+    # Why the machines make local steps
+    SLOW_LINK = auto()
+    HIDDEN_GRADIENTS = auto()
+    UNEQUAL_PARAMETERS = auto()
+
+    # Why the model is not that of the script alone, despite the all-reduce
+    UNEQUAL_START = auto()
+    UNEQUAL_RATES = auto()
+    UNEQUAL_DATA = auto()
+    INCOMPLETE_STEP = auto()
+    LOST_UPDATES = auto()
+    WEIGHTS_DRIFTED = auto()
+    OPTIMIZER_STATE_LOST = auto()
+    OPTIMIZER_STATE_INCOMPLETE = auto()
+    COUNTS_MICRO_BATCHES = auto()
+
+    # A saved run keeps only the sentence.
+    SAVED = auto()
+
+
+@dataclass(frozen=True)
+class Reason(Message):
+    """A cause, with the names and numbers that its sentence mentions."""
+
+    cause: Cause
+    details: tuple[str | int | float, ...] = ()
+
+
+def because(cause: Cause, *details: str | int | float) -> Reason:
+    return Reason(cause, details)

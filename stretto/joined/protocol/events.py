@@ -1,0 +1,261 @@
+"""All that can happen to the :class:`RunState`, and the one function that changes it.
+
+Every machine applies the same events in the same order, because it derives them from the same gathered statuses.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final, NamedTuple, TypeAlias
+
+from msgspec.structs import replace
+
+from stretto.hooks.messages import Rates
+from stretto.hooks.shared.reasons import Cause, Reason, because
+from stretto.joined.protocol.equal_inputs import Comparison
+from stretto.joined.protocol.ledger import Ledger
+from stretto.joined.protocol.replicas import ReplicaEvent, ReplicaProgress
+from stretto.joined.protocol.run_state import Cadence, RunState
+from stretto.joined.protocol.sharing import Sharing, Timing
+
+KEPT_TIMINGS: Final = 15
+
+
+# The replicas
+
+
+class ReplicasChanged(NamedTuple):
+    """Each of these replicas makes a transition."""
+
+    events: Mapping[int, ReplicaEvent]
+
+
+class ProgressMeasured(NamedTuple):
+    """These replicas have new lags, paces or counts. Their states stay."""
+
+    replicas: Mapping[int, ReplicaProgress]
+
+
+class LeaderChanged(NamedTuple):
+    leader: int | None
+
+
+# The rounds
+
+
+class DelayMeasured(NamedTuple):
+    seconds: float
+
+
+class FullRoundCalled(NamedTuple):
+    """A full round is needed, but not all scripts wait yet."""
+
+    calls: int
+
+
+class RoundBegun(NamedTuple):
+    """``steps`` are those that the round covers. The other fields become those of the state."""
+
+    steps: int
+    global_step: int
+    leader: int
+    rates: Rates
+    has_old_rates: bool
+    idle: frozenset[str]
+
+
+class UpdatesJudged(NamedTuple):
+    usual_norm: float
+
+
+class UpdatesCompared(NamedTuple):
+    cosine: float
+
+
+class FragmentsExchanged(NamedTuple):
+    """A round that covers these ``steps`` has exchanged some of the model's fragments."""
+
+    fragments: range
+    total: int
+    steps: int
+
+
+class CadenceChosen(NamedTuple):
+    cadence: Cadence
+
+
+class RatesScaled(NamedTuple):
+    factor: float
+
+
+# The data
+
+
+class LastStepNamed(NamedTuple):
+    last_step: int | None
+
+
+class InputsCompared(NamedTuple):
+    inputs: Comparison
+
+
+class LedgerUpdated(NamedTuple):
+    ledger: Ledger
+
+
+class SharingUpdated(NamedTuple):
+    sharing: Sharing
+
+
+class CountRestarted(NamedTuple):
+    """The run counts its shared steps anew, as the furthest script does."""
+
+    sharing: Sharing
+
+
+# The all-reduce
+
+
+class StepReduced(NamedTuple):
+    """An all-reduce has had this ``fraction`` of the samples of its step."""
+
+    step: int
+    fraction: float
+    timing: Timing
+
+
+class DeviationFound(NamedTuple):
+    """The model is no longer that of the script alone."""
+
+    reason: Reason
+    optimizers_differ: bool = False
+
+
+class OptimizerStateCopied(NamedTuple):
+    """The active replicas have the optimizer state of one of them."""
+
+
+class ObstacleFound(NamedTuple):
+    """The next round must change to local steps."""
+
+    reason: Reason
+
+
+class LocalStepsBegun(NamedTuple):
+    """The steps after the present one have no all-reduce."""
+
+
+_ReplicaChange: TypeAlias = ReplicasChanged | ProgressMeasured | LeaderChanged
+_RoundChange: TypeAlias = (
+    DelayMeasured
+    | FullRoundCalled
+    | RoundBegun
+    | UpdatesJudged
+    | UpdatesCompared
+    | FragmentsExchanged
+    | CadenceChosen
+    | RatesScaled
+)
+_DataChange: TypeAlias = LastStepNamed | InputsCompared | LedgerUpdated | SharingUpdated | CountRestarted
+_AllReduceChange: TypeAlias = StepReduced | DeviationFound | OptimizerStateCopied | ObstacleFound | LocalStepsBegun
+Event: TypeAlias = _ReplicaChange | _RoundChange | _DataChange | _AllReduceChange
+
+
+def apply(state: RunState, *events: Event) -> RunState:
+    """Return the state after these events."""
+    for event in events:
+        if isinstance(event, _ReplicaChange):
+            state = _change_replicas(state, event)
+        elif isinstance(event, _RoundChange):
+            state = _change_round(state, event)
+        elif isinstance(event, _DataChange):
+            state = _change_data(state, event)
+        else:
+            state = _change_all_reduce(state, event)
+    return state
+
+
+def _change_replicas(state: RunState, event: _ReplicaChange) -> RunState:
+    match event:
+        case ReplicasChanged(events):
+            changed = {machine: state.of(machine).after(one) for machine, one in events.items()}
+            return replace(state, replicas=state.replicas | changed)
+        case ProgressMeasured(replicas):
+            assert all(own.state is state.of(machine).state for machine, own in replicas.items())
+            return replace(state, replicas={**state.replicas, **replicas})
+        case LeaderChanged(leader):
+            return replace(state, leader=leader)
+
+
+def _change_round(state: RunState, event: _RoundChange) -> RunState:
+    match event:
+        case DelayMeasured(seconds):
+            return replace(state, delay=seconds)
+        case FullRoundCalled(calls):
+            return replace(state, calls=max(state.calls, calls))
+        case RoundBegun():
+            return replace(
+                state,
+                round=state.round + 1,
+                steps=state.steps + event.steps,
+                global_step=event.global_step,
+                leader=event.leader,
+                rates=event.rates,
+                has_old_rates=event.has_old_rates,
+                idle=event.idle,
+                calls=0,
+            )
+        case UpdatesJudged(usual_norm):
+            return replace(state, usual_norm=usual_norm)
+        case UpdatesCompared(cosine):
+            return replace(state, agreement=round(cosine, 3))
+        case FragmentsExchanged(fragments, total, steps):
+            ages = [0 if fragment in fragments else age + steps for fragment, age in enumerate(state.ages_of(total))]
+            intervals = state.intervals + (fragments.stop == total)
+            return replace(state, ages=tuple(ages), intervals=intervals, next_fragment=fragments.stop % total)
+        case CadenceChosen(cadence):
+            return replace(state, cadence=cadence)
+        case RatesScaled(factor):
+            return replace(state, factor=factor)
+
+
+def _change_data(state: RunState, event: _DataChange) -> RunState:
+    match event:
+        case LastStepNamed(last_step):
+            return replace(state, last_step=last_step)
+        case InputsCompared(inputs):
+            return replace(state, inputs=inputs)
+        case LedgerUpdated(ledger):
+            return replace(state, data=ledger)
+        case SharingUpdated(sharing):
+            return replace(state, sharing=sharing)
+        case CountRestarted(sharing):
+            replicas = {machine: replace(own, reached=0, sent={}) for machine, own in state.replicas.items()}
+            return replace(state, sharing=sharing, global_step=0, replicas=replicas)
+
+
+def _change_all_reduce(state: RunState, event: _AllReduceChange) -> RunState:
+    own = state.all_reduce
+    match event:
+        case StepReduced():
+            return _count_all_reduce(state, event)
+        case DeviationFound(reason, differ):
+            own = replace(own, deviation=own.deviation or reason, optimizers_differ=own.optimizers_differ or differ)
+        case OptimizerStateCopied():
+            own = replace(own, optimizers_differ=False)
+        case ObstacleFound(reason):
+            own = replace(own, obstacle=own.obstacle or reason)
+        case LocalStepsBegun():
+            own = replace(own, until=state.global_step if own.timings else 0)
+    return replace(state, all_reduce=own)
+
+
+def _count_all_reduce(state: RunState, event: StepReduced) -> RunState:
+    comparable = [x for x in state.all_reduce.timings if x.computing.keys() == event.timing.computing.keys()]
+    own = replace(state.all_reduce, step=event.step, timings=(*comparable, event.timing)[-KEPT_TIMINGS:])
+    # A step with several backward passes has several all-reduces, but lacks its samples only once.
+    if event.fraction == 1 or event.step == own.short_step:
+        return replace(state, all_reduce=own)
+    sharing = replace(state.sharing, missed=state.sharing.missed + max(0.0, 1 - event.fraction))
+    state = replace(state, sharing=sharing, all_reduce=replace(own, short_step=event.step))
+    return apply(state, DeviationFound(because(Cause.INCOMPLETE_STEP, event.step, event.fraction)))

@@ -1,0 +1,88 @@
+"""The last lines about the training: how much of the data the model has, and whether it is the script's own."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from stretto.hooks.shared.reasons import Cause, because
+from stretto.hooks.shared.recipes import SLICES
+from stretto.joined.protocol.agreement import has_too_many_machines
+from stretto.joined.protocol.divisions import EpochTally, StepTally
+from stretto.joined.protocol.reporting.reasons import explain
+from stretto.joined.protocol.run_state import RunConfig, RunState
+from stretto.joined.protocol.status import Status
+from stretto.joined.protocol.sync import sync_mode_of
+
+_HARMFUL: Final = 0.03
+"""A larger fraction of untrained data gets a warning."""
+
+
+def describe_tally(tally: EpochTally | StepTally, final: Status | None, state: RunState, config: RunConfig) -> str:
+    """``final`` is the machine with the final model, if a script has finished."""
+    if isinstance(tally, EpochTally):
+        line = _describe_epochs(tally, config)
+        return f"{line}; at first, the machines trained the same batches" if state.inputs.was_equal else line
+    line = _describe_steps(tally, state)
+    return line if final is None else f"{line}; {_describe_model(state, config)}"
+
+
+def _describe_epochs(tally: EpochTally, config: RunConfig) -> str:
+    if tally.reading is None:
+        how = "had its own data" if config.options.data == "own" else "drew its own batches"
+        return f"no loader was divided: each machine {how}, and no samples were counted"
+    trained, repeated, missed = tally.samples
+    how = "equally" if len(set(config.all_shares)) == 1 else ":".join(map(str, config.all_shares))
+    return (
+        f"{tally.reading.loader} was divided {how}; up to the last exchange, {trained:,} {tally.reading.unit} were "
+        f"trained, {repeated:,} repeated and {missed:,} missed{'' if tally.is_exact else ', by a rough estimate'}"
+    )
+
+
+def _describe_steps(tally: StepTally, state: RunState) -> str:
+    line = f"the machines have shared {tally.steps:,} steps"
+    if tally.missed:
+        samples = f"about {tally.missed * state.sharing.samples:,.0f} samples, or " if state.sharing.samples else ""
+        line += f", and have missed {samples}{tally.missed_fraction:.2%} of the work"
+    if state.sharing.had_other_data:
+        return f"{line}. Their scripts were not always at the same place in the data, so some samples replaced others"
+    return line if tally.missed else f"{line}, and have missed no sample"
+
+
+def _describe_model(state: RunState, config: RunConfig) -> str:
+    if not sync_mode_of(config, state).is_synchronous:
+        after = f" after step {state.all_reduce.until:,}" if state.all_reduce.until else ""
+        return f"they made local steps{after}, so the model differs from that of one machine"
+    deviation = state.all_reduce.deviation
+    if deviation is None and state.sharing.missed:
+        deviation = because(Cause.LOST_UPDATES)
+    if deviation is not None:
+        return f"they all-reduced their gradients, but the model is not quite that of one machine: {explain(deviation)}"
+    slices = ", what slices change" if config.division == SLICES else ""
+    return (
+        "they all-reduced their gradients in each step, so the model is that of one machine, apart from rounding"
+        f"{slices}, running statistics and random numbers"
+    )
+
+
+def warn_of_harm(tally: EpochTally | StepTally, final: Status, state: RunState, config: RunConfig) -> str | None:
+    """Return the very last line, if the model may be clearly worse than that of the script alone."""
+    if isinstance(tally, StepTally) and final.global_step < state.global_step:
+        return (
+            f"the training is incomplete: the script has ended in step {final.global_step:,}, as by early stopping, "
+            f"while it fast-forwarded through the {state.global_step:,} steps that the run had made"
+        )
+    if tally.missed_fraction > _HARMFUL:
+        remedy = "Train longer to make up for that"
+        if isinstance(tally, EpochTally):
+            remedy = "With --divide steps, the others take over the work that a machine leaves undone"
+        return (
+            f"{tally.missed_fraction:.0%} of the data stayed untrained, so the model may be worse than on one machine. "
+            f"{remedy}"
+        )
+    if has_too_many_machines(state, config):
+        return (
+            f"{config.machines} machines are more than this training can use: their updates are much alike (cosine "
+            f"{state.agreement:.2f}). If the model is worse than on one machine, train more epochs, or use fewer "
+            "machines"
+        )
+    return None

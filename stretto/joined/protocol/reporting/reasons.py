@@ -1,0 +1,50 @@
+"""The sentence for each :class:`~stretto.hooks.shared.reasons.Cause`."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from stretto.hooks.shared.reasons import Cause, Reason
+
+_SENTENCES: Final = {
+    Cause.ACCUMULATES: "{} accumulates {} micro-batches",
+    Cause.NO_FRAMEWORK: "no framework accumulates gradients",
+    Cause.FEW_MICRO_BATCHES: "{} accumulates fewer micro-batches than there are machines",
+    Cause.UNKNOWN_LOSS: (
+        "{} accumulates fewer micro-batches than there are machines, and slices of a batch might change its loss"
+    ),
+    Cause.ENDS_BY_STEPS: "the loss is a mean and the training ends by steps",
+    Cause.SHORT_TRAINING: "the loss is a mean and the training is short",
+    Cause.LONG_TRAINING: "the training is long and accumulates few micro-batches",
+    Cause.WHOLE_CHECKPOINT: "the loss is a mean and the checkpoint has whole epochs",
+    Cause.DIVIDED_CHECKPOINT: "the epochs of the checkpoint had fewer steps, as divided ones have",
+    Cause.DIVIDED_LAST_RUN: "the scripts resume in a folder whose last run did so",
+    Cause.UNEQUAL_STEPS: "machine {} has {}, and machine {} has {}",
+    Cause.SHARE_OPTION: "--share",
+    Cause.FORMER_SPEEDS: "the speeds in the last run",
+    Cause.FORMER_SHARES: "the last run in this folder",
+    Cause.GPU_SPEEDS: "the speeds of the GPUs",
+    Cause.GPU_COUNTS: "the numbers of GPUs",
+    Cause.SLOW_LINK: "an all-reduce would make a step take {:.3g} times as long",
+    Cause.HIDDEN_GRADIENTS: "the optimizer's gradients cannot be reached",
+    Cause.UNEQUAL_PARAMETERS: "the optimizers of the machines hold different parameters in step {:,}",
+    Cause.UNEQUAL_START: "the scripts began with different weights or steps",
+    Cause.UNEQUAL_RATES: "the scripts chose different learning rates",
+    Cause.UNEQUAL_DATA: "the scripts were not always at the same place in the data",
+    Cause.INCOMPLETE_STEP: "step {:,} had {:.0%} of its samples",
+    Cause.LOST_UPDATES: "the updates of some steps were lost or not finite",
+    Cause.WEIGHTS_DRIFTED: "the machines' weights had drifted apart by step {:,}, and were averaged",
+    Cause.OPTIMIZER_STATE_LOST: "all scripts that had the latest optimizer state were lost",
+    Cause.OPTIMIZER_STATE_INCOMPLETE: "a part of the optimizer state could not be copied in step {:,}",
+    Cause.COUNTS_MICRO_BATCHES: "the script seems to count micro-batches, of which each machine gets fewer",
+    Cause.SAVED: "{}",
+}
+
+
+def explain(reason: Reason) -> str:
+    return _SENTENCES[reason.cause].format(*reason.details)
+
+
+def since(reason: Reason | None) -> str:
+    """Return the clause that ends a sentence with this reason, if there is one."""
+    return "" if reason is None else f", since {explain(reason)}"

@@ -1,0 +1,59 @@
+"""The default on a slow link: Streaming DiLoCo (Douillard et al., 2025), with a cadence that follows the link.
+
+Each replica makes local steps. A round averages the replicas' updates, and an outer optimizer applies the mean.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Collection, Iterable, Mapping, Sequence
+
+from stretto.core.logging import logger
+from stretto.joined.protocol import events
+from stretto.joined.protocol.events import apply
+from stretto.joined.protocol.layout import Slot, count_weights
+from stretto.joined.protocol.plan import Plan
+from stretto.joined.protocol.ports import Weights
+from stretto.joined.protocol.run_state import MIN_INTERVAL, RunState
+from stretto.joined.protocol.status import Status, has_newcomer
+from stretto.joined.protocol.sync import cadence
+from stretto.joined.protocol.sync.interface import Scope
+
+
+class DiLoCo:
+    """Implements :class:`~stretto.joined.protocol.sync.interface.SyncMode`."""
+
+    is_synchronous = False
+    is_managed = True
+
+    def amend(self, before: RunState, plan: Plan, statuses: Sequence[Status], slots: Iterable[Slot]) -> Plan:
+        """The first round follows only two steps, which are too few for an outer step."""
+        must_exchange = plan.needs_full_sync or plan.is_full or has_newcomer(statuses)
+        return dataclasses.replace(plan, only_compares=not before.round and not must_exchange)
+
+    def find_scope(self, before: RunState, plan: Plan, weights: Weights) -> Scope:
+        return Scope(plan.steps, range(0)) if plan.only_compares else Scope.of_whole_model(plan, weights)
+
+    def check_updates(self, plan: Plan, norms: Mapping[int, float]) -> Plan:
+        return plan
+
+    def find_receivers(self, state: RunState, plan: Plan, statuses: Sequence[Status]) -> Collection[int]:
+        return plan.admitted if cadence.can_copy_optimizer_state(statuses) else ()
+
+    def adapt(
+        self, state: RunState, plan: Plan, statuses: Sequence[Status], weights: Weights, *, may_switch: bool
+    ) -> RunState:
+        costs = cadence.measure(state, statuses, plan.participants, count_weights(weights.slots))
+        if may_switch and weights.equalizes and not cadence.can_equalize(weights.slots, statuses, 2 * costs.step):
+            weights.stop_equalizing()
+        slowest = min(state.of(one.machine).steps_per_step for one in plan.participants)
+        chosen = cadence.choose(costs, steps=state.steps, fragments=weights.fragments, slowest=min(1.0, slowest))
+        if chosen.parts != state.cadence.parts and state.next_fragment:
+            return state  # The fragments can be grouped anew only between two intervals.
+        logger.debug("%s, because of %s", chosen, costs)
+        return apply(state, events.CadenceChosen(chosen))
+
+    def steps_to_next_round(self, state: RunState, plan: Plan, weights: Weights) -> int:
+        if plan.only_compares:
+            return MIN_INTERVAL - plan.steps
+        return max(cadence.MIN_OUTER_STEPS, state.cadence.stride)
