@@ -29,7 +29,7 @@ def test_each_sample_of_a_step_belongs_to_one_machine_even_if_the_step_is_short(
 @given(SPEEDS, st.integers(1, 12), st.integers(9, 20))
 def test_a_machine_has_something_in_each_step_and_its_part_on_average(speeds, batches, batch_size):
     assignment = Assignment(0, fit(speeds, batches, batch_size))
-    for machine, part in enumerate(assignment.parts):
+    for machine, part in enumerate(assignment.fractions):
         counts = [
             len(samples_of(assignment, machine, step, batches, batches, batch_size, batch_size)) for step in range(200)
         ]
@@ -40,9 +40,9 @@ def test_a_machine_has_something_in_each_step_and_its_part_on_average(speeds, ba
 @pytest.mark.parametrize(
     ("known", "division"),
     [
-        ({"batches": 4}, "batches"),
-        ({"batches": 4, "checkpoint": "divided"}, "epochs"),
-        ({"batches": 2, "slices": 2, "is_mean": True, "steps": 500}, "slices"),
+        ({"micro_batches": 4}, "batches"),
+        ({"micro_batches": 4, "checkpoint": "divided"}, "epochs"),
+        ({"micro_batches": 2, "slices": 2, "is_mean": True, "steps": 500}, "slices"),
         ({"slices": 8, "is_mean": True, "steps": 9000, "last_step": 9000}, "slices"),
         ({"slices": 8, "is_mean": True, "steps": 9000}, "epochs"),
         ({"slices": 8, "steps": 500}, "epochs"),

@@ -14,7 +14,8 @@ from torch.utils.data import (
 
 from stretto.errors import UsageError
 from stretto.hooks.data import check_choice
-from stretto.hooks.data.step_parts import StepParts
+from stretto.hooks.settings import Options, Settings
+from stretto.hooks.step.controller import StepController
 
 
 def test_a_shuffled_loader_that_only_evaluates_has_its_full_length_until_it_trains():
@@ -258,7 +259,8 @@ def test_a_sliced_loader_yields_all_samples_to_a_pass_that_only_reads():
         assert len(rank.train(loader)) < 30
         return sorted(torch.cat(list(loader)).tolist())
 
-    assert run(script, parts=StepParts("slices", 0, (0.5, 0.5))).result == DATA
+    settings = Settings(machine=0, machines=2, options=Options(), address="", division="slices", fractions=(0.5, 0.5))
+    assert run(script, controller=StepController(settings)).result == DATA
 
 
 def test_a_pass_that_accumulates_gradients_or_that_a_framework_loads_ahead_stays_divided():

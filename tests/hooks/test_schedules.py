@@ -32,7 +32,7 @@ def train(make, steps, left_out=0, ticks=lambda step: 1, also=lambda optimizer, 
     """Return the rates inside the steps, and the script's own. An epoch has five steps."""
     optimizer, rates = torch.optim.SGD([torch.zeros(1)], 1.0), LearningRates(None)
     division = SimpleNamespace(
-        parts=SimpleNamespace(are_shared=False), left_out_steps=0, has_divided_loader=True, is_divided=True
+        controller=SimpleNamespace(shares_steps=False), left_out_steps=0, has_divided_loader=True, is_divided=True
     )
     schedules = Schedules(Options(), division, pytest.fail)
     schedules.add(scheduler := make(optimizer))
@@ -138,7 +138,7 @@ def divide(make, steps, kind=torch.optim.Adam):
     optimizer, said = kind([weight := torch.zeros(1)], 1.0), []
     weight.grad = torch.ones(1)
     division = SimpleNamespace(
-        parts=SimpleNamespace(are_shared=False),
+        controller=SimpleNamespace(shares_steps=False),
         left_out_steps=0,
         has_divided_loader=False,
         is_divided=True,

@@ -119,7 +119,7 @@ def evaluating_alone(seconds):
 
 
 if __name__ == "__main__":
-    from stretto.hooks.script.install import install
+    from stretto.hooks.install import install
 
     install()  # (a fork runs no sitecustomize)
     MACHINE = joined_scripts.MACHINE = int(sys.argv[2])

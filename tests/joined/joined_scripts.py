@@ -462,7 +462,7 @@ def no_training(exit_code=0):
 
 if __name__ == "__main__":
     if "FORKED" in os.environ:  # (a fork runs no sitecustomize, and has the handlers of its parent)
-        from stretto.hooks.script.install import install
+        from stretto.hooks.install import install
 
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         install()

@@ -10,7 +10,7 @@ from pathlib import Path
 import torch
 from torch import nn
 
-from stretto.hooks.script.install import install
+from stretto.hooks.install import install
 
 
 def train(fails_at=None, width=8, unfreezes=False, loses=None):

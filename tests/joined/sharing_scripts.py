@@ -210,7 +210,7 @@ def lightning(epochs=2, batch=2, accumulate=4, steps=-1, **fate):
 if __name__ == "__main__":
     MACHINE = sys.argv[2]
     if "FORKED" in os.environ and MACHINE != "alone":  # (a fork runs no sitecustomize)
-        from stretto.hooks.script.install import install
+        from stretto.hooks.install import install
 
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         install()

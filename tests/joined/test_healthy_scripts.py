@@ -84,7 +84,7 @@ def test_the_others_wait_for_a_script_that_only_makes_forward_passes(healthy, mo
 @pytest.mark.proof
 def test_a_function_that_creates_a_module_compiles_into_one_graph():
     code = (
-        "import torch; from stretto.hooks.script.install import install; install();"
+        "import torch; from stretto.hooks.install import install; install();"
         "torch.compile(lambda x: torch.nn.MSELoss()(x, x), fullgraph=True, backend='eager')(torch.ones(1))"
     )
     settings = encode(Settings(machine=0, machines=2, options=Options(), address="")).decode()

@@ -8,8 +8,8 @@ from msgspec.structs import replace as replace_fields
 from stretto.errors import Disagreement, UsageError
 from stretto.hooks.data_messages import DataState
 from stretto.hooks.messages import Arrival, NewTensor
-from stretto.hooks.script.iterations import Iterations, ParameterSet
 from stretto.hooks.settings import Options
+from stretto.hooks.step.optimizer_calls import OptimizerCalls, ParameterSet
 from stretto.joined.protocol import checks, data_checks
 from stretto.joined.protocol.attendance import is_over
 from stretto.joined.protocol.divisions.paces import measure_speeds
@@ -182,7 +182,7 @@ def test_machines_with_the_same_batches_are_stopped():
     [("aaa", "-xx"), ("ababab", "---x-x"), ("aababa", "-xx-x-"), ("aAaAaA", "--x-x-")],
 )
 def test_weights_are_exchanged_after_the_last_optimizer_but_after_the_first_of_swapped_tensors(calls, expected):
-    iterations, found = Iterations(), ""
+    iterations, found = OptimizerCalls(), ""
     for call in calls:
         iterations.on_call(ParameterSet("ab".index(call.lower()), int(call.isupper())))
         found += "x" if iterations.can_exchange(needs_full_sync=False) else "-"

@@ -110,7 +110,7 @@ def test_the_run_ends_with_its_data_although_no_script_makes_all_its_steps(join,
 
 
 if __name__ == "__main__":
-    from stretto.hooks.script.install import install
+    from stretto.hooks.install import install
 
     install()
     globals()[sys.argv[1]](int(sys.argv[2]))

@@ -86,7 +86,7 @@ def test_a_restarted_script_catches_up_and_ends_with_the_final_model(share, loop
 
 def test_with_local_steps_each_batch_is_dealt_once_and_checkpoints_have_the_shared_weights(share):
     expected, ended = alone("trainer", steps=27), share("trainer", *LOCAL, steps=27)
-    assert "since Trainer accumulates 5 batches" in ended.said and "local steps" in ended.said
+    assert "since Trainer accumulates 5 micro-batches" in ended.said and "local steps" in ended.said
     first, second = ended.saved(0), ended.saved(1)
     assert sorted(first["batches"] + second["batches"]) == sorted(expected["batches"])
     assert abs(len(first["batches"]) - len(second["batches"])) <= 3
@@ -135,7 +135,7 @@ def test_a_script_that_has_taken_a_divided_length_starts_again(share):
 @pytest.mark.parametrize(
     ("loop", "arguments", "reason"),
     [
-        ("accelerate", {"counts_itself": True}, "cannot be dealt"),
+        ("accelerate", {"counts_itself": True}, "cannot be shared"),
         ("trainer", {"accumulate": (2, 4)}, "machine 1 has batch size 2, accumulation 4"),
         ("trainer", {"accumulate": 1, "steps": 20}, "ends no sooner"),
         ("plain", {}, "no framework accumulates"),
@@ -149,7 +149,7 @@ def test_the_default_divides_epochs_where_it_cannot_deal_and_says_why(share, loo
 
 @pytest.mark.proof
 def test_gradients_that_cannot_be_reached_are_not_summed(share):
-    assert (ended := share("plain", SUMMED, by_hand=True)).code and "cannot sum the gradients" in ended.said
+    assert (ended := share("plain", SUMMED, by_hand=True)).code and "cannot reach the gradients" in ended.said
     ended = share("plain", "--divide=steps", by_hand=True)
     assert ended.has_one_model() and "they made local steps, so" in ended.said
 

@@ -127,7 +127,7 @@ class _Patches:
         """Accelerate's loaders read one batch ahead, and may read on the first rank only."""
         inner, current = getattr(loader, "base_dataloader", loader), None  # (before 0.34, it is a subclass)
         self._prepared[inner] = None
-        for sampler, seed in self._own_seeds.items() if self._loaders.seat.parts.are_shared else ():
+        for sampler, seed in self._own_seeds.items() if self._loaders.seat.controller.shares_steps else ():
             sampler.initial_seed = seed
         for batch in original(loader):
             current = current or _adopt(self._prepared[inner], loader)

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 
+import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
 from ..data_messages import DataOrder, DataState, Shortfall
-from ..settings import ALLREDUCE, Settings
-from ..shared.recipes import EPOCHS, Recipe
+from ..settings import ALLREDUCE, Options, Settings
+from ..shared.recipes import Recipe
 from ..shared.seeds import derive_seed
+from ..shared.torch_internals import has_process_group
+from ..step.controller import StepController
 from . import patches
 from .bookmark import Bookmark
 from .checks.choices import ChoiceChecks
@@ -24,7 +28,6 @@ from .random_streams import RandomStreams, is_pool_worker, seed_process
 from .shards import Seat
 from .slices import Slices
 from .sources import Sources
-from .step_parts import StepParts
 from .turns import Turns
 from .watch import Watch
 
@@ -40,7 +43,7 @@ class RankData:
         say: prints a line.
         is_trusted: the option ``--trust-data``.
         shares: the parts of the data, by machine; empty if they are equal.
-        parts: says whether the machines share steps; None divides epochs.
+        controller: says whether the machines share steps; None divides epochs.
         keeps_orders: see :class:`RandomStreams`.
         fills_shares: see :attr:`Seat.fills`.
     """
@@ -55,21 +58,23 @@ class RankData:
         *,
         is_trusted: bool = False,
         shares: tuple[int, ...] = (),
-        parts: StepParts | None = None,
+        controller: StepController | None = None,
         keeps_orders: bool = False,
         fills_shares: bool = False,
     ) -> None:
         self._seed, self._say = seed, say
         self._choice = choice if machines > 1 else "own"
-        self.parts = parts or StepParts(EPOCHS, machine, ())
+        self.controller = controller or StepController(
+            Settings(machine=machine, machines=machines, options=Options(), address="")
+        )
         shard = Turns(machine, shares or [1] * machines)
         self._seat = Seat(
-            machine, machines, RandomStreams(machine, keeps_orders=keeps_orders), shard, self.parts, fills_shares
+            machine, machines, RandomStreams(machine, keeps_orders=keeps_orders), shard, self.controller, fills_shares
         )
         self._sources = Sources(self._choice, self._seat.streams)
         self._progress = DataProgress()
         self._bookmark = Bookmark(self._progress, shard)
-        self.slices = Slices(self.parts, self._progress)
+        self.slices = Slices(self.controller, self._progress)
         self.on_epoch_end: Callable[[], None] = lambda: None
         """Called on all ranks when the script asks the training pass for a batch after its last one."""
         self._watch = Watch(self._seat, self._sources, self._progress)
@@ -81,7 +86,6 @@ class RankData:
     @classmethod
     def from_settings(cls, settings: Settings, say: Callable[[str], None]) -> RankData:
         seat, options = (settings.machine, settings.machines), settings.options
-        parts = StepParts(settings.division or options.divide, settings.machine, settings.fractions)
         return cls(
             *seat,
             options.seed,
@@ -89,7 +93,7 @@ class RankData:
             say,
             is_trusted=options.trusts_data,
             shares=settings.shares,
-            parts=parts,
+            controller=StepController(settings),
             keeps_orders=options.strategy == ALLREDUCE,
             fills_shares=settings.fills_shares,
         )
@@ -122,7 +126,7 @@ class RankData:
 
     def on_recipe(self, recipe: Recipe, loader: object = None) -> None:
         """Note what a framework is about to train, and on which loader."""
-        self.parts.adopt(recipe, has_told_length=self.has_divided_loader or self._progress.steps > 0)
+        self.controller.adopt_recipe(recipe, has_told_length=self.has_divided_loader or self._progress.steps > 0)
         self.name_training(loader)
 
     def name_training(self, loader: object) -> None:
@@ -159,9 +163,9 @@ class RankData:
             self._bookmark.on_step(used)
             self._resumes.on_step()
 
-    def on_resume(self, position: int) -> None:
+    def on_resume(self, global_step: int) -> None:
         """Note, after the step with this number, that the training has begun with an optimizer's saved state."""
-        self._bookmark.loaded_steps = position - self._progress.steps
+        self._bookmark.loaded_steps = global_step - self._progress.steps
         self._resumes.on_resume()
 
     def on_sync(self, order: DataOrder | None, shortfall: Shortfall | None = None) -> None:
@@ -187,16 +191,20 @@ class RankData:
             is_resumed_inside_epoch=self._resumes.is_inside_epoch,
             skipping_sampler=self._resumes.find_skipping_sampler(),
             reading=self._bookmark.reading,
-            division=self.parts.division,
+            division=self.controller.division,
             recipe=self.recipe,
             read_ahead=self.slices.read_ahead,
         )
 
     @property
     def recipe(self) -> Recipe:
+        """The framework's recipe, with what the training loader has shown."""
+        ranks = torch.distributed.get_world_size() if has_process_group() else 1  # noqa: TID251
+        recipe = replace(self.controller.recipe, ranks=ranks)
         if (current := self._progress.leading or self._progress.latest) is None:
-            return self.parts.describe(0, 0)
-        return self.parts.describe(current.batch_size or 0, self.slices.count_slices(current.source))
+            return recipe
+        slices = self.slices.count_slices(current.source)
+        return replace(recipe, batch_size=current.batch_size or recipe.batch_size, slices=slices or recipe.slices)
 
     @property
     def steps_per_epoch(self) -> int:

@@ -15,11 +15,11 @@ from typing import Any, Final
 from torch.utils.data import BatchSampler, DistributedSampler, Sampler
 
 from ..shared.errors import UsageError
+from ..step.controller import StepController
 from .backlog import MAX_SAMPLES
 from .digests import HEAD, digest, length_of, summarize
 from .orders import Cursor, Order
 from .random_streams import CommonState, RandomStreams, is_main_thread
-from .step_parts import StepParts
 from .turns import Turns
 
 _STATE_METHODS: Final = ("state_dict", "load_state_dict", "update_state_dict")
@@ -35,7 +35,7 @@ class Seat:
     machines: int
     streams: RandomStreams
     shard: Turns
-    parts: StepParts
+    controller: StepController
     may_fill: bool = False
 
     @property
@@ -50,7 +50,7 @@ class Seat:
     @property
     def turns(self) -> Turns:
         """This machine's positions in an epoch. With shared steps, each machine goes through all of them."""
-        return _WHOLE if self.parts.are_shared else self.shard
+        return _WHOLE if self.controller.shares_steps else self.shard
 
 
 def divide(sampler: Any, seat: Seat, order: Order, *, is_padded: bool = False) -> Any:
@@ -70,7 +70,7 @@ def divide(sampler: Any, seat: Seat, order: Order, *, is_padded: bool = False) -
         shard = _copy_with(sampler, sampler=divide(sampler.sampler, seat, order))
         if isinstance(shard.sampler, _SampleShard):
             shard.sampler.batching = shard.batch_size, shard.drop_last
-        return _LastPair(shard) if not (is_padded or seat.parts.are_shared) and _ends_with_one(shard) else shard
+        return _LastPair(shard) if not (is_padded or seat.controller.shares_steps) and _ends_with_one(shard) else shard
     if type(sampler) is DistributedSampler:
         if order.digest is None:  # len() also comes here, perhaps after set_epoch() for the next pass
             order.digest = digest(length_of(sampler.dataset), sampler.shuffle and sampler.seed + sampler.epoch)
@@ -85,7 +85,7 @@ def is_divided_by_samples(batches: Any) -> bool:
 def find_rest(whole: Any, order: Order, seat: Seat, *, is_padded: bool = False) -> Any:
     """Return a sampler like ``whole`` for what a finished pass has withheld."""
     rest = order.withheld or []
-    if seat.parts.are_shared:
+    if seat.controller.shares_steps:
         return rest
     if is_accelerate_wrapper(whole):
         is_padded |= hasattr(whole, "num_processes")

@@ -13,19 +13,19 @@ from typing import Any
 from torch import Tensor
 
 from ..shared.recipes import SLICES
+from ..step.controller import StepController
 from .optional_numpy import HAS_NUMPY, np
 from .orders import Order
 from .passes import DataProgress, Pass
 from .shards import delegate_state
 from .sources import Source
-from .step_parts import StepParts
 
 
 class Slices:
     """``read_ahead``: the most steps by which a loader has been ahead of the script."""
 
-    def __init__(self, parts: StepParts, progress: DataProgress) -> None:
-        self._parts, self._progress = parts, progress
+    def __init__(self, controller: StepController, progress: DataProgress) -> None:
+        self._controller, self._progress = controller, progress
         self._passes: dict[Source, Pass] = {}
         self._sizes: dict[Source, int] = {}
         self.read_ahead = 0
@@ -36,31 +36,36 @@ class Slices:
 
     def cut(self, source: Source, batches: Any, order: Order) -> Any:
         """Return a batch sampler with the slices of these ``batches``."""
-        return _Sampler(batches, partial(self._cut, source, order)) if self._parts.are_shared else batches
+        return _Sampler(batches, partial(self._cut, source, order)) if self._controller.shares_steps else batches
 
     def count_slices(self, source: Source) -> int:
         """Return into how many the batches of a source can be cut; 0 if none has been seen that can."""
         return self._sizes.get(source, 0)
+
+    @property
+    def latest(self) -> float | None:
+        """This machine's fraction of the last batch that the script has got; None if that was not cut."""
+        return next(iter(self.find_latest(1)), None)
 
     def find_latest(self, count: int) -> list[float]:
         """Return this machine's part of each of the last batches that the script has got; nothing if none was cut."""
         current = self._progress.latest
         end = 0 if current is None else current.discarded + current.drawn
         found = [] if current is None else current.order.slices[end - count : end]
-        return found if len(found) == count and self._parts.division == SLICES else []
+        return found if len(found) == count and self._controller.division == SLICES else []
 
     def _cut(self, source: Source, order: Order, batch: Any) -> Any:
         if not _is_list_of_indices(batch):
             return batch
         current = self._passes.get(source)
         size = self._sizes.setdefault(source, (current.batch_size if current is not None else 0) or len(batch))
-        if self._parts.division != SLICES:
+        if self._controller.division != SLICES:
             order.slices.append(1.0)
             return batch
         number, ahead = self._locate(current, order)
         self.read_ahead = max(self.read_ahead, ahead)
-        step = self._parts.global_step + 1 + ahead
-        part = self._parts.find(step, self._parts.recipe.micro_batches)
+        step = self._controller.completed_steps + 1 + ahead
+        part = self._controller.assignment_for(step, self._controller.recipe.micro_batches)
         if not source.trains:
             order.slices.append(part.slice_fraction)
             return batch
@@ -79,7 +84,7 @@ class Slices:
             waiting -= current.discarded + current.drawn_at_last_step
         elif current is not None:  # (an endless loader reads on into the next epoch)
             waiting += (current.length or 0) - current.drawn_at_last_step
-        batches = max(self._parts.recipe.micro_batches, self._progress.batches_per_step)
+        batches = max(self._controller.recipe.micro_batches, self._progress.batches_per_step)
         return number, max(0, waiting) // batches * self._progress.steps_per_batch
 
 

@@ -12,7 +12,7 @@ from .sources import Source, Sources
 
 def withholds(seat: Seat, source: Source) -> bool:
     """Return whether a divided pass over this source lacks samples."""
-    return not seat.parts.are_shared or (seat.parts.division == SLICES and source.trains)
+    return not seat.controller.shares_steps or (seat.controller.division == SLICES and source.trains)
 
 
 class Watch:
@@ -41,7 +41,7 @@ class Watch:
             return
         if current.divided and withholds(self._seat, source):
             return
-        if self._seat.parts.are_shared:
+        if self._seat.controller.shares_steps:
             source.evaluates = not source.trains
         elif self._progress.steps and not source.trains:
             source.evaluates = True

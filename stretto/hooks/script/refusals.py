@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from ..shared.checksum import checksum
 from ..shared.errors import UsageError
-from .iterations import ParameterSet
+from ..step.optimizer_calls import ParameterSet
 from .parts import local_part, plain_parts
 
 _UPDATES: Final = 50

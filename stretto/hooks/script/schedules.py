@@ -82,8 +82,8 @@ class _Clock:
 class Schedules:
     """Follows the script's schedulers. Of several with one optimizer, the last one is taken to contain the others."""
 
-    def __init__(self, options: Options, division: RankData, say: Callable[[str], None]) -> None:
-        self._is_divided, self._division, self._say = options.divides_schedule, division, say
+    def __init__(self, options: Options, data: RankData, say: Callable[[str], None]) -> None:
+        self._is_divided, self._data, self._say = options.divides_schedule, data, say
         self._may_warn = options.last_step is None or options.divides_schedule
         self._clocks = WeakKeyDictionary[Any, _Clock]()
         self._steps = self._steps_in_epoch = 0
@@ -95,7 +95,7 @@ class Schedules:
         for inner in vars(scheduler).get(INNER_SCHEDULERS, ()):
             self._clocks.pop(inner, None)
         if isinstance(scheduler, Hashable) and not isinstance(scheduler, ReduceLROnPlateau):  # (it has no length)
-            self._clocks[scheduler] = _Clock(self._division.left_out_steps, self._division.has_divided_loader)
+            self._clocks[scheduler] = _Clock(self._data.left_out_steps, self._data.has_divided_loader)
             if self._is_divided and type(scheduler) not in self._guarded:
                 self._guard(type(scheduler))
 
@@ -118,9 +118,9 @@ class Schedules:
         Raises:
             UsageError: ``--divide-schedule`` has no effect, or cannot divide one of the schedulers.
         """
-        if self._division.parts.are_shared:  # (the script makes all its steps)
+        if self._data.controller.shares_steps:  # (the script makes all its steps)
             return
-        self._steps, epoch = self._steps + 1, self._division.place.epoch
+        self._steps, epoch = self._steps + 1, self._data.place.epoch
         self._steps_in_epoch, self._epoch = self._steps_in_epoch + 1 if epoch == self._epoch else 1, epoch
         counts = {one: count for one in self._clocks if isinstance(count := vars(one).get("last_epoch"), int)}
         for scheduler, count in reversed(counts.items()):  # (a later one may step an earlier one)
@@ -132,7 +132,7 @@ class Schedules:
                 clock.is_driven = clock.is_driven or scheduler.last_epoch != count
                 self._check_resume(scheduler, clock)
                 _check_regular(scheduler, clock)
-            if clock.ticks_per_step > 0 and self._division.is_divided:
+            if clock.ticks_per_step > 0 and self._data.is_divided:
                 self._divide(scheduler, clock, ticks)
             clock.epoch, clock.count = epoch, scheduler.last_epoch
         if self._is_divided and self._steps == _CHECKED_STEP:
@@ -156,7 +156,7 @@ class Schedules:
             )
 
     def _check_effect(self) -> None:
-        clocks = list(self._clocks.values()) if self._division.is_divided else []
+        clocks = list(self._clocks.values()) if self._data.is_divided else []
         if any(clock.ticks_per_step > 0 for clock in clocks):
             return
         advice = "Leave the option out, and compute the schedule from len(loader)."
@@ -168,7 +168,7 @@ class Schedules:
         self._say(f"--divide-schedule has had no effect so far, which is right only during a warm-up. If not: {advice}")
 
     def _hasten(self, scheduler: Any, clock: _Clock, ticks: int) -> None:
-        shortening = self._division.shortening
+        shortening = self._data.shortening
         if clock.steps == 1 and clock.count > _WATCHED_STEPS:  # (it has resumed)
             clock.lead.ticks = int(clock.count * (1 - 1 / shortening))
         if clock.steps >= _WATCHED_STEPS:
@@ -201,19 +201,19 @@ class Schedules:
         else:
             self._say(
                 f"{type(scheduler).__name__} counts steps, and was made before any len() of a divided loader. If its "
-                f"length comes from len(dataset), the training ends after {1 / self._division.shortening:.0%} of the "
+                f"length comes from len(dataset), the training ends after {1 / self._data.shortening:.0%} of the "
                 "schedule, at too high a rate. Then start again with --divide-schedule, or compute that length from "
                 "len(loader). If the script makes a fixed number of steps, name it with --steps."
             )
 
     def find_limits(self, optimizer: Optimizer) -> list[float]:
         """Return the rate that each parameter group would have after all steps; nothing if that is not known."""
-        if not (left_out := self._division.left_out_steps):
+        if not (left_out := self._data.left_out_steps):
             return []
         own = [one for one in self._clocks if _can_copy(one) and one.optimizer.param_groups is optimizer.param_groups]
         if not own or (clock := self._clocks[own[-1]]).steps < _WATCHED_STEPS:
             return []
-        speed = clock.ticks_per_step * (self._division.shortening if self._is_divided else 1)
+        speed = clock.ticks_per_step * (self._data.shortening if self._is_divided else 1)
         lead = int((left_out - clock.left_out) * speed)
         if lead <= 0 or any(isinstance(group["lr"], Tensor) for group in optimizer.param_groups):
             return []

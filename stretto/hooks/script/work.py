@@ -1,4 +1,4 @@
-"""Measures how long a rank takes for its part of a shared step."""
+"""Measures how long a rank takes for its steps, and how long it waits."""
 
 from __future__ import annotations
 
@@ -41,10 +41,10 @@ class WorkClock:
         begun, self._lap_begun = self._lap_begun, self.now()
         return self._lap_begun - begun
 
-    def begin_batch(self) -> None:
+    def begin_micro_batch(self) -> None:
         self._batch_begun = self.now()
 
-    def end_batch(self) -> None:
+    def end_micro_batch(self) -> None:
         if self._batch_begun is not None:
             self._batch_seconds += self.now() - self._batch_begun
         self._batch_begun = None
@@ -65,3 +65,35 @@ class WorkClock:
             seconds=fmean(step.seconds for step in usual),
             batch_seconds=fmean(step.batch_seconds for step in usual),
         )
+
+
+class IntervalTimer:
+    """Times the steps between two sync points. :class:`~stretto.hooks.messages.Arrival` explains the three times."""
+
+    def __init__(self, clock: WorkClock) -> None:
+        self._clock = clock
+        self._begun = 0.0
+        self._waited_at_start: float | None = None
+        self._follows_full_sync = False
+        self.pause_seconds = 0.0
+
+    @property
+    def seconds(self) -> float:
+        return self._clock.now() - self._begun
+
+    @property
+    def waited_seconds(self) -> float:
+        return 0.0 if self._waited_at_start is None else self._clock.waited - self._waited_at_start
+
+    def after_first_step(self) -> None:
+        if self._waited_at_start is None:  # The very first step warms up, and is not timed.
+            self._begun = self._clock.now()
+        elif self._follows_full_sync:
+            self.pause_seconds = self.seconds
+
+    def after_sync(self, *, is_full: bool) -> None:
+        if self._waited_at_start is None:
+            self._waited_at_start = self._clock.waited
+        self._follows_full_sync = is_full
+        self.pause_seconds = 0.0
+        self._begun = self._clock.now()

@@ -27,7 +27,6 @@ from stretto.hooks.messages import (
     StateTensor,
     Write,
 )
-from stretto.hooks.settings import Settings
 from stretto.joined.launch import Launch
 from stretto.joined.machine import working_folder
 from stretto.joined.machine.command import Command, find_free_port, names_machine
@@ -74,18 +73,7 @@ class RunningScript:
     def _start(self) -> None:
         self._ranks = Ranks(self._memory.file)
         port = 0 if self._launch.gpus is None else find_free_port()
-        settings = Settings(
-            machine=self.machine,
-            machines=self.config.machines,
-            shares=self.config.shares,
-            fills_shares=self.config.fills_shares,
-            options=self.config.options,
-            address=self._ranks.address,
-            store_port=port,
-            division=self.config.division,
-            fractions=self.config.first_fractions,
-            all_reduces=self.config.may_all_reduce,
-        )
+        settings = self.config.settings_for(self.machine, self._ranks.address, port)
         self._memory.reset_steps()
         self._command = Command(self._launch, settings)
         self._life.on_start()

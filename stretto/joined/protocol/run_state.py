@@ -7,7 +7,7 @@ from typing import Final
 from msgspec import Struct
 
 from stretto.hooks.messages import Rates
-from stretto.hooks.settings import ALLREDUCE, Options
+from stretto.hooks.settings import ALLREDUCE, Options, Settings
 from stretto.hooks.shared.recipes import EPOCHS
 from stretto.joined.protocol.equal_inputs import Comparison
 from stretto.joined.protocol.layout import Slot
@@ -66,6 +66,21 @@ class RunConfig(Struct, kw_only=True):
     @property
     def all_shares(self) -> list[int]:
         return [self.share_of(machine) for machine in range(self.machines)]
+
+    def settings_for(self, machine: int, address: str = "", store_port: int = 0) -> Settings:
+        """Return what the script of a machine knows at its start."""
+        return Settings(
+            machine=machine,
+            machines=self.machines,
+            shares=self.shares,
+            fills_shares=self.fills_shares,
+            options=self.options,
+            address=address,
+            store_port=store_port,
+            division=self.division,
+            fractions=self.first_fractions,
+            all_reduces=self.may_all_reduce,
+        )
 
     def share_of(self, machine: int) -> int:
         return self.shares[machine] if machine < len(self.shares) else min(self.shares, default=1)

@@ -1,4 +1,4 @@
-"""One start of a toy command: the process in which a toy loop runs, in place of a user's script and its hooks."""
+"""One start of a toy command: the process in which a toy loop runs, in place of a user's script."""
 
 from __future__ import annotations
 
@@ -12,15 +12,19 @@ from msgspec.structs import replace
 
 from stretto.hooks.gradient_messages import Gradients, Proceed
 from stretto.hooks.messages import Resume
+from stretto.hooks.settings import Settings
+from stretto.hooks.step.controller import StepController
+from stretto.hooks.step.optimizer_calls import ParameterSet
+from stretto.hooks.step.values import EpochProgress
 from stretto.joined.protocol import frozen
 from stretto.joined.protocol.layout import Slot
-from stretto.joined.protocol.replicas import FIRST_STEPS
 from stretto.joined.protocol.status import Report
 from stretto.simulation.joined.disk import Checkpoint, Files
 from stretto.simulation.joined.training import COUNTING, ToyTraining
 from stretto.simulation.process import SimulatedProcess
 
 START_SECONDS: Final = 0.5
+PARAMETERS: Final = ParameterSet(optimizer=0, number=0)
 Pauses: TypeAlias = Iterator[float | None]
 """A loop yields the seconds for which it computes, or None to wait for its machine."""
 
@@ -38,7 +42,8 @@ class ToyCommand:
         start: the checkpoint that it has loaded, or an empty one.
         cells: that it has computed, with those of the checkpoint.
         report, offer: while it waits for a round, or for the sum of its ``gradient``.
-        order, answer: the latest replies to these.
+        answer: the reply to its latest offer.
+        controller: the one that the hooks of a real script have.
         computes_nan: its next step makes its weights NaN.
         hangs_until: it makes no step before this time.
         waited: its seconds in meetings.
@@ -49,25 +54,35 @@ class ToyCommand:
         self,
         process: SimulatedProcess,
         training: ToyTraining,
-        machine: int,
+        settings: Settings,
         files: Files,
         on_change: Callable[[], None],
     ) -> None:
-        self.process, self.training, self.machine, self._files = process, training, machine, files
+        self.process, self.training, self.machine, self._files = process, training, settings.machine, files
         self._clock, self._random, self._on_change = process.cluster.clock, random.Random(process.uid), on_change
         self.start = files.checkpoint or Checkpoint(np.zeros((COUNTING + 2, training.cells), np.float32))
         self.weights, self.cells = self.start.weights.copy(), list(self.start.cells)
         self.gradient = np.zeros(training.cells, np.float32)
         self.moment = np.array([self.start.moment], np.float32)
-        self.global_step, self.new_steps = self.start.global_step, 0
+        self.controller = StepController(settings)
+        self.controller.begin_training(loaded_steps=self.start.global_step)
         self.rows: dict[Slot, int] = {}
         self.report: Report | None = None
         self.offer: Gradients | None = None
-        self.order, self.answer = Resume(FIRST_STEPS), Proceed()
+        self._orders = Resume(None)
+        self.answer = Proceed()
         self.exit_code: int | None = None
         self.hangs_until, self.computes_nan, self.slowdown = self._clock.now, False, 1.0
         self.waited = 0.0
         self._loop: Pauses = iter(())
+
+    @property
+    def global_step(self) -> int:
+        return self.controller.global_step
+
+    @property
+    def new_steps(self) -> int:
+        return self.controller.steps_since_sync
 
     @property
     def checksum(self) -> int:
@@ -80,7 +95,8 @@ class ToyCommand:
         self._go_on()
 
     def resume(self, order: Resume) -> None:
-        self.order, self.report, self.new_steps = order, None, 0
+        self._orders = order
+        self.report = None
         self._go_on()
 
     def proceed(self, answer: Proceed) -> None:
@@ -111,9 +127,8 @@ class ToyCommand:
 
     # Called by its loop
 
-    def count_step(self) -> None:
-        self.global_step += 1
-        self.new_steps += 1
+    def end_step(self, epoch: EpochProgress) -> None:
+        self.controller.end_step(PARAMETERS, epoch)
         if self.computes_nan:
             self.weights[:COUNTING], self.computes_nan = np.nan, False
 
@@ -125,13 +140,16 @@ class ToyCommand:
         if np.isfinite(checkpoint.weights).all():
             self._files.checkpoint = checkpoint
 
-    def arrive(self, report: Report, slots: Sequence[Slot]) -> Pauses:
+    def arrive(self, report: Report, slots: Sequence[Slot], *, before_save: bool = False) -> Pauses:
         """Complete the report, and wait for a round."""
+        self.controller.begin_sync(before_save=before_save)
         initial = self.start.weights
         self.report = replace(
             report,
             is_first=not self.rows,
-            has_changed_buffers=report.needs_full_sync and self.training.has_buffer,
+            needs_full_sync=self.controller.needs_full_sync,
+            hides_gradients=self.controller.hides_gradients,
+            has_changed_buffers=self.controller.needs_full_sync and self.training.has_buffer,
             new=[(x, zlib.crc32(initial[row].tobytes())) for row, x in enumerate(slots) if x not in self.rows],
             has_loaded_state=self.start.global_step > 0,
             optimizers=frozenset("0"),
@@ -141,3 +159,4 @@ class ToyCommand:
         arrived_at = self._clock.now
         yield None
         self.waited += self._clock.now - arrived_at
+        self.controller.end_sync(self._orders, before_save=before_save)

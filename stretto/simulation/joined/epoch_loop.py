@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from stretto.hooks.data_messages import DataState, Reading
+from stretto.hooks.step.values import EpochProgress
 from stretto.joined.protocol.status import Effort, Report
 from stretto.simulation.joined.command import START_SECONDS, Pauses, ToyCommand
 from stretto.simulation.joined.disk import Checkpoint
@@ -30,7 +31,7 @@ class EpochLoop:
                 self._save()
             self._find_batch()
             self._step()
-            if command.new_steps == command.order.steps or self._batch == self._size:
+            if command.controller.is_sync_due:
                 yield from self._arrive()
             yield self._seconds
 
@@ -44,7 +45,7 @@ class EpochLoop:
         """As with the hooks, a shortened pass keeps its first and its last batch."""
         if self._batch == self._size:
             self._epoch, self._batch, self._left_out = self._epoch + 1, 0, 0
-        elif (order := self._command.order.data) is not None and not self._left_out:
+        elif (order := self._command.controller.orders.data) is not None and not self._left_out:
             batch = min(self._size - 1, (order.epoch - self._epoch) * self._size + order.position)
             self._batch, self._left_out = max(self._batch, batch), max(0, batch - self._batch)
 
@@ -56,8 +57,8 @@ class EpochLoop:
         command.weights[:, cell] += [1] * COUNTING + [not self._is_frozen, training.has_buffer]
         self._all_steps.append(Step(command.machine, self._epoch, self._batch))
         command.cells.append(cell)
-        command.count_step()
         self._batch += 1
+        command.end_step(EpochProgress(self._size, may_have_ended=self._batch == self._size))
 
     def _arrive(self) -> Pauses:
         slots = self._training.slots[: COUNTING if self._is_frozen else None]
@@ -66,7 +67,6 @@ class EpochLoop:
             steps=self._command.new_steps,
             step_seconds=self._seconds,
             effort=Effort(made, made * self._seconds, self._command.waited),
-            needs_full_sync=self._batch == self._size,
             written=frozenset([slots[-1].tensor] if self._has_edited else []),
             data=self._describe_data() if self._training.is_divided else DataState(),
         )

@@ -63,8 +63,8 @@ class ToyHost:
 
     def _start_command(self, machine: int, config: RunConfig) -> ToyCommand:
         training, steps = self._observer.training, self._observer.steps
-        command = ToyCommand(self._process, training, machine, self._files, self._timer.notify)
-        loop = StepLoop(command, steps, training.shared, config) if training.shared else EpochLoop(command, steps)
+        command = ToyCommand(self._process, training, config.settings_for(machine), self._files, self._timer.notify)
+        loop = StepLoop(command, steps, training.shared) if training.shared else EpochLoop(command, steps)
         command.run(loop.run())
         self._observer.commands.append(command)
         return command

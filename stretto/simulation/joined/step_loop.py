@@ -1,4 +1,8 @@
-"""The loop of a toy command whose machines share each step. It follows the deals with the code of the hooks."""
+"""The loop of a toy command whose machines share each step. It stands for a script, its framework and PyTorch.
+
+The real controller decides what it computes, scales, applies and saves. A gradient is only a size here: 1 for a mean
+over any samples. Its cell gets the ratio of that size to the right one, so any wrong factor shows in the weights.
+"""
 
 from __future__ import annotations
 
@@ -10,16 +14,14 @@ from typing import Final
 
 import numpy as np
 
-from stretto.hooks.data.step_parts import StepParts
 from stretto.hooks.data_messages import DataState, Reading
 from stretto.hooks.gradient_messages import Gradients
 from stretto.hooks.messages import Work
 from stretto.hooks.shared.assignments import StepAssignment
 from stretto.hooks.shared.recipes import SLICES
-from stretto.joined.protocol.replicas import FIRST_STEPS
-from stretto.joined.protocol.run_state import RunConfig
+from stretto.hooks.step.values import EpochProgress
 from stretto.joined.protocol.status import Report
-from stretto.simulation.joined.command import START_SECONDS, Pauses, ToyCommand
+from stretto.simulation.joined.command import PARAMETERS, START_SECONDS, Pauses, ToyCommand
 from stretto.simulation.joined.disk import Checkpoint
 from stretto.simulation.joined.training import COUNTING, ROUNDING, Step, ToySteps
 
@@ -29,35 +31,54 @@ _MEASURED_STEPS: Final = 8
 class StepLoop:
     """``steps``: what all commands of the run have computed, by cell. This loop appends its own."""
 
-    def __init__(self, command: ToyCommand, steps: list[Step], toy: ToySteps, config: RunConfig) -> None:
-        self._command, self._training, self._all_steps, self._toy = command, command.training, steps, toy
-        self._size, self._recipe = self._training.batches[0], toy.recipe
-        self._parts = StepParts(config.division or config.options.divide, command.machine, config.first_fractions)
-        self._parts.adopt(self._recipe, has_told_length=False)
-        self._is_sliced = self._parts.division == SLICES
+    def __init__(self, command: ToyCommand, steps: list[Step], toy: ToySteps) -> None:
+        self._command = command
+        self._training = command.training
+        self._all_steps = steps
+        self._toy = toy
+        self._size = self._training.batches[0]
+        self._recipe = toy.recipe
+        self._controller = command.controller
+        self._controller.adopt_recipe(toy.recipe, has_told_length=False)
+        if toy.hides_gradients:
+            self._controller.give_up_all_reduce("the toy")
+        self._is_sliced = self._controller.division == SLICES
         self._read_ahead = toy.read_ahead if self._is_sliced else 0
         self._loaded: dict[int, StepAssignment] = {}
-        """By step, the part by which the loader has cut its slices."""
+        """By step, the assignment by which the loader has cut its slices."""
+        self._sizes: dict[int, float] = {}
+        """By cell, the sizes of the gradients that this step has accumulated."""
         self._work = deque[Work](maxlen=_MEASURED_STEPS)
-        self._sums, self._needs_sync = config.may_all_reduce, False
         self._origin = zlib.crc32(command.weights[:-1].tobytes())
 
     def run(self) -> Pauses:
-        command = self._command
         yield START_SECONDS
-        for step in range(command.global_step + 1, self._training.steps_of(0) + 1):
-            self._load(step)
-            yield from self._pass() if self._parts.passes(step) else self._train(step)
-            command.count_step()
-            saves = command.is_checkpoint_due and step < self._training.steps_of(0)
-            needs_full_sync = step % self._size == 0 or (saves and self._recipe.counts_steps)
-            needs_full_sync &= not self._parts.passes(step)
-            is_due = self._needs_sync or command.new_steps >= (command.order.steps or 0)
-            if needs_full_sync or (is_due and step - command.start.global_step >= FIRST_STEPS):
-                yield from self._sync(needs_full_sync=needs_full_sync)
-            if saves and not (self._recipe.counts_steps and self._parts.passes(step)):
-                self._save()
+        for step in range(self._command.global_step + 1, self._training.steps_of(0) + 1):
+            yield from self._step(step)
         yield START_SECONDS
+
+    def _step(self, step: int) -> Pauses:
+        """The script evaluates after each epoch. A framework announces that, and its checkpoints."""
+        controller = self._controller
+        has_framework = self._recipe.counts_steps
+        ends_epoch = step % self._size == 0
+        every = self._training.saves_every
+        saves = every > 0 and step % every == 0 and step < self._training.steps_of(0)
+        if has_framework or step == self._command.start.global_step + 1:  # TEMP
+            controller.announce_step(step, needs_full_sync=has_framework and (ends_epoch or saves))
+        self._load(step)
+        if controller.is_fast_forwarding:
+            self._work.clear()
+            yield self._toy.fast_forward_seconds
+        else:
+            yield from self._train(step)
+        if controller.may_update(PARAMETERS):
+            self._update(step)
+        self._command.end_step(EpochProgress(self._size, may_have_ended=ends_epoch))
+        if controller.is_sync_due:
+            yield from self._sync()
+        if saves and not (has_framework and controller.fast_forwards(step)):
+            self._save()
 
     @property
     def _seconds_alone(self) -> float:
@@ -69,34 +90,57 @@ class StepLoop:
         end_of_epoch = step + -step % self._size
         for later in range(step, min(step + self._read_ahead, end_of_epoch) + 1):
             if later not in self._loaded:
-                self._loaded[later] = self._parts.find(later, self._recipe.micro_batches)
-
-    def _pass(self) -> Pauses:
-        self._work.clear()
-        yield self._toy.fast_forward_seconds
+                self._loaded[later] = self._controller.assignment_for(later, self._recipe.micro_batches)
 
     def _train(self, step: int) -> Pauses:
-        command = self._command
-        part = self._parts.find(step, self._recipe.micro_batches) if self._read_ahead else self._loaded[step]
-        size = max(1, len(part.micro_batches)) * part.slice_fraction / self._recipe.micro_batches
-        self._work.append(Work(size, size * self._seconds_alone))
-        command.gradient[:] = 0
+        controller = self._controller
+        count = self._recipe.micro_batches
+        if self._recipe.framework:
+            counted = controller.begin_step(count).assigned
+            indices = [n for i in range(count) for n in controller.take_micro_batches(i, ends_step=i == count - 1)]
+        else:
+            counted = controller.assignment_for(step, count).micro_batches
+            indices = [0]
+        workload = controller.workload or 1.0
+        self._work.append(Work(workload, workload * self._seconds_alone))
         yield self._work[-1].seconds
-        self._compute(step, part.micro_batches)
-        if self._sums and not self._toy.hides_gradients:
-            yield from self._sum(step, part)
+        self._sizes = {}
+        self._add_cell(step, counted, sum(self._backward(step, index) for index in indices))
+        if controller.after_backward():
+            yield from self._all_reduce(step)
+        else:
+            self._fill_gradient(controller.finish_locally(), is_summand=False)
+
+    def _backward(self, step: int, index: int) -> float:
+        """Return the size of a micro-batch's gradient. Its loss is a mean, divided by the number of micro-batches."""
+        sliced = len(self._slice(step, index)) / self._recipe.batch_size if self._is_sliced else None
+        if self._recipe.framework:
+            self._controller.begin_micro_batch(sliced)
+        return self._controller.loss_scale(sliced) / self._recipe.micro_batches
+
+    def _add_cell(self, step: int, indices: Sequence[int], size: float) -> None:
+        command = self._command
+        cell = len(self._all_steps)
+        samples = tuple(index * self._recipe.batch_size + n for index in indices for n in self._slice(step, index))
+        basis = int(np.count_nonzero(command.weights[0] > ROUNDING))
+        self._all_steps.append(Step(command.machine, *divmod(step - 1, self._size), samples, basis))
+        command.cells.append(cell)
+        self._sizes[cell] = size if np.isfinite(command.weights[0]).all() else np.nan
+
+    def _fill_gradient(self, factor: float, *, is_summand: bool) -> None:
+        """A summand of an all-reduce must be as large as its fraction of the step's samples, and else have size 1."""
+        gradient = self._command.gradient
+        gradient[:] = 0
+        for cell, size in self._sizes.items():
+            right = len(self._all_steps[cell].samples) / self._toy.samples if is_summand else 1.0
+            gradient[cell] = size * factor / right if right else 1 + size * factor
+
+    def _update(self, step: int) -> None:
+        command = self._command
         command.moment += 1
         command.weights[:COUNTING] += command.gradient
         command.weights[COUNTING] += command.gradient * command.moment / step
         command.weights[-1, command.cells[-1]] += self._training.has_buffer
-
-    def _compute(self, step: int, batches: Sequence[int]) -> None:
-        command, size = self._command, self._recipe.batch_size
-        samples = tuple(batch * size + sample for batch in batches for sample in self._slice(step, batch))
-        command.cells.append(len(self._all_steps))
-        command.gradient[command.cells[-1]] = 1 if np.isfinite(command.weights[0]).all() else np.nan
-        basis = int(np.count_nonzero(command.weights[0] > ROUNDING))
-        self._all_steps.append(Step(command.machine, *divmod(step - 1, self._size), samples, basis))
 
     def _slice(self, step: int, batch: int) -> range:
         part, size = self._loaded[step], self._recipe.batch_size
@@ -108,41 +152,43 @@ class StepLoop:
             else range(0)
         )
 
-    def _sum(self, step: int, part: StepAssignment) -> Pauses:
-        command, count, done = self._command, self._recipe.micro_batches, set(part.micro_batches)
-        can_repeat, seconds = self._toy.recomputes and not self._is_sliced, self._work[-1].seconds
+    def _all_reduce(self, step: int) -> Pauses:
+        command = self._command
+        controller = self._controller
+        seconds = self._work[-1].seconds
         while True:
+            offered = controller.contribute(can_recompute=self._toy.recomputes and not self._is_sliced)
+            self._fill_gradient(offered.weight, is_summand=True)
             command.offer = Gradients(
-                global_step=step,
+                global_step=offered.global_step,
+                turn=offered.turn,
                 numel=len(command.gradient),
                 origin=self._origin,
-                fraction=len(done) / count * part.slice_fraction,
-                others=tuple(n for n in range(count) if n not in done) if can_repeat else (),
+                fraction=offered.fraction,
+                others=offered.others,
                 seconds=seconds,
             )
             yield None
-            if not (batches := command.answer.recompute):
+            factor = controller.on_reduced(offered, command.answer)
+            if not (indices := command.answer.recompute):
                 break
-            yield (seconds := len(batches) / count * self._seconds_alone)
-            self._compute(step, batches)
-            done.update(batches)
-        self._sums, self._origin = command.answer.is_reduced, 0
-        self._needs_sync |= command.answer.needs_sync
+            fraction = len(indices) / self._recipe.micro_batches
+            seconds = fraction * self._seconds_alone
+            yield seconds
+            self._add_cell(step, indices, fraction * controller.loss_scale())
+        self._origin = 0
+        if not command.answer.is_reduced:
+            self._fill_gradient(factor * offered.fraction, is_summand=True)
 
-    def _sync(self, *, needs_full_sync: bool) -> Pauses:
-        command = self._command
+    def _sync(self, *, before_save: bool = False) -> Pauses:
         seconds = fmean([x.seconds for x in self._work] or [self._toy.fast_forward_seconds])
         report = Report(
-            steps=command.new_steps,
+            steps=self._command.new_steps,
             step_seconds=seconds,
-            needs_full_sync=needs_full_sync,
             data=self._describe_data(),
             work=Work(fmean(x.fraction for x in self._work), seconds) if len(self._work) == _MEASURED_STEPS else None,
-            hides_gradients=self._toy.hides_gradients,
         )
-        yield from command.arrive(report, self._training.slots)
-        self._sums, self._needs_sync = command.order.all_reduces, False
-        self._parts.follow(command.order.assignments, command.order.fast_forward_until)
+        return self._command.arrive(report, self._training.slots, before_save=before_save)
 
     def _describe_data(self) -> DataState:
         (epoch, before), samples = divmod(self._command.global_step - 1, self._size), self._toy.samples
@@ -150,7 +196,7 @@ class StepLoop:
             is_divided=True,
             steps_per_epoch=self._size,
             reading=Reading(epoch=epoch, position=(before + 1) * samples, size=self._size * samples, order=str(epoch)),
-            division=self._parts.division,
+            division=self._controller.division,
             recipe=self._recipe,
             read_ahead=self._read_ahead,
         )

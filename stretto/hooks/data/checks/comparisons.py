@@ -61,7 +61,7 @@ class Comparisons:
         Where the index determines the sample, divided batches can be equal only by chance.
         """
         leading = self._progress.leading
-        is_needless = self._seat.parts.are_shared or (leading is not None and leading.source in self._told_apart)
+        is_needless = self._seat.controller.shares_steps or (leading is not None and leading.source in self._told_apart)
         return "" if is_needless or self._is_trusted else self._progress.samples
 
     @property

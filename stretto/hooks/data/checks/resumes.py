@@ -51,7 +51,9 @@ class ResumeChecks:
         current = self._progress.leading
         if current is None or current.skipped or current.restored or self._bookmark.loaded_steps is None:
             return None
-        return current if current.divided and current.unknown_sampler and not self._seat.parts.are_shared else None
+        return (
+            current if current.divided and current.unknown_sampler and not self._seat.controller.shares_steps else None
+        )
 
     def _batches_before_skipping(self) -> int:
         """If a resumed batch sampler yields fewer batches than its dataset fills, return the latter number; else 0."""

@@ -46,7 +46,7 @@ def _install_hooks() -> None:
             needed = ".".join(map(str, _OLDEST[name]))
             _refuse_optimizers(f"{sys.executable} has {name} {version}; run the training with {name} {needed} or newer")
             return
-    importlib.import_module(f"{_PACKAGE}.script.install").install()
+    importlib.import_module(f"{_PACKAGE}.install").install()
 
 
 def _refuse_optimizers(reason: str) -> None:

@@ -5,7 +5,7 @@ A new optimizer's first step counts as part of the step before. The last exchang
 * If optimizers step at different rates, it follows those that run in each step, and is repeated after any other.
 * If the script steps inside ``backward()``, it follows the backward pass, which counts as one step.
 * If the script skips steps without a ``GradScaler``, ``--steps`` counts them by backward passes, if all ranks agree.
-* If the script skips the last step of a pass, it happens when the loader ends.
+* If the script skips the last step of an epoch, it happens when the loader ends.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ class ParameterSet(NamedTuple):
         return f"{self.optimizer}.{self.number}"
 
 
-class Iterations:
-    """A step of the loop begins when a part is updated again.
+class OptimizerCalls:
+    """A step of the loop begins when a set is updated again.
 
     Attributes:
         begins_step: whether the latest call was the first one of its step.
@@ -39,9 +39,9 @@ class Iterations:
         self._present: set[ParameterSet] = set()
         self._seen: set[ParameterSet] = set()
         self._regular: set[ParameterSet] = set()
-        """Those that were updated in each step since their first one."""
+        """The sets that were updated in each step since their first one."""
         self._occasional: set[ParameterSet] = set()
-        """Those that were updated again after a pause."""
+        """The sets that were updated again after a pause."""
         self.begins_step = False
 
     @property
@@ -51,31 +51,31 @@ class Iterations:
 
     @property
     def may_go_on(self) -> bool:
-        """Whether a part that is updated now and then is missing from this step so far."""
+        """Whether a set that is updated now and then is missing from this step so far."""
         return not self._present >= self._occasional
 
-    def would_begin_step(self, part: ParameterSet) -> bool:
-        return part in self._present or not self._present
+    def would_begin_step(self, parameters: ParameterSet) -> bool:
+        return parameters in self._present or not self._present
 
-    def on_call(self, part: ParameterSet) -> None:
-        self.begins_step = self.would_begin_step(part)
+    def on_call(self, parameters: ParameterSet) -> None:
+        self.begins_step = self.would_begin_step(parameters)
         if self.begins_step:
             self._regular = self._present - (self._seen - self._regular)
             self._seen |= self._present
             self._previous, self._present = self._present, set()
-        if part in self._seen and part not in self._previous:
-            self._occasional.add(part)
-        self._present.add(part)
+        if parameters in self._seen and parameters not in self._previous:
+            self._occasional.add(parameters)
+        self._present.add(parameters)
 
     def can_exchange(self, *, needs_full_sync: bool) -> bool:
         """Return whether weights can be exchanged after the latest call.
 
-        That is after the last call of a step, as far as the step before tells. The first step tells which parts there
-        are, so it has no exchange unless it ``needs_full_sync``. The last step waits for no part that has ever paused.
+        That is after the last call of a step, as far as the step before tells. The first step tells which sets there
+        are, so it has no exchange unless it ``needs_full_sync``. The last step waits for no set that has ever paused.
 
-        A library that swaps tensors copies each part into the model right after its call. There the exchange follows
+        A library that swaps tensors copies each set into the model right after its call. There the exchange follows
         the first call, so that all copies see it. In the last step it follows each call.
         """
-        if len({part.optimizer for part in self._previous}) < len(self._previous):
+        if len({parameters.optimizer for parameters in self._previous}) < len(self._previous):
             return self.begins_step or needs_full_sync
         return self.may_be_complete if needs_full_sync else bool(self._previous) and self._present >= self._previous

@@ -32,7 +32,7 @@ class _StandIn(Optimizer):
         return closure()
 
 
-class Adapters:
+class ForeignOptimizers:
     """``step_with_scaler`` runs a function that may skip the step of an optimizer."""
 
     def __init__(self, step_with_scaler: Callable[[Optimizer, Callable[[], Any]], Any]) -> None:

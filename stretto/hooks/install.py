@@ -19,30 +19,29 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau, SequentialLR
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from ..data import RankData
-from ..encoding import decode, encode
-from ..settings import VARIABLE, Settings
-from ..shared.logging import logger
-from ..shared.torch_internals import never_compiled
 from . import frameworks
-from .adapters import Adapters
-from .modules import Modules
-from .rank import Rank
-from .schedules import Schedules
-from .store_port import replace_store_ports
-from .transparency import hide_hooks
+from .data import RankData
+from .encoding import decode, encode
+from .script.modules import Modules
+from .script.rank import Rank
+from .script.schedules import Schedules
+from .script.store_port import replace_store_ports
+from .script.transparency import hide_hooks
+from .settings import VARIABLE, Settings
+from .shared.logging import logger
+from .shared.torch_internals import never_compiled
 
 
 def install() -> None:
     """Follow the optimizers, the modules and the data loaders of this process."""
     settings: Settings = decode(os.environ[VARIABLE])
-    division = RankData.from_settings(settings, _say)
-    division.install(parent_has_optimizer=settings.parent_has_optimizer)
+    data = RankData.from_settings(settings, _say)
+    data.install(parent_has_optimizer=settings.parent_has_optimizer)
     if settings.store_port:
         replace_store_ports(settings.store_port)
-    modules, schedules = Modules(), Schedules(settings.options, division, _say)
-    rank = Rank(settings, division, modules, schedules)
-    division.on_epoch_end = rank.on_loader_end
+    modules, schedules = Modules(), Schedules(settings.options, data, _say)
+    rank = Rank(settings, data, modules, schedules)
+    data.on_epoch_end = rank.on_epoch_end
     os.register_at_fork(after_in_child=rank.after_fork)
     has_hooks = False
 
@@ -57,17 +56,16 @@ def install() -> None:
             register_optimizer_step_post_hook(torch.compiler.disable(rank.after_step))
 
     _call_after(Optimizer, on_optimizer)
-    _call_after(Optimizer, lambda _: division.on_optimizer(), ["__init__"])  # not by load_state_dict()
+    _call_after(Optimizer, lambda _: data.on_optimizer(), ["__init__"])  # not by load_state_dict()
     _call_after(nn.Module, modules.add)
-    _call_after(nn.Module, division.on_module)
+    _call_after(nn.Module, data.on_module)
     for scheduler in (LRScheduler, SequentialLR):  # (the latter does not call the constructor of the former)
         _call_after(scheduler, schedules.add, ["__init__"])
     _call_after(ReduceLROnPlateau, lambda scheduler: rank.plateaus.update({scheduler: None}), ["__init__"])
     hide_hooks()
     _follow_backward(rank)
     _follow_scalers(rank)
-    frameworks.install(rank, division, settings.options, _say)
-    Adapters(rank.step_with_scaler).install(_say)
+    frameworks.install(rank, data, settings.options, _say)
     if settings.options.last_step is not None:
         for kind in (Optimizer, nn.Module):
             _call_after(kind, lambda _: rank.on_zero_grad(), ["zero_grad"])
@@ -79,7 +77,7 @@ def _follow_backward(rank: Rank) -> None:
 
     @never_compiled
     def scale(tensors: Any) -> Any:
-        if rank.backward.depth > 1 or (factor := rank.step.scale) == 1:
+        if (factor := rank.loss_scale) == 1:
             return tensors
         with torch.enable_grad():
             return tensors * factor if isinstance(tensors, torch.Tensor) else [x * factor for x in tensors]

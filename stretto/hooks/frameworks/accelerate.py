@@ -16,12 +16,12 @@ from typing import Any, Final
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 
-from ...data.digests import length_of
-from ...data.sources import sampler_of
-from ...shared.errors import UsageError
-from ...shared.reasons import Cause, because
-from ...shared.recipes import Recipe
-from .loop import Hand, Loop, counts_batches_itself
+from ..data.digests import length_of
+from ..data.sources import sampler_of
+from ..shared.errors import UsageError
+from ..shared.reasons import Cause, because
+from ..shared.recipes import Recipe
+from .context import AdapterContext, MicroBatchQueue, counts_batches_itself
 from .patching import replace
 
 _NAME: Final = "Accelerate"
@@ -38,23 +38,33 @@ _ENDING: Final = ("wait_for_everyone", "unwrap_model", "save")
 
 
 class AccelerateAdapter:
-    def __init__(self, loop: Loop) -> None:
-        self._loop = loop
+    def __init__(self, context: AdapterContext) -> None:
+        self._context = context
+        self._controller = context.controller
         self._accelerator: Any = None
         self._events: str | None = ""
-        """Of the first step; None after it."""
+        """A letter for each thing that the loop has done in its first step; None once that step is judged."""
+        self._is_sharing = False
+        """Whether the first step was regular, so that the loader now yields only this machine's micro-batches."""
         self._sampler: object = None
-        self._is_sharing = self._is_in_loop = self._has_batch = self._reads_sync = self._is_after_backward = False
-        self._rates: list[float] | None = None
-        self._idle_steps = 0
-        self._hand: Hand | None = None
-        self._steps = self._missed_steps = 0
+        """Identifies the training loader."""
+        self._is_in_loop = False
+        self._queue: MicroBatchQueue | None = None
         self._lone_calls: set[str] = set()
         """The methods that only some ranks have called."""
 
+        # Signs that the script counts its micro-batches itself
+        self._has_batch = False
+        self._reads_sync = False
+        self._is_after_backward = False
+        self._rates: list[float] | None = None
+        self._idle_steps = 0
+        self._steps = 0
+        self._missed_steps = 0
+
     def patch(self, module: Any) -> None:
         kind, loaders = module.Accelerator, sys.modules["accelerate.data_loader"]
-        if not self._loop.knows(_NAME, *((kind, name) for name in ("_do_sync", *_SAVING, *_ENDING))):
+        if not self._context.knows(_NAME, *((kind, name) for name in ("_do_sync", *_SAVING, *_ENDING))):
             return
         replace(kind, "__init__", self._construct)
         replace(kind, "_do_sync", self._accumulate)
@@ -64,18 +74,18 @@ class AccelerateAdapter:
         kind.sync_gradients = asks.getter(partial(self._read_sync, asks.fget))
         replace(LRScheduler, "step", partial(self._note_call, _OTHER))
         for name in (*_SAVING, *_ENDING):
-            replace(kind, name, partial(self._share_weights, name))
+            replace(kind, name, partial(self._sync_first, name))
         for loader in (loaders.DataLoaderShard, loaders.DataLoaderDispatcher):
             replace(loader, "__iter__", self._iterate)
-        self._loop.rank.on_step = self._on_step
+        self._context.rank.add_step_callback(self._on_step)
 
     def _construct(self, original: Callable[..., None], accelerator: Any, /, *args: Any, **kwargs: Any) -> None:
         original(accelerator, *args, **kwargs)
         batches = accelerator.gradient_accumulation_steps
-        is_free = self._events is not None and not self._loop.has_trainer
+        is_free = self._events is not None and not self._controller.is_run_by_trainer
         if is_free and batches > 1 and not counts_batches_itself(accelerator):
             self._accelerator = accelerator
-            self._loop.division.on_recipe(Recipe(framework=_NAME, micro_batches=batches))
+            self._context.data.on_recipe(Recipe(framework=_NAME, micro_batches=batches))
 
     # The first step
 
@@ -98,13 +108,13 @@ class AccelerateAdapter:
     def _accumulate(self, original: Callable[..., None], accelerator: Any, /, *args: Any, **kwargs: Any) -> None:
         original(accelerator, *args, **kwargs)
         self._note(_ACCUMULATE)
-        if self._loop.has_trainer:
+        if self._controller.is_run_by_trainer:
             return
-        self._loop.step.accumulates = not accelerator.sync_gradients
+        self._controller.set_accumulating(not accelerator.sync_gradients)
         if self._is_sharing and not self._has_batch:
             raise UsageError(
                 "the script trains batches that do not come from its loader, as with itertools.cycle(), so they "
-                "cannot be dealt; loop over the loader again, or add --divide epochs"
+                "cannot be shared; loop over the loader again, or add --divide epochs"
             )
         self._has_batch = False
         self._watch_rates(accelerator)
@@ -121,35 +131,42 @@ class AccelerateAdapter:
 
     def _on_step(self) -> None:
         events, self._events = self._events, None
-        if events is None or self._loop.parts.recipe.framework != _NAME:
+        if events is None or self._controller.recipe.framework != _NAME:
             return
         if _REGULAR_STEP.fullmatch(events) and self._accelerator.gradient_state.sync_gradients:
-            self._is_sharing = self._loop.parts.are_shared
+            self._is_sharing = self._controller.shares_steps
         else:
-            self._loop.say_once(
-                "Accelerate's batches cannot be dealt. That needs one prepared loader, accumulate() and one "
+            self._context.say_once(
+                "Accelerate's micro-batches cannot be shared. That needs one prepared loader, accumulate() and one "
                 "accelerator.backward() for each batch, and optimizers and schedulers that step when Accelerate says"
             )
-            self._loop.division.on_recipe(Recipe())
+            self._context.data.on_recipe(Recipe())
 
     # The loader
 
     def _iterate(self, original: Callable[..., Iterator[Any]], loader: Any) -> Iterator[Any]:
-        if self._loop.has_trainer or not torch.is_grad_enabled():
+        if self._controller.is_run_by_trainer or not torch.is_grad_enabled():
             return original(loader)
-        return self._assign(original(loader), loader)
+        return self._follow_loader(original(loader), loader)
 
-    def _assign(self, batches: Iterator[Any], loader: Any) -> Iterator[Any]:
-        """A loader is dealt once it has fed a step. A resumed loader has the sampler of the whole one."""
-        sampler, parts = sampler_of(loader), self._loop.parts
-        if self._events is not None and not (self._is_in_loop and self._events.endswith(_LOAD)):
-            self._events, self._sampler, self._rates = "", sampler, None
+    def _begin_epoch(self, sampler: object) -> None:
+        is_nested = self._is_in_loop and (self._events or "").endswith(_LOAD)
+        if self._events is not None and not is_nested:  # Until the first step, any loader may be the one that trains.
+            self._events = ""
+            self._sampler = sampler
+            self._rates = None
         if sampler is self._sampler and self._is_sharing and not self._slot:
-            self._hand = None
-        global_step = parts.global_step
+            self._queue = None
+
+    def _follow_loader(self, batches: Iterator[Any], loader: Any) -> Iterator[Any]:
+        """A loader is shared once it has fed a step. A resumed loader has the sampler of the whole one."""
+        controller = self._controller
+        sampler = sampler_of(loader)
+        self._begin_epoch(sampler)
+        global_step = controller.completed_steps
         try:
             for number, batch in enumerate(batches):
-                if parts.global_step > global_step and not self._is_in_loop:
+                if controller.completed_steps > global_step and not self._is_in_loop:
                     self._sampler = sampler
                 trains = sampler is self._sampler
                 self._is_in_loop |= trains
@@ -157,7 +174,7 @@ class AccelerateAdapter:
                 self._note(_LOAD if trains else _OTHER)
                 yield from self._choose(batch, loader, number) if trains and self._is_sharing else [batch]
         except GeneratorExit:
-            if sampler is self._sampler and parts.global_step > global_step and not self._reads_sync:
+            if sampler is self._sampler and controller.completed_steps > global_step and not self._reads_sync:
                 self._doubt("has left its loop without ever reading sync_gradients")
             raise
         finally:
@@ -165,8 +182,8 @@ class AccelerateAdapter:
 
     def _doubt(self, sign: str) -> None:
         if self._is_sharing:
-            self._loop.rank.sums.deviation = because(Cause.COUNTS_MICRO_BATCHES)
-            self._loop.say_once(
+            self._controller.note_deviation(because(Cause.COUNTS_MICRO_BATCHES))
+            self._context.say_once(
                 f"the script {sign}. If it ends after a number of batches, it makes more steps than alone, since it "
                 "gets only this machine's batches; let it count when accelerator.sync_gradients is true"
             )
@@ -182,20 +199,19 @@ class AccelerateAdapter:
         left = accelerator.gradient_accumulation_steps - self._slot
         ends_with_epoch = accelerator.gradient_state.sync_with_dataloader
         ends_epoch = ends_with_epoch and loader.end_of_dataloader
-        if self._hand is None:
+        if self._queue is None:
             length = length_of(loader) if ends_with_epoch else None
-            self._hand = Hand(
-                self._loop.step, left if length is None else max(1, min(left, length - number)), scales_loss=True
-            )
-        hand, ends_step = self._hand, left == 1 or ends_epoch
-        self._hand = None if ends_step else hand
-        for own in hand.take(batch, ends_step=ends_step):
-            global_step = self._loop.parts.global_step
+            count = left if length is None else max(1, min(left, length - number))
+            self._queue = MicroBatchQueue(self._context, count, scales_loss=True)
+        queue, ends_step = self._queue, left == 1 or ends_epoch
+        self._queue = None if ends_step else queue
+        for own in queue.swap(batch, ends_step=ends_step):
+            global_step = self._controller.completed_steps
             yield own
             if ends_step and accelerator.step != counted and accelerator.distributed_type != "DEEPSPEED":
-                self._check_step(was_made=self._loop.parts.global_step > global_step)
+                self._check_step(was_made=self._controller.completed_steps > global_step)
             if accelerator.step == counted and not ends_epoch:
-                self._loop.say_once(
+                self._context.say_once(
                     "the script has read its training loader outside accumulate(), and got only this machine's "
                     "batches. If that loop evaluates, put it inside torch.no_grad()"
                 )
@@ -207,22 +223,32 @@ class AccelerateAdapter:
         self._missed_steps += not was_made
         if self._missed_steps >= max(_MISSED_STEPS, self._steps / _MISSED_STEPS):
             raise UsageError(
-                "the script does not step when Accelerate says so, and so its batches cannot be dealt; call "
+                "the script does not step when Accelerate says so, and so its batches cannot be shared; call "
                 "optimizer.step() whenever accelerator.sync_gradients is true, or add --divide epochs"
             )
 
     # Checkpoints and the end
 
-    def _share_weights(self, name: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        loop, folder = self._loop, next(iter(args[1:]), kwargs.get("output_dir"))
-        if name == "save_state" and loop.rank.has_passed and folder and any(Path(folder).glob("random_states_*")):
+    def _sync_first(self, name: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        context, folder = self._context, next(iter(args[1:]), kwargs.get("output_dir"))
+        if (
+            name == "save_state"
+            and not context.controller.may_save
+            and folder
+            and any(Path(folder).glob("random_states_*"))
+        ):
             return folder  # (that checkpoint has the weights of its step, which this script lacks)
         has_ended = self._sampler is not None and not self._is_in_loop
-        is_due = has_ended or (name in _SAVING and loop.parts.are_shared)
-        if is_due and not loop.has_trainer and name not in self._lone_calls and not loop.rank.propose_end():
+        is_due = has_ended or (name in _SAVING and context.controller.shares_steps)
+        if (
+            is_due
+            and not context.controller.is_run_by_trainer
+            and name not in self._lone_calls
+            and not context.rank.try_before_save()
+        ):
             self._lone_calls.add(name)
-            if name in _SAVING and not loop.rank.sums.are_due:
-                loop.say_once(
+            if name in _SAVING and not context.controller.all_reduces:
+                context.say_once(
                     f"only some ranks call {name}(), so what it saves lacks the other machines' steps since the last "
                     "exchange. Call it on all ranks to avoid that"
                 )

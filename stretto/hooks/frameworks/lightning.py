@@ -11,38 +11,48 @@ from typing import Any, Final
 
 import torch
 
-from ...settings import ALLREDUCE
-from ...shared.recipes import Recipe
-from .loop import Hand, Loop
+from ..settings import ALLREDUCE
+from ..shared.recipes import Recipe
+from .context import AdapterContext, MicroBatchQueue
 from .patching import replace, replaced
 
 _NAME: Final = "Lightning"
+_NEEDED: Final = (
+    "epoch_loop.automatic_optimization.run(optimizer, batch_idx, kwargs)",
+    "epoch_loop.automatic_optimization._make_zero_grad_fn(batch_idx, optimizer)",
+    "epoch_loop.automatic_optimization.optim_progress.optimizer.step",
+    "epoch_loop._should_check_val_fx",
+    "epoch_loop.val_loop.run",
+    "epoch_loop.val_loop.setup_data()",
+    "epoch_loop.val_loop._combined_loader",
+    "_should_accumulate()",
+    "on_run_end",
+)
+"""What the fit loop must have, with the parameters of each method whose arguments the adapter reads or supplies."""
 _MONITORS: Final = {"Checkpoint", "EarlyStopping"}
 """The callbacks that must not see a step that the run has made without this script."""
 
 
 class LightningAdapter:
-    def __init__(self, loop: Loop) -> None:
-        self._loop = loop
+    def __init__(self, context: AdapterContext) -> None:
+        self._context = context
         self._calls: Any = None
 
     def patch(self, module: Any) -> None:
-        if self._loop.knows(_NAME, (module.Trainer, "_run"), (module, "call")):
+        if self._context.knows(_NAME, (module.Trainer, "_run"), (module, "call")):
             self._calls = module.call
             replace(module.Trainer, "_run", self._run)
 
     def _run(self, original: Callable[..., Any], trainer: Any, model: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if trainer.state.fn != "fit" or self._loop.has_trainer or not self._knows(trainer):
+        if trainer.state.fn != "fit" or self._context.controller.is_run_by_trainer or not self._knows(trainer):
             return original(trainer, model, *args, **kwargs)
-        with self._loop.run_by_trainer(), _Fit(self._loop, trainer, model).follow(self._calls):
+        with self._context.run_by_trainer(), _Fitting(self._context, trainer, model).follow(self._calls):
             return original(trainer, model, *args, **kwargs)
 
     def _knows(self, trainer: Any) -> bool:
-        return self._loop.knows(
+        return self._context.knows(
             _NAME,
-            (trainer.fit_loop.epoch_loop, "_should_check_val_fx"),
-            (getattr(trainer.fit_loop.epoch_loop, "automatic_optimization", None), "_make_zero_grad_fn"),
-            (trainer.fit_loop, "_should_accumulate"),
+            *((trainer.fit_loop, need) for need in _NEEDED),
             (sys.modules[type(trainer.fit_loop).__module__], "_request_dataloader"),
             (self._calls, "_call_callback_hooks"),
             (self._calls, "_call_lightning_module_hook"),
@@ -53,13 +63,13 @@ def _is_one_of(callback: object, names: set[str]) -> bool:
     return any(kind.__name__ in names for kind in type(callback).__mro__)
 
 
-class _Fit:
+class _Fitting:
     """One call of ``fit()``. It patches classes, because scripts copy and pickle models that refer to their trainer."""
 
-    def __init__(self, loop: Loop, trainer: Any, model: Any) -> None:
-        self._loop, self._step, self._trainer = loop, loop.step, trainer
+    def __init__(self, context: AdapterContext, trainer: Any, model: Any) -> None:
+        self._context, self._controller, self._trainer = context, context.controller, trainer
         self._is_automatic = model.automatic_optimization and not trainer.strategy.handles_gradient_accumulation
-        self._hand: Hand | None = None
+        self._queue: MicroBatchQueue | None = None
         self._is_first_batch = True
         self._computed: tuple[Any, Any] | None = None
         """The latest outputs, with their batch."""
@@ -67,30 +77,32 @@ class _Fit:
     @contextmanager
     def follow(self, calls: Any) -> Iterator[None]:
         trainer, epochs = self._trainer, self._trainer.fit_loop.epoch_loop
-        self._loop.division.on_recipe(self._read_recipe())
+        self._context.data.on_recipe(self._read_recipe())
         optimization = type(epochs.automatic_optimization)
         with (
             replaced(sys.modules[type(trainer.fit_loop).__module__], _request_dataloader=self._make_loader),
             replaced(optimization, run=self._train_batch),
             replaced(sys.modules[optimization.__module__].Closure, closure=self._compute),
             replaced(type(epochs), _should_check_val_fx=self._should_validate),
-            replaced(type(epochs.val_loop), run=self._with_shared_weights),
+            replaced(type(epochs.val_loop), run=self._sync_first),
             replaced(type(trainer.fit_loop), on_run_end=self._end),
-            replaced(type(trainer), save_checkpoint=self._with_shared_weights),
+            replaced(type(trainer), save_checkpoint=self._sync_first),
             replaced(calls, _call_callback_hooks=self._call_hook, _call_lightning_module_hook=self._call_hook),
         ):
             yield
 
     def _make_loader(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         loader = original(*args, **kwargs)
-        self._loop.division.name_training(loader)
+        self._context.data.name_training(loader)
         return loader
 
     def _read_recipe(self) -> Recipe:
         trainer = self._trainer
         if not self._is_automatic:
             return Recipe()
-        ends_by_steps = trainer.max_steps > 0 and trainer.max_epochs in (None, -1) and not self._loop.parts.global_step
+        ends_by_steps = (
+            trainer.max_steps > 0 and trainer.max_epochs in (None, -1) and not self._controller.completed_steps
+        )
         last_step = trainer.max_steps if ends_by_steps else None
         return Recipe(
             framework=_NAME, micro_batches=trainer.accumulate_grad_batches, last_step=last_step, counts_steps=True
@@ -98,11 +110,16 @@ class _Fit:
 
     def _judge_checkpoint(self) -> None:
         """A run that has divided its epochs has made fewer steps than these epochs have."""
-        trainer, parts = self._trainer, self._loop.parts
-        if trainer.ckpt_path and trainer.current_epoch and parts.are_shared and trainer.num_training_batches < math.inf:
+        trainer, controller = self._trainer, self._controller
+        if (
+            trainer.ckpt_path
+            and trainer.current_epoch
+            and controller.shares_steps
+            and trainer.num_training_batches < math.inf
+        ):
             steps = trainer.current_epoch * (trainer.num_training_batches // trainer.accumulate_grad_batches)
             if trainer.global_step < 0.75 * steps:
-                self._loop.division.on_recipe(replace_fields(parts.recipe, checkpoint="divided"))
+                self._context.data.on_recipe(replace_fields(controller.recipe, checkpoint="divided"))
 
     def _train_batch(self, original: Callable[..., Any], owner: Any, optimizer: Any, index: int, inputs: Any) -> Any:
         trainer = self._trainer
@@ -111,41 +128,44 @@ class _Fit:
         if self._is_first_batch:
             self._is_first_batch = False
             self._judge_checkpoint()
-        self._loop.announce(trainer.global_step + 1, needs_full_sync=trainer.global_step + 1 == trainer.max_steps)
-        if not self._loop.parts.are_shared:
+        self._controller.announce_step(
+            trainer.global_step + 1, needs_full_sync=trainer.global_step + 1 == trainer.max_steps
+        )
+        if not self._controller.shares_steps:
             return original(owner, optimizer, index, inputs)
         left = trainer.accumulate_grad_batches - index % trainer.accumulate_grad_batches
-        hand = self._hand or Hand(self._step, min(left, trainer.num_training_batches - index), scales_loss=False)
+        queue = self._queue or MicroBatchQueue(self._context, min(left, trainer.num_training_batches - index))
         ends_step = not trainer.fit_loop._should_accumulate()
-        self._hand, self._step.accumulates = None if ends_step else hand, True
-        for own in [] if self._can_pass() else hand.take(inputs, ends_step=ends_step):
+        self._queue = None if ends_step else queue
+        self._controller.set_accumulating(True)
+        for own in [] if self._can_skip_step() else queue.swap(inputs, ends_step=ends_step):
             self._computed = original(owner, optimizer, index, own), next(iter(own.values()))
             return self._computed[0]
         if (zero_grad := owner._make_zero_grad_fn(index, optimizer)) is not None:
             zero_grad()
         if ends_step:
             owner.optim_progress.optimizer.step.increment_ready()
-            self._loop.rank.pass_step()
+            self._context.rank.skip_optimizer_step()
             owner.optim_progress.optimizer.step.increment_completed()
         return {}
 
-    def _can_pass(self) -> bool:
+    def _can_skip_step(self) -> bool:
         """The last step of an epoch computes a batch, because the hooks that follow expect what it logs."""
         trainer = self._trainer
-        return self._step.is_passed and not trainer.is_last_batch
+        return self._controller.is_fast_forwarding and not trainer.is_last_batch
 
     def _compute(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Lightning unscales and clips after its closure, which runs inside the step of the optimizer."""
         result = original(*args, **kwargs)
-        if self._step.accumulates and self._hand is None:
-            self._step.complete(0.0 if result.loss is None else result.loss.sum())
-            if self._step.is_passed:
+        if self._controller.plan is not None and self._queue is None:
+            self._context.rank.gradients.complete(0.0 if result.loss is None else result.loss.sum())
+            if self._controller.is_fast_forwarding:
                 for p in self._trainer.lightning_module.parameters():
                     p.grad = None if self._trainer.scaler is None else p.grad
         return result
 
     def _call_hook(self, original: Callable[..., Any], trainer: Any, name: str, /, *args: Any, **kwargs: Any) -> Any:
-        if trainer is not self._trainer or not self._loop.parts.are_shared:
+        if trainer is not self._trainer or not self._controller.shares_steps:
             return original(trainer, name, *args, **kwargs)
         if name == "on_train_batch_end" and self._is_automatic:
             if self._computed is None:
@@ -163,7 +183,7 @@ class _Fit:
     def _is_quiet(self) -> bool:
         trainer = self._trainer
         is_last_epoch = 0 < (trainer.max_epochs or 0) <= trainer.current_epoch + trainer.is_last_batch
-        return self._loop.rank.has_passed and trainer.global_step != trainer.max_steps and not is_last_epoch
+        return not self._controller.may_save and trainer.global_step != trainer.max_steps and not is_last_epoch
 
     def _should_validate(self, original: Callable[..., bool], /, *args: Any, **kwargs: Any) -> bool:
         """A scheduler that waits for a plateau fails without its metric."""
@@ -171,10 +191,10 @@ class _Fit:
         if not (is_due and self._is_quiet()):
             return is_due
         if any(getattr(callback, "monitor", None) for callback in trainer.callbacks):
-            self._loop.warn_of_best_model()
+            self._context.warn_of_best_model()
         if any(config.reduce_on_plateau for config in trainer.lr_scheduler_configs):
             return True
-        if self._loop.options.strategy == ALLREDUCE:  # (the next order follows from what these iterators draw)
+        if self._context.options.strategy == ALLREDUCE:  # (the next order follows from what these iterators draw)
             validation = trainer.fit_loop.epoch_loop.val_loop
             validation.setup_data()
             with torch.no_grad():
@@ -182,11 +202,11 @@ class _Fit:
                     iter(loader)
         return False
 
-    def _with_shared_weights(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if self._loop.parts.are_shared and not self._trainer.interrupted:
-            self._loop.rank.propose_end()
+    def _sync_first(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if self._controller.shares_steps and not self._trainer.interrupted:
+            self._context.rank.try_before_save()
         return original(*args, **kwargs)
 
     def _end(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        self._loop.rank.end_pass()
+        self._context.rank.before_save()
         return original(*args, **kwargs)

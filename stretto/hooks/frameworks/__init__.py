@@ -1,0 +1,24 @@
+"""The adapters of training frameworks. Each translates its framework into calls of the step's controller."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from ..data import RankData
+from ..script.rank import Rank
+from ..settings import Options
+from ..shared.import_watch import fall_back, when_imported
+from .accelerate import AccelerateAdapter
+from .context import AdapterContext
+from .foreign_optimizers import ForeignOptimizers
+from .lightning import LightningAdapter
+from .transformers import TrainerAdapter
+
+
+def install(rank: Rank, data: RankData, options: Options, say: Callable[[str], None]) -> None:
+    context = AdapterContext(rank, data, options, say)
+    when_imported("transformers.trainer", fall_back(TrainerAdapter(context).patch, say))
+    when_imported("accelerate.accelerator", fall_back(AccelerateAdapter(context).patch, say))
+    for package in ("lightning.pytorch", "pytorch_lightning"):
+        when_imported(f"{package}.trainer.trainer", fall_back(LightningAdapter(context).patch, say))
+    ForeignOptimizers(rank.step_with_scaler).install(say)

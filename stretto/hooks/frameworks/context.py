@@ -1,0 +1,93 @@
+"""What the adapters of all frameworks have in common."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from ..data import RankData
+from ..script.rank import Rank
+from ..settings import Options
+from ..shared.recipes import Recipe
+from ..step.values import StepPlan
+from .patching import has
+
+
+class AdapterContext:
+    """The rank, its data and the controller of its step, as an adapter sees them."""
+
+    def __init__(self, rank: Rank, data: RankData, options: Options, say: Callable[[str], None]) -> None:
+        self.rank = rank
+        self.data = data
+        self.controller = data.controller
+        self.options = options
+        self._say = say
+        self._said: set[str] = set()
+
+    def say_once(self, text: str) -> None:
+        if text not in self._said:
+            self._said.add(text)
+            self._say(text)
+
+    def knows(self, framework: str, *needs: tuple[object, str]) -> bool:
+        """Return whether each object has what an adapter needs, in the notation of :func:`has`. If not, say so."""
+        missing = next((need for owner, need in needs if not has(owner, need)), None)
+        if missing is not None:
+            self.say_once(f"this version of {framework} has no {missing}, so its training counts as a plain loop")
+        return missing is None
+
+    @contextmanager
+    def run_by_trainer(self) -> Iterator[None]:
+        self.controller.enter_trainer()
+        try:
+            yield
+            self.rank.before_save()
+        finally:
+            self.controller.leave_trainer()
+            self.data.on_recipe(Recipe())
+
+    def begin_step(self, count: int, *, scales_loss: bool = False) -> StepPlan:
+        if not self.controller.completed_steps:
+            self.rank.clock.lap()  # The set-up is no part of the first step.
+        return self.controller.begin_step(count, scales_loss=scales_loss)
+
+    def begin_micro_batch(self, sliced: float | None) -> None:
+        self.rank.clock.begin_micro_batch()
+        self.controller.begin_micro_batch(sliced)
+
+    def warn_of_best_model(self) -> None:
+        self.say_once(
+            "this script skips the evaluations that the run has made. If it supplies the result, its best checkpoint "
+            "and its early stopping consider only its own evaluations"
+        )
+
+
+class MicroBatchQueue:
+    """One step of a framework that brings its micro-batches one by one. Holds this machine's until they are due."""
+
+    def __init__(self, context: AdapterContext, count: int, *, scales_loss: bool = False) -> None:
+        self._context = context
+        self._plan = context.begin_step(count, scales_loss=scales_loss)
+        self._index = -1
+        self._held: dict[int, tuple[Any, float | None]] = {}
+
+    def swap(self, micro_batch: Any, *, ends_step: bool) -> Iterator[Any]:
+        """Yield the micro-batch to compute in place of this one, or nothing."""
+        self._index += 1
+        if ends_step or self._index in self._plan.computed:
+            self._held[self._index] = (micro_batch, self._context.data.slices.latest)
+        for index in self._context.controller.take_micro_batches(self._index, ends_step=ends_step):
+            due, sliced = self._held.pop(index)
+            self._context.begin_micro_batch(sliced)
+            yield due
+
+
+def counts_batches_itself(accelerator: Any) -> bool:
+    """Whether an engine beneath Accelerate steps after a fixed number of batches, whatever Accelerate says."""
+    if accelerator.distributed_type != "DEEPSPEED":
+        return bool(accelerator.distributed_type == "MEGATRON_LM")
+    wrapper = sys.modules["accelerate.utils.deepspeed"].DeepSpeedEngineWrapper
+    return "sync_gradients" not in inspect.signature(wrapper.backward).parameters
