@@ -7,13 +7,15 @@ import time
 
 import torch
 
-_SIZE, _SECONDS = 4096, 0.3
+_SIZE = 4096
+_SECONDS = 0.3
 
 
 def measure_flops(x: torch.Tensor) -> float:
     """Return the FLOPS of products of this square matrix."""
     (x @ x)[0, 0].item()
-    begun, products = time.monotonic(), 0
+    begun = time.monotonic()
+    products = 0
     while (seconds := time.monotonic() - begun) < _SECONDS:
         (x @ x)[0, 0].item()
         products += 1

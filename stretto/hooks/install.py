@@ -39,7 +39,8 @@ def install() -> None:
     data.install(parent_has_optimizer=settings.parent_has_optimizer)
     if settings.store_port:
         replace_store_ports(settings.store_port)
-    modules, schedules = Modules(), Schedules(settings.options, data, _say)
+    modules = Modules()
+    schedules = Schedules(settings.options, data, _say)
     rank = Rank(settings, data, modules, schedules)
     data.on_epoch_end = rank.on_epoch_end
     os.register_at_fork(after_in_child=rank.after_fork)
@@ -73,7 +74,8 @@ def install() -> None:
 
 def _follow_backward(rank: Rank) -> None:
     original = torch.autograd.backward
-    before, after = never_compiled(rank.before_backward), never_compiled(rank.after_backward)
+    before = never_compiled(rank.before_backward)
+    after = never_compiled(rank.after_backward)
 
     @never_compiled
     def scale(tensors: Any) -> Any:

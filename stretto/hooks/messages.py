@@ -17,7 +17,8 @@ from .shared.reasons import Reason
 
 HEADER_BYTES: Final = 4096
 """The shared memory begins with numbers (int64), and weights follow."""
-STEPS, HAS_STEPPED = 0, 1
+STEPS: Final = 0
+HAS_STEPPED: Final = 1
 """Two numbers: the steps that rank 0 has begun since its last arrival, and whether it has updated any weights."""
 HEARTBEAT: Final = 2
 """A number that changes while any rank shows signs of life."""

@@ -18,7 +18,8 @@ class CopyProgress:
     """While its context is open, it says a line from time to time, also if the copy stalls."""
 
     def __init__(self, title: str, say: Callable[[str], object]) -> None:
-        self._title, self._say = title, say
+        self._title = title
+        self._say = say
         self._total = self._done = 0
         self._begun = 0.0
         self._closed = threading.Event()
@@ -33,7 +34,9 @@ class CopyProgress:
         self._thread.join()
 
     def expect(self, size: int) -> None:
-        self._begun, self._done, self._total = time.monotonic(), 0, size
+        self._begun = time.monotonic()
+        self._done = 0
+        self._total = size
 
     def advance(self, size: int) -> None:
         self._done += size

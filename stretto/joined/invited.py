@@ -274,7 +274,8 @@ def _find_run(invitation: Invitation, *, waits: bool) -> tuple[str, Admission] |
 def _begin(request: Request, resumed: Run | None) -> _Place:
     launch = replace(request.launch if resumed is None else resuming(resumed, request.launch), is_home=True)
     _check_output(launch, 0, launch.resumes)
-    job, given = make_job(launch, request.options), request.invitation
+    job = make_job(launch, request.options)
+    given = request.invitation
     named = tuple(given.addresses.split(",")) if given else ()
     port = request.port or (addresses.split(named[0])[1] if named else DEFAULT_PORT)
     host = replace(_this_host(port, request.outer or named), is_hub=True)
@@ -301,7 +302,9 @@ def _choose_secret(first: Host, launch: Launch) -> str:
 
 
 def _enter(request: Request, former: _Place | None, address: str, answer: Admission) -> _Place:
-    run, index, route = answer.run, request.index, {answer.sender: address}
+    run = answer.run
+    index = request.index
+    route = {answer.sender: address}
     if not any(request.run_name in name for name in (run.name, *run.job.resumes)):
         raise UsageError(f"--resume-from: the machines of this invitation train {run.name}; stop that run first")
     if request.chooses_options:
@@ -329,7 +332,8 @@ def _enter(request: Request, former: _Place | None, address: str, answer: Admiss
 
 
 def _return_to(request: Request, former: _Place) -> _Place:
-    before, launch = former.host, launch_of(former.run)
+    before = former.host
+    launch = launch_of(former.run)
     if request.chooses_options:
         check_options(former.run, request.launch)
     if former.folder.is_running and former.folder.read_note("relays"):
@@ -347,7 +351,8 @@ def _return_to(request: Request, former: _Place) -> _Place:
 
 def _with_own_job(run: Run, request: Request, *, is_home: bool) -> Run:
     """Return the run with the command of this machine, and with what the first machine has chosen for all."""
-    chosen, own = launch_of(run), request.launch
+    chosen = launch_of(run)
+    own = request.launch
     own = replace(own, options=chosen.options, machines=chosen.machines, resumes=chosen.resumes, is_home=is_home)
     own = replace(own, output=chosen.output and (own.output or chosen.output))
     options = LaunchOptions(restarts=own.restarts, min_agents=request.options.min_agents or run.job.options.min_agents)
@@ -355,7 +360,8 @@ def _with_own_job(run: Run, request: Request, *, is_home: bool) -> Run:
 
 
 def _this_host(port: int | None, outer: tuple[str, ...]) -> Host:
-    port, ips = _free_port(port), addresses.reachable_addresses()
+    port = _free_port(port)
+    ips = addresses.reachable_addresses()
     own = [ip for ip in ips if not addresses.is_loopback(ip)] or ips
     return Host(
         name=socket.gethostname(),
@@ -380,7 +386,8 @@ def _free_port(wanted: int | None) -> int:
 
 
 def _run(place: _Place, claims: ExitStack, *, invites: bool) -> int:
-    run, folder = place.run, place.folder
+    run = place.run
+    folder = place.folder
     remove_old_runs(but=(run.name, *run.job.resumes))
     folder.create()
     claims.enter_context(folder.lock("terminal"))

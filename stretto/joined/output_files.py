@@ -104,7 +104,9 @@ def look_between_checkpoints(folder: Path, wait_for_step: Callable[[], object]) 
     Raises:
         OSError: there is no such moment.
     """
-    before, grown_before, changed_before = _look_at_all(folder), set[bytes](), set[bytes]()
+    before = _look_at_all(folder)
+    grown_before = set[bytes]()
+    changed_before = set[bytes]()
     for _ in range(_MAX_LOOKS):
         wait_for_step()
         now = _look_at_all(folder)
@@ -113,7 +115,9 @@ def look_between_checkpoints(folder: Path, wait_for_step: Callable[[], object]) 
         restless = {name for name in changed & changed_before if name not in now or now[name].is_small}
         if not (unsettled := changed - (grown & grown_before) - restless):
             return [now[name] for name in sorted(now)]
-        before, grown_before, changed_before = now, (grown_before - changed) | grown, changed
+        before = now
+        grown_before = (grown_before - changed) | grown
+        changed_before = changed
     raise OSError(f"{folder} gets new files in every step, such as {name_some(unsettled)}")
 
 

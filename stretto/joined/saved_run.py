@@ -94,7 +94,8 @@ def read_run(path: Path) -> SavedRun:
     try:
         if int(metadata["joined_run"]) > FORMAT:
             raise UsageError(f"a later release of Stretto has saved {path}; install that one")
-        header, tensors = metadata["header"].encode(), [named[str(index)] for index in range(len(named))]
+        header = metadata["header"].encode()
+        tensors = [named[str(index)] for index in range(len(named))]
         if checksum(header, tensors) != metadata["checksum"]:
             raise DataError(f"{path} is damaged: its checksum is wrong")
         return SavedRun(decode_header(header), tensors)

@@ -23,7 +23,8 @@ def check_strategy(text: str) -> str | None:
     """
     if text.strip() == "auto":
         return None
-    strategy, advice = parse_strategy_or_auto(text), "leave --strategy out, or use allreduce, diloco or local_sgd"
+    strategy = parse_strategy_or_auto(text)
+    advice = "leave --strategy out, or use allreduce, diloco or local_sgd"
     if not isinstance(strategy, Strategy):
         raise UsageError(f"--strategy {text}: stretto join chooses only the interval by itself; {advice}")
     if strategy.signal != "pseudo_gradient" and str(strategy) != ALLREDUCE:
@@ -40,7 +41,8 @@ def check_strategy(text: str) -> str | None:
 
 def steps_to_next_exchange(strategy: Strategy, steps: int) -> int:
     """Return the number of steps after which the strategy next sends weights, or applies their mean."""
-    schedule, delay = strategy.schedule, strategy.landing.behind
+    schedule = strategy.schedule
+    delay = strategy.landing.behind
     due = (at for at in count(steps) if schedule.due(at) or (at >= delay and schedule.due(at - delay)))
     return next(due) + 1 - steps
 

@@ -26,7 +26,8 @@ class Terminal:
     """Follows the machine of this folder, from ``offset`` in its log."""
 
     def __init__(self, folder: RunFolder, offset: int) -> None:
-        self._folder, self._offset = folder, offset
+        self._folder = folder
+        self._offset = offset
         self._bar = ""
         self._signal: int | None = None
 

@@ -28,7 +28,8 @@ class Bookmark:
     """
 
     def __init__(self, progress: DataProgress, turns: Turns) -> None:
-        self._progress, self._turns = progress, turns
+        self._progress = progress
+        self._turns = turns
         self._pass: Pass | None = None
         self._counted = WeakKeyDictionary[Pass, int]()
         self._passes = self._epoch = self._position = self._trained = self.skipped_over = self.left_out_steps = 0
@@ -53,8 +54,11 @@ class Bookmark:
         if (former := self._pass) is not None and not former.drew_last:
             self._is_regular &= former.remaining is not None and former.remaining < self._progress.batches_per_step
         if former is not None:
-            former.source.backlog, former.order.backlog, former.order.indices = None, None, ()
-        self._pass, self._epoch = current, self._progress.epoch
+            former.source.backlog = None
+            former.order.backlog = None
+            former.order.indices = ()
+        self._pass = current
+        self._epoch = self._progress.epoch
         self._passes += 1
 
     def _count(self, current: Pass) -> None:
@@ -85,7 +89,9 @@ class Bookmark:
 
     def _shorten(self) -> None:
         """Leave out whole steps, and never the last one, which exchanges weights. All ranks leave out the same."""
-        current, order, step = self._pass, self._order, self._progress.batches_per_step
+        current = self._pass
+        order = self._order
+        step = self._progress.batches_per_step
         if current is None or order is None or self._epoch > order.epoch or current.left_out:
             return
         ends = [] if current.length is None else [current.length - current.length % step - step]
@@ -93,7 +99,8 @@ class Bookmark:
         first = current.skipped - current.discarded + current.order.cursor.read
         count = (min(ends, default=0) - first) // step * step
         if count > 0 and current.may_be_shortened and current.thread == get_ident():
-            current.left_out, current.order.cursor.to_skip = range(first, first + count), count
+            current.left_out = range(first, first + count)
+            current.order.cursor.to_skip = count
             self.left_out_steps += count // step * self._progress.steps_per_batch
 
     @property

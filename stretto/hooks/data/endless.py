@@ -35,10 +35,14 @@ class EpochShards:
 
     def __init__(self, whole: Any, seat: Seat, seed: int, cut: Callable[[Any, Order], Any]) -> None:
         if type(whole) is BatchSampler and type(whole.sampler) is RandomSampler and whole.sampler.generator is not None:
-            seed, whole = whole.sampler.generator.initial_seed(), copy.copy(whole)
+            seed = whole.sampler.generator.initial_seed()
+            whole = copy.copy(whole)
             whole.sampler = copy.copy(whole.sampler)
             whole.sampler.generator = None
-        self._whole, self._seat, self._seed, self._cut = whole, seat, seed, cut
+        self._whole = whole
+        self._seat = seat
+        self._seed = seed
+        self._cut = cut
         self._orders: dict[int, Order] = {}
         self._read = self._begun = 0
 
@@ -61,7 +65,8 @@ class EpochShards:
 
     def rewind(self) -> None:
         """Forget what was read ahead, because the loader makes a new iterator."""
-        self._read, self._orders = self._begun, {}
+        self._read = self._begun
+        self._orders = {}
 
     def _order_of(self, epoch: int) -> Order:
         return self._orders.setdefault(epoch, Order(seed=common_seed(self._seed, epoch)))
@@ -71,7 +76,9 @@ class EndlessBatches:
     """Cuts the batches of an endless iterator into passes. It has the other attributes of that iterator."""
 
     def __init__(self, inner: Any, follow: Callable[[Pass | None], Pass], on_batch: Callable[..., None]) -> None:
-        self._inner, self._follow, self._on_batch = inner, follow, on_batch
+        self._inner = inner
+        self._follow = follow
+        self._on_batch = on_batch
         self._pass: Pass | None = None
 
     def __iter__(self) -> EndlessBatches:

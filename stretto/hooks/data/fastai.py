@@ -17,7 +17,9 @@ class _FastaiBatches:
     """The batch sampler of a fastai loader."""
 
     def __init__(self, loader: Any, length: int) -> None:
-        self._loader, self._length, self.batch_size = loader, length, loader.bs
+        self._loader = loader
+        self._length = length
+        self.batch_size = loader.bs
 
     def __len__(self) -> int:
         return self._length
@@ -25,12 +27,14 @@ class _FastaiBatches:
     def __iter__(self) -> Iterator[Any]:
         """Tuples are not sliced. fastai would fill its batches up again."""
         self._loader.rng = random.Random(random.getrandbits(32))  # (here the global generator is that of all machines)
-        indices, size = list(self._loader.get_idxs()), self.batch_size
+        indices = list(self._loader.get_idxs())
+        size = self.batch_size
         return (tuple(indices[number * size : (number + 1) * size]) for number in range(self._length))
 
 
 def patch_fastai(loaders: Loaders, module: Any) -> None:
-    own_length, own_iterator = module.DataLoader.__len__, module.DataLoader.__iter__
+    own_length = module.DataLoader.__len__
+    own_iterator = module.DataLoader.__iter__
 
     def find_stand_in(loader: Any) -> Any:
         """Each batch of a language model continues the one before it, so machines cannot take turns in those."""
@@ -50,7 +54,8 @@ def patch_fastai(loaders: Loaders, module: Any) -> None:
         batches = loaders.index_sampler(stand_in, stand_in.batch_sampler)
         return loaders.iterate(stand_in, lambda: _load(loader, own_iterator, iter(batches)))
 
-    module.DataLoader.__len__, module.DataLoader.__iter__ = length, iterate
+    module.DataLoader.__len__ = length
+    module.DataLoader.__iter__ = iterate
 
 
 def _load(loader: Any, iterate: Callable[[Any], Iterator[Any]], batches: Iterator[list[int]]) -> Iterator[Any]:

@@ -20,11 +20,13 @@ class ForwardWatch:
 
     def stop(self) -> bool:
         """Return whether a module was called since the start."""
-        hook, self._hook = self._hook, None
+        hook = self._hook
+        self._hook = None
         if hook is not None:
             with suppress(KeyError):  # (another thread was quicker)
                 hook.remove()
-        has_seen, self._has_seen = self._has_seen, False
+        has_seen = self._has_seen
+        self._has_seen = False
         return has_seen
 
     def _on_forward(self, *_: object) -> None:

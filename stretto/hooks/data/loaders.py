@@ -132,13 +132,16 @@ class Loaders:
             current.samples = self.seat.turns.count(current.source.size)
 
     def _describe(self, loader: DataLoader[Any]) -> Pass:
-        source, layers = self.sources.of(loader), batch_samplers_of(loader)
+        source = self.sources.of(loader)
+        layers = batch_samplers_of(loader)
         if self.sources.may_train:
             self.sources.on_loop(source)
-        divided, told_shard = self._divides_now(source), source.told_shard
+        divided = self._divides_now(source)
+        told_shard = source.told_shard
         if divided:
             self.on_divide(source, loader)
-        skipped, length = sum(getattr(layer, "skip_batches", 0) for layer in layers[:-1]), length_of(loader)
+        skipped = sum(getattr(layer, "skip_batches", 0) for layer in layers[:-1])
+        length = length_of(loader)
         source.told_shard = told_shard  # that len() was not the script's
         epoch = getattr(sampler_of(loader), "epoch", None)
         epoch = epoch if isinstance(epoch, int) else 0
@@ -174,14 +177,18 @@ class Loaders:
 
     def complete(self, current: Pass, loader: DataLoader[Any]) -> bool:
         """At the end of a share, return whether the pass has only read. The next iterator then yields the rest."""
-        source, order = current.source, current.order
+        source = current.source
+        order = current.order
         if self._may_skip_ahead(source) or self._may_load_ahead(source):
             return False
         if order.withheld is None or order is not source.order or current.skipped or not is_main_thread():
             return False
         if source.is_guess or (self.progress.steps and not source.trains):
-            source.divided, source.is_guess, source.evaluates = None, False, True
-        current.divided, current.is_completed = False, bool(order.withheld)
+            source.divided = None
+            source.is_guess = False
+            source.evaluates = True
+        current.divided = False
+        current.is_completed = bool(order.withheld)
         if current.is_completed:
             source.rest = find_rest(batch_samplers_of(loader)[0], order, self.seat)
         order.withheld = None
@@ -253,7 +260,8 @@ class Loaders:
     def _next_pass(self, made: _Made, last: Pass | None) -> Pass:
         if last is not None:
             self.finish(last)
-        shares, whole = made.shares, made.batch_sampler
+        shares = made.shares
+        whole = made.batch_sampler
         current = Pass(
             made.source,
             divided=shares is not None,
@@ -274,7 +282,10 @@ class _Batches:
         self, loaders: Loaders, current: Pass, batches: Any, looks_ahead: bool, rest: Callable[[], Any]
     ) -> None:
         self._rest = rest
-        self._loaders, self._pass, self._batches, self._looks_ahead = loaders, current, batches, looks_ahead
+        self._loaders = loaders
+        self._pass = current
+        self._batches = batches
+        self._looks_ahead = looks_ahead
         self._ahead: list[Any] = []
 
     def __iter__(self) -> _Batches:
@@ -284,7 +295,8 @@ class _Batches:
         current = self._pass
         batch = self._ahead.pop() if self._ahead else next(self._batches, _END)
         if batch is _END and (rest := self._rest()) is not None:
-            self._batches, batch = rest, next(rest, _END)
+            self._batches = rest
+            batch = next(rest, _END)
         if batch is _END:
             self._loaders.finish(current)
             raise StopIteration

@@ -35,7 +35,9 @@ class Seeds:
 
     def follow(self, seed: int, *, has_ended: bool) -> None:
         """Continue after the epoch that has this seed."""
-        self._base, self._taken, self._is_between_epochs = seed, 0, has_ended
+        self._base = seed
+        self._taken = 0
+        self._is_between_epochs = has_ended
 
     def forget_preview(self) -> None:
         """Give the seed of a preview out again. Only once, since a script may look until it finds a certain batch."""

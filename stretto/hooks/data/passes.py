@@ -144,9 +144,11 @@ class DataProgress:
 
     def on_step(self) -> list[Pass]:
         """Return the passes that may have fed this step."""
-        self.steps, self._stepping_thread = self.steps + 1, get_ident()
+        self.steps = self.steps + 1
+        self._stepping_thread = get_ident()
         self.on_training()
-        used, self._used = list(self._used), {}
+        used = list(self._used)
+        self._used = {}
         for each in used:
             each.steps += 1
             each.drawn_at_first_step = each.drawn_at_first_step or each.drawn
@@ -159,7 +161,8 @@ class DataProgress:
         for each in used:
             if each is self.leading or each.steps > 1:
                 each.order.count_as_epoch(has_ended=False)
-            each.last_step, each.drawn_at_last_step = self.steps, each.drawn
+            each.last_step = self.steps
+            each.drawn_at_last_step = each.drawn
         return used
 
     def _follow(self, training: list[Pass]) -> None:
@@ -174,7 +177,8 @@ class DataProgress:
                 self.batches_per_step = max(1, leading.drawn - leading.drawn_at_last_step)
         else:
             self.resumed_inside_epoch |= self.leading is None and leading.skipped > 0
-            self.leading, self.epoch = leading, max(self.epoch + 1, leading.first_epoch)
+            self.leading = leading
+            self.epoch = max(self.epoch + 1, leading.first_epoch)
         if not self.samples and len(set(leading.contents)) == _SAMPLED_BATCHES:  # constant batches tell nothing
             self.samples = digest(leading.contents)
         self.ends_epoch = _is_reliable(leading) and _has_no_further_step(leading)

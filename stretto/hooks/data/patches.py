@@ -114,7 +114,8 @@ class _Patches:
 
     def _prepare(self, original: Callable[..., Any], /, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
         """Accelerate gives the sampler a generator only with several ranks. Machines with one need the same order."""
-        sampler, streams = sampler_of(dataloader), self._loaders.seat.streams
+        sampler = sampler_of(dataloader)
+        streams = self._loaders.seat.streams
         lacks_generator = isinstance(sampler, RandomSampler) and sampler.generator is None
         if lacks_generator and self._loaders.sources.choice != "own" and not streams.keeps_orders:
             sampler.generator = torch.Generator(torch.get_default_device()).manual_seed(streams.take_common_seed())
@@ -125,7 +126,8 @@ class _Patches:
 
     def _iterate_prepared(self, original: Callable[..., Iterator[Any]], loader: Any) -> Iterator[Any]:
         """Accelerate's loaders read one batch ahead, and may read on the first rank only."""
-        inner, current = getattr(loader, "base_dataloader", loader), None  # (before 0.34, it is a subclass)
+        inner = getattr(loader, "base_dataloader", loader)
+        current = None  # (before 0.34, it is a subclass)
         self._prepared[inner] = None
         for sampler, seed in self._own_seeds.items() if self._loaders.seat.controller.shares_steps else ():
             sampler.initial_seed = seed

@@ -79,7 +79,8 @@ class RandomStreams:
     """
 
     def __init__(self, machine: int, *, keeps_orders: bool = False) -> None:
-        self._machine, self.keeps_orders = machine, keeps_orders
+        self._machine = machine
+        self.keeps_orders = keeps_orders
         self._explained: set[int] = set()
         """The states in which the last step, or a loader since then, has left that generator."""
         self._seed_of_script = 0
@@ -112,7 +113,8 @@ class RandomStreams:
         """Give this machine its own stream: at the first step, and after the script has seeded or restored it."""
         if self.keeps_orders:
             state = _digest_state()
-            self.keeps_orders, self._explained = state in self._explained, {state}
+            self.keeps_orders = state in self._explained
+            self._explained = {state}
             self._is_paused |= not self.keeps_orders
         if self.is_common():
             self.take_common_seed()
@@ -134,7 +136,8 @@ class RandomStreams:
         """Call this before a divided pass. How many numbers the script draws from then on depends on its batches."""
         seedings = self._seedings + (_read_seed() != self._written)
         if not self._has_stepped and seedings != self._seedings_of_set_up:
-            self._set_up, self._seedings_of_set_up = self._peek(), seedings
+            self._set_up = self._peek()
+            self._seedings_of_set_up = seedings
 
     def pause(self, *place: int) -> None:
         """Make the generators equal on all machines that are at this place, because another set-up may follow."""
@@ -153,11 +156,14 @@ class RandomStreams:
     def _separate(self) -> None:
         """Seed each generator from itself, so that ranks with equal generators still have equal ones."""
         self._seed([derive_seed(number, self._machine) for number in self._peek()])
-        self._separated, self._has_stepped, self._is_paused = True, True, False
+        self._separated = True
+        self._has_stepped = True
+        self._is_paused = False
 
     def _peek(self) -> list[int]:
         """Return the next number of each generator, and leave the generators as they are."""
-        python, cpu = random.Random(0), torch.Generator()
+        python = random.Random(0)
+        cpu = torch.Generator()
         with self._lock:
             state, bits = self._parked if self._borrowers else _get_states()
             python.setstate(state)
@@ -201,7 +207,8 @@ class RandomStreams:
     def begin_orders(self) -> tuple[int, int]:
         """Return the number of the script's latest seeding, and the seed from which a loader's orders follow."""
         with self._lock:
-            seed, written = _read_seed(), self._written
+            seed = _read_seed()
+            written = self._written
             taken = self.take_common_seed()
             return self._seedings, taken if seed == written else seed
 

@@ -62,7 +62,8 @@ class RankData:
         keeps_orders: bool = False,
         fills_shares: bool = False,
     ) -> None:
-        self._seed, self._say = seed, say
+        self._seed = seed
+        self._say = say
         self._choice = choice if machines > 1 else "own"
         self.controller = controller or StepController(
             Settings(machine=machine, machines=machines, options=Options(), address="")
@@ -85,7 +86,8 @@ class RankData:
 
     @classmethod
     def from_settings(cls, settings: Settings, say: Callable[[str], None]) -> RankData:
-        seat, options = (settings.machine, settings.machines), settings.options
+        seat = (settings.machine, settings.machines)
+        options = settings.options
         return cls(
             *seat,
             options.seed,
@@ -231,7 +233,8 @@ class RankData:
     @property
     def shortening(self) -> float:
         """How many times as many steps the present epoch has on one machine. It is never too high."""
-        current, inverse = self._progress.leading, float(1 / self._seat.turns.part)
+        current = self._progress.leading
+        inverse = float(1 / self._seat.turns.part)
         if current is None or not current.length:
             return inverse
         batches = inverse * (current.length - 1) + 1  # (this share may have one batch more than the others)

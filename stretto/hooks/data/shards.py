@@ -95,7 +95,8 @@ def find_rest(whole: Any, order: Order, seat: Seat, *, is_padded: bool = False) 
     if is_padded:
         return _copy_with(whole, sampler=rest)
     own = len(divide(whole, seat, Order()))
-    count, size = max(1, len(whole) - own), len(rest)
+    count = max(1, len(whole) - own)
+    size = len(rest)
     if whole.drop_last:  # (the share may have dropped some samples, too)
         rest = [*rest, *islice(seat.turns.select(order.indices), own * whole.batch_size, None)]
         size = min(len(rest), count * whole.batch_size)
@@ -150,7 +151,8 @@ class LateSampler:
     """Asks for the sampler at each use, because a loader with persistent workers keeps the first one that it gets."""
 
     def __init__(self, whole: object, current: Callable[[], Any], cursor: Callable[[], Cursor] | None) -> None:
-        self._current, self._cursor = current, cursor
+        self._current = current
+        self._cursor = cursor
         delegate_state(self, whole)
 
     def __iter__(self) -> Iterator[Any]:
@@ -180,7 +182,8 @@ class _RankShard:
         return (math.floor if self.sampler.drop_last else math.ceil)(shard / int(self.sampler.num_replicas))
 
     def __iter__(self) -> Iterator[int]:
-        own, size = self.sampler, len(self.sampler.dataset)
+        own = self.sampler
+        size = len(self.sampler.dataset)
         whole = list(_copy_with(own, num_replicas=1, rank=0, num_samples=size, total_size=size))
         order = self.order.arrange(whole) if size <= MAX_SAMPLES else whole
         turns = range(own.rank, len(self) * own.num_replicas, own.num_replicas)
@@ -203,12 +206,14 @@ class _SampleShard:
     """The batch size, and ``drop_last``."""
 
     def __len__(self) -> int:
-        own, (size, drops_last) = self.seat.turns.count(len(self.sampler)), self.batching
+        own = self.seat.turns.count(len(self.sampler))
+        (size, drops_last) = self.batching
         is_one_short_of_a_batch = (own + drops_last) % size == 0
         return self.seat.count(len(self.sampler)) if is_one_short_of_a_batch else own
 
     def __iter__(self) -> Iterator[Any]:
-        streams, seed = self.seat.streams, self.order.take_seed()
+        streams = self.seat.streams
+        seed = self.order.take_seed()
         with nullcontext() if streams.keeps_orders and is_main_thread() else CommonState(streams, seed):
             indices = iter(self.sampler)
             head = list(islice(indices, HEAD))
@@ -272,7 +277,9 @@ class ShardIterator:
     def __init__(
         self, start: Callable[[], Iterator[Any]], seat: Seat, order: Order, check: Callable[[Any], None] | None = None
     ) -> None:
-        self._turns, self._order, self._check = seat.turns, order, check
+        self._turns = seat.turns
+        self._order = order
+        self._check = check
         self._common = CommonState(seat.streams, order.peek_seed())
         self._fills = seat.fills
         self._head: list[object] = []
@@ -281,7 +288,8 @@ class ShardIterator:
         self._position = restored_batches(self.inner)
         delegate_state(self, self.inner)
         if hasattr(self.inner, "load_state_dict") and not self._turns.are_equal:
-            self.state_dict, self.load_state_dict = self._save, self._load
+            self.state_dict = self._save
+            self.load_state_dict = self._load
 
     def _save(self) -> dict[str, Any]:
         return {**self.inner.state_dict(), _POSITION: self._position}
@@ -296,7 +304,9 @@ class ShardIterator:
     def __next__(self) -> Any:
         if not self._head:  # not in __init__, because loaders also make iterators that they never use
             self._order.take_seed()
-        turn, own, others = self._turns.count(self._position), [], []
+        turn = self._turns.count(self._position)
+        own = []
+        others = []
         with self._common:
             for batch in islice(self.inner, self._turns.end(turn) - self._position):
                 if self._position == self._turns.position(turn):
@@ -318,7 +328,8 @@ class ShardIterator:
         if self._check is not None:
             self._check(batch)
         if not self._head:
-            self._order.first_batch, self._order.batch_size = digest(summarize(batch)), length_of(batch)
+            self._order.first_batch = digest(summarize(batch))
+            self._order.batch_size = length_of(batch)
         if len(self._head) < HEAD:
             self._head.append(summarize(batch))
         if self._position.bit_count() == 1 and not is_main_thread():  # the training may draw from NumPy meanwhile

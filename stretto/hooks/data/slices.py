@@ -25,7 +25,8 @@ class Slices:
     """``read_ahead``: the most steps by which a loader has been ahead of the script."""
 
     def __init__(self, controller: StepController, progress: DataProgress) -> None:
-        self._controller, self._progress = controller, progress
+        self._controller = controller
+        self._progress = progress
         self._passes: dict[Source, Pass] = {}
         self._sizes: dict[Source, int] = {}
         self.read_ahead = 0
@@ -108,7 +109,8 @@ class _Sampler:
 
 class _Iterator:
     def __init__(self, batches: Iterator[Any], cut: Callable[[Any], Any]) -> None:
-        self._batches, self._cut = batches, cut
+        self._batches = batches
+        self._cut = cut
         delegate_state(self, batches)
 
     def __iter__(self) -> _Iterator:

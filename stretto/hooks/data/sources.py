@@ -76,7 +76,8 @@ class Source:
         """Return the order of a new pass. If the script has dropped the last pass, that may have been a preview."""
         if self.order.seeds and self.is_dropped:
             self.order.seeds.forget_preview()
-        self.order, self.iterator = Order(self.order.seeds, backlog=self.backlog), None
+        self.order = Order(self.order.seeds, backlog=self.backlog)
+        self.iterator = None
         return self.order
 
 
@@ -85,7 +86,8 @@ class Sources:
 
     def __init__(self, choice: str, streams: RandomStreams) -> None:
         self._streams = streams
-        self.choice, self.named = choice, named_loaders(choice)
+        self.choice = choice
+        self.named = named_loaders(choice)
         self.all: list[Source] = []
         self._by_dataset: dict[int, dict[tuple[int | None, bool], Source]] = {}
         self._kept: list[object] = []
@@ -107,7 +109,8 @@ class Sources:
     def on_optimizer(self) -> None:
         self.begins_training = True
         for source in self.all:
-            source.evaluates, source.is_of_set_up = False, True
+            source.evaluates = False
+            source.is_of_set_up = True
 
     def name_training(self, loader: DataLoader[Any]) -> None:
         """A framework is about to train on this loader."""
@@ -135,13 +138,16 @@ class Sources:
         guesses = [source for source in self.all if source.is_guess] if self.begins_training else []
         feeding = {source for source in used if source.divided and not source.is_dropped}
         for source in guesses:
-            source.divided, source.is_guess = feeding == {source}, False
-        self.begins_training, self._has_stepped = False, True
+            source.divided = feeding == {source}
+            source.is_guess = False
+        self.begins_training = False
+        self._has_stepped = True
         return [source for source in guesses if not source.divided]
 
     def of(self, loader: DataLoader[Any]) -> Source:
         """Return the source of a loader, which is new if no earlier loader read the dataset in this way."""
-        dataset, sampler = dataset_of(loader), sampler_of(loader)
+        dataset = dataset_of(loader)
+        sampler = sampler_of(loader)
         is_stream = isinstance(dataset, IterableDataset)
         way = (length_of(dataset), False) if is_stream else (_size(dataset, sampler), _shuffles(sampler))
         known = self.of_dataset(dataset)

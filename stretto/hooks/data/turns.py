@@ -30,7 +30,8 @@ class Turns:
         self.owners = [owner for _, owner in due]
         self._is_own = [owner == machine for owner in self.owners]
         self._own = list(compress(range(len(due)), self._is_own))
-        self.part, self.period = Fraction(len(self._own), len(due)), len(due)
+        self.part = Fraction(len(self._own), len(due))
+        self.period = len(due)
         self.are_equal = len(due) == len(shares)
 
     def select(self, order: Iterable[T]) -> Iterator[T]:

@@ -17,7 +17,9 @@ def withholds(seat: Seat, source: Source) -> bool:
 
 class Watch:
     def __init__(self, seat: Seat, sources: Sources, progress: DataProgress) -> None:
-        self._seat, self._sources, self._progress = seat, sources, progress
+        self._seat = seat
+        self._sources = sources
+        self._progress = progress
 
     def on_step(self, on_wrong_guess: Callable[[Source], None]) -> list[Pass]:
         """Return the passes that may have fed this step."""
@@ -55,7 +57,8 @@ class Watch:
         current = self._progress.leading
         if current is None or current.order.seed in (None, seed):
             return False
-        current.order.seed, current.order.is_epoch = seed, False
+        current.order.seed = seed
+        current.order.is_epoch = False
         current.order.count_as_epoch(has_ended=current.drew_last)
         self._seat.streams.on_epoch(seed)
         return True

@@ -25,10 +25,15 @@ from .context import AdapterContext, MicroBatchQueue, counts_batches_itself
 from .patching import replace
 
 _NAME: Final = "Accelerate"
-_LOAD, _ACCUMULATE, _BACKWARD, _ASK, _OTHER = "l", "a", "b", "s", "x"
+_LOAD: Final = "l"
+_ACCUMULATE: Final = "a"
+_BACKWARD: Final = "b"
+_ASK: Final = "s"
+_OTHER: Final = "x"
 """The script asks Accelerate whether to step through ``optimizer.step()`` or ``sync_gradients``."""
 _REGULAR_STEP: Final = re.compile("(labs)*la(bs?)?")
-_MISSED_STEPS, _IDLE_STEPS = 4, 8
+_MISSED_STEPS: Final = 4
+_IDLE_STEPS: Final = 8
 _SAVING: Final = ("save_state", "save_model", "get_state_dict")
 _ENDING: Final = ("wait_for_everyone", "unwrap_model", "save")
 """Some scripts call these in each step, so they exchange weights only after the loop.
@@ -63,7 +68,8 @@ class AccelerateAdapter:
         self._missed_steps = 0
 
     def patch(self, module: Any) -> None:
-        kind, loaders = module.Accelerator, sys.modules["accelerate.data_loader"]
+        kind = module.Accelerator
+        loaders = sys.modules["accelerate.data_loader"]
         if not self._context.knows(_NAME, *((kind, name) for name in ("_do_sync", *_SAVING, *_ENDING))):
             return
         replace(kind, "__init__", self._construct)
@@ -122,7 +128,8 @@ class AccelerateAdapter:
     def _watch_rates(self, accelerator: Any) -> None:
         """A rate that changes inside a step is set by a count of batches. One that stays 0 is past its schedule."""
         groups = (group for optimizer in vars(accelerator).get("_optimizers", ()) for group in optimizer.param_groups)
-        before, self._rates = self._rates, [group["lr"] for group in groups if isinstance(group.get("lr"), float)]
+        before = self._rates
+        self._rates = [group["lr"] for group in groups if isinstance(group.get("lr"), float)]
         if before is not None and before != self._rates:
             self._note(_OTHER)
         self._idle_steps = self._idle_steps + accelerator.sync_gradients if set(self._rates) == {0} else 0
@@ -130,7 +137,8 @@ class AccelerateAdapter:
             self._doubt("trains on with a learning rate of 0")
 
     def _on_step(self) -> None:
-        events, self._events = self._events, None
+        events = self._events
+        self._events = None
         if events is None or self._controller.recipe.framework != _NAME:
             return
         if _REGULAR_STEP.fullmatch(events) and self._accelerator.gradient_state.sync_gradients:
@@ -195,7 +203,8 @@ class AccelerateAdapter:
 
     def _choose(self, batch: Any, loader: Any, number: int) -> Iterator[Any]:
         """Accelerate counts the other machines' batches too, and so steps when it does alone."""
-        accelerator, counted = self._accelerator, self._accelerator.step
+        accelerator = self._accelerator
+        counted = self._accelerator.step
         left = accelerator.gradient_accumulation_steps - self._slot
         ends_with_epoch = accelerator.gradient_state.sync_with_dataloader
         ends_epoch = ends_with_epoch and loader.end_of_dataloader
@@ -203,7 +212,8 @@ class AccelerateAdapter:
             length = length_of(loader) if ends_with_epoch else None
             count = left if length is None else max(1, min(left, length - number))
             self._queue = MicroBatchQueue(self._context, count, scales_loss=True)
-        queue, ends_step = self._queue, left == 1 or ends_epoch
+        queue = self._queue
+        ends_step = left == 1 or ends_epoch
         self._queue = None if ends_step else queue
         for own in queue.swap(batch, ends_step=ends_step):
             global_step = self._controller.completed_steps
@@ -230,7 +240,8 @@ class AccelerateAdapter:
     # Checkpoints and the end
 
     def _sync_first(self, name: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        context, folder = self._context, next(iter(args[1:]), kwargs.get("output_dir"))
+        context = self._context
+        folder = next(iter(args[1:]), kwargs.get("output_dir"))
         if (
             name == "save_state"
             and not context.controller.may_save

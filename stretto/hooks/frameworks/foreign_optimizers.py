@@ -68,7 +68,8 @@ class ForeignOptimizers:
         torch.amp.GradScaler.step = step  # type: ignore[method-assign,assignment]
 
     def _step_fastai(self, original: Callable[..., Any], optimizer: Any, /, *args: Any, **kwargs: Any) -> Any:
-        stand_in, hypers = self._stand_in(optimizer), optimizer.hypers
+        stand_in = self._stand_in(optimizer)
+        hypers = optimizer.hypers
         groups = [{"params": list(group["params"]), "lr": group.get("lr")} for group in optimizer.param_groups]
         stand_in.show(groups, is_adam=any("adam" in getattr(one, "__name__", "") for one in optimizer.cbs))
         stand_in.state.update({p: state for p, state in optimizer.state.items() if state.keys() - _FASTAI_FLAGS})
@@ -89,7 +90,8 @@ class ForeignOptimizers:
             _replace(module.LossScaleOptimizer, "apply", self._apply_scaled)
 
     def _show_keras(self, optimizer: Any, variables: Any) -> _StandIn:
-        stand_in, own = self._stand_in(optimizer), vars(optimizer)
+        stand_in = self._stand_in(optimizer)
+        own = vars(optimizer)
         weights = [x.value for x in own.get("_trainable_variables") or variables or ()]
         rate, step = (getattr(x, "value", x) for x in (optimizer.learning_rate, own["_iterations"]))
         group = {"params": weights, "lr": rate, "step": step.clone()}
@@ -102,10 +104,12 @@ class ForeignOptimizers:
         self, original: Callable[..., Any], optimizer: Any, grads: Any, trainable_variables: Any = None
     ) -> Any:
         variables = None if trainable_variables is None else list(trainable_variables)
-        stand_in, own = self._show_keras(optimizer, variables), vars(optimizer)
+        stand_in = self._show_keras(optimizer, variables)
+        own = vars(optimizer)
 
         def step() -> Any:
-            rate, own["_learning_rate"] = own["_learning_rate"], stand_in.param_groups[0]["lr"]
+            rate = own["_learning_rate"]
+            own["_learning_rate"] = stand_in.param_groups[0]["lr"]
             try:
                 return original(grads, variables)
             finally:

@@ -67,7 +67,9 @@ class _Fitting:
     """One call of ``fit()``. It patches classes, because scripts copy and pickle models that refer to their trainer."""
 
     def __init__(self, context: AdapterContext, trainer: Any, model: Any) -> None:
-        self._context, self._controller, self._trainer = context, context.controller, trainer
+        self._context = context
+        self._controller = context.controller
+        self._trainer = trainer
         self._is_automatic = model.automatic_optimization and not trainer.strategy.handles_gradient_accumulation
         self._queue: MicroBatchQueue | None = None
         self._is_first_batch = True
@@ -76,7 +78,8 @@ class _Fitting:
 
     @contextmanager
     def follow(self, calls: Any) -> Iterator[None]:
-        trainer, epochs = self._trainer, self._trainer.fit_loop.epoch_loop
+        trainer = self._trainer
+        epochs = self._trainer.fit_loop.epoch_loop
         self._context.data.on_recipe(self._read_recipe())
         optimization = type(epochs.automatic_optimization)
         with (
@@ -110,7 +113,8 @@ class _Fitting:
 
     def _judge_checkpoint(self) -> None:
         """A run that has divided its epochs has made fewer steps than these epochs have."""
-        trainer, controller = self._trainer, self._controller
+        trainer = self._trainer
+        controller = self._controller
         if (
             trainer.ckpt_path
             and trainer.current_epoch
@@ -187,7 +191,8 @@ class _Fitting:
 
     def _should_validate(self, original: Callable[..., bool], /, *args: Any, **kwargs: Any) -> bool:
         """A scheduler that waits for a plateau fails without its metric."""
-        is_due, trainer = original(*args, **kwargs), self._trainer
+        is_due = original(*args, **kwargs)
+        trainer = self._trainer
         if not (is_due and self._is_quiet()):
             return is_due
         if any(getattr(callback, "monitor", None) for callback in trainer.callbacks):

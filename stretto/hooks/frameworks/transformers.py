@@ -98,7 +98,8 @@ class _Training:
             return original(*args, **kwargs)
 
     def _make_loader(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        loader, context = original(*args, **kwargs), self._context
+        loader = original(*args, **kwargs)
+        context = self._context
         if not self._has_recipe:
             self._has_recipe = True
             recipe = read_recipe(self._trainer, loader, self._checkpoint)
@@ -140,7 +141,8 @@ class _Training:
         return loaded
 
     def _needs_full_sync(self, number: int) -> bool:
-        args, state = self._trainer.args, self._trainer.state
+        args = self._trainer.args
+        state = self._trainer.state
         if not self._controller.shares_steps:
             return bool(number == args.max_steps or (number == state.max_steps and args.num_train_epochs % 1))
         plans = (args.save_strategy, state.save_steps), (args.eval_strategy, state.eval_steps)
@@ -217,7 +219,9 @@ class _Training:
     def _end_step(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         self._check_step()
         self._optimizer_off.close()
-        trainer, control, context = self._trainer, self._trainer.control, self._context
+        trainer = self._trainer
+        control = self._trainer.control
+        context = self._context
         if control.should_training_stop or (
             self._controller.shares_steps and (control.should_save or control.should_evaluate)
         ):

@@ -23,14 +23,16 @@ class BackwardPasses:
 
     def on_scale(self, scaler: object, loss: object) -> None:
         """A ``GradScaler`` multiplies this loss."""
-        self.scaler, self._unscaled = scaler, loss
+        self.scaler = scaler
+        self._unscaled = loss
 
     def on_pass(self, output: object) -> None:
         self._since_step += 1
         self.keep_loss(output)
 
     def keep_loss(self, output: object) -> None:
-        loss, self._unscaled = output if self._unscaled is None else self._unscaled, None
+        loss = output if self._unscaled is None else self._unscaled
+        self._unscaled = None
         if isinstance(loss, Tensor) and loss.numel() == 1 and loss.is_floating_point():
             self._loss = loss.detach()
 

@@ -36,16 +36,20 @@ class Buffers:
     """They have the names of a ``state_dict``. A name that several models have gets ``@`` and a number."""
 
     def __init__(self, modules: Modules, tensors: TrainedTensors) -> None:
-        self._modules, self._tensors, self._due_at = modules, tensors, 0.0
+        self._modules = modules
+        self._tensors = tensors
+        self._due_at = 0.0
 
     def copy_if_due(self) -> dict[str, Buffer]:
         """Return those that the training has changed, as many as fit, the smallest first."""
         if (begun := time.monotonic()) < self._due_at:
             return {}
-        copies, room = {}, _MAX_BYTES
+        copies = {}
+        room = _MAX_BYTES
         for name, (owner, key, x) in sorted(self._find().items(), key=lambda item: item[1][2].nbytes):
             if 0 < x.nbytes <= room and owner.has_changed(key, x) and not (x.is_floating_point() and x.isnan().any()):
-                copies[name], room = _to_buffer(x), room - x.nbytes
+                copies[name] = _to_buffer(x)
+                room = room - x.nbytes
         self._due_at = begun + (time.monotonic() - begun) / _BUSY
         return copies
 

@@ -32,14 +32,16 @@ class ChangedBuffers:
     """
 
     def __init__(self, modules: Modules, tensors: TrainedTensors) -> None:
-        self._modules, self._tensors = modules, tensors
+        self._modules = modules
+        self._tensors = tensors
         self._found: dict[str, _Found] = {}
         self._healed: set[str] = set()
 
     def describe(self, optimizers: Sequence[Optimizer]) -> list[StateTensor]:
         """Return those that have changed and are healthy. All can be read until :meth:`release`."""
         self._find(optimizers)
-        healed, self._healed = self._healed, set()
+        healed = self._healed
+        self._healed = set()
         return [
             StateTensor(name, str(x.dtype), x.nbytes, checksum(x), is_averaged and x.is_floating_point())
             for name, (x, has_changed, is_averaged) in self._found.items()
@@ -73,7 +75,8 @@ class ChangedBuffers:
         self._modules.survey(begins_training=False)
         names = {id(p): name for name, p in self._tensors.living.items()}
         kept = {names[id(p)]: _Found(x, True, True) for p, x in kept_weights(optimizers) if id(p) in names}
-        self._found, counts = {}, Counter[str]()
+        self._found = {}
+        counts = Counter[str]()
         exchanged = self._find_exchanged(list(self._modules))
         for label, one in (*kept.items(), *self._in_modules(exchanged)):
             for name, x in plain_parts(label, local_part(one.tensor)):

@@ -63,7 +63,8 @@ class MachineConnection:
 
     def publish_steps(self, steps: int) -> None:
         """Let the machine process see the steps since the last arrival, also after this process has ended."""
-        self._header[STEPS], self._header[HAS_STEPPED] = steps, 1
+        self._header[STEPS] = steps
+        self._header[HAS_STEPPED] = 1
 
     def publish_heartbeat(self) -> None:
         """A rank that waits shows no life. Otherwise its other threads would renew its patience forever."""

@@ -57,7 +57,8 @@ def read(pieces: Iterable[Piece]) -> Iterator[tuple[Piece, Tensor]]:
     """Yield smaller pieces, each with its shared values on the device of the piece."""
     under_way: dict[torch.device, int] = {}
     for batch in _make_batches(pieces):
-        device, numel = batch[0].own.device, sum(piece.own.numel() for piece in batch)
+        device = batch[0].own.device
+        numel = sum(piece.own.numel() for piece in batch)
         if not _is_staged(batch[0].own):
             yield batch[0], batch[0].shared.to(device)
             continue
@@ -75,13 +76,15 @@ def _merge(own: Tensor, shared: Tensor, scratch: Tensor) -> Tensor:
     """
     numel = own.numel()
     scratch.resize_(numel + (numel + 1) // 2)
-    wide, narrow = scratch[:numel].view_as(shared), scratch[numel:].view(own.dtype)[:numel].view_as(shared)
+    wide = scratch[:numel].view_as(shared)
+    narrow = scratch[numel:].view(own.dtype)[:numel].view_as(shared)
     shared.sub_(wide.copy_(narrow.copy_(shared))).nan_to_num_(0.0, 0.0, 0.0)
     return shared.add_(wide.copy_(own) if type(own) is Tensor else own.float())
 
 
 def _upload(batch: Sequence[Piece]) -> Tensor:
-    device, parts = batch[0].own.device, [piece.shared.view(-1) for piece in batch]
+    device = batch[0].own.device
+    parts = [piece.shared.view(-1) for piece in batch]
     pinned = torch.empty(sum(map(Tensor.numel, parts)), dtype=parts[0].dtype, device="cpu", pin_memory=True)
     return torch.cat(parts, out=pinned).to(device, non_blocking=True)
 
@@ -117,11 +120,13 @@ def _make_batches(pieces: Iterable[Piece]) -> Iterator[list[Piece]]:
 
 
 def _pack(pieces: Iterable[Piece]) -> Iterator[list[Piece]]:
-    batch, room = list[Piece](), _BATCH_NUMEL
+    batch = list[Piece]()
+    room = _BATCH_NUMEL
     for piece in pieces:
         if piece.own.numel() > room:
             yield batch
-            batch, room = [], _BATCH_NUMEL
+            batch = []
+            room = _BATCH_NUMEL
         batch.append(piece)
         room -= piece.own.numel()
     yield batch

@@ -38,7 +38,8 @@ class Edits:
                 return
         self._read()
         living = {name: local_tensor(p) for name, p in self._tensors.living.items()}
-        self._names, self._count = [name for name, x in living.items() if not inner_tensors(x)], len(self._tensors)
+        self._names = [name for name, x in living.items() if not inner_tensors(x)]
+        self._count = len(self._tensors)
         watched = [proxy(living[name]) for name in self._names]
         self._detector = ManualEdits(watched, rotates=False, ignores_rounding=True, needs_rhythm=True)
         self._detector.record()
@@ -53,7 +54,8 @@ class Edits:
 
     def pop_written(self) -> list[str]:
         self._read()
-        written, self._written = self._written, set()
+        written = self._written
+        self._written = set()
         return sorted(written)
 
     def _read(self) -> None:

@@ -28,7 +28,9 @@ class FinalModel:
     """
 
     def __init__(self, modules: Modules, tensors: TrainedTensors, publish: Callable[[int], None]) -> None:
-        self._modules, self._tensors, self._publish = modules, tensors, publish
+        self._modules = modules
+        self._tensors = tensors
+        self._publish = publish
         self._bare: dict[str, Tensor] = {}
         """The memory of the trained tensors that are in no module."""
         self._checksums: list[int | None] = []
@@ -41,7 +43,8 @@ class FinalModel:
         """The training goes on, so what the script has dropped so far is not its result."""
         self._checksums.clear()
         if names := list(new):
-            in_modules, living = {id(p) for _, p in self._modules.name_parameters()}, self._tensors.living
+            in_modules = {id(p) for _, p in self._modules.name_parameters()}
+            living = self._tensors.living
             for name in (name for name in names if name in living and id(living[name]) not in in_modules):
                 self._bare[name] = local_part(living[name])
                 finalize(living[name], self._on_dropped, name).atexit = False

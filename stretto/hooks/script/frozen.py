@@ -83,5 +83,6 @@ def _sketch(flat: Tensor, norm: float) -> tuple[float, ...]:
     sums = torch.zeros(_COLUMNS, dtype=torch.float32, device=flat.device)
     for chunk in flat.split(_CHUNK // _COLUMNS * _COLUMNS):
         sums += torch.nn.functional.pad(chunk.float(), (0, -len(chunk) % _COLUMNS)).view(-1, _COLUMNS).sum(0)
-    scrambled, sums = torch.arange(_COLUMNS, device="cpu") ** 3 % _COLUMNS, sums.cpu().double() / (norm or 1)
+    scrambled = torch.arange(_COLUMNS, device="cpu") ** 3 % _COLUMNS
+    sums = sums.cpu().double() / (norm or 1)
     return tuple(round(float(torch.where(scrambled & bit > 0, sums, -sums).sum()), 4) for bit in (1, 2, 4))

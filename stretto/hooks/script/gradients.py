@@ -45,7 +45,8 @@ class FlatGradients:
     def write(self, memory: Tensor, offset: int, weight: float) -> None:
         flat = self._view(memory, offset)
         *pieces, flags = flat.split(self._sizes)
-        kinds, dense = list[int](), list[Piece]()
+        kinds = list[int]()
+        dense = list[Piece]()
         for p, x, piece in zip(self.parameters, self._weights, pieces, strict=True):
             if p.grad is None:
                 piece.zero_()

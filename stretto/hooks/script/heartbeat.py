@@ -30,8 +30,10 @@ class Heartbeat:
     """
 
     def __init__(self, count: Callable[[], int], beat: Callable[[], None]) -> None:
-        self._count, self._beat = count, beat
-        self._counted, self._written = count(), _count_written()
+        self._count = count
+        self._beat = beat
+        self._counted = count()
+        self._written = _count_written()
         self._forwards = ForwardWatch()
 
     def start(self) -> None:
@@ -43,12 +45,14 @@ class Heartbeat:
             self.look()
 
     def look(self) -> None:
-        counted, written = self._count(), _count_written()
+        counted = self._count()
+        written = _count_written()
         if self._forwards.stop() or counted != self._counted or written - self._written >= _CHECKPOINT_BYTES:
             self._beat()
         elif not has_compiled():
             self._forwards.start()
-        self._counted, self._written = counted, written
+        self._counted = counted
+        self._written = written
 
 
 def _count_written() -> int:

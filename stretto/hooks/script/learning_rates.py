@@ -75,11 +75,13 @@ class LearningRates:
 
     def take_used(self) -> float | None:
         """Return the latest rate of the first group of the first optimizer that has made a step since the last call."""
-        used, self._used = self._used, {}
+        used = self._used
+        self._used = {}
         return float(used[min(used)]) if used else None
 
     def _choose(self, optimizer: Optimizer, group: dict[str, Any], given: float | None, resume: Resume) -> Any:
-        rate, sets_rate = group["lr"], self._sets_rate.setdefault(optimizer, {}).get(id(group))
+        rate = group["lr"]
+        sets_rate = self._sets_rate.setdefault(optimizer, {}).get(id(group))
         if given is not None and not sets_rate:
             rate = _replace(rate, given, is_limit=resume.rates_are_limits)
         factor = self._factor or (resume.factor if _takes_factor(optimizer, group) else 1)
@@ -99,7 +101,8 @@ class LearningRates:
         """The step of this optimizer has ended, or all steps."""
         for one in reversed([*self._changes] if optimizer is None else [optimizer]):
             for change in self._changes.pop(one, ()):
-                known, key = self._sets_rate[one], id(change.group)
+                known = self._sets_rate[one]
+                key = id(change.group)
                 known[key] = self._undo(change) or known.get(key, False)
 
     def _undo(self, change: _Change) -> bool:

@@ -40,7 +40,8 @@ class RankModel:
     """Create it before the first step, while moving averages are still equal on all machines."""
 
     def __init__(self, modules: Modules, connection: MachineConnection) -> None:
-        self._modules, self._connection = modules, connection
+        self._modules = modules
+        self._connection = connection
         modules.survey(begins_training=True)
         self._frozen: FrozenWeights | None = FrozenWeights(modules.name_parameters())
         self.tensors = TrainedTensors()
@@ -48,8 +49,10 @@ class RankModel:
         self._changed_buffers = ChangedBuffers(modules, self.tensors)
         self._buffers = Buffers(modules, self.tensors)
         self._final = FinalModel(modules, self.tensors, connection.publish_checksum)
-        self._masters, self._weight_keys = MasterWeights([]), WeightKeys()
-        self._arriving, self._copying = Stopwatch(), Stopwatch()
+        self._masters = MasterWeights([])
+        self._weight_keys = WeightKeys()
+        self._arriving = Stopwatch()
+        self._copying = Stopwatch()
         self._optimizer_transfer: OptimizerTransfer | None = None
 
     def sync(self, arrival: Arrival, optimizers: Sequence[Optimizer], companions: Companions | None = None) -> Resume:
@@ -75,7 +78,8 @@ class RankModel:
         return resume
 
     def _describe(self, arrival: Arrival, optimizers: Sequence[Optimizer]) -> Arrival:
-        new, written = self.tensors.describe_new(), self.edits.pop_written()
+        new = self.tensors.describe_new()
+        written = self.edits.pop_written()
         if new and self._frozen is None:
             self._modules.survey(begins_training=True)
         return replace(
@@ -93,7 +97,8 @@ class RankModel:
         )
 
     def _pop_frozen(self) -> str:
-        frozen, self._frozen = self._frozen, None
+        frozen = self._frozen
+        self._frozen = None
         if frozen is None:
             return ""
         untrained = [(one, key, p) for one in self._modules for key, p in one.parameters.items() if not p.requires_grad]

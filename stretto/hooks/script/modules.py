@@ -25,8 +25,10 @@ class Contents:
     """
 
     def __init__(self, module: nn.Module) -> None:
-        self.kind, self.is_norm = type(module).__name__, isinstance(module, NormBase)
-        self._parameters, self._buffers = _follow_parameters(module), own_buffers(module)
+        self.kind = type(module).__name__
+        self.is_norm = isinstance(module, NormBase)
+        self._parameters = _follow_parameters(module)
+        self._buffers = own_buffers(module)
         self._unsaved = unsaved_buffer_names(module)
         self._at_start = {key: _fingerprint(x) for key, x in self.buffers.items()}
         self._has_parameters = self.is_of_set_up = False
@@ -101,7 +103,8 @@ class Modules:
 
 def _follow_parameters(module: nn.Module) -> Callable[[], Mapping[str, Tensor | None]]:
     """Frozen weights that name their module, as those of bitsandbytes do, are not kept. It could never die."""
-    parameters, living = own_parameters(module), ref(module)
+    parameters = own_parameters(module)
+    living = ref(module)
     present = [p for p in parameters.values() if p is not None]
     if any(p.requires_grad for p in present) or not any(x is module for p in present for x in vars(p).values()):
         return lambda: parameters
@@ -131,7 +134,9 @@ def _find_paths(modules: Sequence[nn.Module]) -> Iterator[tuple[str, nn.Module, 
     """Yield the path of each module, the module, and its outermost one."""
     parents = {id(child): (module, name) for module in modules for name, child in own_children(module).items()}
     for module in modules:
-        top, path, seen = module, "", set()
+        top = module
+        path = ""
+        seen = set()
         while id(top) in parents and id(top) not in seen:
             seen.add(id(top))
             top, name = parents[id(top)]

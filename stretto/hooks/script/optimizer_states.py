@@ -40,7 +40,8 @@ class WeightKeys:
 
     def find(self, optimizers: Sequence[Optimizer]) -> None:
         for optimizer in optimizers:
-            verdicts, squares = self._verdicts.setdefault(optimizer, {}), dict[Any, Tensor]()
+            verdicts = self._verdicts.setdefault(optimizer, {})
+            squares = dict[Any, Tensor]()
             for p, state in getattr(optimizer, "state", {}).items():
                 for key in state.keys() - verdicts.keys() if isinstance(state, dict) else ():
                     if _is_like(state[key], p):

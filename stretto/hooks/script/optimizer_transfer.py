@@ -36,7 +36,8 @@ class OptimizerTransfer:
         self._owners: dict[str, tuple[Optimizer, dict[str, Any], Tensor]] = {}
         self._tensors: dict[str, Tensor] = {}
         self._numbers: dict[str, tuple[dict[Any, Any], Any]] = {}
-        self._scaler, self._scaler_state = scaler, {} if scaler is None else scaler.state_dict()
+        self._scaler = scaler
+        self._scaler_state = {} if scaler is None else scaler.state_dict()
         self._add("scaler", self._scaler_state)
         for number, scheduler in enumerate(plateaus):
             self._add(f"scheduler {number}", vars(scheduler))
@@ -94,7 +95,8 @@ class OptimizerTransfer:
         for name in offsets.keys() & self._tensors.keys():
             x = self._tensors[name].copy_(self._view(memory, offsets[name], name))
             if name in self._numbers:
-                (state, key), number = self._numbers[name], float(x)
+                (state, key) = self._numbers[name]
+                number = float(x)
                 state[key] = int(number) if isinstance(state[key], int) and number.is_integer() else number
         if self._scaler_state:
             self._scaler.load_state_dict(self._scaler_state)

@@ -34,7 +34,8 @@ class UpdatesByHand:
             return
         checksums = [checksum(x) for _, x in plain_parts("", local_part(weight))]
         self._updates += weight is self._weight() and checksums != self._checksums
-        self._weight, self._checksums = ref(weight), checksums
+        self._weight = ref(weight)
+        self._checksums = checksums
         if self._updates >= (_UPDATES_BESIDE_OPTIMIZER if has_optimizer else _UPDATES):
             advice = "" if has_optimizer else ". If they only prepare the training, create its optimizer before them"
             raise UsageError(
@@ -45,7 +46,9 @@ class UpdatesByHand:
 
 def _find_weight(output: object) -> Tensor | None:
     """Return the parameter that is nearest to the output in its graph, or else the nearest other leaf."""
-    nodes, seen, other = deque[Any]([getattr(output, "grad_fn", None)]), {None}, None
+    nodes = deque[Any]([getattr(output, "grad_fn", None)])
+    seen = {None}
+    other = None
     while nodes:
         if (node := nodes.popleft()) not in seen:
             seen.add(node)

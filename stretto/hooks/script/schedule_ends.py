@@ -27,10 +27,12 @@ class Lead:
         """Call ``step``, unless the scheduler is ahead, and is at its end or has no further value."""
         if self._is_stepping:  # (a subclass calls its base class)
             return step()
-        count, self._is_stepping = scheduler.last_epoch, True
+        count = scheduler.last_epoch
+        self._is_stepping = True
         try:
             if self.ticks <= 0 or not _is_at_end(scheduler):
-                result, self.held = step(), 0
+                result = step()
+                self.held = 0
                 return result
         except Exception:  # (the script's function may raise anything beyond its plan)
             if self.ticks <= 0:
@@ -38,7 +40,8 @@ class Lead:
             scheduler.last_epoch = count
         finally:
             self._is_stepping = False
-        self.ticks, self.held = self.ticks - 1, self.held + 1
+        self.ticks = self.ticks - 1
+        self.held = self.held + 1
         return None
 
 

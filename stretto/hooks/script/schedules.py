@@ -75,7 +75,8 @@ class _Clock:
         if not self.ticks and number <= 2:
             self.waited = 0
         if number > 1:
-            self.steps, self.ticks = self.steps + 1, self.ticks + ticks
+            self.steps = self.steps + 1
+            self.ticks = self.ticks + ticks
             self.irregular = 0 if self.ticks_per_step else self.irregular + (ticks > 0)
 
 
@@ -83,7 +84,9 @@ class Schedules:
     """Follows the script's schedulers. Of several with one optimizer, the last one is taken to contain the others."""
 
     def __init__(self, options: Options, data: RankData, say: Callable[[str], None]) -> None:
-        self._is_divided, self._data, self._say = options.divides_schedule, data, say
+        self._is_divided = options.divides_schedule
+        self._data = data
+        self._say = say
         self._may_warn = options.last_step is None or options.divides_schedule
         self._clocks = WeakKeyDictionary[Any, _Clock]()
         self._steps = self._steps_in_epoch = 0
@@ -120,8 +123,10 @@ class Schedules:
         """
         if self._data.controller.shares_steps:  # (the script makes all its steps)
             return
-        self._steps, epoch = self._steps + 1, self._data.place.epoch
-        self._steps_in_epoch, self._epoch = self._steps_in_epoch + 1 if epoch == self._epoch else 1, epoch
+        self._steps = self._steps + 1
+        epoch = self._data.place.epoch
+        self._steps_in_epoch = self._steps_in_epoch + 1 if epoch == self._epoch else 1
+        self._epoch = epoch
         counts = {one: count for one in self._clocks if isinstance(count := vars(one).get("last_epoch"), int)}
         for scheduler, count in reversed(counts.items()):  # (a later one may step an earlier one)
             clock = self._clocks[scheduler]
@@ -134,7 +139,8 @@ class Schedules:
                 _check_regular(scheduler, clock)
             if clock.ticks_per_step > 0 and self._data.is_divided:
                 self._divide(scheduler, clock, ticks)
-            clock.epoch, clock.count = epoch, scheduler.last_epoch
+            clock.epoch = epoch
+            clock.count = scheduler.last_epoch
         if self._is_divided and self._steps == _CHECKED_STEP:
             self._check_effect()
 
@@ -172,7 +178,8 @@ class Schedules:
         if clock.steps == 1 and clock.count > _WATCHED_STEPS:  # (it has resumed)
             clock.lead.ticks = int(clock.count * (1 - 1 / shortening))
         if clock.steps >= _WATCHED_STEPS:
-            ticks, clock.waited = ticks + clock.waited * clock.ticks_per_step, 0
+            ticks = ticks + clock.waited * clock.ticks_per_step
+            clock.waited = 0
         further, clock.owed = divmod(clock.owed + ticks * (shortening - 1), 1)
         for _ in range(int(further)):
             clock.lead.ticks += 1
@@ -243,7 +250,8 @@ def _can_copy(scheduler: LRScheduler) -> bool:
 
 def _look_ahead(scheduler: Any, clock: _Clock, lead: int) -> list[float]:
     if clock.level is None or _advance(clock.level, scheduler.last_epoch) != _rates_of(scheduler):
-        clock.level, clock.ahead = _copy(scheduler, _stand_in(scheduler.optimizer)), None
+        clock.level = _copy(scheduler, _stand_in(scheduler.optimizer))
+        clock.ahead = None
         return []
     clock.ahead = clock.ahead or _copy(scheduler, _stand_in(scheduler.optimizer))
     return _advance(clock.ahead, scheduler.last_epoch + lead)

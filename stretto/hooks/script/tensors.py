@@ -120,7 +120,8 @@ class TrainedTensors:
         found = []
         for one in self._by_name.values():
             if one.initial is not None and (p := one.tensor()) is not None:
-                dtype, checksums = str(one.initial.dtype), (checksum(one.initial), checksum(self._present(one, p)))
+                dtype = str(one.initial.dtype)
+                checksums = (checksum(one.initial), checksum(self._present(one, p)))
                 found.append(NewTensor(one.name, tuple(one.shape), dtype, _describe_shard(p), *checksums))
         return found
 
@@ -135,7 +136,8 @@ class TrainedTensors:
         """Write tensors into ``memory`` (uint8), as float32 or float64. The script has ``written`` some anew."""
         if order.initial:
             for name, offset in order.offsets.items():
-                initial, rows = self._by_name[name].initial, _rows(order, name)
+                initial = self._by_name[name].initial
+                rows = _rows(order, name)
                 assert initial is not None
                 select(_view(memory, offset, initial), rows).copy_(select(initial, rows))
             return
@@ -159,7 +161,8 @@ class TrainedTensors:
     def _find_pieces(self, memory: Tensor, order: Write | Add | Read) -> dict[str, Piece]:
         pieces = {}
         for name, offset in order.offsets.items():
-            one, rows = self._by_name[name], _rows(order, name)
+            one = self._by_name[name]
+            rows = _rows(order, name)
             if (p := one.tensor()) is not None:
                 own = select(x := self._present(one, p), rows)
                 shared = (

@@ -11,7 +11,8 @@ from typing import Final
 
 from ..messages import Work
 
-_STEPS, _LEAST_STEPS = 16, 8
+_STEPS: Final = 16
+_LEAST_STEPS: Final = 8
 _OUTLIERS: Final = 3
 """The slowest steps may include an evaluation, a checkpoint or a compilation."""
 
@@ -38,7 +39,8 @@ class WorkClock:
 
     def lap(self) -> float:
         """Return the seconds since the last call."""
-        begun, self._lap_begun = self._lap_begun, self.now()
+        begun = self._lap_begun
+        self._lap_begun = self.now()
         return self._lap_begun - begun
 
     def begin_micro_batch(self) -> None:
@@ -54,7 +56,8 @@ class WorkClock:
             self._steps.append(Work(fraction, self.now() - self._step_begun, self._batch_seconds))
         else:
             self._steps.clear()
-        self._step_begun, self._batch_seconds = self.now(), 0.0
+        self._step_begun = self.now()
+        self._batch_seconds = 0.0
 
     def describe(self) -> Work | None:
         if len(self._steps) < _LEAST_STEPS:

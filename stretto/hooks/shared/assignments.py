@@ -76,7 +76,8 @@ def assign_step(assignment: Assignment, machine: int, step: int, micro_batches: 
     sizes = tuple(math.fsum(assignment.fractions[m] for m in group) for group in groups)
     place = groups.index(own)
     if step % 2:  # (a sampler may sort the batches of a step by length)
-        sizes, place = sizes[::-1], len(groups) - 1 - place
+        sizes = sizes[::-1]
+        place = len(groups) - 1 - place
     return StepAssignment(
         _cut(micro_batches, sizes, place, step // 2), tuple(assignment.fractions[m] for m in own), own.index(machine)
     )
@@ -88,7 +89,8 @@ def fit(speeds: Sequence[float], micro_batches: int, batch_size: int) -> tuple[f
     >>> fit([10, 10, 1, 0], 4, 1)
     (0.375, 0.375, 0.25, 0.0)
     """
-    groups, fractions = _form_groups(speeds, micro_batches), [0.0] * len(speeds)
+    groups = _form_groups(speeds, micro_batches)
+    fractions = [0.0] * len(speeds)
     quotas = _find_quotas(micro_batches, tuple(math.fsum(speeds[m] for m in group) for group in groups), 1)
     for group, quota in zip(groups, quotas, strict=True):
         slices = _find_quotas(batch_size, tuple(speeds[m] for m in group), least_slice(batch_size, len(group)))
@@ -119,8 +121,10 @@ def _find_edges(count: int, sizes: tuple[float, ...], least: int) -> list[Fracti
 
 def _find_quotas(count: int, sizes: tuple[float, ...], least: int) -> list[Fraction]:
     """Divide ``count`` in proportion. Fractions are exact, so every version of Python rounds them alike."""
-    exact, quotas = [Fraction(size) for size in sizes], {}
-    left, total = Fraction(count), sum(exact)
+    exact = [Fraction(size) for size in sizes]
+    quotas = {}
+    left = Fraction(count)
+    total = sum(exact)
     for place in sorted(range(len(sizes)), key=sizes.__getitem__):
         quotas[place] = max(Fraction(least), left * exact[place] / total)
         left -= quotas[place]

@@ -22,7 +22,8 @@ class _Watcher:
     """Lets the other finders find one module, and calls a function when it is loaded."""
 
     def __init__(self, name: str, callback: Callable[[ModuleType], None]) -> None:
-        self._name, self._callback = name, callback
+        self._name = name
+        self._callback = callback
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         if name != self._name:
@@ -31,7 +32,8 @@ class _Watcher:
         spec: Any = find_spec(name)
         if spec is None:
             return None
-        self._loader, spec.loader = spec.loader, self
+        self._loader = spec.loader
+        spec.loader = self
         watched: ModuleSpec = spec
         return watched
 

@@ -48,8 +48,11 @@ class ManualEdits:
         ignores_rounding: bool = False,
         needs_rhythm: bool = False,
     ) -> None:
-        self.parameters, self._num_trained, self._rotates = [*trained, *frozen], len(trained), rotates
-        self._ignores_rounding, self._needs_rhythm = ignores_rounding, needs_rhythm
+        self.parameters = [*trained, *frozen]
+        self._num_trained = len(trained)
+        self._rotates = rotates
+        self._ignores_rounding = ignores_rounding
+        self._needs_rhythm = needs_rhythm
         self._samples: list[WeightSample] = []
         self._history = EditHistory([p.numel() for p in self.parameters])
         self._steps = 0
@@ -66,7 +69,8 @@ class ManualEdits:
     @torch.no_grad()
     def record(self) -> None:
         """Record the present values, which are the result of training."""
-        self._is_recording, self._phase = True, self._phase + self._rotates
+        self._is_recording = True
+        self._phase = self._phase + self._rotates
         if not (self._samples and all(sample.record(self._phase) for sample in self._samples)):
             self._samples = self._choose_samples()
             for sample in self._samples:
@@ -86,10 +90,12 @@ class ManualEdits:
 
     def compare(self) -> bool:
         """Compare with the record and drop it: the training continues with the edits. Return whether there was one."""
-        was_recording, measured = self._is_recording, self._measure()
+        was_recording = self._is_recording
+        measured = self._measure()
         if measured or self._known:
             self._unread.append((self._steps, self._known, measured))
-        self._is_recording, self._known = False, {}
+        self._is_recording = False
+        self._known = {}
         if len(self._unread) > _MAX_UNREAD:
             self._read()
         return was_recording
@@ -102,13 +108,15 @@ class ManualEdits:
     def pop_changed(self) -> bool:
         """Return whether any comparison since the last call has found an edit of a trained parameter."""
         self._read()
-        has_changed, self._has_changed = self._has_changed, False
+        has_changed = self._has_changed
+        self._has_changed = False
         return has_changed
 
     def pop_unusual(self) -> list[tuple[int, int | None]]:
         """Return the edits of trained parameters since the last call that are no routine: index and signature."""
         self._read()
-        found, self._unusual = self._unusual, []
+        found = self._unusual
+        self._unusual = []
         return found
 
     def state(self) -> dict[str, Any] | None:
@@ -125,7 +133,9 @@ class ManualEdits:
     def load(self, state: dict[str, Any] | None) -> None:
         """Load what :meth:`state` returned, and forget all other edits."""
         state = state or {"pending": [], "history": [], "changed": False, "unusual": []}
-        self._is_recording, self._unread, self._has_changed = False, [], state["changed"]
+        self._is_recording = False
+        self._unread = []
+        self._has_changed = state["changed"]
         self._known = {index: Edit(*edit) for index, *edit in state["pending"]}
         self._unusual = list(map(tuple, state["unusual"]))
         self._history.load(state["history"], self._steps)
@@ -147,7 +157,8 @@ class ManualEdits:
 
     def _read(self) -> None:
         """Classify the edits that comparisons have found."""
-        unread, self._unread = self._unread, []
+        unread = self._unread
+        self._unread = []
         for (step, known, _), sampled in zip(unread, _to_edits([measured for *_, measured in unread]), strict=True):
             edits = sampled | known
             is_load = self._needs_rhythm and self._history.is_irregular_load(edits, step)

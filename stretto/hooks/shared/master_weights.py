@@ -92,12 +92,15 @@ class _Masters:
 
     def find(self, optimizer: Optimizer, values: Mapping[int, Tensor]) -> None:
         if len(optimizer.state) != self._size_of_state:
-            self._size_of_state, self._looks_left = len(optimizer.state), _MAX_LOOKS
+            self._size_of_state = len(optimizer.state)
+            self._looks_left = _MAX_LOOKS
         if not self._looks_left:
             return
         halves = [p for group in optimizer.param_groups for p in group["params"] if p.dtype in HALF_PRECISION]
         if hasattr(optimizer, _NAME):
-            self.places, self._rivals, self._looks_left = _find_named(optimizer, halves), [], 0
+            self.places = _find_named(optimizer, halves)
+            self._rivals = []
+            self._looks_left = 0
             return
         samples = {id(p): sample(values.get(id(p), p)) for p in halves}
         fits = {one: fit for one in _list_places(optimizer, halves) if (fit := _measure(one, optimizer, samples))}
@@ -108,7 +111,8 @@ class _Masters:
     def _choose(self, optimizer: Optimizer, fits: Mapping[_Place, _Fit]) -> None:
         """Among places that fit the same parameter, the best one wins."""
         owners = {place: {id(p) for p, _ in place.pairs(optimizer)} for place in fits}
-        self.places, self._rivals = [], []
+        self.places = []
+        self._rivals = []
         for place, fit in fits.items():
             others = [fits[other] for other in fits if other is not place and owners[other] & owners[place]]
             if all(other <= fit for other in others):
@@ -138,7 +142,8 @@ class _Attribute:
     """The float32 tensors in one attribute of an optimizer."""
 
     def __init__(self, optimizer: Optimizer, name: str, parameters: Sequence[Tensor]) -> None:
-        self.name, self._parameters = name, parameters
+        self.name = name
+        self._parameters = parameters
         self._tensors = _tensors_in(vars(optimizer)[name], parameters)
         self._owners: dict[int, Tensor] = {}
         """For the index of each tensor with master weights, its parameter."""
@@ -146,7 +151,8 @@ class _Attribute:
 
     def match(self, fits: Callable[[Tensor, Tensor], bool]) -> None:
         """Give each parameter the first free tensor of its shape that ``fits``."""
-        self._owners, free = {}, dict(enumerate(self._tensors))
+        self._owners = {}
+        free = dict(enumerate(self._tensors))
         for p in self._parameters:
             index = next((i for i, x in free.items() if _could_be_master(x, p) and fits(p, x)), None)
             if index is not None:

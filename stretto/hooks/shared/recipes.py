@@ -8,7 +8,9 @@ from typing import Final, Literal, NamedTuple
 from ..encoding import Message
 from .reasons import Cause, Reason, because
 
-EPOCHS, BATCHES, SLICES = "epochs", "batches", "slices"
+EPOCHS: Final = "epochs"
+BATCHES: Final = "batches"
+SLICES: Final = "slices"
 """The divisions. With the last two, the machines share each step."""
 _SHORT_TRAINING: Final = 2000
 

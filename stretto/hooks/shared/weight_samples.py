@@ -48,7 +48,8 @@ class WeightSample:
         self._layout = self._find_layout()
         zeros = self._parameters[0].new_zeros(max(self._sizes.values()))
         self._paddings = [zeros[size:] for size in self._sizes.values()]
-        self._recorded, self._phase = zeros, 0
+        self._recorded = zeros
+        self._phase = 0
         self._addresses: list[int] = []
         self._nbytes: list[int] = []
         self._borrowed: list[Tensor] = []
@@ -65,7 +66,8 @@ class WeightSample:
             False if the script has moved a parameter to another device, or has changed its shape or memory format.
         """
         if phase != self._phase:
-            self._phase, self._views = phase, []
+            self._phase = phase
+            self._views = []
         if (present := self._copy(_RECORD)) is not None:
             self._recorded = present
         return present is not None
@@ -74,7 +76,8 @@ class WeightSample:
         """Start to compare with the record. Return what :meth:`to_edits` needs; nothing if no change is known."""
         if (present := self._copy(_COMPARISON)) is None:
             return []
-        bits, recorded_bits = _bits(present), _bits(self._recorded)  # (packed 4-bit weights may look like NaN)
+        bits = _bits(present)
+        recorded_bits = _bits(self._recorded)  # (packed 4-bit weights may look like NaN)
         if present.is_cpu and torch.equal(_words(bits), _words(recorded_bits)):
             return []
         distances = (present - self._recorded).abs()
@@ -119,7 +122,8 @@ class WeightSample:
         )
 
     def _borrow(self) -> None:
-        self._borrowed, self._views = [], []
+        self._borrowed = []
+        self._views = []
         if all(map(_is_dense, self._parameters)):
             self._borrowed = [borrow(_in_memory_order(p)) for p in self._parameters]
             self._addresses = [x.data_ptr() for x in self._borrowed]

@@ -62,7 +62,8 @@ class OptimizerCalls:
         if self.begins_step:
             self._regular = self._present - (self._seen - self._regular)
             self._seen |= self._present
-            self._previous, self._present = self._present, set()
+            self._previous = self._present
+            self._present = set()
         if parameters in self._seen and parameters not in self._previous:
             self._occasional.add(parameters)
         self._present.add(parameters)

@@ -50,7 +50,8 @@ def _with_hooks(path: str | None) -> str:
 
 def _keep_hooks(command: Sequence[str]) -> list[str]:
     """Add the hooks to a ``PYTHONPATH`` that the command sets with ``env``."""
-    words, is_for_env = list(command), False
+    words = list(command)
+    is_for_env = False
     for at, word in enumerate(command):
         if is_for_env and word.startswith("PYTHONPATH="):
             words[at] = f"PYTHONPATH={_with_hooks(word.partition('=')[2])}"

@@ -32,7 +32,10 @@ class ThisDisk(Disk):
     """A machine of ``--local`` has no folder of a run, and saves only final weights that its script has not."""
 
     def __init__(self, launch: Launch, host: ThisHost, group: Group, model: Model) -> None:
-        self._launch, self._host, self._group, self._model = launch, host, group, model
+        self._launch = launch
+        self._host = host
+        self._group = group
+        self._model = model
         self._folder = RunFolder(name, group.label) if (name := os.environ.get(RUN_VARIABLE)) else None
         self._saver = Saver(self._folder.saved_state, self._snapshot) if self._folder else None
         self._result = MachineResult(launch, host, group, self._folder, self._say)
@@ -69,7 +72,8 @@ class ThisDisk(Disk):
     def _snapshot(self, state: RunState) -> SavedRun | None:
         if self._model.is_growing:
             return None
-        saved, (names, buffers) = self._model.snapshot(state), self.extras
+        saved = self._model.snapshot(state)
+        (names, buffers) = self.extras
         header = replace(saved.header, machine=self._machine, names=names, buffers=buffers)
         return SavedRun(header, saved.tensors)
 
@@ -109,7 +113,8 @@ class ThisDisk(Disk):
         for path in paths:
             assert self._saver is not None
             try:
-                saved, self._saver.former = read_run(path), path
+                saved = read_run(path)
+                self._saver.former = path
                 return saved
             except DataError as e:
                 logger.warning(f"{e}. The run takes the state of another machine, if one has any")

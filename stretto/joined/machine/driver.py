@@ -16,7 +16,8 @@ from stretto.monitoring.overview import Overview
 
 def make_machine(agent: Agent, launch: Launch) -> tuple[Machine, ThisDisk]:
     """Return this machine, when it has entered the run, and its disk, which the caller closes."""
-    memory, config = SharedMemory(), RunConfig(options=launch.options, machines=agent.launched_size)
+    memory = SharedMemory()
+    config = RunConfig(options=launch.options, machines=agent.launched_size)
     host = ThisHost(launch, memory, agent.label, config.machines, agent.event_log)
     host.show(Overview())  # (so the page never takes the agent for the training)
     model = Model(agent, memory, host, config, has_gpu=launch.exchange_gpu is not None)

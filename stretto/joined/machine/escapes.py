@@ -56,7 +56,8 @@ class EscapeSearch:
     """
 
     def __init__(self, pid: int, startup: Path) -> None:
-        self._pid, self._startup = pid, os.path.realpath(startup)
+        self._pid = pid
+        self._startup = os.path.realpath(startup)
         self._found_at: dict[int, float] = {}
         self._named_causes: set[str] = set()
         self._hooked: set[psutil.Process] = set()
@@ -79,7 +80,8 @@ class EscapeSearch:
 
     def _escapes(self) -> list[Escape]:
         """There are none while a process has PyTorch with hooks: compilers and servers beside it set their own path."""
-        found, processes = [], list(self._processes())
+        found = []
+        processes = list(self._processes())
         for process in processes:
             with suppress(psutil.Error):
                 files = mapped_files(process.pid)
@@ -96,7 +98,9 @@ class EscapeSearch:
             yield from command.children(recursive=True)
 
     def _explain(self, process: psutil.Process) -> Escape:
-        pid, words, environ = process.pid, process.cmdline(), process.environ()
+        pid = process.pid
+        words = process.cmdline()
+        environ = process.environ()
         if _starts_container(words):
             return Escape(pid, f"it has started a container; stop that, and {_INSIDE}", is_final=False)
         if VARIABLE not in environ:

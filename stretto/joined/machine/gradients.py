@@ -18,7 +18,8 @@ class GradientBuffer:
     """Implements :class:`stretto.joined.protocol.ports.GradientBuffer`."""
 
     def __init__(self, agent: Agent, memory: SharedMemory) -> None:
-        self._agent, self._memory = agent, memory
+        self._agent = agent
+        self._memory = memory
 
     def all_reduce(self, script: Script | None, layout: Gradients, factor: float) -> list[int]:
         """Compute the mean over all machines times this factor, and return where it is for each rank.

@@ -11,7 +11,9 @@ from stretto.agent.agent import Agent
 
 _CALL: Final = "a round of stretto join"
 _LABEL_BYTES: Final = 4
-_MIN_BYTES, _SPARE_BYTES, _MAX_BYTES = 512, 64, 4096
+_MIN_BYTES: Final = 512
+_SPARE_BYTES: Final = 64
+_MAX_BYTES: Final = 4096
 
 
 class AgentGroup:
@@ -47,7 +49,8 @@ class AgentGroup:
     def gather(self, data: bytes) -> dict[int, bytes] | None:
         """Return the data of each machine that is still a member, by label; None if this machine is no member."""
         own = torch.frombuffer(bytearray(self.label.to_bytes(_LABEL_BYTES) + data), dtype=torch.uint8)
-        peers, parts = self._agent.loop.peers_for(_CALL), None
+        peers = self._agent.loop.peers_for(_CALL)
+        parts = None
         while parts is None:
             members = self._agent.members
             longest = self._last[1] if self._last[0] is members else 0

@@ -40,7 +40,9 @@ class ThisHost:
 
     def __init__(self, launch: Launch, memory: SharedMemory, label: int, machines: int, events: EventLog) -> None:
         self._events = events
-        self._launch, self._memory, self._speeds = launch, memory, Speeds(launch, label, machines)
+        self._launch = launch
+        self._memory = memory
+        self._speeds = Speeds(launch, label, machines)
         self._sharing_memory = 1 if launch.gpus is None else machines
         self.name = socket.gethostname() if launch.gpus is None else ""
         self.mark = ""
@@ -77,7 +79,8 @@ class ThisHost:
         if config.stages:
             self._keep_run(machine, config)
         script = RunningScript(self._launch, config, machine, self._memory)
-        script.buffers, self.script = self.buffers, script
+        script.buffers = self.buffers
+        self.script = script
         return script
 
     @property

@@ -16,7 +16,8 @@ class LifeCycle:
     """
 
     def __init__(self, machine: int, max_restarts: int | None, now: Callable[[], float]) -> None:
-        self._machine, self._now = machine, now
+        self._machine = machine
+        self._now = now
         self._restarts = RestartPolicy(max_restarts)
         self._is_given_up = False
         self._failed_at = -1
@@ -31,7 +32,8 @@ class LifeCycle:
 
     def on_release(self, steps: int = 0) -> None:
         """The ranks go on, and have made this number of steps since their last meeting."""
-        self._seen_steps, self._active_at = steps, self._now()
+        self._seen_steps = steps
+        self._active_at = self._now()
 
     def see_steps(self, steps: int) -> None:
         if steps != self._seen_steps:
@@ -39,10 +41,12 @@ class LifeCycle:
 
     def see_heartbeat(self, heartbeat: int) -> None:
         if heartbeat != self._seen_heartbeat:
-            self._seen_heartbeat, self._active_at = heartbeat, self._now()
+            self._seen_heartbeat = heartbeat
+            self._active_at = self._now()
 
     def on_exit(self, exit_code: int) -> None:
-        self.exit_code, self._active_at = exit_code, self._now()
+        self.exit_code = exit_code
+        self._active_at = self._now()
 
     def find_state(self, *, has_arrived: bool, has_report: bool, have_ranks_ended: bool) -> State:
         """A restarted command that ends without a step has not finished the training."""
@@ -71,7 +75,8 @@ class LifeCycle:
         """If the command has just failed in this step, decide whether it starts again, and return the warning."""
         if not self.exit_code or self._is_given_up or self._restart_at is not None:
             return ""
-        is_stuck, self._failed_at = global_step <= self._failed_at, max(self._failed_at, global_step)
+        is_stuck = global_step <= self._failed_at
+        self._failed_at = max(self._failed_at, global_step)
         self._restarts = self._restarts.after_death(self._now() - self._started_at, by_error=is_stuck)
         event = f"the command of machine {self._machine} ended with exit code {self.exit_code}"
         if refusal := self._restarts.refusal:
@@ -82,4 +87,5 @@ class LifeCycle:
 
     def give_up(self) -> None:
         """Never start the command again. Any thread may call this."""
-        self._is_given_up, self._restart_at = True, None
+        self._is_given_up = True
+        self._restart_at = None

@@ -56,7 +56,8 @@ class SharedMemory:
         return self._header[CHECKSUMS[rank]] if rank < len(CHECKSUMS) else 0
 
     def reset_steps(self, *, has_stepped: bool = False) -> None:
-        self._header[STEPS], self._header[HAS_STEPPED] = 0, int(has_stepped)
+        self._header[STEPS] = 0
+        self._header[HAS_STEPPED] = int(has_stepped)
 
     def add(self, slots: Sequence[Slot]) -> list[Tensor]:
         """Make room for these slots, and return their tensors, which are zeros."""

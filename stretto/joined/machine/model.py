@@ -52,8 +52,13 @@ class Model:
     """
 
     def __init__(self, agent: Agent, memory: SharedMemory, host: Host, config: RunConfig, *, has_gpu: bool) -> None:
-        self._agent, self._memory, self._host, self.config, self._has_gpu = agent, memory, host, config, has_gpu
-        self._module, self._clock = nn.ParameterList(), Clock()
+        self._agent = agent
+        self._memory = memory
+        self._host = host
+        self.config = config
+        self._has_gpu = has_gpu
+        self._module = nn.ParameterList()
+        self._clock = Clock()
         self.slots: dict[Slot, Tensor] = {}
         self._parameters: dict[Block, nn.Parameter] = {}
         self._blocks: dict[int, Block] = {}
@@ -89,7 +94,8 @@ class Model:
     @property
     def contributors(self) -> list[int]:
         """The labels of the members that were in the last exchange, without those that joined or returned in it."""
-        members, uids = self._agent.members, self._agent.loop.local_steps.last_result.contributors
+        members = self._agent.members
+        uids = self._agent.loop.local_steps.last_result.contributors
         return [label for label, uid in zip(members.labels, members.uids, strict=True) if uid in uids]
 
     @property
@@ -129,7 +135,9 @@ class Model:
             self._fetch_record()
             self._allocate(self.config.stages[0])
             self._prepare()
-        members, has_returned, self._has_returned = self._agent.members, self._has_returned, False
+        members = self._agent.members
+        has_returned = self._has_returned
+        self._has_returned = False
         while self._agent.members is members and not has_returned:
             order = ExchangeOrder(range(self.fragments), admits=True) if self.config.is_default else None
             self._agent.loop.exchange(self._clock, 1, 0.0, order)
@@ -168,7 +176,8 @@ class Model:
 
     def snapshot(self, state: RunState) -> SavedRun:
         """Return the run between two rounds. Its tensors are not copied."""
-        shared, outer = self.shared_tensors(), flatten(self._agent.loop.local_steps.pseudo_gradients.shared_state())
+        shared = self.shared_tensors()
+        outer = flatten(self._agent.loop.local_steps.pseudo_gradients.shared_state())
         blocks, buckets = self._layout()
         header = Header(
             config=self.config,
@@ -182,7 +191,8 @@ class Model:
 
     def _layout(self) -> tuple[list[int], list[list[int]]]:
         """Return the slot of each block, and the blocks of each bucket."""
-        slots, blocks = {slot: i for i, slot in enumerate(self.slots)}, {key: i for i, key in enumerate(self._blocks)}
+        slots = {slot: i for i, slot in enumerate(self.slots)}
+        blocks = {key: i for i, key in enumerate(self._blocks)}
         buckets = [[blocks[id(p)] for p in bucket.parameters] for bucket in self._agent.loop.local_steps.buckets]
         return [slots[block.slot] for block in self._blocks.values()], buckets
 
@@ -212,7 +222,8 @@ class Model:
 
     def _load(self, saved: SavedRun) -> None:
         """Go through the stages as the run did, so that the agent is like that of a machine which joins later."""
-        header, weights = saved.header, saved.weights()
+        header = saved.header
+        weights = saved.weights()
         self.publish(header.config)
         for index, slots in enumerate(header.config.stages):
             self._allocate(slots)
@@ -304,7 +315,8 @@ class Model:
         """Give the script these followers. If a source is lost meanwhile, all scripts keep their own."""
         [(start, raw)] = self._memory.scratch([torch.empty(bucket.nbytes, dtype=torch.uint8, device="meta")])
         starts = accumulate((x.nbytes for x in bucket.tensors), initial=start)
-        offsets, has_written = {x.name: at for x, at in zip(bucket.tensors, starts, strict=False)}, False
+        offsets = {x.name: at for x, at in zip(bucket.tensors, starts, strict=False)}
+        has_written = False
         values = raw.zero_().view(dtype_named(bucket.tensors[0].dtype.removeprefix("torch.")))
         if script is not None and self._agent.label in bucket.sources:
             script.copy_state(offsets, writes=True)
@@ -338,16 +350,20 @@ class Model:
         Raises:
             CutOff: the others have gone on without this machine. :meth:`join` follows.
         """
-        loop, steps, order = self._agent.loop, exchange.steps, None
+        loop = self._agent.loop
+        steps = exchange.steps
+        order = None
         if self.config.is_default:
             order = ExchangeOrder(exchange.fragments, exchange.outer, exchange.admits)
         else:
             steps = min(steps, self.steps_to_exchange)
-        written, received = self._unite_written(exchange), loop.states_received
+        written = self._unite_written(exchange)
+        received = loop.states_received
         if exchange.is_exact and written and not exchange.admits:  # (nothing is left to exchange)
             with torch.no_grad():
                 loop.local_steps.script.share(written)
-            written, order = [], ExchangeOrder(range(0))
+            written = []
+            order = ExchangeOrder(range(0))
         try:
             is_together = loop.exchange(self._clock, steps, exchange.share, order, written=written)
             if is_together and exchange.needs_full_sync and order is None:

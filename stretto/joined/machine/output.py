@@ -39,8 +39,11 @@ class OutputService:
     """
 
     def __init__(self, label: int, folder: Callable[[], Path | None], wait_for_step: Callable[[], None]) -> None:
-        self._secret, self._certificate = os.environ["STRETTO_SECRET"], make_certificate()
-        self._uid, self._folder, self._wait_for_step = self._uid_of(label), folder, wait_for_step
+        self._secret = os.environ["STRETTO_SECRET"]
+        self._certificate = make_certificate()
+        self._uid = self._uid_of(label)
+        self._folder = folder
+        self._wait_for_step = wait_for_step
         self._lines = GatewayLines(self._uid, self._secret, _gateways, self._on_call)
         self._lines.start()
 
@@ -57,7 +60,8 @@ class OutputService:
     def _serve(self, plain: socket.socket) -> None:
         plain.settimeout(TIMEOUT)
         with suppress(OSError, NetworkError), plain, self._certificate.wrap_server(plain) as sock:
-            claim, binding = Claim(Purpose.LINK, 0, self._uid, ANYONE), self._certificate.binding(sock)
+            claim = Claim(Purpose.LINK, 0, self._uid, ANYONE)
+            binding = self._certificate.binding(sock)
             authenticate(sock, Handshake(self._secret, claim, is_dialer=False, binding=binding))
             sock.settimeout(_SILENT_SECONDS)
             if (folder := self._folder()) is not None:

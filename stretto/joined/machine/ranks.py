@@ -44,7 +44,8 @@ class Ranks:
     """
 
     def __init__(self, memory_file: int) -> None:
-        self.address, self.have_ended = f"stretto-join-{secrets.token_hex(16)}", False
+        self.address = f"stretto-join-{secrets.token_hex(16)}"
+        self.have_ended = False
         self._memory_file = memory_file
         self._listener = socket.socket(socket.AF_UNIX)
         self._listener.bind(f"\0{self.address}")
@@ -135,14 +136,16 @@ class Ranks:
         if connection in self._former:
             _send(connection, Resume(None))
         elif isinstance(arrival, Proposal):
-            self._proposals[connection], self._proposed_at = arrival, time.monotonic()
+            self._proposals[connection] = arrival
+            self._proposed_at = time.monotonic()
         elif isinstance(arrival, Gradients) and self._connections[connection] is None and self._has_trained(arrival):
             _send(connection, Proceed(is_reduced=False))
         elif isinstance(arrival, Arrival) and self._connections[connection] is None and not self._admits(arrival):
             _send(connection, Refuse(_SECOND_TRAINING))
         else:
             self._first_arrived_at = self._first_arrived_at if self._arrivals else time.monotonic()
-            self._connections[connection], self._arrivals[arrival.rank] = arrival.rank, arrival
+            self._connections[connection] = arrival.rank
+            self._arrivals[arrival.rank] = arrival
             self.have_ended = False
 
     def _has_trained(self, gradients: Gradients) -> bool:

@@ -66,7 +66,11 @@ class MachineResult:
     def __init__(
         self, launch: Launch, host: ThisHost, group: Group, place: RunFolder | None, say: Callable[[str], None]
     ) -> None:
-        self._launch, self._host, self._group, self._place, self._say = launch, host, group, place, say
+        self._launch = launch
+        self._host = host
+        self._group = group
+        self._place = place
+        self._say = say
         self._service = OutputService(group.label, self._served_folder, self._wait_for_step) if launch.output else None
         self._is_home = launch.is_home or (launch.gpus is not None and group.label == 0)
         self._fetching: threading.Thread | None = None
@@ -100,7 +104,8 @@ class MachineResult:
         homes = filter(None, gather(self._group, own, list[tuple[handover.Survey, dict[str, Ticket]]]).values())
         if found.owner == name:
             return
-        outdated, empty = found.owned, found.empty
+        outdated = found.owned
+        empty = found.empty
         for home, tickets in next(homes, []):
             empty = home.empty
             is_cleared = home.owner == found.owner and not home.files  # (the first machine had checkpoints too)
@@ -159,7 +164,8 @@ class MachineResult:
             weights: the number of trained weights.
             keep: makes sure that the final weights stay, and returns how the user gets them.
         """
-        final, folder = holders[0], folder_of(self._launch, machine or 0)
+        final = holders[0]
+        folder = folder_of(self._launch, machine or 0)
         holding, endings = self._compare_folders(holders, folder, weights)
         if self._service is None:
             return False
@@ -187,7 +193,8 @@ class MachineResult:
     def _compare_folders(
         self, holders: Sequence[Status], folder: Path, weights: int
     ) -> tuple[Holding, dict[int, _Ending]]:
-        labels, label = [holder.label for holder in holders], self._group.label
+        labels = [holder.label for holder in holders]
+        label = self._group.label
         files = list_files(folder) if self._launch.output else {}
         is_leader = label == labels[0]
         is_saved = self._count_new_bytes(folder, files) >= _MIN_BYTES_PER_WEIGHT * weights

@@ -21,12 +21,14 @@ from stretto.joined.protocol.run_state import RunState
 from stretto.joined.saved_run import SavedRun, write_run
 
 _POLL_SECONDS: Final = 0.25
-_MIN_SECONDS, _MAX_SECONDS = 1.0, 600.0
+_MIN_SECONDS: Final = 1.0
+_MAX_SECONDS: Final = 600.0
 _AT_RISK: Final = 0.01
 """Between these limits, this part of the time so far lies between two saves."""
 _BUSY: Final = 0.02
 """The part of the time that regular saves may take."""
-_BLOCKED_SECONDS, _BLOCKED_ROUNDS = 5.0, 3
+_BLOCKED_SECONDS: Final = 5.0
+_BLOCKED_ROUNDS: Final = 3
 """The run counts as blocked when it has made no round for the longer of these."""
 _ROUND_SECONDS: Final = 2.0
 """How long a save waits for the round in progress."""
@@ -52,12 +54,16 @@ class Saver:
     """
 
     def __init__(self, path: Path, snapshot: Callable[[RunState], SavedRun | None]) -> None:
-        self._path, self._snapshot = path, snapshot
+        self._path = path
+        self._snapshot = snapshot
         self.former: Path | None = None
-        self._weights, self._file, self._closed = threading.Lock(), threading.Lock(), threading.Event()
+        self._weights = threading.Lock()
+        self._file = threading.Lock()
+        self._closed = threading.Event()
         self._state = self._saved = RunState()
         self._begun = self._changed_at = self._due_at = time.monotonic()
-        self._blocked_at, self._has_failed = math.inf, False
+        self._blocked_at = math.inf
+        self._has_failed = False
         self._thread = threading.Thread(target=self._save_when_due, name="stretto save", daemon=True)
         self._thread.start()
 
@@ -93,7 +99,8 @@ class Saver:
                 reading.callback(self._weights.release)
             elif time.monotonic() < self._blocked_at and not self._closed.is_set():
                 return
-            begun, state = time.monotonic(), self._state
+            begun = time.monotonic()
+            state = self._state
             if not state.round or state is self._saved or (saved := self._snapshot(state)) is None:
                 return
             self._blocked_at = math.inf
@@ -112,7 +119,8 @@ class Saver:
             write_run(self._path, saved, on_read)
             if self.former not in (None, self._path):
                 self.former.unlink(missing_ok=True)
-            self._saved, self._has_failed = saved.header.state, False
+            self._saved = saved.header.state
+            self._has_failed = False
         except OSError as e:
             if not self._has_failed:
                 logger.warning(

@@ -43,7 +43,8 @@ from stretto.joined.protocol.status import Effort, Overhead, Report, State
 _POLL_SECONDS: Final = 0.1
 _SEARCH_SECONDS: Final = 1.0
 """The pause between two searches for a process without hooks, until the ranks have arrived."""
-_COPY_SECONDS, _COPY_RATE = 60.0, 1e8
+_COPY_SECONDS: Final = 60.0
+_COPY_RATE: Final = 1e8
 """The time that ranks get for an order, and the bytes for which they get one more second."""
 _MEASURED_ROUNDS: Final = 9
 """A step takes the median of this number of intervals, since some of them include an evaluation."""
@@ -60,7 +61,10 @@ class RunningScript:
     """
 
     def __init__(self, launch: Launch, config: RunConfig, machine: int, memory: SharedMemory) -> None:
-        self.machine, self._launch, self.config, self._memory = machine, launch, config, memory
+        self.machine = machine
+        self._launch = launch
+        self.config = config
+        self._memory = memory
         self.folder = os.getcwd()
         self._state_holders = StateHolders({}, [])
         self._life = LifeCycle(machine, launch.restarts, time.monotonic)
@@ -123,7 +127,8 @@ class RunningScript:
     def wait(self, seconds: float) -> None:
         """Wait until the ranks have arrived or the command has ended, but at most this long."""
         self._start_if_due()
-        deadline, state = time.monotonic() + seconds, self.state
+        deadline = time.monotonic() + seconds
+        state = self.state
         if self.exit_code is not None:
             time.sleep(seconds)
             return
@@ -162,7 +167,8 @@ class RunningScript:
             self.give_up(UsageError.exit_code)
 
     def _combine(self, arrivals: list[Arrival]) -> Report:
-        first, found = arrivals[0], find_slots(arrivals)
+        first = arrivals[0]
+        found = find_slots(arrivals)
         if is_first := bool(first.frozen):
             self._holders.clear()
         self._holders |= {slot: ranks for slot, (_, ranks) in found.items()}

@@ -46,7 +46,8 @@ class Speeds:
     """Keeps the share and the speed of this machine, for its working folder and this number of machines."""
 
     def __init__(self, launch: Launch, label: int, machines: int) -> None:
-        self._launch, self._command = launch, _digest(launch.command)
+        self._launch = launch
+        self._command = _digest(launch.command)
         place = 0 if launch.is_invited else label
         self._given = launch.shares[place] if place < len(launch.shares) else 0.0
         self._file = state_folder() / "join" / f"{_digest((os.getcwdb(), socket.gethostname(), place, machines))}.speed"

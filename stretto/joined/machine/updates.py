@@ -16,7 +16,8 @@ from stretto.joined.protocol.ports import Block
 
 _BLOCKS: Final = 32
 """A larger part of the model is divided, so that fragments have about the same size."""
-_MIN_NUMEL, _ROWS = 1 << 17, 64
+_MIN_NUMEL: Final = 1 << 17
+_ROWS: Final = 64
 _SKETCH: Final = 251
 """A prime, so that a sketch sums neither the rows nor the columns of a matrix."""
 _CHUNK: Final = _SKETCH << 9
@@ -28,7 +29,8 @@ def divide(slots: Sequence[Slot]) -> list[Block]:
     >>> [block.rows for block in divide([Slot("0", "", (1024, 256), "torch.float32")])]
     [(0, 512), (512, 1024)]
     """
-    most, blocks = max(_MIN_NUMEL, sum(math.prod(slot.shape) for slot in slots) // _BLOCKS), []
+    most = max(_MIN_NUMEL, sum(math.prod(slot.shape) for slot in slots) // _BLOCKS)
+    blocks = []
     for slot in slots:
         rows = slot.shape[0] if slot.shape else 0
         count = min(round(math.prod(slot.shape) / most), rows // _ROWS)
@@ -48,7 +50,9 @@ class Updates:
     def __init__(
         self, memory: SharedMemory, parameters: Mapping[Block, Tensor], shared: Callable[[], Mapping[int, Tensor]]
     ) -> None:
-        self._memory, self._parameters, self._shared = memory, parameters, shared
+        self._memory = memory
+        self._parameters = parameters
+        self._shared = shared
         self._sent: dict[Block, tuple[int, Tensor]] = {}
 
     def _pairs(self, blocks: Sequence[Block]) -> list[tuple[Tensor, Tensor]]:
@@ -60,7 +64,9 @@ class Updates:
 
         Zeros follow each small block, so that its sums in a sketch do not depend on the other blocks.
         """
-        small, numel, zeros = list[Tensor](), 0, torch.zeros(_SKETCH)
+        small = list[Tensor]()
+        numel = 0
+        zeros = torch.zeros(_SKETCH)
         for own, shared in self._pairs(blocks):
             if own.numel() > _CHUNK // 8:
                 yield from map(torch.sub, own.view(-1).split(_CHUNK), shared.view(-1).split(_CHUNK))
@@ -69,7 +75,8 @@ class Updates:
             numel += own.numel()
             if numel >= _CHUNK:
                 yield torch.cat(small)
-                small, numel = [], 0
+                small = []
+                numel = 0
         if small:
             yield torch.cat(small)
 

@@ -12,7 +12,8 @@ from stretto.joined.protocol.replicas import ReplicaEvent, ReplicaState
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import RUNNING, Report, Status
 
-PATIENCE_SECONDS, _PATIENCE_STEPS = 60.0, 20
+PATIENCE_SECONDS: Final = 60.0
+_PATIENCE_STEPS: Final = 20
 """The others wait this long for a script without a sign of life, or as long as this number of their steps takes."""
 LAST_PATIENCE_SECONDS: Final = 600.0
 """How long such a script may stay so when all others have ended."""
@@ -173,7 +174,8 @@ def _lags(status: Status, final: Status, state: RunState) -> bool:
 
 def is_over(statuses: Sequence[Status], state: RunState) -> bool:
     """Return whether no script runs that could still supply the final model, or that may be saving it."""
-    ended, running = find_ended(statuses, state), [status for status in statuses if status.state in RUNNING]
+    ended = find_ended(statuses, state)
+    running = [status for status in statuses if status.state in RUNNING]
     return all(status in ended or _is_given_up(status, statuses, state) for status in running)
 
 

@@ -24,7 +24,9 @@ def check_first_reports(participants: Sequence[Participant]) -> None:
     """Raise Disagreement if the scripts do not begin to train the same model."""
     first = participants[0]
     for one in participants[1:]:
-        both, own, other = f"machines {first.machine} and {one.machine}", first.report, one.report
+        both = f"machines {first.machine} and {one.machine}"
+        own = first.report
+        other = one.report
         if problem := _compare_slots(_slots(own), _slots(other), is_complete=first.global_step == one.global_step):
             raise Disagreement(f"{both} train different tensors: {problem}. {_SAME_LAYOUT}")
         checksums = own.initial_checksums, other.initial_checksums
@@ -44,7 +46,8 @@ def find_misfit(one: Participant, slots: Collection[Slot], frozen_of_run: bytes)
     Args:
         frozen_of_run: the description of the run's frozen weights; empty if it may include a moving average.
     """
-    report, both = one.report, f"the run and machine {one.machine}"
+    report = one.report
+    both = f"the run and machine {one.machine}"
     own = _slots(report)
     problem = _compare_slots(slots, own) if report.is_first else find_difference(slots, own, is_complete=False)
     if problem:

@@ -69,10 +69,12 @@ def find_difference(own: Iterable[Slot], other: Iterable[Slot], *, is_complete: 
     Args:
         is_complete: both are at the same step, so an optimizer that both have used must train the same tensors.
     """
-    own_parts, other_parts = _by_tensor(own), _by_tensor(other)
+    own_parts = _by_tensor(own)
+    other_parts = _by_tensor(other)
     common = set(map(optimizer_of, own_parts)) & set(map(optimizer_of, other_parts))
     for tensor in own_parts | other_parts:
-        first, second = own_parts.get(tensor, set()), other_parts.get(tensor, set())
+        first = own_parts.get(tensor, set())
+        second = other_parts.get(tensor, set())
         if first != second and ((first and second) or (is_complete and optimizer_of(tensor) in common)):
             _, _, group, index = tensor.rstrip("+").split(".")
             return (

@@ -115,7 +115,8 @@ def commit(
     """
     if not ledger.origins:
         ledger = replace(ledger, origins=tuple(sorted(set(map(origin_of, started.values())))))
-    is_beginning, entered = ledger.first is None, []
+    is_beginning = ledger.first is None
+    entered = []
     for machine, reading in sorted(readings.items()):
         shard = ledger.shards.get(machine, Shard())
         if machine in started:
@@ -153,7 +154,9 @@ def shortfall_for(ledger: Ledger, machine: int) -> Shortfall | None:
     own = ledger.shards.get(machine, Shard())
     if own.reader.offset is None or own.reader.is_guessed or not ledger.is_regular:
         return None
-    epoch, gaps, vacant = own.reader.mark.epoch, list[tuple[int, int, int | None]](), set[int]()
+    epoch = own.reader.mark.epoch
+    gaps = list[tuple[int, int, int | None]]()
+    vacant = set[int]()
     for number in sorted(ledger.shards.keys() | ledger.vacant):
         shard = ledger.shards.get(number, Shard())
         mark = shard.mark or ledger.beginning(own.size)
@@ -205,8 +208,10 @@ def _find_epoch(ledger: Ledger, reading: Reading) -> int | None:
 
 
 def _advance(shard: Shard, reading: Reading, *, is_counted: bool) -> Shard:
-    before, mark = shard.reader, shard.mark or Mark()
-    now, count = Mark(reading.epoch + (before.offset or 0), reading.position), reading.trained - before.trained
+    before = shard.reader
+    mark = shard.mark or Mark()
+    now = Mark(reading.epoch + (before.offset or 0), reading.position)
+    count = reading.trained - before.trained
     ends_early = reading.is_shortened and reading.position == reading.size
     reader = replace(before, mark=now, trained=reading.trained, ends_early=ends_early)
     shard = replace(shard, size=reading.size or shard.size, reader=reader)
@@ -226,7 +231,8 @@ def _advance(shard: Shard, reading: Reading, *, is_counted: bool) -> Shard:
 
 def _note(ledger: Ledger, reader: Reader, reading: Reading) -> Ledger:
     first = ledger.first or dataclasses.replace(reading, position=_start_of(reading).position)
-    orders, epoch = dict(ledger.orders), reader.mark.epoch
+    orders = dict(ledger.orders)
+    epoch = reader.mark.epoch
     is_known = reading.order == first.order or any(reading.order == order for order, _ in orders.values())
     if reading.order and not (reader.is_guessed and is_known):
         orders.setdefault(epoch, (reading.order, reading.seed))

@@ -51,7 +51,9 @@ class Machine:
         self._disk = disk or Disk()
         self._share: int | None = None
         """The share of this machine, also while its command has yet to start."""
-        self._host, self._group, self._weights = host, group, weights
+        self._host = host
+        self._group = group
+        self._weights = weights
         self._notices = Notices(self._say)
         self._progress = Progress(host.now, host.show)
         self._start = Start(host, group, weights, self._say)
@@ -119,7 +121,9 @@ class Machine:
             self._sync_points.forget_weights()
         self._disk.advance(RunState)  # (the weights that come belong to no state that this machine knows)
         self._weights.join()
-        self.state, self._lacks_state, self._others_wait = RunState(), True, True
+        self.state = RunState()
+        self._lacks_state = True
+        self._others_wait = True
         self._has_asked_again = False
 
     def _close_script(self) -> None:
@@ -131,7 +135,8 @@ class Machine:
     # The statuses
 
     def _wait(self) -> Status:
-        sync_points, error = self._sync_points, ""
+        sync_points = self._sync_points
+        error = ""
         if sync_points is not None:
             try:
                 sync_points.wait(self._patience(sync_points.script), self.state)
@@ -204,7 +209,8 @@ class Machine:
 
     def _follow_assignment(self, statuses: Sequence[Status]) -> list[Status]:
         """Start the command if this machine has got a share of the data. Return the statuses with these shares."""
-        config, script = self._weights.config, self.script
+        config = self._weights.config
+        script = self.script
         if (count := division_of(config).count_machines(self.state, statuses)) != config.machines:
             self._weights.publish(config := replace(config, machines=count))
         assigned = shares.assign_machines(statuses, config.machines)

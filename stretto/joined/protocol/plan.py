@@ -23,7 +23,8 @@ from stretto.joined.protocol.replicas import ReplicaProgress
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Participant, Report
 
-_SKIPPED_STEPS, _STEPS_PER_SKIPPED = 16, 1000
+_SKIPPED_STEPS: Final = 16
+_STEPS_PER_SKIPPED: Final = 1000
 """Checkpoints of the same step may differ by this many steps: optimizers do not count what a ``GradScaler`` skips."""
 _WRONG_RATE: Final = 0.1
 """A script's first steps are dropped if the leader's learning rate is less than this part of its own."""
@@ -218,7 +219,8 @@ def _choose_leader(
     """The leader stays while its script evaluates, saves or ends. A leader that is lost has been removed already."""
 
     def lag(one: Participant) -> tuple[float, ...]:
-        own, shard = replicas[one.machine], state.data.shards.get(one.machine, ledger.Shard())
+        own = replicas[one.machine]
+        shard = state.data.shards.get(one.machine, ledger.Shard())
         epoch, position = shard.mark or ledger.Mark()  # (after a power cut, all scripts may lag by the same steps)
         return own.missed, -own.pace, -epoch, -position, one.machine
 

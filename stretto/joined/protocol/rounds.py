@@ -30,7 +30,8 @@ from stretto.joined.protocol.sync_points import SyncPoints
 _MEASURED_ROUNDS: Final = 7
 _MEASURED_SECONDS: Final = 5.0
 """Shorter trainings say too little about the speeds of the machines."""
-_CALLED, _EXTENDED = 1, 2
+_CALLED: Final = 1
+_EXTENDED: Final = 2
 """The values of ``RunState.calls``: no script is released any more; scripts have got further steps."""
 
 
@@ -43,7 +44,10 @@ class Rounds:
     """
 
     def __init__(self, host: Host, group: Group, weights: Weights, notices: Notices) -> None:
-        self._host, self._group, self._weights, self._notices = host, group, weights, notices
+        self._host = host
+        self._group = group
+        self._weights = weights
+        self._notices = notices
         self._exchange_seconds = deque[float](maxlen=_MEASURED_ROUNDS)
         self.speeds: Mapping[int, float] = {}
         self.best_speeds: dict[int, float] = {}

@@ -90,7 +90,8 @@ def shares_of_checkpoints(speeds: Sequence[Speed]) -> tuple[int, ...] | None:
     """
     if len(runs := {speed.former_shares for speed in speeds if len(speed.former_shares) == len(speeds)}) != 1:
         return None
-    former, kept = runs.pop(), Counter(speed.former_share for speed in speeds if speed.former_share)
+    former = runs.pop()
+    kept = Counter(speed.former_share for speed in speeds if speed.former_share)
     if kept <= Counter(former):  # (not so if machines share their record)
         left = list(former)
         for share in kept.elements():

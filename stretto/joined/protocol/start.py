@@ -30,7 +30,10 @@ class Start:
     """``say`` shows a line."""
 
     def __init__(self, host: Host, group: Group, weights: Weights, say: Callable[[str], None]) -> None:
-        self._host, self._group, self._weights, self._say = host, group, weights, say
+        self._host = host
+        self._group = group
+        self._weights = weights
+        self._say = say
         self._speeds: list[Speed] = []
         self._reason: Reason | None = None
         """Why the division was chosen. It outlasts a restart of the scripts."""
@@ -65,7 +68,8 @@ class Start:
         """
         if not self._keeps_division(participants):
             return False
-        config, first = self._weights.config, participants[0].report
+        config = self._weights.config
+        first = participants[0].report
         has_shards = division_of(config).has_shards
         if has_shards and _resumes_shards(participants) and not self._keeps_shares():
             return False
@@ -84,7 +88,8 @@ class Start:
 
     def _keeps_division(self, participants: Sequence[Participant]) -> bool:
         """A script may have taken the length of its loader before its framework has shown the recipe."""
-        choice, shape = settle_division(self._weights.config, participants), participants[0].report.data.recipe.shape
+        choice = settle_division(self._weights.config, participants)
+        shape = participants[0].report.data.recipe.shape
         self._reason = choice.reason or self._reason
         self._weights.publish(replace(self._weights.config, division=choice.division, shape=shape))
         if all(one.report.data.division == choice.division for one in participants):
@@ -97,7 +102,8 @@ class Start:
 
     def _keeps_shares(self) -> bool:
         """A script finds its place in the data and in its schedule by the length of its loader."""
-        config, former = self._weights.config, shares.shares_of_checkpoints(self._speeds)
+        config = self._weights.config
+        former = shares.shares_of_checkpoints(self._speeds)
         is_given = any(speed.given for speed in self._speeds)
         has_other_lengths = config.fills_shares and any(speed.has_unfilled_shares for speed in self._speeds)
         if has_other_lengths:
@@ -142,4 +148,5 @@ class CommandFailed(StrettoError):
 
     def __init__(self, machine: int | None, code: int, label: int) -> None:
         super().__init__(f"the command of machine {machine} ended with exit code {code} before the training began")
-        self.code, self.label = code, label
+        self.code = code
+        self.label = label

@@ -101,7 +101,8 @@ def plan_buffer_buckets(
             by_name.setdefault(x.name, {})[label] = x
     traveling = []
     for versions in by_name.values():
-        first, are_equal = next(iter(versions.values())), len({x.checksum for x in versions.values()}) == 1
+        first = next(iter(versions.values()))
+        are_equal = len({x.checksum for x in versions.values()}) == 1
         if not are_equal or len(versions) < len(offers):
             least = min(lost[label] for label in versions)
             sound = tuple(label for label in versions if lost[label] == least)

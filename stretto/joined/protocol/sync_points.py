@@ -29,7 +29,8 @@ class SyncPoints:
     """
 
     def __init__(self, script: Script, weights: Weights) -> None:
-        self.script, self._weights = script, weights
+        self.script = script
+        self._weights = weights
         self.report: Report | None = None
         self.is_released = False
         self._global_step = 0
@@ -60,8 +61,10 @@ class SyncPoints:
         script = self.script
         if report.is_first:
             self._earlier_steps = 0
-        self.report, self._global_step = replace(report, steps=report.steps + self._earlier_steps), script.global_step
-        corrections, self._corrections = self._corrections, {}
+        self.report = replace(report, steps=report.steps + self._earlier_steps)
+        self._global_step = script.global_step
+        corrections = self._corrections
+        self._corrections = {}
         if not is_current(state, script.machine, report):
             return
         if corrections:
@@ -84,7 +87,9 @@ class SyncPoints:
         script = self.script
         status = replace(status, machine=script.machine, quiet_seconds=round(script.quiet_seconds))
         if self._is_sketch_due:
-            status, self._sketch, self._is_sketch_due = replace(status, sketch=self._sketch), [], False
+            status = replace(status, sketch=self._sketch)
+            self._sketch = []
+            self._is_sketch_due = False
         if self.report is not None:
             status = replace(status, report=self.report, norm=self._norm, is_released=self.is_released)
             return replace(status, state="waiting", global_step=self._global_step)
@@ -114,18 +119,22 @@ class SyncPoints:
     def add_to_sketch(self, *, completes: bool) -> None:
         """A sketch covers all fragments: one fragment may only decay, and equally on all machines."""
         pairs = zip_longest(self._sketch, self._weights.updates.sketch(self._taken), fillvalue=0.0)
-        self._sketch, self._is_sketch_due = [a + b for a, b in pairs], completes
+        self._sketch = [a + b for a, b in pairs]
+        self._is_sketch_due = completes
 
     def discard(self) -> None:
         """Send nothing of what was taken. The script still has it."""
         self._weights.updates.discard(self._taken)
-        self._taken, self._norm = (), None
+        self._taken = ()
+        self._norm = None
 
     def withdraw(self) -> None:
         """Make no offer until the ranks arrive again."""
         if self.report is not None:
             self.discard()
-            self._earlier_steps, self.report, self.is_released = self.report.steps, None, False
+            self._earlier_steps = self.report.steps
+            self.report = None
+            self.is_released = False
 
     def forget_weights(self) -> None:
         """This machine was cut off, so its script has missed a round."""
@@ -138,7 +147,8 @@ class SyncPoints:
 
     def correct_later(self, state: RunState) -> None:
         """The ranks add the difference between the new shared weights and what they have sent, when they next come."""
-        self._corrections, self._state_of_corrections = self._weights.updates.find_corrections(), state
+        self._corrections = self._weights.updates.find_corrections()
+        self._state_of_corrections = state
 
     def give(self, slots: Iterable[Slot], state: RunState, *, repairs: bool = False) -> None:
         """Let the waiting ranks read the weights of the run."""
@@ -159,11 +169,16 @@ class SyncPoints:
         if not self.is_released:
             self.release(state, steps)
         self._has_shared_weights = has_shared_weights
-        self.report, self.is_released, self._taken, self._norm, self._earlier_steps = None, False, (), None, 0
+        self.report = None
+        self.is_released = False
+        self._taken = ()
+        self._norm = None
+        self._earlier_steps = 0
 
     def resume(self, state: RunState, steps: float) -> None:
         whole = max(1, round(steps + self._credit))
-        self._credit, self._has_shared_weights = self._credit + steps - whole, False
+        self._credit = self._credit + steps - whole
+        self._has_shared_weights = False
         rates = state.rates if state.of(self.script.machine).follows_rates else {}
         order = Resume(whole, self._global_step, rates, state.has_old_rates, state.factor)
         self.script.resume(division_of(self._weights.config).complete(order, state, self.script.machine))

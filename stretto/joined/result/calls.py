@@ -35,7 +35,8 @@ class Hosts:
     """
 
     def __init__(self, run: Run, command: str | None) -> None:
-        self.run, self.command = run, command or run.ssh
+        self.run = run
+        self.command = command or run.ssh
 
     def ask(self, index: int, request: Request, kind: Any) -> Any:
         with self._call(index, request, _ANSWER_SECONDS) as (reader, _):

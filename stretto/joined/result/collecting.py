@@ -120,8 +120,11 @@ class _Collector:
     """One attempt to fetch a result."""
 
     def __init__(self, hosts: Hosts, destination: Path | None) -> None:
-        self._hosts, self._run, self._destination = hosts, hosts.run, destination
-        self._place, self._ticket = RunFolder(self._run.name, None), load_ticket(self._run.name)
+        self._hosts = hosts
+        self._run = hosts.run
+        self._destination = destination
+        self._place = RunFolder(self._run.name, None)
+        self._ticket = load_ticket(self._run.name)
         self._offers, self._problems = hosts.gather_offers()
         self._holdings = {index: offer.holding for index, offer in self._offers.items() if offer.holding}
 
@@ -170,7 +173,9 @@ class _Collector:
         return sorted(found, key=lambda index: (self._offers[index].lacking, not self._holdings[index].is_leader))
 
     def _accept(self, index: int, copy: Copy, destination: Path) -> None:
-        holding, changed, name = self._holdings[index], self._offers[index].changed, self._run.hosts[index].name
+        holding = self._holdings[index]
+        changed = self._offers[index].changed
+        name = self._run.hosts[index].name
         absent = holding.expected - copy.names - copy.skipped.keys()
         is_exact = holding.is_saved and not (absent or copy.skipped or changed)
         files = {name: stamp for name, stamp in list_files(destination).items() if name in copy.names}

@@ -52,7 +52,8 @@ def survey(folder: Path, own_runs: Collection[str] = ()) -> Survey:
     Raises:
         UsageError: a run is writing there that is none of ``own_runs``.
     """
-    owner, files = load_owner(folder).run, list_files(folder)
+    owner = load_owner(folder).run
+    files = list_files(folder)
     places = host_folders(owner).values() if owner else ()
     if owner not in own_runs and any(map(_is_training, places)):
         raise UsageError(f"{owner} is writing to {folder}; name another folder, or first run: stretto stop {owner}")
@@ -105,7 +106,8 @@ def take(found: Survey, run: str, outdated: Collection[bytes]) -> str:
     Raises:
         OSError: they cannot be moved.
     """
-    folder, said = Path(found.folder), ""
+    folder = Path(found.folder)
+    said = ""
     if names := [name for name in outdated if os.path.lexists(folder / os.fsdecode(name))]:  # (hosts may share it)
         try:
             aside = _set_aside(folder, names, found.owner)

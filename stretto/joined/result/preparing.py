@@ -61,7 +61,8 @@ def prepare(run: Run, destination: Path | None, *, copies: bool) -> None:
         UsageError: the output folder of a host cannot be used.
     """
     if destination is not None:
-        hosts, at_home = Hosts(run, None), list_files(destination)
+        hosts = Hosts(run, None)
+        at_home = list_files(destination)
         surveys = _inspect_all(hosts)
         save_ticket(run.name, Ticket(destination=str(destination), found=at_home))  # (before a folder names this run)
         if not run.job.resumes:  # (otherwise each machine takes its folder back)
@@ -92,7 +93,8 @@ def _inspect_all(hosts: Hosts) -> dict[int, Survey]:
 
 
 def _inspect(hosts: Hosts, index: int) -> Survey:
-    run, host = hosts.run, hosts.run.hosts[index]
+    run = hosts.run
+    host = hosts.run.hosts[index]
     output = launch_of(run).output_of(run.labels(index).start)
     found: Survey | str = hosts.ask(index, Inspect(host.folder, output, (run.name, *run.job.resumes)), Survey | str)
     if isinstance(found, str):
@@ -105,7 +107,8 @@ def _inspect(hosts: Hosts, index: int) -> Survey:
 def _hand_over(
     hosts: Hosts, surveys: Mapping[int, Survey], destination: Path, at_home: Listing, *, copies: bool
 ) -> None:
-    run, outdated = hosts.run, _find_all_outdated(surveys, at_home)
+    run = hosts.run
+    outdated = _find_all_outdated(surveys, at_home)
     moved = for_all(lambda index: hosts.ask(index, Take(surveys[index], run.name, outdated[index]), str), surveys)
     _say_for_hosts(run, dict(zip(surveys, moved, strict=True)))
     _say_for_hosts(run, {index: describe_kept(found, outdated[index]) for index, found in surveys.items()})
@@ -159,7 +162,8 @@ def _copy_output(hosts: Hosts, surveys: Mapping[int, Survey], destination: Path)
 
 def _copy_inputs(hosts: Hosts, surveys: Mapping[int, Survey], destination: Path, at_home: Listing) -> set[bytes]:
     """Send the files that came from this machine and that no script has changed, such as settings. Return them."""
-    unchanged, written = set[bytes](), set[bytes]()
+    unchanged = set[bytes]()
+    written = set[bytes]()
     for found in surveys.values():
         same = in_both(found.files, at_home) | in_both(found.files, load_ticket(found.owner).found)
         unchanged |= same

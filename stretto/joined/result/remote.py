@@ -127,13 +127,15 @@ def _inspect(request: Inspect) -> handover.Survey | str:
 
 
 def _make_offer(run: str, place: RunFolder) -> Offer:
-    weights, holding = _find_weights(place), load_holding(place) or _holding_by_note(run, place)
+    weights = _find_weights(place)
+    holding = load_holding(place) or _holding_by_note(run, place)
     if holding is None or not holding.folder:
         return Offer(weights=weights, holding=holding)
     original = Path(holding.folder)
     listings = {path: list_files(path) for path in (*handover.find_set_aside(original, run), original)}
     folder = max(listings, key=lambda path: len(in_both(listings[path], holding.files)))
-    files, intact = listings[folder], in_both(listings[folder], holding.files)
+    files = listings[folder]
+    intact = in_both(listings[folder], holding.files)
     is_taken = folder == original and load_owner(folder).run not in (run, "")
     foreign = frozenset(files.keys() - intact if is_taken else ())
     return Offer(

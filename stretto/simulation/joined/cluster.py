@@ -93,7 +93,8 @@ class JoinedCluster(SimulatedCluster):
         if not any(process.finished for process in self.agents):
             for process in processes:
                 self._kill(process, silently=True)
-            self.agents, self._saved_votes = [], {}
+            self.agents = []
+            self._saved_votes = {}
             self.invariants = Invariants(self._handovers, may_split=self.min_agents is not None)
             disks = [self.files[label] for label in range(self.size)]
             self.observer.has_begun_anew |= any(x.checkpoint for x in disks) and not any(x.run for x in disks)

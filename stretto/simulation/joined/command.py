@@ -58,10 +58,16 @@ class ToyCommand:
         files: Files,
         on_change: Callable[[], None],
     ) -> None:
-        self.process, self.training, self.machine, self._files = process, training, settings.machine, files
-        self._clock, self._random, self._on_change = process.cluster.clock, random.Random(process.uid), on_change
+        self.process = process
+        self.training = training
+        self.machine = settings.machine
+        self._files = files
+        self._clock = process.cluster.clock
+        self._random = random.Random(process.uid)
+        self._on_change = on_change
         self.start = files.checkpoint or Checkpoint(np.zeros((COUNTING + 2, training.cells), np.float32))
-        self.weights, self.cells = self.start.weights.copy(), list(self.start.cells)
+        self.weights = self.start.weights.copy()
+        self.cells = list(self.start.cells)
         self.gradient = np.zeros(training.cells, np.float32)
         self.moment = np.array([self.start.moment], np.float32)
         self.controller = StepController(settings)
@@ -72,7 +78,9 @@ class ToyCommand:
         self._orders = Resume(None)
         self.answer = Proceed()
         self.exit_code: int | None = None
-        self.hangs_until, self.computes_nan, self.slowdown = self._clock.now, False, 1.0
+        self.hangs_until = self._clock.now
+        self.computes_nan = False
+        self.slowdown = 1.0
         self.waited = 0.0
         self._loop: Pauses = iter(())
 
@@ -100,12 +108,15 @@ class ToyCommand:
         self._go_on()
 
     def proceed(self, answer: Proceed) -> None:
-        self.answer, self.offer = answer, None
+        self.answer = answer
+        self.offer = None
         self._go_on()
 
     def end(self, exit_code: int) -> None:
         if self.exit_code is None:
-            self.exit_code, self.report, self.offer = exit_code, None, None
+            self.exit_code = exit_code
+            self.report = None
+            self.offer = None
             self._on_change()
 
     def _go_on(self) -> None:
@@ -130,7 +141,8 @@ class ToyCommand:
     def end_step(self, epoch: EpochProgress) -> None:
         self.controller.end_step(PARAMETERS, epoch)
         if self.computes_nan:
-            self.weights[:COUNTING], self.computes_nan = np.nan, False
+            self.weights[:COUNTING] = np.nan
+            self.computes_nan = False
 
     @property
     def is_checkpoint_due(self) -> bool:

@@ -45,7 +45,10 @@ class ToyDisk(Disk):
     """Saves the run after some rounds, and copies checkpoints as ``--output`` does. ``files`` are by label."""
 
     def __init__(self, files: Mapping[int, Files], group: Group, model: Model, rng: random.Random) -> None:
-        self._files, self._group, self._model, self._random = files, group, model, rng
+        self._files = files
+        self._group = group
+        self._model = model
+        self._random = rng
         self._machine: int | None = None
 
     def restore(self) -> tuple[RunState, int | None] | None:
@@ -63,7 +66,8 @@ class ToyDisk(Disk):
         return state.round > 0 and self._random.random() < _SAVED_ROUNDS
 
     def has_output(self, machine: int, leader: Status | None) -> bool:
-        self._machine, share_of = machine, self._model.config.share_of
+        self._machine = machine
+        share_of = self._model.config.share_of
         if leader is not None and share_of(machine) == share_of(leader.machine or 0):
             self._files[self._group.label].checkpoint = self._files[leader.label].checkpoint
         return True

@@ -14,11 +14,14 @@ class EpochLoop:
     """``steps``: those of all commands of the run, by cell. This loop appends its own."""
 
     def __init__(self, command: ToyCommand, steps: list[Step]) -> None:
-        self._command, self._training, self._all_steps = command, command.training, steps
+        self._command = command
+        self._training = command.training
+        self._all_steps = steps
         self._size = self._training.batches[command.machine]
         self._seconds = self._training.step_seconds[command.machine]
         self._middle = self._training.steps_of(command.machine) // 2
-        self._epoch, self._batch = command.start.epoch, min(command.start.batch, self._size)
+        self._epoch = command.start.epoch
+        self._batch = min(command.start.batch, self._size)
         self._left_out = 0
         self._has_edited = False
         self._is_frozen = self._training.twist == "unfreeze" and command.global_step <= self._middle
@@ -44,15 +47,20 @@ class EpochLoop:
     def _find_batch(self) -> None:
         """As with the hooks, a shortened pass keeps its first and its last batch."""
         if self._batch == self._size:
-            self._epoch, self._batch, self._left_out = self._epoch + 1, 0, 0
+            self._epoch = self._epoch + 1
+            self._batch = 0
+            self._left_out = 0
         elif (order := self._command.controller.orders.data) is not None and not self._left_out:
             batch = min(self._size - 1, (order.epoch - self._epoch) * self._size + order.position)
             self._batch, self._left_out = max(self._batch, batch), max(0, batch - self._batch)
 
     def _step(self) -> None:
-        cell, command, training = len(self._all_steps), self._command, self._training
+        cell = len(self._all_steps)
+        command = self._command
+        training = self._training
         if command.global_step == self._middle:
-            self._is_frozen, self._has_edited = False, training.twist == "edit"
+            self._is_frozen = False
+            self._has_edited = training.twist == "edit"
             command.weights[COUNTING] *= 0.5 if self._has_edited else 1.0
         command.weights[:, cell] += [1] * COUNTING + [not self._is_frozen, training.has_buffer]
         self._all_steps.append(Step(command.machine, self._epoch, self._batch))

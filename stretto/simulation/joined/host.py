@@ -33,8 +33,13 @@ class ToyHost:
         self, process: SimulatedProcess, timer: Timer, memory: SharedMemory, observer: Observer, files: Files
     ) -> None:
         self._files = files
-        self._process, self._timer, self._memory, self._observer = process, timer, memory, observer
-        self.name, self.mark, self.speaks_for_all = f"process {process.uid}", "", True
+        self._process = process
+        self._timer = timer
+        self._memory = memory
+        self._observer = observer
+        self.name = f"process {process.uid}"
+        self.mark = ""
+        self.speaks_for_all = True
         self.lines: list[str] = []
         self.script: ToyScript | None = None
 
@@ -62,7 +67,8 @@ class ToyHost:
         return self.script
 
     def _start_command(self, machine: int, config: RunConfig) -> ToyCommand:
-        training, steps = self._observer.training, self._observer.steps
+        training = self._observer.training
+        steps = self._observer.steps
         command = ToyCommand(self._process, training, config.settings_for(machine), self._files, self._timer.notify)
         loop = StepLoop(command, steps, training.shared) if training.shared else EpochLoop(command, steps)
         command.run(loop.run())

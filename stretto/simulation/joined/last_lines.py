@@ -24,7 +24,8 @@ def check_last_lines(lines: Sequence[str], observer: Observer, faults: int) -> T
         InvariantError: a line is missing or not true.
     """
     text = re.sub(r"(?<=\d),(?=\d{3})", "", "\n".join(lines))
-    is_calm, training = not faults, observer.training
+    is_calm = not faults
+    training = observer.training
     if "no script has finished" in text and not is_calm:
         return None
     final = _command_of(observer, _find(r"the result is that of machine \d+ \(process (\d+)\).*", text)[1])
@@ -74,7 +75,8 @@ def _check_lacking_steps(text: str, observer: Observer, final: ToyCommand, *, is
         is_present = [(c.exit_code, f"process {c.process.uid}" in present) for c in commands] == [(0, True)]
         if is_present and not re.search(f"machine {machine} .* is lost", text):
             line = re.search(rf"lacks (\d+) steps? on the data of machine {machine}\b", text)
-            said, lacking = int(line[1]) if line else 0, int(is_empty[:, commands[0].cells].any(0).sum())
+            said = int(line[1]) if line else 0
+            lacking = int(is_empty[:, commands[0].cells].any(0).sum())
             if said < lacking or (is_calm and said != lacking):
                 raise InvariantError(f"the final model lacks {lacking} steps of machine {machine}, not {said}")
 

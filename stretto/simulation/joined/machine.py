@@ -50,7 +50,9 @@ class _WatchedModel(Model):
         return np.array([shared[key].numpy() for key in self._blocks if key in shared], np.float32)
 
     def exchange(self, exchange: Exchange) -> bool:
-        before, slots, name = self.copy_shared(), list(self.slots), self._host.name
+        before = self.copy_shared()
+        slots = list(self.slots)
+        name = self._host.name
         rows = [row for block in self.blocks_of(exchange.fragments) if (row := slots.index(block.slot)) < COUNTING]
         if exchange.share and rows and not exchange.is_exact:
             own = np.array([self.slots[slots[row]].numpy() for row in rows])
@@ -69,7 +71,8 @@ class _WatchedGroup(AgentGroup):
 
     def __init__(self, agent: Agent, observer: Observer, take_snapshot: Callable[[], Snapshot]) -> None:
         super().__init__(agent)
-        self._observer, self._take_snapshot = observer, take_snapshot
+        self._observer = observer
+        self._take_snapshot = take_snapshot
 
     @property
     def sent_bytes(self) -> int:
@@ -95,7 +98,9 @@ class SimulatedMachine:
     def __init__(
         self, observer: Observer, files: Mapping[int, Files], process: SimulatedProcess, session: Session, view: View
     ) -> None:
-        self._observer, self._files, self._process = observer, files, process
+        self._observer = observer
+        self._files = files
+        self._process = process
         self._thread = ScriptThread(self._run, process.log_message)
         self.channel = SimulatedChannel(process, session, view, self._thread, lambda request: None)
         self._machine: Machine | None = None
@@ -124,7 +129,8 @@ class SimulatedMachine:
             self.script.terminate(signal.SIGTERM)
 
     def _run(self) -> None:
-        components, memory = _Components(self.channel, None, is_explicit=True), SharedMemory()
+        components = _Components(self.channel, None, is_explicit=True)
+        memory = SharedMemory()
         components.synchronizers.min_round_bytes = 1 if self._observer.training.is_large else None
         try:
             with Agent(components=components) as agent:

@@ -13,7 +13,8 @@ from stretto.simulation.checks import InvariantError
 from stretto.simulation.joined.command import ToyCommand
 from stretto.simulation.joined.training import COUNTING, ROUNDING, Step, ToyTraining
 
-_IDLE_GATHERS, _IDLE_SECONDS = 40, 20.0
+_IDLE_GATHERS = 40
+_IDLE_SECONDS = 20.0
 """Machines that gather so often in this time, and make neither a round nor a sum, are in a busy loop."""
 
 
@@ -62,7 +63,9 @@ class Observer:
 
     def after_gather(self, number: int, numbers: Iterable[int]) -> None:
         """The machines of a gather have the same shared weights, and the same state if they have any."""
-        own, every, empty = self.snapshots[number], [self.snapshots[n] for n in numbers], RunState()
+        own = self.snapshots[number]
+        every = [self.snapshots[n] for n in numbers]
+        empty = RunState()
         other = next((snapshot for snapshot in every if snapshot.state != empty), every[0])
         self.last_met[own.name] = {snapshot.name for snapshot in every}
         who = f"after round {other.state.round}, {own.name} and {other.name} have"

@@ -43,14 +43,19 @@ class ToyScript:
         memory: SharedMemory,
         timer: Timer,
     ) -> None:
-        self._start_command, self._memory, self._timer = start, memory, timer
+        self._start_command = start
+        self._memory = memory
+        self._timer = timer
         self.config = config
         self._life = LifeCycle(machine, None, lambda: timer.now)
-        self.machine, self.folder, self.orders_left = machine, "/", 0
+        self.machine = machine
+        self.folder = "/"
+        self.orders_left = 0
         self._start()
 
     def _start(self) -> None:
-        self.command, self.is_waiting = self._start_command(self.config), False
+        self.command = self._start_command(self.config)
+        self.is_waiting = False
         self._life.on_start()
         self.slots: Collection[Slot] = ()
         self.report: Report | None = None
@@ -101,7 +106,9 @@ class ToyScript:
         if command.exit_code is not None and self.exit_code is None:
             self._life.on_exit(command.exit_code)
         self._life.see_steps(command.new_steps)
-        self.report, self.gradients, self.slots = command.report, command.offer, command.rows
+        self.report = command.report
+        self.gradients = command.offer
+        self.slots = command.rows
         self.is_waiting = self.report is not None
 
     def _has_news(self) -> bool:
@@ -158,12 +165,14 @@ class ToyScript:
             self.command.end(KILLED)
         if not self.has_exited:
             return pairs
-        self.is_waiting, self.gradients = False, None
+        self.is_waiting = False
+        self.gradients = None
         return [] if has_exited else pairs[: len(pairs) // 2]
 
     def resume(self, order: Resume) -> None:
         assert self.report is not None, f"machine {self.machine} resumes a script that trains"
-        self.report, self.is_waiting = None, False
+        self.report = None
+        self.is_waiting = False
         self._life.on_release()
         if not self.has_exited:
             self.command.resume(order)

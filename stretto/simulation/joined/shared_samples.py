@@ -45,7 +45,8 @@ def count_samples(observer: Observer, toy: ToySteps, has_cell: NDArray[np.bool_]
 
 
 def _check_model_of_one_machine(observer: Observer, final: ToyCommand, toy: ToySteps) -> None:
-    claim, has_cell = "the last lines claim the model of one machine, but", final.weights[0] > ROUNDING
+    claim = "the last lines claim the model of one machine, but"
+    has_cell = final.weights[0] > ROUNDING
     counts = count_samples(observer, toy, has_cell)
     if (wrong := (counts != 1).any(1)).any():
         raise InvariantError(f"{claim} it has the samples of step {wrong.argmax() + 1} {counts[wrong][0]} times")
@@ -66,7 +67,8 @@ def _check_tally(said: float, observer: Observer, final: ToyCommand, toy: ToySte
     if (repeated := (count_samples(observer, toy, np.asarray(has_cell.any(0))) > 1).any(1)).any():
         raise InvariantError(f"the final model has samples of step {repeated.argmax() + 1} twice")
     counts = count_samples(observer, toy, np.asarray(has_cell.all(0)))
-    missed, gaps = (counts == 0).sum() / toy.samples, np.flatnonzero((counts == 0).any(1)) + 1
+    missed = (counts == 0).sum() / toy.samples
+    gaps = np.flatnonzero((counts == 0).any(1)) + 1
     rounding = faults * 2 / max(2, toy.recipe.micro_batches) if said else 0
     interval = max(x.state.cadence.interval for x in observer.snapshots) + MIN_OUTER_STEPS
     if not missed - rounding <= said <= missed + faults * interval:

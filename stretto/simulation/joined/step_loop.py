@@ -143,7 +143,8 @@ class StepLoop:
         command.weights[-1, command.cells[-1]] += self._training.has_buffer
 
     def _slice(self, step: int, batch: int) -> range:
-        part, size = self._loaded[step], self._recipe.batch_size
+        part = self._loaded[step]
+        size = self._recipe.batch_size
         if not self._is_sliced:
             return range(size)
         return (
@@ -191,7 +192,8 @@ class StepLoop:
         return self._command.arrive(report, self._training.slots, before_save=before_save)
 
     def _describe_data(self) -> DataState:
-        (epoch, before), samples = divmod(self._command.global_step - 1, self._size), self._toy.samples
+        (epoch, before) = divmod(self._command.global_step - 1, self._size)
+        samples = self._toy.samples
         return DataState(
             is_divided=True,
             steps_per_epoch=self._size,

@@ -12,7 +12,9 @@ class Timer:
     """The clock of one process."""
 
     def __init__(self, process: SimulatedProcess, thread: ScriptThread) -> None:
-        self._process, self._clock, self._thread = process, process.cluster.clock, thread
+        self._process = process
+        self._clock = process.cluster.clock
+        self._thread = thread
         self._is_over: Callable[[], bool] = bool
 
     @property

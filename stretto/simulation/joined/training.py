@@ -120,7 +120,9 @@ class ToyTraining:
 
 def draw_training(rng: random.Random, machines: int, seconds: float) -> ToyTraining:
     """Draw a training that takes about this long, without its exchanges."""
-    is_divided, is_exact, steps = rng.random() < 0.8, rng.random() < 0.6, rng.randint(30, 54)
+    is_divided = rng.random() < 0.8
+    is_exact = rng.random() < 0.6
+    steps = rng.randint(30, 54)
     speeds = [rng.randint(1, 3) for _ in range(machines)] if rng.random() < 0.4 else [1] * machines
     shares, epochs = (speeds, rng.randint(1, 3)) if is_divided else ([1] * machines, 1)
     longer = rng.randrange(machines) if is_divided else 0
@@ -142,10 +144,8 @@ def draw_training(rng: random.Random, machines: int, seconds: float) -> ToyTrain
 def draw_shared_training(rng: random.Random, machines: int, seconds: float) -> ToyTraining:
     """The same with shared steps."""
     strategy = rng.choices((None, ALLREDUCE, "local_sgd(8)"), (7, 2, 1))[0]
-    steps, epochs = (
-        rng.randint(12, 24) if strategy == ALLREDUCE else rng.randint(24, rng.choice((40, 40, 72))),
-        rng.randint(1, 3),
-    )
+    steps = rng.randint(12, 24) if strategy == ALLREDUCE else rng.randint(24, rng.choice((40, 40, 72)))
+    epochs = rng.randint(1, 3)
     speeds = [rng.randint(1, 3) for _ in range(machines)] if rng.random() < 0.4 else [1] * machines
     shared = _draw_steps(rng, machines, seconds / steps, may_hide=strategy is None)
     total = sum(sorted(speeds)[-shared.samples :])

@@ -21,8 +21,12 @@ class ChoiceChecks:
     def __init__(
         self, seat: Seat, sources: Sources, progress: DataProgress, say: Callable[[str], None], *, is_trusted: bool
     ) -> None:
-        self._seat, self._sources, self._progress = seat, sources, progress
-        self._choice, self._say, self._is_trusted = sources.choice, say, is_trusted
+        self._seat = seat
+        self._sources = sources
+        self._progress = progress
+        self._choice = sources.choice
+        self._say = say
+        self._is_trusted = is_trusted
 
     def on_step(self, used: list[Pass]) -> None:
         self._check_undivided(used)

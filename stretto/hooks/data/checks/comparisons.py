@@ -26,7 +26,10 @@ class Comparisons:
     """Owns the probes and the fingerprints."""
 
     def __init__(self, seat: Seat, progress: DataProgress, say: Callable[[str], None], *, is_trusted: bool) -> None:
-        self._seat, self._progress, self._say, self._is_trusted = seat, progress, say, is_trusted
+        self._seat = seat
+        self._progress = progress
+        self._say = say
+        self._is_trusted = is_trusted
         self.inputs = ModelInputs(is_enabled=not is_trusted)
         self._probes: dict[str, Probe] = {}
         self._probed = self._syncs_since_probe = 0
@@ -112,7 +115,8 @@ class Comparisons:
 
     def _keep_probes(self, sources: list[Source]) -> None:
         if sources:
-            self._probes, self._syncs_since_probe = dict(self.probes), 0
+            self._probes = dict(self.probes)
+            self._syncs_since_probe = 0
         for source in dict.fromkeys(sources):
             self._probed += 1  # (the loaders' numbers differ if one machine makes more loaders)
             subject = f"training dataset {self._probed} ({source.kind})"

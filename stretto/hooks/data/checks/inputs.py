@@ -15,7 +15,8 @@ from ..digests import arrays_in, digest
 
 _STEPS: Final = 3
 _FIRST_END: Final = 16
-_SECONDS, _LEAST_WINDOWS = 45.0, 3
+_SECONDS: Final = 45.0
+_LEAST_WINDOWS: Final = 3
 """Until then, batches may follow from the set-up, as a first permutation or a first rollout does."""
 _MAX_TENSORS: Final = 64
 _WITH_KWARGS: Final = vars(torch.nn.modules.module).get("_global_forward_hooks_with_kwargs")
@@ -38,7 +39,9 @@ class ModelInputs:
 
     def __init__(self, *, is_enabled: bool) -> None:
         self.digests: list[str] = []
-        self.is_done, self._last_step, self._deadline = not is_enabled, _FIRST_END, 0.0
+        self.is_done = not is_enabled
+        self._last_step = _FIRST_END
+        self._deadline = 0.0
         self._hooks: list[RemovableHandle] = []
         self._thread = self._depth = 0
         self._tensors: list[torch.Tensor] = []
@@ -51,7 +54,8 @@ class ModelInputs:
             if len(self._steps) == _STEPS:
                 self._end()
         elif has_loader or has_compiled():
-            self.digests, self.is_done = [], True
+            self.digests = []
+            self.is_done = True
         elif len(self.digests) >= _LEAST_WINDOWS and time.monotonic() > self._deadline:
             self.is_done = True
         elif step + _STEPS == self._last_step and not self.is_done:
@@ -68,7 +72,8 @@ class ModelInputs:
             (_WITH_KWARGS or {}).pop(hook.id, None)  # remove() forgets it
         changing = [sums for sums in zip(*self._steps, strict=False) if len(set(sums)) == _STEPS]
         self.digests.append(digest(changing[0]) if changing else "")  # (a later one may be a hidden state)
-        self._steps, self._last_step = [], self._last_step * 3 // 2
+        self._steps = []
+        self._last_step = self._last_step * 3 // 2
 
     def _before_call(self, *_: object) -> None:
         self._depth += get_ident() == self._thread
@@ -83,7 +88,8 @@ class ModelInputs:
             self._tensors += [x for x in found if type(x) is torch.Tensor and x.grad_fn is None and x.numel() > 1]
 
     def _pop_sums(self) -> list[str]:
-        tensors, self._tensors = self._tensors, []
+        tensors = self._tensors
+        self._tensors = []
         try:
             return [
                 f"{x.detach().cpu().abs().sum(dtype=torch.float64).item():.9g}"

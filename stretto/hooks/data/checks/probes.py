@@ -18,7 +18,9 @@ from ...data_messages import Measure
 from ..optional_numpy import HAS_NUMPY, np
 from ..random_streams import CommonState, RandomStreams
 
-_SAMPLES, _FIELDS, _PARTS = 12, 8, 4
+_SAMPLES: Final = 12
+_FIELDS: Final = 8
+_PARTS: Final = 4
 _TOLERANCE: Final = 0.03
 """Relative to the size of the values. Decoders and processors round differently."""
 _DEPTH: Final = 4
@@ -36,7 +38,8 @@ def probe(loader: DataLoader[Any], streams: RandomStreams) -> dict[int, dict[str
     indices = sorted({size * (2 * at + 1) // (2 * _SAMPLES) for at in range(_SAMPLES)})
     with CommonState(streams, 0), _refilling([] if loader.num_workers else list(_containers(loader.dataset))):
         read = list(_reader(loader, indices))
-    first, second = read[1 : len(indices) + 1], read[len(indices) + 1 :]
+    first = read[1 : len(indices) + 1]
+    second = read[len(indices) + 1 :]
     pairs = zip(first, second, strict=True)
     varying = {name for one, other in pairs for name in one | other if one.get(name) != other.get(name)}
     return {
@@ -107,7 +110,8 @@ class _Collate:
     calls: int = 0
 
     def __call__(self, batch: Any) -> dict[str, Measure]:
-        seed, self.calls = self.calls % self.period, self.calls + 1
+        seed = self.calls % self.period
+        self.calls = self.calls + 1
         random.seed(seed)
         if HAS_NUMPY:
             np.random.seed(seed)
@@ -155,11 +159,14 @@ def _is_numbers(item: object) -> bool:
 def _measure(array: Any) -> Measure:
     """Labels and tokens must be equal. Floats, pixels and sound may be rounded."""
     if isinstance(array, torch.Tensor):
-        values, is_float = array.cpu().double(), array.is_floating_point()
+        values = array.cpu().double()
+        is_float = array.is_floating_point()
     else:
-        values, is_float = torch.from_numpy(array.astype(np.float64)), array.dtype.kind == "f"
+        values = torch.from_numpy(array.astype(np.float64))
+        is_float = array.dtype.kind == "f"
     parts = [part for part in values.flatten().nan_to_num(posinf=0, neginf=0).tensor_split(_PARTS) if len(part)]
-    means, sizes = [float(part.mean()) for part in parts], [float(part.abs().mean()) for part in parts]
+    means = [float(part.mean()) for part in parts]
+    sizes = [float(part.abs().mean()) for part in parts]
     is_rounded = is_float or (array.itemsize <= 2 and values.numel() > 1)
     tolerance = _TOLERANCE * max(sizes, default=0.0) + 1e-6 if is_rounded else 0.0
     return Measure(f"shape {list(array.shape)}", means, sizes, tolerance)

@@ -14,8 +14,11 @@ class ResumeChecks:
     def __init__(
         self, seat: Seat, progress: DataProgress, bookmark: Bookmark, say: Callable[[str], None], *, is_trusted: bool
     ) -> None:
-        self._seat, self._progress, self._bookmark = seat, progress, bookmark
-        self._say, self._is_trusted = say, is_trusted
+        self._seat = seat
+        self._progress = progress
+        self._bookmark = bookmark
+        self._say = say
+        self._is_trusted = is_trusted
 
     @property
     def is_inside_epoch(self) -> bool:
@@ -41,7 +44,9 @@ class ResumeChecks:
 
     def find_skipping_sampler(self) -> str:
         """Name a batch sampler that lacks exactly the batches that this machine has trained in the epoch."""
-        current, whole, count = self._progress.leading, self._batches_before_skipping(), self._seat.turns.count
+        current = self._progress.leading
+        whole = self._batches_before_skipping()
+        count = self._seat.turns.count
         if current is None or not whole:
             return ""
         trained = (self._bookmark.loaded_steps or 0) * self._progress.batches_per_step % count(whole)

@@ -17,7 +17,8 @@ def settle_division(config: RunConfig, participants: Sequence[Participant]) -> C
     Raises:
         StrettoError: the user has asked for shared steps, and these scripts cannot share them.
     """
-    wanted, first = config.division or config.options.divide, participants[0]
+    wanted = config.division or config.options.divide
+    first = participants[0]
     choices = [choose(wanted, one.report.data.recipe, config.machines) for one in participants]
     choice = next((choice for choice in choices if choice.division == EPOCHS), choices[0])
     if choice.division == EPOCHS:

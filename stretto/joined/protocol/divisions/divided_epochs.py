@@ -80,7 +80,8 @@ class DividedEpochs:
         return paces.measure_speeds(self._config, participants)
 
     def complete(self, order: Resume, state: RunState, machine: int) -> Resume:
-        data, shortfall = ledger.order_for(state.data, machine), ledger.shortfall_for(state.data, machine)
+        data = ledger.order_for(state.data, machine)
+        shortfall = ledger.shortfall_for(state.data, machine)
         return dataclasses.replace(order, data=data, shortfall=shortfall)
 
     def tally(self, statuses: Sequence[Status], state: RunState) -> EpochTally:

@@ -14,9 +14,11 @@ from stretto.joined.protocol.replicas import FIRST_STEPS
 from stretto.joined.protocol.run_state import MIN_INTERVAL, RunConfig, RunState
 from stretto.joined.protocol.status import Effort, Participant
 
-_SLOW, _SLOW_SECONDS = 1.5, 0.05
+_SLOW = 1.5
+_SLOW_SECONDS = 0.05
 """A script with a fixed number of steps makes fewer if a step takes this many times as long, and this much longer."""
-_LOST_SECONDS, _LOST_PART = 60.0, 0.1
+_LOST_SECONDS = 60.0
+_LOST_PART = 0.1
 """It then never reaches its final save. So it must first have lost this much time, and this part of all time."""
 
 
@@ -55,7 +57,8 @@ def slow_down(state: RunState, config: RunConfig, participants: Sequence[Partici
     """Let slow scripts make fewer steps, unless they have a share of the data to finish."""
     has_data = any(one.report.data.is_divided for one in participants)
     has_data |= config.options.data == "own" and config.options.last_step is None
-    fastest, machines = min(one.report.step_seconds for one in participants), dict(state.replicas)
+    fastest = min(one.report.step_seconds for one in participants)
+    machines = dict(state.replicas)
     for one in participants:
         seconds = one.report.step_seconds
         is_slow = seconds > max(_SLOW * fastest, fastest + _SLOW_SECONDS) and state.steps >= 2 * MIN_INTERVAL
@@ -78,10 +81,8 @@ def find_short(plan: Plan, config: RunConfig) -> dict[int, int]:
     """
     contributing = [one for one in plan.participants if one.machine in plan.weights]
     active = [one for one in contributing if not plan.state.of(one.machine).missed] or contributing
-    ended, last_step = (
-        [one for one in active if one.report.needs_full_sync],
-        config.options.last_step or plan.state.last_step,
-    )
+    ended = [one for one in active if one.report.needs_full_sync]
+    last_step = config.options.last_step or plan.state.last_step
     if not ended or plan.written:
         return {}
     slowest = min(plan.state.of(one.machine).pace for one in active)

@@ -152,7 +152,9 @@ class SharedSteps:
 
     def _assign(self, state: RunState, ready: Sequence[Participant], global_step: int, delay: int) -> Sharing:
         """Balance the work. A new assignment begins beyond all steps that scripts make or load before they get it."""
-        sharing, config, recipe = state.sharing, self._config, ready[0].report.data.recipe
+        sharing = state.sharing
+        config = self._config
+        recipe = ready[0].report.data.recipe
         speeds = update_speeds(sharing.speeds, ready, global_step)
         balancer = Balancer(
             micro_batches=recipe.micro_batches,

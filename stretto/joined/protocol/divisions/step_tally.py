@@ -28,11 +28,14 @@ class StepTally(NamedTuple):
 
 def settle(state: RunState, plan: Plan, survivors: Collection[int | None]) -> Sharing:
     """Return the count after a round. The sums of gradients count their own gaps."""
-    sharing, global_steps = state.sharing, {one.machine: one.global_step for one in plan.participants}
-    settled, missed = {}, sharing.missed
+    sharing = state.sharing
+    global_steps = {one.machine: one.global_step for one in plan.participants}
+    settled = {}
+    missed = sharing.missed
     is_all_reduced = plan.is_exact and any(machine in survivors for machine in plan.weights)
     for machine in range(sharing.machines):
-        before, own = sharing.settled.get(machine, state.global_step), state.of(machine)
+        before = sharing.settled.get(machine, state.global_step)
+        own = state.of(machine)
         if is_all_reduced:
             before = max(before, min(state.all_reduce.step, state.global_step))
         if machine in plan.weights and machine in survivors:
@@ -52,7 +55,8 @@ def compare_orders(sharing: Sharing, active: Sequence[Participant]) -> Sharing:
     if (leading := first.report.data.reading) is None:
         return sharing
     is_comparable = leading.is_regular or first.report.data.recipe.counts_steps
-    seeds, had_other_data = {}, sharing.had_other_data or not is_comparable
+    seeds = {}
+    had_other_data = sharing.had_other_data or not is_comparable
     for one in active:
         if (own := one.report.data.reading) is None or one.global_step != first.global_step:
             continue

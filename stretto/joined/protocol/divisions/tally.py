@@ -38,7 +38,8 @@ def count(ledger: Ledger, parts: Sequence[int], finished: Collection[int]) -> Ta
     """
     shards = [ledger.shards.get(machine, Shard()) for machine in range(len(parts))]
     ahead = max(range(len(parts)), key=lambda machine: _progress(shards[machine], parts[machine]))
-    furthest, missed = shards[ahead], 0
+    furthest = shards[ahead]
+    missed = 0
     epoch, position = _read_until(furthest)
     for machine, shard in enumerate(shards):
         size = shard.size or furthest.size * parts[machine] // parts[ahead]

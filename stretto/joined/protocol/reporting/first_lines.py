@@ -18,7 +18,8 @@ _REMEDY: Final = "--divide steps keeps the recipe"
 
 def describe_division(choice: Choice, config: RunConfig, first: Participant) -> str:
     """Return the line that says what was chosen and why; nothing if no data is divided."""
-    data, why = first.report.data, since(choice.reason)
+    data = first.report.data
+    why = since(choice.reason)
     if choice.division == EPOCHS:
         if not data.is_divided:
             return ""
@@ -40,7 +41,8 @@ def describe_division(choice: Choice, config: RunConfig, first: Participant) -> 
 
 
 def _describe_harm(data: DataState, config: RunConfig) -> str:
-    recipe, machines = data.recipe, config.machines
+    recipe = data.recipe
+    machines = config.machines
     has_indices = data.reading is not None and (data.reading.unit == "samples" or not recipe.framework)
     can_share = recipe.micro_batches * recipe.slices > 1 or (has_indices and recipe.batch_size > 1)
     where = "" if recipe.framework else " under Trainer, Accelerate or Lightning"

@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from stretto.joined.protocol.reporting.traffic import Traffic
 from stretto.monitoring.overview import Overview
 
-_KEPT_ROWS, _MIN_OVERVIEWS = 600, 16
+_KEPT_ROWS = 600
+_MIN_OVERVIEWS = 16
 
 
 class History(Struct, kw_only=True):

@@ -15,7 +15,8 @@ from stretto.joined.protocol.status import Participant, Status
 from stretto.joined.protocol.sync import sync_mode_of
 
 _FIRST_NOTICE_SECONDS: Final = 120.0
-_SLOW_FACTOR, _SLOW_STEPS = 1.5, 3 * MIN_INTERVAL
+_SLOW_FACTOR: Final = 1.5
+_SLOW_STEPS: Final = 3 * MIN_INTERVAL
 """A machine is slow if it takes this many times as long as another one, for this number of steps in a row."""
 _TAKEN_OVER: Final = "The others take over its part of each step"
 _VACANT_SHARD: Final = (
@@ -39,7 +40,8 @@ class Notices:
         self, statuses: Sequence[Status], stalled: Sequence[Status], state: RunState, config: RunConfig
     ) -> None:
         """Say which shares of the data have lost their machine or their script, and which have got a machine."""
-        before, self._present = self._present, {s.machine: s for s in statuses if s.machine is not None}
+        before = self._present
+        self._present = {s.machine: s for s in statuses if s.machine is not None}
         if before is None:
             return
         self._name_changes(before, self._present, config)
@@ -118,7 +120,8 @@ class Notices:
             )
 
     def on_round(self, before: RunState, plan: Plan, config: RunConfig, speeds: Mapping[int, float]) -> None:
-        self._next_notice, state = _FIRST_NOTICE_SECONDS, plan.state
+        self._next_notice = _FIRST_NOTICE_SECONDS
+        state = plan.state
         if before.round and state.leader not in (None, before.leader):
             self._say(f"machine {self._name(state.leader)} leads from now on, so its files are the result")
         for one in plan.participants:
@@ -165,7 +168,8 @@ class Notices:
             and not sync_mode_of(config, state).is_synchronous
         ):
             self._say(f"from step {state.global_step + 1:,} on, {describe_sync_mode(state, config)}")
-        old, new = before.sharing.assignments[-1], state.sharing.assignments[-1]
+        old = before.sharing.assignments[-1]
+        new = state.sharing.assignments[-1]
         if new != old:
             spares = [m for m, own in state.replicas.items() if own.round == state.round and not new.fraction_of(m)]
             self._say_once(
@@ -212,7 +216,8 @@ class Notices:
             self._slow_steps[machine] = steps
             if steps < _SLOW_STEPS:
                 continue
-            slow, fast = self._name(machine), self._name(fastest)
+            slow = self._name(machine)
+            fast = self._name(fastest)
             fact = f"machine {slow} takes {factor:.1f} times as long for its steps as machine {fast}"
             if plan.state.of(machine).speed < 1:
                 self._say_once(f"{fact}, so it makes fewer", key=("slow", machine))

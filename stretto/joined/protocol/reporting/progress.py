@@ -27,7 +27,8 @@ _MEASURED_SECONDS: Final = 5.0
 _OVERVIEWS: Final = 2000
 """This many come a second apart. Later ones are rarer, as are those of more than ``_MANY_MACHINES``."""
 _MANY_MACHINES: Final = 8
-_LAST_ROUNDS, _LAST_PART = 32, 0.1
+_LAST_ROUNDS: Final = 32
+_LAST_PART: Final = 0.1
 """The last loss is the mean of at most so many rounds, in this part of the steps."""
 _AWAY: Final = ("absent", "lost", "failed", "starting", "catching up")
 _STATES: Final[Mapping[str, MachineState]] = {
@@ -51,8 +52,10 @@ class Progress:
     """``show`` gets an overview when the state of a machine changes, and else at most once a second."""
 
     def __init__(self, now: Callable[[], float], show: Callable[[Overview], None]) -> None:
-        self._now, self._show = now, show
-        self._overview, self._shown_at = Overview(), -math.inf
+        self._now = now
+        self._show = show
+        self._overview = Overview()
+        self._shown_at = -math.inf
         self._rows: dict[int, MachineRow] = {}
         self._efforts: dict[int, Effort] = {}
         self._round_ends = deque[_RoundEnd]()
@@ -73,11 +76,13 @@ class Progress:
 
     def adopt(self, recalled: History) -> None:
         """This machine has joined or returned. Show what it has missed."""
-        self._history, self._efforts = recalled.shifted(self._now()), {}
+        self._history = recalled.shifted(self._now())
+        self._efforts = {}
         self._round_ends.clear()
         self._hourly = HourlyRate()
         for time, overview in recalled.overviews:
-            self._rows, self._rate = {row.number: row for row in overview.machines}, overview.rate
+            self._rows = {row.number: row for row in overview.machines}
+            self._rate = overview.rate
             self._show(replace(overview, age=-time))
 
     def on_statuses(self, statuses: Sequence[Status], state: RunState, config: RunConfig) -> None:
@@ -92,7 +97,8 @@ class Progress:
             self._rows[number] = _update(
                 replace(row, sent=traffic.sent.get(number, 0)), present.get(number), state, division
             )
-        shown, roles = self._overview, (state.leader, [row.state for row in self._rows.values()])
+        shown = self._overview
+        roles = (state.leader, [row.state for row in self._rows.values()])
         if roles != shown.roles or self._now() >= self._shown_at + shown.pause:
             self._publish(self._describe(statuses, state, config))
 
@@ -131,7 +137,8 @@ class Progress:
         """Return the seconds that each script has spent beyond its usual steps."""
         pauses = []
         for machine, report in reports.items():
-            before, now = self._efforts.get(machine), report.effort
+            before = self._efforts.get(machine)
+            now = report.effort
             if before is not None and not report.is_first:
                 pauses.append(now.working - before.working - (now.steps - before.steps) * report.step_seconds)
         self._efforts = {machine: report.effort for machine, report in reports.items()}
@@ -139,7 +146,9 @@ class Progress:
 
     def _add_times(self, work: int, reports: Mapping[int, Report]) -> None:
         """The time counts from the beginning of the first round, so the steps before that round do not count."""
-        now, history, rows = self._now(), self._history, self._rows.values()
+        now = self._now()
+        history = self._history
+        rows = self._rows.values()
         has_lost_one = any(row.state in _AWAY and row.number in self._efforts for row in rows)
         pauses = self._measure_pauses(reports)
         seconds = now - (self._gathered_at if history.measured_at is None else history.measured_at)
@@ -156,15 +165,18 @@ class Progress:
     def _add_round_end(self, state: RunState, epoch: float | None, work: int) -> None:
         if state.round == 1:  # (scripts train on while it is set up, so the next round would seem too quick)
             return
-        now, round_ends = self._now(), self._round_ends
+        now = self._now()
+        round_ends = self._round_ends
         work += round_ends[-1].work if round_ends else 0
         round_ends.append(_RoundEnd(now, state.global_step, epoch, work))
         while len(round_ends) > 2 and round_ends[1].time < now - _RECENT_SECONDS:
             round_ends.popleft()
 
     def _describe(self, statuses: Sequence[Status], state: RunState, config: RunConfig) -> Overview:
-        rows, finite = list(self._rows.values()), [loss for loss in self._losses if abs(loss) < 1e300]
-        extent, last_step = division_of(config).measure_extent(state), config.options.last_step or state.last_step
+        rows = list(self._rows.values())
+        finite = [loss for loss in self._losses if abs(loss) < 1e300]
+        extent = division_of(config).measure_extent(state)
+        last_step = config.options.last_step or state.last_step
         interval = (
             "every step" if sync_mode_of(config, state).is_synchronous else f"every {state.cadence.interval} steps"
         )
@@ -195,11 +207,15 @@ class Progress:
     def _with_pace(self, overview: Overview) -> Overview:
         if not self._round_ends or (first := self._round_ends[0]).time == (last := self._round_ends[-1]).time:
             return overview
-        seconds, left, done = last.time - first.time, 0.0, 0.0
+        seconds = last.time - first.time
+        left = 0.0
+        done = 0.0
         if overview.last_step is not None:
-            left, done = overview.last_step - last.step, last.step - first.step
+            left = overview.last_step - last.step
+            done = last.step - first.step
         elif first.epoch is not None and last.epoch is not None:
-            left, done = math.ceil(last.epoch) - last.epoch, last.epoch - first.epoch
+            left = math.ceil(last.epoch) - last.epoch
+            done = last.epoch - first.epoch
             overview = replace(overview, epoch_seconds=seconds / done if done > 0 else None)
         seconds_left = left * seconds / done if left > 0 and done > 0 else None
         return replace(overview, speed=(last.work - first.work) / seconds, seconds_left=seconds_left)
@@ -208,7 +224,8 @@ class Progress:
         history = self._history
         if history.seconds < _MEASURED_SECONDS:
             return overview
-        away, pausing = history.away / history.seconds, history.pausing / history.seconds
+        away = history.away / history.seconds
+        pausing = history.pausing / history.seconds
         advice = advise(
             overview.machines,
             away=away,
@@ -220,14 +237,17 @@ class Progress:
 
     def _publish(self, overview: Overview) -> None:
         self._history.add(self._now(), overview)
-        self._overview, self._shown_at, self._losses = overview, self._now(), []
+        self._overview = overview
+        self._shown_at = self._now()
+        self._losses = []
         self._show(overview)
 
     def finish(
         self, statuses: Sequence[Status], state: RunState, config: RunConfig, said: Sequence[str], advice: str | None
     ) -> list[str]:
         """Return the last lines. ``advice`` is for a better model; advice for speed goes only to the report."""
-        last, lines = self._describe(statuses, state, config), list(said)
+        last = self._describe(statuses, state, config)
+        lines = list(said)
         if last.speedup is not None and not last.is_imitated:  # (alone, a script would have all the shared cores)
             lines[0] += f"; the training was {last.describe_speedup()}"
         reported = [line for line in (*lines, self._summarize(last)) if line]
@@ -259,7 +279,8 @@ def _update(row: MachineRow, status: Status | None, state: RunState, division: D
     row = replace(row, state=_STATES.get(status.state, running))
     if (report := status.report) is None or not _is_timed(report):
         return row
-    effort, speed = report.effort, division.measure_pace(state, report).joined
+    effort = report.effort
+    speed = division.measure_pace(state, report).joined
     return replace(row, speed=speed, waiting=round(effort.waiting / (effort.waiting + effort.working), 3))
 
 

@@ -11,7 +11,8 @@ from msgspec import Struct
 from stretto.joined.protocol.status import Status
 
 _SPARES: Final = -1
-_MEASURED_SECONDS, _RECENT_SECONDS = 5.0, 600.0
+_MEASURED_SECONDS: Final = 5.0
+_RECENT_SECONDS: Final = 600.0
 
 
 class Traffic(Struct, frozen=True):
@@ -26,9 +27,11 @@ class Traffic(Struct, frozen=True):
 
     def after(self, statuses: Sequence[Status]) -> Traffic:
         """A machine that has started again counts from 0. Imitated machines have no network between them."""
-        sent, counters = dict(self.sent), dict(self.counters)
+        sent = dict(self.sent)
+        counters = dict(self.counters)
         for status in (status for status in statuses if status.host):
-            before, share = counters.get(status.label, 0), _SPARES if status.machine is None else status.machine
+            before = counters.get(status.label, 0)
+            share = _SPARES if status.machine is None else status.machine
             sent[share] = sent.get(share, 0) + status.sent - (before if status.sent >= before else 0)
             counters[status.label] = status.sent
         return Traffic(sent, counters)
@@ -48,5 +51,6 @@ class HourlyRate:
     def estimate(self) -> float | None:
         if not self._totals:
             return None
-        (begun, first), (now, last) = self._totals[0], self._totals[-1]
+        (begun, first) = self._totals[0]
+        (now, last) = self._totals[-1]
         return 3600 * (last - first) / (now - begun) if now - begun >= _MEASURED_SECONDS else None

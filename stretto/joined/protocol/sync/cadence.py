@@ -33,7 +33,8 @@ _LATE_HARM: Final = 3
 _TOLERATED: Final = 1.05
 """The time of a more harmless cadence, relative to the quickest one."""
 _JITTER: Final = 1.15
-_GATHERS_IN_ROUND, _ROUND_SECONDS = 3, 0.004
+_GATHERS_IN_ROUND: Final = 3
+_ROUND_SECONDS: Final = 0.004
 _SECONDS_PER_WEIGHT: Final = 8e-8
 """The assumed time of an exchange, until the first one is measured."""
 _EQUALIZING_SECONDS: Final = 5e-8
