@@ -44,18 +44,18 @@ class Probe(Message):
 
 @dataclass(frozen=True, kw_only=True)
 class Reading(Message):
-    """How far a script has trained its machine's share, in samples or in batches of all its ranks.
+    """How far a script has trained its machine's shard, in samples or in batches of all its ranks.
 
     Attributes:
-        loader, unit: for the last lines of the run.
+        loader, unit: the loader's name, and what a position counts.
         epoch: by the script's own count, which may begin anew on a resume.
-        position, size: in the share of that epoch. The size is 0 if it is not known.
+        position, size: in the shard of that epoch. The size is 0 if it is not known.
         trained: in all epochs since the script has started.
         order, seed: a digest of the beginning of the epoch's order, if that is known, and its seed.
         resumes_first_epoch: whether all steps of the script's checkpoint lie in this epoch.
-        is_regular: whether the script trains one whole pass after another, and nothing else.
-        is_shortened: whether this pass leaves out what the run had trained.
-        has_backlog: whether this pass begins with samples that stayed untrained in the epoch before.
+        is_regular: whether the script trains one whole epoch after another, and nothing else.
+        is_shortened: whether this epoch leaves out what the run had trained.
+        has_backlog: whether this epoch begins with samples that stayed untrained in the epoch before.
     """
 
     loader: str = ""
@@ -81,12 +81,12 @@ class DataState(Message):
         samples: a digest of early batches, which must differ between machines; empty if it is not known.
         inputs: without a loader, digests of what the model receives, in the same steps on all machines.
         has_all_inputs: whether no further one follows.
-        skipping_sampler: the name of a batch sampler that resumes as if it yielded only this machine's batches.
+        skipping_sampler: the name of a batch sampler that resumes as if it yielded only this machine's micro-batches.
         reading: None until a divided loader trains.
         probes: of the datasets with which the latest training has begun, by a phrase for an error message.
-        steps_per_epoch: the optimizer steps of the present pass; 0 if that is not known.
+        steps_per_epoch: the optimizer steps of the present epoch; 0 if that is not known.
         max_shortening: how many times fewer steps any number of machines can make of it; 0 if that is not known.
-        division: by which the script trains.
+        division: the division by which the script trains.
         read_ahead: the steps whose slices a loader cuts in advance.
     """
 
@@ -108,7 +108,7 @@ class DataState(Message):
 
 @dataclass(frozen=True, kw_only=True)
 class DataOrder(Message):
-    """How far the run has trained a machine's share. Epochs have the script's own numbers.
+    """How far the run has trained a machine's shard. Epochs have the script's own numbers.
 
     Attributes:
         epoch, position: leave out what lies before.
@@ -125,8 +125,8 @@ class Shortfall(Message):
     """What stays untrained in an epoch, which has the script's own number.
 
     Attributes:
-        gaps: each is a machine, with a start and a stop in its share. None is the end of the share.
-        vacant: the shares that no machine will train in the next epoch.
+        gaps: each is a machine, with a start and a stop in its shard. None is the end of the shard.
+        vacant: the shards that no machine will train in the next epoch.
     """
 
     epoch: int

@@ -15,14 +15,14 @@ class Gradients(Message):
     """A rank has computed its machine's part of a step.
 
     Attributes:
-        global_step, turn: the number of the step, and of the sum within that step.
-        numel, is_double: of what the rank would write.
-        origin: in its first sum, a checksum of its weights and of the shape of its steps.
+        global_step, turn: the number of the step, and of the all-reduce within that step.
+        numel, is_double: the length and the precision of the vector that the rank would write.
+        origin: in its first all-reduce, a checksum of its weights and of the shape of its steps.
         content: a checksum of its gradients, if the machine has several ranks.
-        fraction: of the step.
-        others: the batches of the step that it has not computed, if it still can.
+        fraction: how much of the step's samples it has computed.
+        others: the micro-batches of the step that it has not computed, if it still can.
         loss: its summand of the step's loss.
-        seconds: that it has computed since the last exchange.
+        seconds: how long it has computed since the last exchange.
     """
 
     rank: int = 0
@@ -52,10 +52,10 @@ class Proceed(Message):
     """Go on with the step.
 
     Attributes:
-        is_reduced: if false, keep this machine's own gradients, and send none until the next meeting.
-        recompute: first compute these too, which another machine has left, and send the gradients again.
-        loss: of the whole step.
-        needs_sync: arrive after this step.
+        is_reduced: if false, keep this machine's own gradients, and send none until the next sync point.
+        recompute: first compute these micro-batches too, which another machine has left, and send the gradients again.
+        loss: the loss of the whole step.
+        needs_sync: stop at a sync point after this step.
     """
 
     is_reduced: bool = True

@@ -35,7 +35,7 @@ class NewTensor(Message):
 
     Attributes:
         name: its place in the optimizers.
-        shape: of the part that this rank holds.
+        shape: that of the part that this rank holds.
         shard: for a ``DTensor``, which part that is. None for other tensors.
         initial, present: checksums of its values before its first step, and now.
     """
@@ -68,7 +68,7 @@ class FrozenTensor(NamedTuple):
 
 @dataclass(frozen=True)
 class StateTensor(Message):
-    """A tensor that the training has changed, although no optimizer holds it.
+    """A tensor of the training that is no trained weight: a buffer, a moving average, or optimizer state.
 
     Attributes:
         is_averaged: whether a mean of several machines makes sense. Otherwise all get the values of one.
@@ -95,9 +95,9 @@ class Work(Message):
     """The latest shared steps of a script, on average.
 
     Attributes:
-        fraction: of a step, that the script has computed.
-        seconds: of a step, without exchanges.
-        batch_seconds: those of them that dealt batches took.
+        fraction: how much of a step the script has computed.
+        seconds: the time of a step, without exchanges.
+        batch_seconds: the part of that time that the assigned micro-batches took.
     """
 
     fraction: float
@@ -107,31 +107,32 @@ class Work(Message):
 
 @dataclass(frozen=True, kw_only=True)
 class Arrival(Message):
-    """A rank has made the steps that it was told to make, or has reached the end of a pass over the data.
+    """A rank has made the steps that it was told to make, or has reached the end of an epoch.
 
     Attributes:
         ranks: the size of the script's world.
         global_step: the steps of the script so far, with those of a checkpoint that it has loaded.
-        steps, seconds: since the last arrival.
-        pause_seconds: if a pass ended with the last arrival, the part of ``seconds`` until the next step was made.
-        waited_seconds: in all earlier meetings but the first, in which the script waits for the others to start.
+        steps, seconds: how much it has trained since the last arrival.
+        pause_seconds: if an epoch ended with the last arrival, the part of ``seconds`` until the next step was made.
+        waited_seconds: at all earlier sync points but the first, in which the script waits for the others to start.
         hook_seconds: what the search for edits usually adds to a step.
         sync_seconds, copy_seconds: what the rank usually needs to arrive, and to write and read all its weights.
         needs_full_sync: whether the script may save its model next, so that all machines need the same weights.
         written: the tensors that it has written since the last arrival, unless it does so routinely.
         names: if there are new tensors, the name that each tensor has in its model, if it is in one.
-        changed_buffers: if it ``needs_full_sync``.
+        changed_buffers: the buffers and moving averages that the training has changed, if it ``needs_full_sync``.
         buffers: from rank 0 now and then, for the saved state.
         loss: the latest value that the script has called ``backward()`` on, without the factor of a ``GradScaler``.
         trained: the names of the tensors that were not frozen since the last arrival.
         rates: the script's own, whatever :class:`Resume` has put in their place.
-        used_rate: of the first parameter group that was trained since the last arrival, inside its latest step.
+        used_rate: the learning rate of the first parameter group that was trained since the last arrival, inside its
+            latest step.
         frozen: in the first arrival, a JSON list with a ``FrozenTensor`` for each tensor that is not trained.
         has_loaded_state: whether the first optimizer had a state before its first step.
         is_elastic_restart: whether torchrun has restarted the ranks.
-        work: once enough shared steps are measured.
-        hides_gradients: whether its optimizers use gradients that the machines cannot sum.
-        deviation: why it may not train as it does alone, even with summed gradients.
+        work: the times of its shared steps, once enough of them are measured.
+        hides_gradients: whether its optimizers use gradients that the machines cannot all-reduce.
+        deviation: why it may not train as it does alone, even with the all-reduce.
     """
 
     rank: int
@@ -207,21 +208,21 @@ class Read(Message):
 
 @dataclass(frozen=True)
 class WriteState(Message):
-    """Write the bytes of these followers to these offsets."""
+    """Write the bytes of these tensors to these offsets."""
 
     offsets: dict[str, int]
 
 
 @dataclass(frozen=True)
 class ReadState(Message):
-    """Overwrite those of these followers that this rank has, also if they have not changed here."""
+    """Overwrite those of these tensors that this rank has, also if they have not changed here."""
 
     offsets: dict[str, int]
 
 
 @dataclass(frozen=True)
 class ListOptimizerState(Message):
-    """Answer with the state of the optimizers in ``found``. Until the meeting ends, it is copied as followers are."""
+    """Answer with the state of the optimizers in ``found``. It can be copied until the sync point ends."""
 
     found: list[StateTensor] = field(default_factory=list)
 
@@ -244,12 +245,12 @@ class Resume(Message):
         rates_are_limits: use them only where the script's own are higher.
         factor: the default factor on the learning rates.
         data: how far the run has trained this machine's share.
-        shortfall: of the script's present epoch.
-        assignments: of the shared steps.
-        fast_forward_until: up to this step, pass through the steps without training, since the run has made them.
+        shortfall: what stays untrained of the script's present epoch.
+        assignments: the machines' fractions of the shared steps, the earliest first.
+        fast_forward_until: up to this step, fast-forward without training, since the run has made them.
         is_active: whether the script has the weights of that step, and so evaluates and saves after it.
-        last_full_sync: the latest step after which the level scripts have ended a pass.
-        all_reduces: in each step.
+        last_full_sync: the latest step after which the active replicas have made a full sync.
+        all_reduces: whether each step has an all-reduce.
     """
 
     steps: int | None

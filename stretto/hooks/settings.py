@@ -10,7 +10,7 @@ from .encoding import Message
 VARIABLE: Final = "STRETTO_JOIN"
 """Holds the :class:`Settings` as JSON. ``script/startup/sitecustomize.py`` has this name too."""
 ALLREDUCE: Final = "allreduce"
-"""The strategy that sums the gradients of each shared step."""
+"""The strategy that all-reduces the gradients of each shared step."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,8 +47,8 @@ class Settings(Message):
         shares: for each machine, its part of the data as a small whole number; empty if all parts are equal.
         fills_shares: whether equal shares get the same number of batches.
         division: the run's, if that is fixed.
-        fractions: of a shared step, until the run deals them anew.
-        all_reduces: whether shared steps begin by summing their gradients.
+        fractions: of a shared step, until the run assigns them anew.
+        all_reduces: whether shared steps begin by all-reducing their gradients.
         store_port: on a machine of ``--local``, the port that replaces those of ``torch.distributed``; else 0.
         parent_has_optimizer: whether the process that has started this one had created an optimizer.
     """

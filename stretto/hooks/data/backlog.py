@@ -1,6 +1,6 @@
 """Samples that stay untrained in one epoch come first in the next.
 
-A machine chooses among its own samples and a fixed part of the vacant shares. So the machines that begin an epoch
+A machine chooses among its own samples and a fixed part of the vacant shards. So the machines that begin an epoch
 choose different samples, even if one of them has restarted and knows less of the earlier epochs.
 """
 
@@ -23,7 +23,7 @@ class Backlog:
 
     Attributes:
         waits: by index, the epochs in a row in which a sample was not trained.
-        vacant: the shares that no machine trains.
+        vacant: the shards that no machine trains.
         owners: the machine of each position in a cycle of turns.
     """
 
@@ -32,9 +32,9 @@ class Backlog:
     owners: Sequence[int]
 
     def arrange(self, order: Sequence[Any]) -> list[Any]:
-        """Return the order in which each share begins with the samples that have waited longest.
+        """Return the order in which each shard begins with the samples that have waited longest.
 
-        The shares keep their lengths. The samples that have to give way move to the vacant shares.
+        The shards keep their lengths. The samples that have to give way move to the vacant shards.
 
         >>> "".join(Backlog({"e": 1, "f": 2}, frozenset([1]), [0, 1]).arrange(list("abcdef")))
         'fcebad'

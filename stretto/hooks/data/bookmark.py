@@ -1,4 +1,4 @@
-"""Where a script is in its machine's share, and what it leaves out because the run has trained that already.
+"""Where a script is in its machine's shard, and what it leaves out because the run has trained that already.
 
 A pass is shortened only after it has fed a step. By then the script has skipped what it wants to, in whatever way.
 """

@@ -1,7 +1,7 @@
 """Loaders that keep one iterator for all epochs, as those of YOLO and timm do.
 
 Such a loader wraps its batch sampler in an object that repeats it, and yields ``len(batch sampler)`` batches for each
-epoch. So the share must replace the batch sampler inside that wrapper.
+epoch. So the shard must replace the batch sampler inside that wrapper.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def find_wrapped(loader: DataLoader[Any], original: object) -> str | None:
 
 
 class EpochShards:
-    """A batch sampler whose each use yields the share of the next epoch.
+    """A batch sampler whose each use yields the shard of the next epoch.
 
     Data workers read ahead, and not equally far on all machines. So an order depends only on the number of its epoch.
     """

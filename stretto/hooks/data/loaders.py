@@ -62,7 +62,7 @@ class Loaders:
             is_told = not source.trains and 0 < source.told_batches < source.batches - 1
             if is_told and _unknown_name(batches) and source.told_batches - (length_of(batches) or -1) in (0, 1):
                 raise UsageError(
-                    f"{_unknown_name(batches)} has the len() of this machine's share of {source}, so the data would be "
+                    f"{_unknown_name(batches)} has the len() of this machine's shard of {source}, so the data would be "
                     "divided twice, and a sampling rate or a privacy budget would be wrong. Give each machine its own "
                     "files, and add --data own."
                 )
@@ -91,7 +91,7 @@ class Loaders:
         return self.slices.cut(source, divide(whole, self.seat, source.order), source.order)
 
     def length(self, loader: DataLoader[Any], own_length: int) -> int:
-        """Return ``len(loader)``. With a sampler, the loader's own length is already that of the share."""
+        """Return ``len(loader)``. With a sampler, the loader's own length is already that of the shard."""
         source = self.sources.of(loader)
         if self.sources.may_train and not self.seat.controller.shares_steps:
             source.told_shard = self._divides_now(source)
@@ -99,7 +99,7 @@ class Loaders:
         return self.seat.count(own_length) if source.is_stream and self._divides_now(source) else own_length
 
     def start(self, loader: DataLoader[Any], make_iterator: Callable[[], Any]) -> tuple[Pass, Any]:
-        """Begin a pass. Return it, and an iterator over this machine's batches."""
+        """Begin a pass. Return it, and an iterator over this machine's micro-batches."""
         current = self._describe(loader)
         self._begin(current, batch_samplers_of(loader))
         if current.divided and current.source.is_stream:
@@ -124,7 +124,7 @@ class Loaders:
             self.seat.streams.end_pause()
 
     def _measure(self, current: Pass, layers: list[Any]) -> None:
-        """Find out how the batches of a rank cover the share of its machine."""
+        """Find out how the batches of a rank cover the shard of its machine."""
         *wrappers, batches = layers
         current.stride = math.prod(x.num_processes for x in wrappers if not getattr(x, "split_batches", True))
         if current.source.size and not current.source.is_stream and is_divided_by_samples(batches):
@@ -176,7 +176,7 @@ class Loaders:
         return _Batches(self, current, batches, looks_ahead and not has_process_group(), rest)
 
     def complete(self, current: Pass, loader: DataLoader[Any]) -> bool:
-        """At the end of a share, return whether the pass has only read. The next iterator then yields the rest."""
+        """At the end of a shard, return whether the pass has only read. The next iterator then yields the rest."""
         source = current.source
         order = current.order
         if self._may_skip_ahead(source) or self._may_load_ahead(source):
@@ -200,7 +200,7 @@ class Loaders:
         return self.sources.begins_training and not (self.progress.steps or source.is_guess or has_computed)
 
     def _may_load_ahead(self, source: Source) -> bool:
-        """The only data of the latest steps was a share that the script had read to its end, as ``list()`` does."""
+        """The only data of the latest steps was a shard that the script had read to its end, as ``list()`` does."""
         leading = self.progress.leading
         return leading is not None and leading.source is source and not source.trains
 
@@ -255,7 +255,7 @@ class Loaders:
                 "give each machine its own files and add --data own."
             )
         if not len(loader):
-            self._next_pass(made, None)  # refuses the empty share, whose endless repetition would hang
+            self._next_pass(made, None)  # refuses the empty shard, whose endless repetition would hang
 
     def _next_pass(self, made: _Made, last: Pass | None) -> Pass:
         if last is not None:

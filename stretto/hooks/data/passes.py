@@ -53,9 +53,9 @@ class Pass:
     ends_on_all_ranks: bool = True
     """Whether all ranks of the machine are known to reach the end at the same step."""
     stride: int = 1
-    """The positions in the machine's share that a batch of each rank covers."""
+    """The positions in the machine's shard that a batch of each rank covers."""
     samples: int | None = None
-    """In the machine's share. None if positions are batches."""
+    """In the machine's shard. None if positions are batches."""
     may_be_shortened: bool = False
     discarded: int = 0
     """The skipped batches that the loader reads all the same."""
@@ -220,7 +220,7 @@ class DataProgress:
 
     @property
     def max_shortening(self) -> int:
-        """The batches of an undivided pass, since each share has at least one; 0 if they are not known."""
+        """The batches of an undivided pass, since each shard has at least one; 0 if they are not known."""
         if (current := self.leading) is None or current.samples is None or not current.source.size:
             return 0
         return -(-current.source.size // current.stride)

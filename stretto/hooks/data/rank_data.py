@@ -171,7 +171,7 @@ class RankData:
         self._resumes.on_resume()
 
     def on_sync(self, order: DataOrder | None, shortfall: Shortfall | None = None) -> None:
-        """Note that the machines have compared their data, and follow what the run says about this share."""
+        """Note that the machines have compared their data, and follow what the run says about this shard."""
         self.comparisons.on_sync()
         self._bookmark.hand_on(shortfall)
         if order is not None and order.seed is None:
@@ -237,7 +237,7 @@ class RankData:
         inverse = float(1 / self._seat.turns.part)
         if current is None or not current.length:
             return inverse
-        batches = inverse * (current.length - 1) + 1  # (this share may have one batch more than the others)
+        batches = inverse * (current.length - 1) + 1  # (this shard may have one batch more than the others)
         if current.samples and current.source.size:
             batches = current.source.size // current.stride
         step = self._progress.batches_per_step

@@ -1,4 +1,4 @@
-"""One machine's share of an order. The script's samplers are never changed, so other loaders may use them too."""
+"""One machine's shard of an order. The script's samplers are never changed, so other loaders may use them too."""
 
 from __future__ import annotations
 
@@ -40,11 +40,11 @@ class Seat:
 
     @property
     def fills(self) -> bool:
-        """Whether a share that would lack a batch gets the last position of the epoch too. Then all end together."""
+        """Whether a shard that would lack a batch gets the last position of the epoch too. Then all end together."""
         return self.may_fill and self.turns.are_equal
 
     def count(self, length: int) -> int:
-        """Return the length of this machine's share, after filling."""
+        """Return the length of this machine's shard, after filling."""
         return -(-length // self.turns.period) if self.fills else self.turns.count(length)
 
     @property
@@ -54,7 +54,7 @@ class Seat:
 
 
 def divide(sampler: Any, seat: Seat, order: Order, *, is_padded: bool = False) -> Any:
-    """Return a sampler or batch sampler for this machine's share.
+    """Return a sampler or batch sampler for this machine's shard.
 
     The division lies beneath Accelerate's wrappers, which divide among ranks and skip batches. PyTorch's samplers are
     divided by samples, so machines may differ in batch size and ranks. Other samplers may put related samples side by
@@ -97,7 +97,7 @@ def find_rest(whole: Any, order: Order, seat: Seat, *, is_padded: bool = False) 
     own = len(divide(whole, seat, Order()))
     count = max(1, len(whole) - own)
     size = len(rest)
-    if whole.drop_last:  # (the share may have dropped some samples, too)
+    if whole.drop_last:  # (the shard may have dropped some samples, too)
         rest = [*rest, *islice(seat.turns.select(order.indices), own * whole.batch_size, None)]
         size = min(len(rest), count * whole.batch_size)
     batches = (rest[at * size // count : (at + 1) * size // count] for at in range(count))
@@ -169,14 +169,14 @@ def _follow(cursor: Cursor, batches: Iterator[Any]) -> Iterator[Any]:
 
 @dataclass
 class _RankShard:
-    """The ranks take turns in their machine's share, so that the share does not depend on their number."""
+    """The ranks take turns in their machine's shard, so that the shard does not depend on their number."""
 
     sampler: Any
     turns: Turns
     order: Order
 
     def __len__(self) -> int:
-        """As with more ranks, the last step is filled or dropped. Equal shares thus have equal lengths."""
+        """As with more ranks, the last step is filled or dropped. Equal shards thus have equal lengths."""
         size = len(self.sampler.dataset)
         shard = self.turns.part * size if self.turns.are_equal else self.turns.count(size)
         return (math.floor if self.sampler.drop_last else math.ceil)(shard / int(self.sampler.num_replicas))
@@ -197,7 +197,7 @@ class _RankShard:
 
 @dataclass
 class _SampleShard:
-    """A share of one of PyTorch's samplers. These use the global generator only for their first index."""
+    """A shard of one of PyTorch's samplers. These use the global generator only for their first index."""
 
     sampler: Any
     seat: Seat
@@ -251,7 +251,7 @@ class _LastPair:
 
 @dataclass
 class _BatchShard:
-    """A share of the batches of any batch sampler."""
+    """A shard of the batches of any batch sampler."""
 
     sampler: Any
     seat: Seat
@@ -271,7 +271,7 @@ class _BatchShard:
 class ShardIterator:
     """Reads the batches of all machines, and returns this machine's.
 
-    With equal shares, the inner iterator is equally far on all machines, and its saved state needs no addition.
+    With equal shards, the inner iterator is equally far on all machines, and its saved state needs no addition.
     """
 
     def __init__(
@@ -337,7 +337,7 @@ class ShardIterator:
 
 
 class StreamShard(ShardIterator):
-    """The share of a loader that has no sampler."""
+    """The shard of a loader that has no sampler."""
 
     def __next__(self) -> Any:
         return self._order.cursor.take(super().__next__)

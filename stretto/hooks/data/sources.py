@@ -45,9 +45,9 @@ class Source:
     evaluates: bool = False
     """Whether the present training has used it only without gradients."""
     told_shard: bool | None = None
-    """Whether its latest ``len()`` with gradients enabled was that of a share. None if there was none."""
+    """Whether its latest ``len()`` with gradients enabled was that of a shard. None if there was none."""
     told_batches: int = 0
-    """That length, if it was a share of samples."""
+    """That length, if it was a shard of samples."""
     is_of_set_up: bool = False
     """Whether it was made before the first step of a training. Later data may be made by each machine's own model."""
     may_be_generated: bool = False

@@ -1,7 +1,8 @@
 """The adapter of a script's own loop around ``Accelerator.accumulate()``.
 
-The script computes whatever its loader yields, so the loader yields only this machine's batches. That is right only for
-a loop that leaves the counting of batches to Accelerate. So the first step is whole, and shows what the loop does.
+The script computes whatever its loader yields, so the loader yields only this machine's micro-batches. That is right
+only for a loop that leaves the counting of batches to Accelerate. So the first step is whole, and shows what the loop
+does.
 """
 
 from __future__ import annotations
@@ -193,7 +194,7 @@ class AccelerateAdapter:
             self._controller.note_deviation(because(Cause.COUNTS_MICRO_BATCHES))
             self._context.say_once(
                 f"the script {sign}. If it ends after a number of batches, it makes more steps than alone, since it "
-                "gets only this machine's batches; let it count when accelerator.sync_gradients is true"
+                "gets only this machine's micro-batches; let it count when accelerator.sync_gradients is true"
             )
 
     @property

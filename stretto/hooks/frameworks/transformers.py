@@ -77,7 +77,7 @@ class _Training:
         self._slices: list[float | None] = []
         """One for each loaded micro-batch that ``Trainer`` has yet to give to ``training_step``."""
         self._micro_batches: list[_MicroBatch] = []
-        """Those that it has given in this step."""
+        """The micro-batches that it has given in this step."""
         self._count: int | None = None
         """The number of micro-batches in this step, once it is planned."""
         self._expected_step: int | None = None

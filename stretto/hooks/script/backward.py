@@ -19,7 +19,7 @@ class BackwardPasses:
         self._unscaled: object = None
         self._since_step = 0
         self._steps = Counter[int]()
-        """How many steps have followed each number of passes."""
+        """How many steps have followed each number of backward passes."""
 
     def on_scale(self, scaler: object, loss: object) -> None:
         """A ``GradScaler`` multiplies this loss."""
@@ -38,7 +38,7 @@ class BackwardPasses:
 
     @property
     def loss(self) -> float | None:
-        """That of the latest pass. Reading it waits for the device, as each meeting does anyway."""
+        """The loss of the latest backward pass. Reading it waits for the device, as each sync point does anyway."""
         return None if self._loss is None or self._loss.is_meta else float(local_part(self._loss))
 
     def count_step(self) -> None:
@@ -47,7 +47,7 @@ class BackwardPasses:
 
     @property
     def skipped_steps(self) -> int:
-        """How often the usual number of passes went by without a step, as after an overflow of float16."""
+        """How often the usual number of backward passes went by without a step, as after an overflow of float16."""
         usual = self._steps.most_common(1)[0][0] if self._steps else 0
         if not usual:
             return 0

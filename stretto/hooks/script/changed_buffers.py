@@ -25,7 +25,7 @@ class _Found(NamedTuple):
 
 
 class ChangedBuffers:
-    """A follower is named by the class of its module, its key, its form, and its number among those that are alike.
+    """A tensor is named by the class of its module, its key, its form, and its number among those that are alike.
 
     So a wrapper such as DDP, which only one machine may have, changes no name. Trained tensors are counted too, since a
     script that lags may not train all of them yet.
@@ -63,7 +63,7 @@ class ChangedBuffers:
             self._healed.discard(name)
 
     def heal(self, optimizers: Sequence[Optimizer]) -> None:
-        """Make them finite, so that the script can compute again. The end of the pass brings those of the others."""
+        """Make them finite, so that the script can compute again. The end of the epoch brings those of the others."""
         self._find(optimizers)
         for name, (x, has_changed, _) in self._found.items():
             if has_changed and x.is_floating_point() and x.itemsize > 1:

@@ -103,7 +103,7 @@ class MachineConnection:
             self._is_waiting = False
 
     def propose(self, proposal: Proposal) -> bool:
-        """Return whether all ranks make this proposal. If only some came to a meeting, the others would hang."""
+        """Return whether all ranks make this proposal. If only some came to a sync point, the others would hang."""
         try:
             return not self._connection.closed and isinstance(self._ask(encode(proposal)), Proposal)
         except BaseException:

@@ -1,4 +1,4 @@
-"""The gradients of one rank as one flat vector, which machines can sum."""
+"""The gradients of one rank as one flat vector, which machines can all-reduce."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""All that one rank holds of the model, and what a meeting with the machine process does to it."""
+"""All that one rank holds of the model, and what a sync point with the machine process does to it."""
 
 from __future__ import annotations
 

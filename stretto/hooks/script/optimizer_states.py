@@ -59,7 +59,7 @@ def _is_like(x: object, p: object) -> bool:
 
 
 class OptimizerStates:
-    """Changes trained tensors during one meeting.
+    """Changes trained tensors during one sync point.
 
     Master weights move along, and so does the second sequence of a schedule-free optimizer. Otherwise the next steps
     would pull the weights back.

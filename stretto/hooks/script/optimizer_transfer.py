@@ -15,21 +15,21 @@ from ..messages import StateTensor
 from .parts import local_part, plain_parts
 
 _SCHEDULED: Final = ("lr", "momentum", "weight_decay")
-"""The script has yet to pass some steps, in which its own schedule sets these."""
+"""The script has yet to fast-forward through some steps, in which its own schedule sets these."""
 
 
 _ENTRY: Final = re.compile(r"state of (\S+ \S+) (\w+)(?: torch\.(\w+) (\[.*\]))?")
 
 
 class Companions(NamedTuple):
-    """What decides about an optimizer's steps, and depends on steps or evaluations that a script has passed."""
+    """What decides about an optimizer's steps, and depends on steps or evaluations that a script has skipped."""
 
     scaler: Any = None
     plateaus: Sequence[Any] = ()
 
 
 class OptimizerTransfer:
-    """Lasts for one meeting. ``trained``: the tensors of the optimizers, by name."""
+    """Lasts for one sync point. ``trained``: the tensors of the optimizers, by name."""
 
     def __init__(self, optimizers: Sequence[Optimizer], trained: Mapping[str, Tensor], companions: Companions) -> None:
         scaler, plateaus = companions

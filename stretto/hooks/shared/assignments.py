@@ -1,7 +1,7 @@
-"""Which batches and samples of a shared step belong to which machine. All machines compute the same.
+"""Which micro-batches and samples of a shared step belong to which machine. All machines compute the same.
 
-If a step has at least as many batches as there are machines, each machine gets whole batches. Otherwise the machines
-form *groups*. Each group gets whole batches, and each of its machines a slice of them.
+If a step has at least as many micro-batches as there are machines, each machine gets whole micro-batches. Otherwise the
+machines form *groups*. Each group gets whole micro-batches, and each of its machines a slice of them.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from typing import Final
 from ..encoding import Message
 
 _GOLDEN: Final = Fraction(610, 987)
-"""Its multiples spread evenly, so an odd batch goes to each machine in turn."""
+"""Its multiples spread evenly, so an odd micro-batch goes to each machine in turn."""
 
 
 @dataclass(frozen=True)
 class Assignment(Message):
-    """From step ``start`` on, the machines train these ``fractions`` of each step. The parts add up to 1."""
+    """From step ``start`` on, the machines train these ``fractions`` of each step. The fractions add up to 1."""
 
     start: int
     fractions: tuple[float, ...]
@@ -41,7 +41,7 @@ class StepAssignment:
 
     Attributes:
         micro_batches: their numbers in the step. A step may be too short for all machines.
-        group, place: the parts of the machines that slice these batches, and which of them is this machine's.
+        group, place: the fractions of the machines that slice these micro-batches, and which of them is this machine's.
     """
 
     micro_batches: range = range(0)
@@ -50,7 +50,7 @@ class StepAssignment:
 
     @property
     def slice_fraction(self) -> float:
-        """The part that this machine has of each of its batches, on average."""
+        """The fraction that this machine has of each of its micro-batches, on average."""
         return self.group[self.place] / sum(self.group)
 
     def slice(self, samples: int, batch_size: int, turn: int) -> range:
@@ -64,9 +64,9 @@ def least_slice(batch_size: int, machines: int) -> int:
 
 
 def assign_step(assignment: Assignment, machine: int, step: int, micro_batches: int, usual: int) -> StepAssignment:
-    """Return a machine's part of a step with this number of ``micro_batches``. A whole step has the ``usual`` number.
+    """Return a machine's work in a step of so many ``micro_batches``. A whole step has the ``usual`` number.
 
-    >>> [len(assign_step(Deal(0, (1 / 3,) * 3), 0, step, 8, 8).batches) for step in range(1, 7)]
+    >>> [len(assign_step(Assignment(0, (1 / 3,) * 3), 0, step, 8, 8).micro_batches) for step in range(1, 7)]
     [3, 2, 3, 3, 2, 3]
     """
     if not assignment.fraction_of(machine):
@@ -84,7 +84,7 @@ def assign_step(assignment: Assignment, machine: int, step: int, micro_batches: 
 
 
 def fit(speeds: Sequence[float], micro_batches: int, batch_size: int) -> tuple[float, ...]:
-    """Return the parts that come closest to these speeds. Each machine with a speed has something in each step.
+    """Return the fractions that come closest to these speeds. Each machine with a speed has something in each step.
 
     >>> fit([10, 10, 1, 0], 4, 1)
     (0.375, 0.375, 0.25, 0.0)

@@ -20,14 +20,14 @@ class Recipe(Message):
     """The defaults describe a plain loop.
 
     Attributes:
-        framework: that runs the loop.
-        micro_batches: of a step, as far as the framework lets them be dealt.
-        batch_size: of one rank; 0 if it is not fixed.
-        slices: into how many a batch can be cut.
+        framework: the name of the framework that runs the loop.
+        micro_batches: their number in a step, as far as the framework lets them be assigned.
+        batch_size: the samples in a micro-batch of one rank; 0 if it is not fixed.
+        slices: into how many slices a micro-batch can be cut.
         is_mean: whether the loss is known to be a mean over independent samples or tokens.
-        steps: of the whole training on one machine; 0 if that is not known.
-        last_step: if the training ends by steps.
-        warm_up: its steps, if the script names their number.
+        steps: the length of the whole training on one machine; 0 if that is not known.
+        last_step: the number of the last step, if the training ends by steps.
+        warm_up: the steps of the warm-up, if the script names their number.
         counts_steps: whether the framework tells the number of each step.
         checkpoint: the kind of epochs of the checkpoint that the script resumes, if that is known.
     """

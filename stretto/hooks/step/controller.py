@@ -227,7 +227,7 @@ class StepController:
             self._loss_scale = plan.slice_fraction if sliced is None else sliced
 
     def loss_scale(self, sliced: float | None = None) -> float:
-        """Return the factor on the loss of this backward pass. ``sliced`` describes the latest batch of a plain loop."""
+        """Return the factor on the loss of this backward pass. ``sliced`` describes a plain loop's batch."""
         if self.plan is not None:
             return self._loss_scale
         if not self.all_reduces or sliced is None or self.recipe.micro_batches > 1:

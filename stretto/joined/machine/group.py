@@ -30,7 +30,7 @@ class AgentGroup:
 
     @property
     def labels(self) -> Sequence[int]:
-        """Of all members, the oldest first."""
+        """The labels of all members, the oldest first."""
         return self._agent.members.labels
 
     @property

@@ -31,7 +31,7 @@ class LifeCycle:
         self.exit_code: int | None = None
 
     def on_release(self, steps: int = 0) -> None:
-        """The ranks go on, and have made this number of steps since their last meeting."""
+        """The ranks go on, and have made this number of steps since their last sync point."""
         self._seen_steps = steps
         self._active_at = self._now()
 

@@ -62,7 +62,7 @@ class Model:
         self.slots: dict[Slot, Tensor] = {}
         self._parameters: dict[Block, nn.Parameter] = {}
         self._blocks: dict[int, Block] = {}
-        """By the ``id`` of their parameters."""
+        """The blocks, by the ``id`` of their parameters."""
         self._stages = 0
         self._has_returned = False
         """Whether the last exchange has already done what :meth:`join` does."""
@@ -79,7 +79,7 @@ class Model:
 
     @property
     def steps_to_exchange(self) -> int:
-        """With a named strategy."""
+        """The steps until a named strategy exchanges next."""
         return steps_to_next_exchange(self._agent.strategy, self._agent.steps)
 
     @property
@@ -312,7 +312,7 @@ class Model:
         return [block for key, block in self._blocks.items() if key in ids]
 
     def share(self, bucket: Bucket, script: Script | None, weight: float) -> None:
-        """Give the script these followers. If a source is lost meanwhile, all scripts keep their own."""
+        """Give the script these tensors. If a source is lost meanwhile, all scripts keep their own."""
         [(start, raw)] = self._memory.scratch([torch.empty(bucket.nbytes, dtype=torch.uint8, device="meta")])
         starts = accumulate((x.nbytes for x in bucket.tensors), initial=start)
         offsets = {x.name: at for x, at in zip(bucket.tensors, starts, strict=False)}

@@ -21,7 +21,7 @@ from stretto.hooks.messages import Arrival, Order, Proposal, Refuse, Resume
 
 T = TypeVar("T", Arrival, Gradients)
 _PATIENCE: Final = 600.0
-"""Seconds that the first rank at a meeting waits for the last one. They have just averaged their gradients."""
+"""Seconds that the first rank at a sync point waits for the last one. They have just averaged their gradients."""
 _PROPOSAL_SECONDS: Final = 10.0
 """After this time, the other ranks are taken to have gone on."""
 _CREDENTIALS: Final = struct.Struct("3i")
@@ -39,8 +39,8 @@ class Ranks:
 
     Attributes:
         address: of the Unix socket, in the abstract namespace.
-        have_ended: whether a rank has ended after a meeting. The other ranks then train on by themselves.
-        answers: of each rank to its latest order.
+        have_ended: whether a rank has ended after a sync point. The other ranks then train on by themselves.
+        answers: each rank's answer to its latest order.
     """
 
     def __init__(self, memory_file: int) -> None:
@@ -53,7 +53,7 @@ class Ranks:
         self._connections: dict[Connection, int | None] = {}
         """Each with its rank, once it has arrived."""
         self._former: set[Connection] = set()
-        """Those of a world that has lost a rank."""
+        """The connections of a world that has lost a rank."""
         self._lifelines: list[int] = []
         """A pipe to each rank. The kernel kills the rank when its pipe is closed."""
         self._arrivals: dict[int, Arrival | Gradients] = {}
@@ -72,7 +72,7 @@ class Ranks:
 
     @property
     def gradients(self) -> list[Gradients] | None:
-        """What each rank has sent, if all ranks wait for a sum."""
+        """What each rank has sent, if all ranks wait for an all-reduce."""
         return self._find_all(Gradients)
 
     def _find_all(self, kind: type[T]) -> list[T] | None:
@@ -189,7 +189,7 @@ class Ranks:
         return True
 
     def release(self, order: Resume | Proceed | Refuse) -> None:
-        """End the meeting."""
+        """End the sync point."""
         for connection, rank in self._connections.items():
             if rank in self._arrivals:
                 _send(connection, order)

@@ -51,13 +51,13 @@ _MEASURED_ROUNDS: Final = 9
 
 
 class RunningScript:
-    """Trains one share of the data.
+    """Trains one shard of the data.
 
     Attributes:
         config: with which each start of the command begins.
         report: what its ranks have sent, while they wait in an optimizer step.
         buffers: the latest copies, which each start of the command gets back.
-        released_at: when its ranks last went on after a meeting or a sum, by ``time.monotonic``.
+        released_at: when its ranks last went on after a sync point or an all-reduce, by ``time.monotonic``.
     """
 
     def __init__(self, launch: Launch, config: RunConfig, machine: int, memory: SharedMemory) -> None:
@@ -95,7 +95,7 @@ class RunningScript:
 
     @property
     def exit_code(self) -> int | None:
-        """Of the command, if it has ended."""
+        """The command's exit code, if it has ended."""
         return self._life.exit_code
 
     @property
@@ -105,7 +105,7 @@ class RunningScript:
 
     @property
     def has_stepped(self) -> bool:
-        """Whether an optimizer has changed weights since the last meeting."""
+        """Whether an optimizer has changed weights since the last sync point."""
         return self._memory.has_stepped
 
     @property
@@ -114,7 +114,7 @@ class RunningScript:
 
     @property
     def checksum(self) -> int:
-        """Of the model with which it has ended; 0 if a rank has not told, as after ``os._exit()``."""
+        """The checksum of the model with which it has ended; 0 if a rank has not told, as after ``os._exit()``."""
         found = [self._memory.checksum_of(ranks[0]) for ranks in find_replicas(self._holders)]
         return sum(found) if all(found) else 0
 
@@ -176,7 +176,7 @@ class RunningScript:
         self.names = self.names | {place: name for arrival in arrivals for place, name in arrival.names.items()}
         self.buffers = self.buffers | first.buffers
         trained = {name for arrival in arrivals for name in arrival.trained}
-        if first.pause_seconds and first.steps > 1:  # (a script evaluates and saves between two passes)
+        if first.pause_seconds and first.steps > 1:  # (a script evaluates and saves between two epochs)
             self._step_seconds.append((first.seconds - first.pause_seconds) / (first.steps - 1))
         elif (timed := first.steps - is_first) > 0:
             self._step_seconds.append(first.seconds / timed)
@@ -246,7 +246,7 @@ class RunningScript:
         self._order(orders)
 
     def copy_state(self, offsets: Mapping[str, int], *, writes: bool) -> None:
-        """Let the ranks write these followers into the shared memory, or read them."""
+        """Let the ranks write these tensors into the shared memory, or read them."""
         self._order(self._state_holders.orders(offsets, writes=writes))
 
     def list_optimizer_state(self) -> list[StateTensor]:
@@ -279,11 +279,11 @@ class RunningScript:
         self.released_at = time.monotonic()
         self._ranks.release(order)
 
-    # In a sum of gradients
+    # In an all-reduce
 
     @property
     def gradients(self) -> Gradients | None:
-        """What the ranks have sent, in one, while they wait for a sum."""
+        """What the ranks have sent, in one, while they wait for an all-reduce."""
         if (sent := self._ranks.gradients) is None:
             return None
         are_equal = len({(x.numel, x.content) for x in sent}) == 1

@@ -1,4 +1,4 @@
-"""Which ranks of a script hold which followers."""
+"""Which ranks of a script hold which buffers and optimizer state."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def find_replicas(holders: Mapping[Slot, Sequence[int]]) -> list[list[int]]:
 
 
 class StateHolders:
-    """The first rank of each group of ``replicas`` offers its followers, and all its ranks get the result."""
+    """The first rank of each group of ``replicas`` offers its tensors, and all its ranks get the result."""
 
     def __init__(self, by_rank: Mapping[int, Sequence[StateTensor]], replicas: Sequence[Sequence[int]]) -> None:
         self._replicas = replicas

@@ -21,7 +21,7 @@ class Disk:
     """This one keeps nothing. See :class:`stretto.joined.machine.disk.ThisDisk`."""
 
     def restore(self) -> tuple[RunState, int | None] | None:
-        """Give all machines the latest saved weights. Return their state, and the share that this machine had.
+        """Give all machines the latest saved weights. Return their state, and the shard that this machine had.
 
         All machines that begin together call it. Returns None if none has saved anything.
         """
@@ -39,11 +39,11 @@ class Disk:
         return change()
 
     def has_output(self, machine: int, leader: Status | None) -> bool:
-        """Return whether the command for this share may start. It may need the files of the leader first."""
+        """Return whether the command for this shard may start. It may need the files of the leader first."""
         return True
 
     def deliver(self, holders: Sequence[Status], machine: int | None, state: RunState) -> bool:
-        """Bring the files of the final model to the user. All machines call it, each with its own share.
+        """Bring the files of the final model to the user. All machines call it, each with its own shard.
 
         Args:
             holders: the machines that have the final model, the leader first.

@@ -1,4 +1,4 @@
-"""How far the run has trained each share of the data, whichever scripts have done it.
+"""How far the run has trained each shard of the data, whichever scripts have done it.
 
 A script counts its epochs and samples from its own start. When it first reports, it is placed in the epochs of the
 run. It leaves out trained samples only if that place is certain.
@@ -21,7 +21,7 @@ _KEPT_GAPS: Final = 16
 
 
 class Mark(NamedTuple):
-    """A place in a share."""
+    """A place in a shard."""
 
     epoch: int = 0
     position: int = 0
@@ -33,14 +33,14 @@ class Mark(NamedTuple):
 
 
 class Reader(Struct, frozen=True, kw_only=True, array_like=True):
-    """The script that has a share now.
+    """The script that has a shard now.
 
     Attributes:
         is_fresh: whether it has begun with the weights that the run began with, and so counts epochs as the run does.
         offset: the run's epoch minus its own. None until it is placed.
         is_guessed: whether that offset may be wrong.
         mark, trained: from its latest reading.
-        ends_early: whether that was at the end of a shortened pass.
+        ends_early: whether that was at the end of a shortened epoch.
         may_skip: False if the script before it failed there, perhaps because it needs ``len(loader)`` batches.
     """
 
@@ -57,7 +57,7 @@ class Shard(Struct, frozen=True, kw_only=True, array_like=True):
     """One machine's part of the data.
 
     Attributes:
-        mark: the shared weights have nothing that lies beyond it. None until a script has read the share.
+        mark: the shared weights have nothing that lies beyond it. None until a script has read the shard.
         size: in the latest epoch; 0 if that is not known.
         trained, missed: the positions before the mark that the shared weights have, and lack.
         repeated: how often a position before the mark was trained.
@@ -82,9 +82,9 @@ class Ledger(Struct, frozen=True, kw_only=True):
         orders: the digest and the seed of the order, for the last epochs.
         is_regular: see :class:`Reading`.
         is_exact: whether all scripts had the run's orders and units, at certain places.
-        vacant: the shares without a running script.
+        vacant: the shards without a running script.
         rearranged: the latest epoch that began with a backlog. A script that starts in it cannot know its order.
-        taken_over: by share, the latest such epoch in which the share was vacant.
+        taken_over: by shard, the latest such epoch in which the shard was vacant.
     """
 
     shards: dict[int, Shard] = {}
@@ -98,7 +98,7 @@ class Ledger(Struct, frozen=True, kw_only=True):
     taken_over: dict[int, int] = {}
 
     def beginning(self, size: int) -> Mark:
-        """Return where the run began in a share of this size."""
+        """Return where the run began in a shard of this size."""
         first = self.first or Reading()
         return Mark(first.epoch, first.position * size // first.size if first.size else first.position)
 

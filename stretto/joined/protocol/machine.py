@@ -37,7 +37,7 @@ from stretto.joined.protocol.sync_points import SyncPoints
 _STEPPING_SECONDS: Final = 10.0
 """A machine whose script takes longer for its steps tells the others that it is still there."""
 _IDLE_SECONDS: Final = 1.0
-"""The same while scripts only start or end."""
+"""The same interval while scripts only start or end."""
 
 
 class Machine:
@@ -50,7 +50,7 @@ class Machine:
     def __init__(self, host: Host, group: Group, weights: Weights, disk: Disk | None = None) -> None:
         self._disk = disk or Disk()
         self._share: int | None = None
-        """The share of this machine, also while its command has yet to start."""
+        """The shard of this machine, also while its command has yet to start."""
         self._host = host
         self._group = group
         self._weights = weights
@@ -73,7 +73,7 @@ class Machine:
 
     @property
     def script(self) -> Script | None:
-        """None while this machine has no share of the data."""
+        """None while this machine has no shard of the data."""
         sync_points = self._sync_points
         return sync_points.script if sync_points is not None else None
 
@@ -208,7 +208,7 @@ class Machine:
         return [replace(status, lacks_state=False) for status in left] if sender in found else left
 
     def _follow_assignment(self, statuses: Sequence[Status]) -> list[Status]:
-        """Start the command if this machine has got a share of the data. Return the statuses with these shares."""
+        """Start the command if this machine has got a shard of the data. Return the statuses with these shards."""
         config = self._weights.config
         script = self.script
         if (count := division_of(config).count_machines(self.state, statuses)) != config.machines:

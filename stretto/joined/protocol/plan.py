@@ -31,7 +31,7 @@ _WRONG_RATE: Final = 0.1
 _OUT_OF_LINE: Final = 20.0
 """An update is rejected if its norm is this many times that of the others, and that of all recent ones."""
 _NORM_DECAY: Final = 0.99
-"""For each step."""
+"""The factor by which the largest recent norm fades in each step."""
 
 NewSlots: TypeAlias = Mapping[Slot, tuple[int, int]]
 """Slots that the run does not have yet, each with the machine whose values win, and their checksum."""
@@ -207,7 +207,7 @@ def _find_lag(
 def _after_jump(
     state: RunState, participants: Sequence[Participant], reach: Mapping[int, int]
 ) -> dict[int, ReplicaProgress]:
-    """Return the progress of all replicas. If a script has resumed from a checkpoint ahead of the run, all others lag."""
+    """Return the replicas' progress. If a script has resumed from a checkpoint ahead of the run, all others lag."""
     known = max([state.global_step, *(reach[one.machine] for one in participants if not one.report.is_first)])
     gap = max(0, max(reach.values()) - known)
     return {machine: structs.replace(own, missed=own.missed + gap) for machine, own in state.replicas.items()}

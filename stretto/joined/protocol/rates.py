@@ -18,7 +18,7 @@ _RAMP_STEPS: Final = 32
 _MAX_MACHINES: Final = 8
 """More machines were not measured, and get the factor of this number."""
 _TOLERANCE: Final = 0.05
-"""A schedule gives slightly different rates to machines whose passes differ by a step."""
+"""A schedule gives slightly different rates to machines whose epochs differ by a step."""
 
 
 def _pairs(one: Rates, other: Rates) -> list[tuple[float, float]]:

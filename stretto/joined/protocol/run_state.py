@@ -27,8 +27,9 @@ class RunConfig(Struct, kw_only=True):
         has_given_shares: whether ``--share`` has set them.
         fills_shares: whether equal shares get the same number of batches. In earlier releases, they did not.
         division: empty until the scripts have shown what ``--divide`` means for them.
-        shape: of a shared step; see :class:`~stretto.hooks.shared.recipes.Recipe`.
-        strategy: the first one.
+        shape: the batch size, accumulation and world size of a shared step; see
+            :class:`~stretto.hooks.shared.recipes.Recipe`.
+        strategy: the text of the strategy with which the agents began.
         frozen: the packed description of the frozen weights; empty if it cannot be compared.
         stages: the first slots, and those that were added each time.
     """
@@ -114,12 +115,12 @@ class RunState(Struct, frozen=True, kw_only=True):
         has_old_rates: whether that script was missing from the last round.
         idle: the tensors that the furthest scripts keep frozen.
         factor: the default factor on the learning rates.
-        steps: those that all rounds have covered.
+        steps: the steps that all rounds have covered.
         intervals: how often the last fragment was exchanged.
         agreement: the cosine between the updates of two machines, lately.
-        cadence: of the default strategy.
+        cadence: how often DiLoCo exchanges.
         ages: for each fragment of the default strategy, the steps since its last exchange.
-        next_fragment: the first one of the next round.
+        next_fragment: the first fragment of the next round.
         delay: the seconds that a gather takes.
         usual_norm: the largest norm of an update lately.
         calls: how often the machines have called for a full round since the last round.

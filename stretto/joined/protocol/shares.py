@@ -1,4 +1,4 @@
-"""Which machine trains which share of the data, and how large the shares are.
+"""Which machine trains which shard of the data, and how large the shares are.
 
 Without ``--share``, the sizes follow the first source that all machines have: the best speeds in the last finished run
 of this command, the shares of the last run, a benchmark of the GPUs, or their count. The first two count only if no
@@ -28,11 +28,11 @@ class Speed(Struct, frozen=True, kw_only=True):
 
     Attributes:
         given: the value of ``--share``.
-        measured: passes over all data in a second, in the last finished run of this command.
+        measured: epochs in a second, in the last finished run of this command.
         former_share, former_shares: its own and those of all, in the last run of as many machines in this folder.
         has_other_gpus: whether it had another number of GPUs then.
         has_unfilled_shares: whether the last run in this folder has divided epochs without filling the shares.
-        flops: of its GPUs.
+        flops: the measured speed of its GPUs.
     """
 
     given: float = 0.0
@@ -46,7 +46,7 @@ class Speed(Struct, frozen=True, kw_only=True):
 
 
 def assign_machines(statuses: Sequence[Status], machines: int) -> dict[int, int]:
-    """Return the share of the data of each agent that gets one, by label. The oldest agent comes first in ``statuses``.
+    """Return the shard of the data of each agent that gets one, by label. The oldest agent comes first in ``statuses``.
 
     An agent keeps its share. A new one gets the share with its own number if that is free, and else any free one.
     """

@@ -9,17 +9,17 @@ from stretto.hooks.shared.reasons import Reason
 
 
 class Sharing(Struct, frozen=True, kw_only=True):
-    """The parts of the steps, and how much of them the shared weights have.
+    """The fractions of the steps, and how much of them the shared weights have.
 
     Attributes:
         assignments: the earliest one first. Empty before the first round.
-        machines: how many have got a number.
+        machines: how many machines have got a number.
         first: the step after which the run has begun.
         last_full_sync: the step of the latest round after which a script could evaluate or save.
-        settled: for each machine, the step up to which its part is in the shared weights, or counted as missed.
-        missed: in steps.
-        samples: of a step on average; 0 if that is not known.
-        epoch: how many the leader has trained.
+        settled: for each machine, the step up to which its fraction is in the shared weights, or counted as missed.
+        missed: how many steps' worth of samples the weights lack.
+        samples: their number in a step on average; 0 if that is not known.
+        epoch: how many epochs the leader has trained.
         origin: a checksum of the weights with which a script begins whose count of steps is the run's.
         speeds: the steps that each machine would make in a second, with the step in which that was measured.
         returned: the machines whose scripts have caught up.
@@ -42,7 +42,7 @@ class Sharing(Struct, frozen=True, kw_only=True):
     had_other_data: bool = False
 
     def work(self, machine: int, after: int, until: int) -> float:
-        """Return the sum of a machine's parts of these steps."""
+        """Return the sum of a machine's fractions of these steps."""
         total = 0.0
         for assignment in reversed(self.assignments):
             before = after if assignment is self.assignments[0] else max(after, assignment.start - 1)

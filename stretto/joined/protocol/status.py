@@ -16,14 +16,14 @@ from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import RunState
 
 State: TypeAlias = Literal["spare", "starting", "stepping", "waiting", "ending", "finished", "failed"]
-"""``spare``: no share of the data is free; ``starting``: the script has yet to make its first steps; ``waiting``: it
+"""``spare``: no shard of the data is free; ``starting``: the script has yet to make its first steps; ``waiting``: it
 has made its steps for the next round; ``ending``: its ranks have ended, but not its command.
 """
 RUNNING: tuple[State, ...] = ("starting", "stepping", "waiting", "ending")
 
 
 class Effort(Struct, frozen=True, array_like=True):
-    """The steps of a script since its start, and its seconds outside and inside meetings."""
+    """The steps of a script since its start, and its seconds outside and inside sync points."""
 
     steps: int = 0
     working: float = 0.0
@@ -31,7 +31,7 @@ class Effort(Struct, frozen=True, array_like=True):
 
 
 class Overhead(Struct, frozen=True, array_like=True):
-    """The seconds that Stretto takes from a script: in a step, in a meeting, and to write and read all weights."""
+    """The seconds that Stretto takes from a script: in a step, at a sync point, and to write and read all weights."""
 
     step: float = 0.0
     sync_point: float = 0.0
@@ -42,7 +42,7 @@ class Report(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The arrivals of a machine's ranks, in one. See :class:`~stretto.hooks.messages.Arrival`.
 
     Attributes:
-        steps: since the last round.
+        steps: how many it has made since the last round.
         is_first: whether this start of the script has not arrived before.
         new: the slots that it has begun to train, each with the checksum of its initial values.
         idle: the tensors that it has trained before, and has kept frozen since the last round.
@@ -84,18 +84,18 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         label: its number as an agent.
         host: its host name; empty if it is imitated.
-        machine: its share of the data; None for a spare.
+        machine: its shard of the data; None for a spare.
         global_step: the steps of its script.
         quiet_seconds: for how long its script has made no step, or has been ended.
-        report: if it is waiting.
-        gradients: if its script waits for their sum. ``ranks`` is the number of different vectors that it has.
-        norm: of its update, if it has taken the fragments that are due from its script.
+        report: what its script has said, if that is at a sync point.
+        gradients: if its script waits for their all-reduce. ``ranks`` is the number of different vectors that it has.
+        norm: the norm of its update, if it has taken the fragments that are due from its script.
         is_released: whether its script has gone on since the report.
         lacks_state: whether it has just joined or returned.
         sees_newcomer: whether a machine waits to join.
         state_of_script: if the script has finished, the state of the run when it last got weights.
         has_shared_weights: whether its script has ended with weights that all machines had.
-        checksum: of the model with which its script has ended; 0 if that is not known.
+        checksum: that of the model with which its script has ended; 0 if that is not known.
         folder: in which its script has run, if that has finished.
         error: why the run cannot go on.
         sketch: a random projection of its update, in the first intervals.
@@ -131,7 +131,7 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def name(self) -> str:
-        """Its share of the data, with its host."""
+        """Its shard of the data, with its host."""
         return f"{self.machine} ({self.host})" if self.host else str(self.machine)
 
 

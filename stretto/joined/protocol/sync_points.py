@@ -1,7 +1,7 @@
 """What a machine does with its own script when the ranks have arrived.
 
-In a *passing* meeting, the ranks add the correction of the last round, write the fragments of the next one, and train
-on. That needs nothing but the state of the run. In any other meeting, the ranks wait until the round has ended.
+At a sync point of a partial round, the ranks add the correction of the last round, write the fragments of the next one,
+and train on. That needs nothing but the state of the run. At any other one, the ranks wait until the round has ended.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class SyncPoints:
     """Owns the offer of this machine, from the arrival of its ranks until a round has taken it.
 
     Attributes:
-        report: of the offer; None if there is no offer.
+        report: describes the offer; None if there is no offer.
         is_released: whether the script has gone on since the offer.
     """
 
@@ -38,7 +38,7 @@ class SyncPoints:
         self._norm: float | None = None
         self._corrections: dict[Block, int] = {}
         self._earlier_steps = 0
-        """Of offers that were withdrawn."""
+        """The steps of offers that were withdrawn."""
         self._credit = 0.0
         """The part of a step that rounding has taken from the script."""
         self._sketch: list[float] = []
@@ -48,7 +48,7 @@ class SyncPoints:
         self._has_shared_weights = False
 
     def wait(self, seconds: float, state: RunState) -> None:
-        """Wait at most this long for the ranks, and meet them if they come."""
+        """Wait at most this long for the ranks, and serve them if they come."""
         if self.is_released:
             return
         self.script.wait(0.0 if self.report else seconds)

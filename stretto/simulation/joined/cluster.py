@@ -153,7 +153,7 @@ class JoinedCluster(SimulatedCluster):
         running = [m.script.command for m in members if m.script is not None and not m.script.has_exited]
         hung = [command for command in running if command.hangs_until == math.inf]
         state = self.observer.snapshots[-1].state if hung else RunState()
-        seated = {machine for machine, own in state.replicas.items() if not own.is_behind}
-        level = [command for command in running if command.machine in seated or not state.sharing.assignments]
-        is_stuck = hung and (set(level or running) <= set(hung) or not state.round)
+        admitted = {machine for machine, own in state.replicas.items() if not own.is_behind}
+        active = [command for command in running if command.machine in admitted or not state.sharing.assignments]
+        is_stuck = hung and (set(active or running) <= set(hung) or not state.round)
         return super()._find_obstacle() or ("script hangs" if is_stuck else "")

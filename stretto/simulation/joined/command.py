@@ -37,16 +37,16 @@ class ToyCommand:
 
     Attributes:
         weights: a row for each tensor, and a last one for the buffer.
-        moment: the state of its optimizer, which counts the steps that it has applied.
+        optimizer_state: the state of its optimizer, which counts the steps that it has applied.
         rows: of the slots that it has reported.
         start: the checkpoint that it has loaded, or an empty one.
         cells: that it has computed, with those of the checkpoint.
-        report, offer: while it waits for a round, or for the sum of its ``gradient``.
+        report, offer: while it waits for a round, or for the all-reduce of its ``gradient``.
         answer: the reply to its latest offer.
         controller: the one that the hooks of a real script have.
         computes_nan: its next step makes its weights NaN.
         hangs_until: it makes no step before this time.
-        waited: its seconds in meetings.
+        waited: its seconds in sync points.
         slowdown: the factor on the time of its shared steps.
     """
 
@@ -69,7 +69,7 @@ class ToyCommand:
         self.weights = self.start.weights.copy()
         self.cells = list(self.start.cells)
         self.gradient = np.zeros(training.cells, np.float32)
-        self.moment = np.array([self.start.moment], np.float32)
+        self.optimizer_state = np.array([self.start.optimizer_state], np.float32)
         self.controller = StepController(settings)
         self.controller.begin_training(loaded_steps=self.start.global_step)
         self.rows: dict[Slot, int] = {}

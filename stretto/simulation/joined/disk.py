@@ -30,7 +30,7 @@ class Checkpoint(NamedTuple):
     cells: tuple[int, ...] = ()
     epoch: int = 0
     batch: int = 0
-    moment: float = 0.0
+    optimizer_state: float = 0.0
 
 
 @dataclass(slots=True)

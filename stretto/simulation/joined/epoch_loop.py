@@ -45,7 +45,7 @@ class EpochLoop:
         command.save(Checkpoint(command.weights.copy(), command.global_step, tuple(command.cells), self._epoch, batch))
 
     def _find_batch(self) -> None:
-        """As with the hooks, a shortened pass keeps its first and its last batch."""
+        """As with the hooks, a shortened epoch keeps its first and its last batch."""
         if self._batch == self._size:
             self._epoch = self._epoch + 1
             self._batch = 0

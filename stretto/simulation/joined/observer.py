@@ -15,7 +15,7 @@ from stretto.simulation.joined.training import COUNTING, ROUNDING, Step, ToyTrai
 
 _IDLE_GATHERS = 40
 _IDLE_SECONDS = 20.0
-"""Machines that gather so often in this time, and make neither a round nor a sum, are in a busy loop."""
+"""Machines that gather so often in this time, and make neither a round nor an all-reduce, are in a busy loop."""
 
 
 class Snapshot(NamedTuple):
@@ -105,6 +105,6 @@ class Observer:
             raise InvariantError(f"{name} takes a mean in which the machines have the weights {uneven[-1]}")
 
     def after_exact_exchange(self, name: str, before: NDArray[np.float32], after: NDArray[np.float32]) -> None:
-        """Scripts that sum their gradients all send the same steps. The earlier ones stay as they are."""
+        """Scripts that all-reduce their gradients all send the same steps. The earlier ones stay as they are."""
         if (wrong := ((abs(after - before) > ROUNDING) & (before > ROUNDING)).any(0)).any():
             raise InvariantError(f"the shared weights of {name} count {self.steps[wrong.argmax()]} wrongly")

@@ -124,7 +124,7 @@ class ToyScript:
     def read(self, slots: Iterable[Slot], *, repairs: bool = False) -> None:
         self._copy([(self._row(slot), self._memory.offsets[slot]) for slot in slots], writes=False)
         if repairs:
-            self.command.moment[:] = 0
+            self.command.optimizer_state[:] = 0
 
     def add(self, offsets: Mapping[Block, int]) -> None:
         assert self.report is not None
@@ -133,12 +133,16 @@ class ToyScript:
             row[:] += self._load(row, offset)
 
     def list_optimizer_state(self) -> list[StateTensor]:
-        moment = self.command.moment
-        self._order([(moment, 0)])
-        return [StateTensor("moment", "torch.float32", moment.nbytes, 0, is_averaged=False)] if self.is_waiting else []
+        optimizer_state = self.command.optimizer_state
+        self._order([(optimizer_state, 0)])
+        return (
+            [StateTensor("optimizer_state", "torch.float32", optimizer_state.nbytes, 0, is_averaged=False)]
+            if self.is_waiting
+            else []
+        )
 
     def copy_state(self, offsets: Mapping[str, int], *, writes: bool) -> None:
-        rows = {"buffer": self.command.weights[-1], "moment": self.command.moment}
+        rows = {"buffer": self.command.weights[-1], "optimizer_state": self.command.optimizer_state}
         self._copy([(rows[name], offset) for name, offset in offsets.items()], writes=writes)
 
     def _row(self, slot: Slot) -> _Row:
@@ -177,13 +181,15 @@ class ToyScript:
         if not self.has_exited:
             self.command.resume(order)
 
-    # In a sum of gradients
+    # In an all-reduce
 
     def copy_gradients(self, offsets: Sequence[int], *, writes: bool) -> None:
         self._copy([(self.command.gradient, offsets[0])], writes=writes)
 
     def proceed(self, order: Proceed) -> None:
-        assert self.gradients or self.has_exited, f"machine {self.machine} answers a script that waits for no sum"
+        assert self.gradients or self.has_exited, (
+            f"machine {self.machine} answers a script that waits for no all-reduce"
+        )
         self.gradients = None
         self._life.on_release(self.command.new_steps)
         if not self.has_exited:

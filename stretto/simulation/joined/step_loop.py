@@ -137,9 +137,9 @@ class StepLoop:
 
     def _update(self, step: int) -> None:
         command = self._command
-        command.moment += 1
+        command.optimizer_state += 1
         command.weights[:COUNTING] += command.gradient
-        command.weights[COUNTING] += command.gradient * command.moment / step
+        command.weights[COUNTING] += command.gradient * command.optimizer_state / step
         command.weights[-1, command.cells[-1]] += self._training.has_buffer
 
     def _slice(self, step: int, batch: int) -> range:
@@ -208,4 +208,8 @@ class StepLoop:
         if self._toy.saves_only_weights:
             command.save(Checkpoint(command.weights.copy()))
         else:
-            command.save(Checkpoint(command.weights.copy(), command.global_step, moment=float(command.moment[0])))
+            command.save(
+                Checkpoint(
+                    command.weights.copy(), command.global_step, optimizer_state=float(command.optimizer_state[0])
+                )
+            )

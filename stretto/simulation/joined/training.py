@@ -45,7 +45,7 @@ class ToySteps:
     """How a script shares its steps.
 
     Attributes:
-        recomputes: whether it can compute the batches of a lost machine, as ``Trainer`` can.
+        recomputes: whether it can compute the micro-batches of a lost machine, as ``Trainer`` can.
         read_ahead: the steps whose slices its loader cuts in advance.
         fast_forward_seconds: for a step that the run has made.
         saves_only_weights: whether it begins with its first step again when it resumes.
@@ -70,7 +70,7 @@ class ToyTraining:
 
     Attributes:
         shares: each machine's value of ``--share``; 0 if it has none.
-        batches: of a pass, on each machine.
+        batches: of an epoch, on each machine.
         step_seconds: of a whole step, on each machine.
         is_divided: whether the script has a loader. If not, ``--steps`` names its last step.
         is_exact: whether the exchanges are plain means without a codec, so that other cells stay as they are.

@@ -66,7 +66,7 @@ class ChoiceChecks:
                 f"The script evaluates {source}, whose endless iterator is divided. {self._how_to_choose()}"
             )
         if current.divided:
-            self._say(f"Even without gradients, the endless iterator of {source} yields only this machine's share.")
+            self._say(f"Even without gradients, the endless iterator of {source} yields only this machine's shard.")
         elif only_evaluates:
             self.warn_of_length(source)
         elif source.divided:
@@ -113,7 +113,7 @@ class ChoiceChecks:
             length = "" if source.evaluates else ", in more batches than len(loader)"
             self._say(
                 f"The script has read {source} without training, so it got all samples{length}, with this machine's "
-                "share first. If their order matters, or a mean over batches, put the loop inside torch.no_grad()."
+                "shard first. If their order matters, or a mean over batches, put the loop inside torch.no_grad()."
             )
 
     def _check_named(self) -> None:
@@ -170,4 +170,4 @@ class ChoiceChecks:
 
 
 def _without_step(source: Source) -> str:
-    return f"The script went through {source} without an optimizer step, and saw only this machine's share."
+    return f"The script went through {source} without an optimizer step, and saw only this machine's shard."

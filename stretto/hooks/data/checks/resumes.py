@@ -1,4 +1,4 @@
-"""Finds out whether a script that resumes or restarts comes to the right place in its share."""
+"""Finds out whether a script that resumes or restarts comes to the right place in its shard."""
 
 from __future__ import annotations
 

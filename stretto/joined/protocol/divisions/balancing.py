@@ -1,4 +1,4 @@
-"""Chooses the machines' parts of a shared step by their speeds."""
+"""Chooses the machines' fractions of a shared step by their speeds."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from stretto.joined.protocol.status import Participant
 
 _GAIN: Final = 1.08
 _GAIN_SECONDS: Final = 0.03
-"""Other parts must make a step this many times as fast, and this much shorter. Smaller gains may be noise."""
+"""Other fractions must make a step this many times as fast, and this much shorter. Smaller gains may be noise."""
 _REMEMBERED_STEPS: Final = 512
-"""A machine that was too slow for any part is tried again after these."""
+"""A machine that was too slow for any fraction is tried again after these."""
 
 
 def update_speeds(
@@ -34,11 +34,12 @@ def update_speeds(
 
 @dataclass(frozen=True, kw_only=True)
 class Balancer:
-    """Deals a step of ``micro_batches``, each of which can be cut into ``slices``.
+    """Divides a step of ``micro_batches``, each of which can be cut into ``slices``.
 
     Attributes:
-        machines: the length of a deal.
-        is_synchronous: whether each step waits for all machines. Then it does not help to take turns with an odd batch.
+        machines: the number of fractions in an assignment.
+        is_synchronous: whether each step waits for all machines. Then it does not help to take turns with an odd
+            micro-batch.
     """
 
     micro_batches: int
@@ -52,7 +53,7 @@ class Balancer:
     def by_speeds(
         self, ready: Collection[int], measured: Mapping[int, float], present: tuple[float, ...]
     ) -> tuple[float, ...]:
-        """Return the parts of the ``ready`` machines. The ``present`` parts stay, unless others are clearly better."""
+        """Return the fractions of the ``ready`` machines. The ``present`` ones stay, unless others are much better."""
         usual = statistics.median(measured.values() or [1.0])
         speeds = {machine: measured.get(machine, usual) for machine in sorted(ready)}
         holders = [machine for machine, fraction in enumerate(present) if fraction]
@@ -71,7 +72,7 @@ class Balancer:
         return best
 
     def _make_feasible(self, fractions: tuple[float, ...]) -> tuple[float, ...]:
-        """The first parts are fixed before the shape of a step is known."""
+        """The first fractions are fixed before the shape of a step is known."""
         fitted = fit(fractions, self.micro_batches, self.slices)
         return fractions if all(map(math.isclose, fractions, fitted)) else fitted
 

@@ -1,4 +1,4 @@
-"""Each machine trains a fixed share of each epoch, so its script makes fewer steps than alone."""
+"""Each machine trains a fixed shard of each epoch, so its script makes fewer steps than alone."""
 
 from __future__ import annotations
 

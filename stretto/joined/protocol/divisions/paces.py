@@ -23,14 +23,14 @@ _LOST_PART = 0.1
 
 
 def measure_speeds(config: RunConfig, participants: Sequence[Participant]) -> Mapping[int, float]:
-    """Return how many passes over all data each machine would make in a second; nothing if that is not known."""
+    """Return how many epochs each machine would make in a second; nothing if that is not known."""
     seconds = {one.machine: _steps_per_epoch(one) * one.report.step_seconds for one in participants}
     total = sum(config.all_shares)
     return {m: config.share_of(m) / total / seconds[m] for m in sorted(seconds)} if all(seconds.values()) else {}
 
 
 def set_paces(state: RunState, participants: Sequence[Participant]) -> RunState:
-    """Give each script that has just started the pace at which it ends a pass together with the others.
+    """Give each script that has just started the pace at which it ends an epoch together with the others.
 
     One that restarts in an earlier phase, with another loader, keeps the pace that its machine had.
     """
@@ -54,7 +54,7 @@ def _find_lengths(participants: Sequence[Participant]) -> dict[int, int]:
 
 
 def slow_down(state: RunState, config: RunConfig, participants: Sequence[Participant]) -> RunState:
-    """Let slow scripts make fewer steps, unless they have a share of the data to finish."""
+    """Let slow scripts make fewer steps, unless they have a shard of the data to finish."""
     has_data = any(one.report.data.is_divided for one in participants)
     has_data |= config.options.data == "own" and config.options.last_step is None
     fastest = min(one.report.step_seconds for one in participants)

@@ -177,7 +177,7 @@ class SharedSteps:
         return replace(sharing, speeds=speeds, assignments=assignments)
 
     def find_short(self, plan: Plan) -> dict[int, int]:
-        """Without a framework's count, a script that has left out a step ends a pass at a lower number."""
+        """Without a framework's count, a script that has left out a step ends an epoch at a lower number."""
         active = [one for one in plan.participants if one.machine in plan.weights]
         end = max((one.global_step for one in active if one.report.needs_full_sync), default=None)
         if end is None or plan.written:

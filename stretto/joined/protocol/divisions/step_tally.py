@@ -27,7 +27,7 @@ class StepTally(NamedTuple):
 
 
 def settle(state: RunState, plan: Plan, survivors: Collection[int | None]) -> Sharing:
-    """Return the count after a round. The sums of gradients count their own gaps."""
+    """Return the count after a round. The all-reduces count their own gaps."""
     sharing = state.sharing
     global_steps = {one.machine: one.global_step for one in plan.participants}
     settled = {}

@@ -10,7 +10,7 @@ from stretto.joined.protocol.ledger import Ledger, Mark, Shard
 
 
 class Tally(NamedTuple):
-    """A sample counts once in each epoch. It is missed if its share is not trained as far as the furthest one."""
+    """A sample counts once in each epoch. It is missed if its shard is not trained as far as the furthest one."""
 
     trained: int
     repeated: int
@@ -30,10 +30,10 @@ class EpochTally(NamedTuple):
 
 
 def count(ledger: Ledger, parts: Sequence[int], finished: Collection[int]) -> Tally:
-    """Add up the shares.
+    """Add up the shards.
 
     Args:
-        parts: of the data, one for each machine.
+        parts: the relative sizes of the shards, one for each machine.
         finished: the machines whose scripts have reached their own end without lagging. They miss nothing beyond it.
     """
     shards = [ledger.shards.get(machine, Shard()) for machine in range(len(parts))]

@@ -33,7 +33,7 @@ def advise(
         slowest = timed[waiting.index(min(waiting))]
         remedy = _suggest_shares(rows) if is_divided and not shares_steps else "Give it smaller batches"
         if shares_steps:
-            remedy = "More and smaller batches in a step can be dealt more evenly"
+            remedy = "More and smaller micro-batches can be assigned more evenly"
         wastes.append((fmean(waiting) - min(waiting), f"waiting for machine {slowest.name}", remedy))
     part, cause, remedy = max(wastes)
     return f"{part:.0%} of the machines' time went to {cause}. {remedy}" if part >= _WORTH_SAYING else ""

@@ -26,7 +26,9 @@ def describe_division(choice: Choice, config: RunConfig, first: Participant) -> 
         loader = f" of {data.reading.loader}" if data.reading else ""
         return f"the machines divide each epoch{loader}{why}. {_describe_harm(data, config)}"
     if choice.division == BATCHES:
-        line = f"the machines share the batches of each step{why}. The script keeps its steps and its learning rates"
+        line = (
+            f"the machines share the micro-batches of each step{why}. The script keeps its steps and its learning rates"
+        )
     else:
         line = (
             f"the machines share each step by slicing its batches{why}. Slices change batch norm, a mean over "
@@ -34,7 +36,7 @@ def describe_division(choice: Choice, config: RunConfig, first: Participant) -> 
             "batch"
         )
     if data.recipe.micro_batches > 1 and not data.recipe.counts_steps:
-        line += ". Its loop gets only this machine's batches, so it must count its steps by sync_gradients"
+        line += ". Its loop gets only this machine's micro-batches, so it must count its steps by sync_gradients"
     if first.report.has_loaded_state and not (data.recipe.checkpoint or first.report.former_machines):
         line += ". If its checkpoint is of a run that has divided epochs, stop, and add --divide epochs"
     return line
@@ -46,7 +48,7 @@ def _describe_harm(data: DataState, config: RunConfig) -> str:
     has_indices = data.reading is not None and (data.reading.unit == "samples" or not recipe.framework)
     can_share = recipe.micro_batches * recipe.slices > 1 or (has_indices and recipe.batch_size > 1)
     where = "" if recipe.framework else " under Trainer, Accelerate or Lightning"
-    remedy = _REMEDY if can_share else f"accumulating {machines} batches{where} lets them share steps"
+    remedy = _REMEDY if can_share else f"accumulating {machines} micro-batches{where} lets them share steps"
     if recipe.last_step:
         return (
             f"Each script still makes its {recipe.last_step:,} steps, so the training ends no sooner, and sees "

@@ -20,7 +20,7 @@ _SLOW_STEPS: Final = 3 * MIN_INTERVAL
 """A machine is slow if it takes this many times as long as another one, for this number of steps in a row."""
 _TAKEN_OVER: Final = "The others take over its part of each step"
 _VACANT_SHARD: Final = (
-    "Its share of the data is not trained until it returns or is replaced: by stretto add HOST under --hosts, or else "
+    "Its shard of the data is not trained until it returns or is replaced: by stretto add HOST under --hosts, or else "
     "with the invitation"
 )
 
@@ -39,7 +39,7 @@ class Notices:
     def on_statuses(
         self, statuses: Sequence[Status], stalled: Sequence[Status], state: RunState, config: RunConfig
     ) -> None:
-        """Say which shares of the data have lost their machine or their script, and which have got a machine."""
+        """Say which shards of the data have lost their machine or their script, and which have got a machine."""
         before = self._present
         self._present = {s.machine: s for s in statuses if s.machine is not None}
         if before is None:
@@ -69,8 +69,8 @@ class Notices:
         for status in (s for s in statuses if s.state == "finished" and s.machine != state.leader):
             if 0 < state.of(status.machine).round < state.of(state.leader).round and not _is_trained(status, state):
                 self._say_once(
-                    f"the script of machine {status.name} has ended early, after step {status.global_step:,}. The others "
-                    "go on without its share of the data"
+                    f"the script of machine {status.name} has ended early, after step {status.global_step:,}. The "
+                    "others go on without its shard of the data"
                 )
 
     def _name_unplaced(self, statuses: Sequence[Status], state: RunState) -> None:
@@ -125,21 +125,10 @@ class Notices:
         if before.round and state.leader not in (None, before.leader):
             self._say(f"machine {self._name(state.leader)} leads from now on, so its files are the result")
         for one in plan.participants:
-            own = state.of(one.machine)
             if config.shares_steps and one.machine not in plan.weights:
                 self._describe_fast_forward(one, plan)
-            elif own.missed and one.machine not in plan.weights and not is_current(before, one.machine, one.report):
-                self._say(
-                    f"machine {self._name(one.machine)} has the current weights. Its script is {own.missed:,} steps "
-                    f"behind, so it trains with the learning rates of the furthest machine"
-                )
-            elif not before.round and own.pace == 1 and (pair := rates.differ(one.report.rates, state.rates)):
-                self._say_once(
-                    f"machine {self._name(one.machine)} begins with the learning rate {pair[0]:g}, and machine "
-                    f"{self._name(state.leader)} with "
-                    f"{pair[1]:g}; " + ("all use the latter" if own.follows_rates else "check their scripts"),
-                    key=pair,
-                )
+            else:
+                self._describe_rates(one, before, plan)
         self._name_rejected(plan)
         if config.shares_steps:
             self._describe_changes(before, state, config)
@@ -147,6 +136,23 @@ class Notices:
             self._find_slow_machines(plan, speeds)
             self._find_long_warm_up(before, plan)
         self._find_separate_models([one for one in plan.participants if one.report.steps > 1])
+
+    def _describe_rates(self, one: Participant, before: RunState, plan: Plan) -> None:
+        state = plan.state
+        own = state.of(one.machine)
+        has_returned = one.machine not in plan.weights and not is_current(before, one.machine, one.report)
+        if own.missed and has_returned:
+            self._say(
+                f"machine {self._name(one.machine)} has the current weights. Its script is {own.missed:,} steps "
+                "behind, so it trains with the learning rates of the furthest machine"
+            )
+        elif not before.round and own.pace == 1 and (pair := rates.differ(one.report.rates, state.rates)):
+            remedy = "all use the latter" if own.follows_rates else "check their scripts"
+            self._say_once(
+                f"machine {self._name(one.machine)} begins with the learning rate {pair[0]:g}, and machine "
+                f"{self._name(state.leader)} with {pair[1]:g}; {remedy}",
+                key=pair,
+            )
 
     def _describe_fast_forward(self, one: Participant, plan: Plan) -> None:
         if one.machine in plan.admitted:
@@ -157,8 +163,8 @@ class Notices:
         elif one.report.is_first and one.global_step < plan.state.global_step:
             how = "" if one.report.data.recipe.counts_steps else ". Its loop still computes a little, so it may never"
             self._say(
-                f"machine {self._name(one.machine)} passes through {plan.state.global_step - one.global_step:,} finished "
-                f"steps, and gets no work until it has caught up{how}"
+                f"machine {self._name(one.machine)} fast-forwards through {plan.state.global_step - one.global_step:,} "
+                f"finished steps, and gets no work until it has caught up{how}"
             )
 
     def _describe_changes(self, before: RunState, state: RunState, config: RunConfig) -> None:
@@ -230,9 +236,9 @@ class Notices:
         for other in participants[1:]:
             if participants[0].report.optimizers.isdisjoint(other.report.optimizers):
                 self._say_once(
-                    f"machines {self._name(participants[0].machine)} and {self._name(other.machine)} train the parameters "
-                    f"of different optimizers, "
-                    "so they do not learn from each other now. That happens if only one script creates its model anew",
+                    f"machines {self._name(participants[0].machine)} and {self._name(other.machine)} train the "
+                    "parameters of different optimizers, so they do not learn from each other now. That happens "
+                    "if only one script creates its model anew",
                     key="separate",
                 )
 

@@ -123,7 +123,7 @@ class Progress:
         self._add_round_end(state, epoch, work)
 
     def _add_losses(self, reports: Sequence[Report], step: int) -> None:
-        """The last batch of a pass may be tiny, so it counts only if the pass had no other round."""
+        """The last batch of an epoch may be tiny, so it counts only if the epoch had no other round."""
         losses = [
             one.loss for one in reports if one.loss is not None and (self._follows_full_sync or not one.needs_full_sync)
         ]

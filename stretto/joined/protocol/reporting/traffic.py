@@ -16,7 +16,7 @@ _RECENT_SECONDS: Final = 600.0
 
 
 class Traffic(Struct, frozen=True):
-    """``sent``: by share of the data, whoever has had it. ``counters``: what each agent has reported last, by label."""
+    """``sent``: by shard of the data, whoever has had it. ``counters``: what each agent has reported last, by label."""
 
     sent: dict[int, int] = {}
     counters: dict[int, int] = {}
