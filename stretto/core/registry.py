@@ -7,7 +7,8 @@ creates it, with ``@register("ring", kind="topology")``. The signature determine
 parameters are printed by position, keyword-only ones as ``name=value``, and default values are omitted.
 
 Parts of different kinds may have the same name: ``ring`` is a topology and a graph. In an argument, the name refers to
-the kind that the parameter is named after, or else to the kind of the enclosing part.
+the kind that the parameter is named after, or else to the kind of the enclosing part. So a part that is passed to such
+a parameter needs no keyword: ``allreduce(ring)`` is ``allreduce(topology=ring)``.
 
     text   = name | name "(" arg {"," arg} ")" | text "+" text
     arg    = [ident "="] value
@@ -48,6 +49,11 @@ class _Part:
             parameter = next(islice(self.signature.parameters, parameter, None), self.kind)
         return parameter if any(parameter in by_kind for by_kind in _parts.values()) else self.kind
 
+    def keyword_for(self, name: str) -> str | None:
+        """The keyword-only parameter for the part ``name``, if only that one is named after its kind."""
+        fitting = [p for p in self.signature.parameters.values() if p.name in _parts.get(name, ())]
+        return fitting[0].name if len(fitting) == 1 and fitting[0].kind is inspect.Parameter.KEYWORD_ONLY else None
+
 
 Pairs: TypeAlias = tuple[tuple[str, Any], ...]
 
@@ -55,6 +61,8 @@ _parts: dict[str, dict[str, _Part]] = {}
 """Registered parts by name, then by kind."""
 _sums: dict[str, Callable[[Any, Any], Any]] = {}
 _by_make: dict[Callable[..., Any], _Part] = {}
+_aliases: dict[tuple[str, str], tuple[_Part, dict[str, str]]] = {}
+"""A part and some of its arguments, by another name and the kind."""
 
 
 def register(name: str, *, kind: str) -> Callable[[F], F]:
@@ -74,6 +82,12 @@ def register(name: str, *, kind: str) -> Callable[[F], F]:
         return make
 
     return register
+
+
+def register_alias(name: str, make: Callable[..., Any], **arguments: str) -> None:
+    """Let the text ``name`` stand for a registered ``make`` with these arguments. Canonical texts have no aliases."""
+    part = _by_make[make]
+    _aliases[name, part.kind] = (part, arguments)
 
 
 def register_sum(kind: str) -> Callable[[F], F]:
@@ -141,7 +155,7 @@ def parse(text: str, kind: str) -> Any:
     reader.end()
     found = _kind_of(value)
     if found != kind:
-        raise UsageError(f"{text!r} is a {found or 'plain value'}, not a {kind}; known: {', '.join(names(kind))}")
+        raise UsageError(f"{text!r} is a {found or 'plain value'}, not a {kind}; {_advice(value, kind)}")
     return value
 
 
@@ -154,8 +168,16 @@ def parse_or_check(value: Any, kind: str) -> Any:
     if isinstance(value, str):
         return parse(value, kind)
     if _kind_of(value) != kind:
-        raise UsageError(f"{value} is not a {kind}; known: {', '.join(names(kind))}")
+        raise UsageError(f"{value} is not a {kind}; {_advice(value, kind)}")
     return value
+
+
+def _advice(value: Any, kind: str) -> str:
+    """Say what to write in place of a value of another kind."""
+    found = _kind_of(value)
+    takers = [name for name in names(kind) if found in _parts[name][kind].signature.parameters]
+    known = f"known: {', '.join(names(kind))}"
+    return f"write for example {takers[0]}({found}={value})" if takers else known
 
 
 def _kind_of(value: Any) -> str | None:
@@ -269,21 +291,14 @@ class _Reader:
         return self.part(token, kind, depth)
 
     def part(self, name: str, kind: str, depth: int) -> Any:
-        if kind not in _parts.get(name, ()):
-            load_parts(kind)
-        by_kind = _parts.get(name)
-        if by_kind is None:
-            raise UnknownName(kind if depth == 0 else "part", name, names(kind) if depth == 0 else _parts)
-        part = by_kind.get(kind) or next(iter(by_kind.values()))
+        part, implied = _find(name, kind, is_argument=depth > 0)
         args: list[Any] = []
         keywords: dict[str, Any] = {}
         if self.peek()[1] == "(":
             self.take("(")
             while self.peek()[1] != ")":
-                if self.at + 1 < len(self.tokens) and self.tokens[self.at + 1][1] == "=":
-                    key = self.take()[1]
-                    self.take("=")
-                    if key in keywords:
+                if key := self.keyword() or part.keyword_for(self.peek()[1]):
+                    if key in keywords or key in implied:
                         raise UsageError(f"{name} is given {key!r} twice in {self.text!r}")
                     keywords[key] = self.value(part.kind_of_argument(key), depth + 1)
                 elif keywords:
@@ -293,7 +308,15 @@ class _Reader:
                 if self.peek()[1] != ")":
                     self.take(",")
             self.take(")")
-        return self.make(part, args, keywords)
+        return self.make(part, args, implied | keywords)
+
+    def keyword(self) -> str | None:
+        """Take ``name=`` if that comes next, and return the name."""
+        if self.at + 1 >= len(self.tokens) or self.tokens[self.at + 1][1] != "=":
+            return None
+        key = self.take()[1]
+        self.take("=")
+        return key
 
     def make(self, part: _Part, args: list[Any], keywords: dict[str, Any]) -> Any:
         unknown = [k for k in keywords if k not in part.signature.parameters]
@@ -302,7 +325,27 @@ class _Reader:
         try:
             return part.make(*args, **keywords)
         except TypeError as e:
-            raise UsageError(f"{part.name}{part.signature}: {e}; in {self.text!r}") from e
+            raise UsageError(f"{self.text!r}: {e}; write {_usage(part)}") from e
+
+
+def _find(name: str, kind: str, *, is_argument: bool) -> tuple[_Part, dict[str, str]]:
+    """Return the part that a name means, and the arguments that the name implies."""
+    if kind not in _parts.get(name, ()):
+        load_parts(kind)
+    by_kind = _parts.get(name)
+    if (name, kind) in _aliases and not (is_argument and by_kind):  # (an argument may be of any kind)
+        return _aliases[name, kind]
+    if by_kind is None:
+        known = [*names(kind), *(alias for alias, its_kind in _aliases if its_kind == kind)]
+        raise UnknownName("part", name, _parts) if is_argument else UnknownName(kind, name, known)
+    return by_kind.get(kind) or next(iter(by_kind.values())), {}
+
+
+def _usage(part: _Part) -> str:
+    """Return the text of a part with all its arguments and their defaults."""
+    parameters = part.signature.parameters.values()
+    arguments = (f"{p.name}={'...' if p.default is p.empty else _literal(p.default)}" for p in parameters)
+    return f"{part.name}({', '.join(arguments)})"
 
 
 def _unquoted(token: str) -> str:

@@ -6,7 +6,7 @@ from stretto.codecs.identity import Identity
 from stretto.collectives.allreduce import AllReduce
 from stretto.collectives.topologies.auto import Auto, Native
 from stretto.core import Codec, Strategy, Topology
-from stretto.core.registry import call_text, parse_or_check, register
+from stretto.core.registry import call_text, parse_or_check, register, register_alias
 from stretto.errors import UsageError
 from stretto.strategies.outer_optimizers import Mean
 from stretto.strategies.schedules import Every
@@ -48,3 +48,9 @@ def allreduce(*, topology: Topology | str = Auto(), codec: Codec | str = Identit
         landing=Replace(),
         text=text,
     )
+
+
+register_alias("sync", allreduce)
+register_alias("ring", allreduce, topology="ring")
+register_alias("star", allreduce, topology="star")
+register_alias("tree", allreduce, topology="tree")

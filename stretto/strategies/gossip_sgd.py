@@ -28,7 +28,7 @@ from stretto.codecs.identity import Identity
 from stretto.collectives.graphs.base import GossipGraph, MixingRow
 from stretto.collectives.graphs.undirected import Ring
 from stretto.core import Codec, CodecSlot, Link, PeerAveragingPlan, Strategy
-from stretto.core.registry import call_text, parse_or_check, register
+from stretto.core.registry import call_text, parse_or_check, register, register_alias
 from stretto.errors import UsageError
 from stretto.strategies.peer_averaging import record_samples_only
 from stretto.strategies.schedules import Every
@@ -185,3 +185,6 @@ def gossip_sgd(
             {"graph": chosen_topology, "every": every, "rate": rate, "settle": settle, "codec": chosen_codec},
         ),
     )
+
+
+register_alias("gossip", gossip_sgd)

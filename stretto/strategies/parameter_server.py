@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 
 from stretto.codecs.identity import Identity
 from stretto.core import Codec, Schedule, Strategy
-from stretto.core.registry import call_text, parse_or_check, register
+from stretto.core.registry import call_text, parse_or_check, register, register_alias
 from stretto.errors import UsageError
 from stretto.strategies.outer_optimizers import Mean
 from stretto.strategies.peer_averaging import check_decodable_alone
@@ -156,3 +156,6 @@ def _check_schedule(schedule: Schedule, staleness: int | None, text: str) -> Non
             f"{text}: gradients are pushed at every step; use schedule=per_layer({{'head.*': 4}}) to push some "
             "parameters less often, or delayed_nesterov to push all less often"
         )
+
+
+register_alias("async", asp)

@@ -20,7 +20,7 @@ import click
 
 import stretto
 from stretto import cli
-from stretto.core.registry import _parts
+from stretto.core.registry import _aliases, _parts
 from stretto.errors import StrettoError
 from stretto.launch import torchrun
 
@@ -93,7 +93,7 @@ def _arguments(where: str, thing: Any) -> Iterator[str]:
 
 def _texts(released: Iterable[str]) -> Iterator[str]:
     """Yield the texts that parse: released ones, each part by its name, and with each plain default."""
-    lines = set(released)
+    lines = {*released, *(f"text {kind} {name}" for name, kind in _aliases)}
     for name, kinds in _parts.items():
         for kind, part in kinds.items():
             if kind in KINDS_FOR_USERS.split() and part.make.__module__.startswith("stretto."):  # (not a test's)

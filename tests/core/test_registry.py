@@ -80,14 +80,14 @@ def test_an_unknown_name_raises_an_error_with_similar_names(text: str, hint: str
         "allreduce(",
         "allreduce)",
         "allreduce(topology=)",
-        "allreduce(ring)",
+        "allreduce(ring, star)",
         "allreduce(topology=ring,, codec=identity)",
         "allreduce(topology=ring topology=ring)",
         "allreduce(topology=ring, topology=ring)",
         "allreduce; rm",
         "3",
         "true",
-        "ring",
+        "butterfly",
         "every(0)",
         "'allreduce'",
         "allreduce(codec=ring)",
@@ -118,3 +118,40 @@ def test_any_text_either_parses_or_raises_a_stretto_error(text: str) -> None:
     except StrettoError:
         return
     assert isinstance(value, Strategy)
+
+
+@pytest.mark.parametrize(
+    ("written", "canonical"),
+    [
+        ("sync", "allreduce"),
+        ("async", "asp"),
+        ("gossip", "gossip_sgd"),
+        ("gossip(ring)", "gossip_sgd"),
+        ("ring", "allreduce(topology=ring)"),
+        ("star", "allreduce(topology=star)"),
+        ("tree(codec=int8)", "allreduce(topology=tree, codec=int8)"),
+        ("allreduce(ring)", "allreduce(topology=ring)"),
+        ("allreduce(int8, ring)", "allreduce(topology=ring, codec=int8)"),
+        ("diloco(16, int4)", "diloco(16, codec=int4)"),
+    ],
+)
+def test_textbook_names_are_strategies(written: str, canonical: str) -> None:
+    assert parse(written, "strategy") == parse(canonical, "strategy")
+    assert str(parse(written, "strategy")) == canonical
+
+
+@pytest.mark.parametrize(
+    ("written", "advice"),
+    [
+        ("butterfly", "allreduce(topology=butterfly)"),
+        ("int8", "allreduce(codec=int8)"),
+        ("delayed(ring)", "allreduce(topology=ring)"),
+        ("allreduce(4)", "write allreduce(topology=auto, codec=identity)"),
+        ("Ring", "did you mean ring"),
+        ("ring(star)", "'topology' twice"),
+    ],
+)
+def test_a_text_that_is_nearly_a_strategy_is_told_what_to_write(written: str, advice: str) -> None:
+    with pytest.raises(UsageError) as error:
+        parse(written, "strategy")
+    assert advice in str(error.value)
