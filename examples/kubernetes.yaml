@@ -1,6 +1,17 @@
 # Four agents on a Kubernetes cluster: kubectl apply -f kubernetes.yaml, after
 #   kubectl create secret generic stretto --from-literal=secret=$(openssl rand -hex 32)
 # The image has Python, stretto and your script. An agent that dies is started again, and let in; the others go on.
+# Let the script save its model in /results. kubectl delete job train keeps that volume; kubectl delete -f does not.
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: train-results
+spec:
+  accessModes: [ReadWriteMany] # if the default storage class lacks that, name one that has it with storageClassName
+  resources:
+    requests:
+      storage: 20Gi
+---
 apiVersion: v1
 kind: Service
 metadata:
@@ -24,10 +35,17 @@ spec:
     spec:
       subdomain: train
       restartPolicy: OnFailure
+      volumes:
+        - name: results
+          persistentVolumeClaim:
+            claimName: train-results
       containers:
         - name: agent
           image: registry.example.org/train:latest
           command: ["python", "train.py"]
+          volumeMounts:
+            - name: results
+              mountPath: /results
           env:
             - name: RANK
               valueFrom:
@@ -50,9 +68,8 @@ spec:
                   fieldPath: metadata.labels['batch.kubernetes.io/controller-uid']
             - name: STRETTO_SECRET # another one for each job, so that pods of a deleted job never meet those of the next
               value: $(KEY)-$(JOB)
-            # An agent 0 that restarts when the others have finished ends with their last checkpoint:
-            # - name: STRETTO_CHECKPOINT
-            #   value: s3://bucket/run # or a folder on a volume that all pods have
+            - name: STRETTO_CHECKPOINT # also tells a pod that restarts late that the others have finished
+              value: /results/checkpoints # or s3://bucket/run. The next job resumes from it
           resources:
             requests:
               cpu: "2"

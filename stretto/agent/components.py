@@ -75,6 +75,7 @@ class AgentComponents:
         launcher_folder: where the launcher reads how this agent has ended, if it does.
         modules: the models given to ``prepare()``, as the script has them.
         loss_observers: called with the loss of each batch that the script reports.
+        finish_observers: called when the agent has finished and saved the training, with whether it has rank 0.
         metrics_logger: writes metrics to the event log, if there is one.
     """
 
@@ -99,6 +100,7 @@ class AgentComponents:
         self.replica: Replica | None = None
         self.launcher_folder: Path | None = None
         self.modules: list[nn.Module] = []
+        self.finish_observers: list[Callable[[bool], None]] = []
         self.event_log = event_log = EventLog(channel.event_log if channel else trace, self.label, agents=world.size)
         machine = socket.gethostname()
         event_log.event(
@@ -232,8 +234,12 @@ class AgentComponents:
             self.communicator.report_unsynchronized_call(str(error).split(":", 1)[0])
         self.peers.leave(
             failed=error is not None and not isinstance(error, Diverged | Disagreement),
-            finished=finished and (self.step.end_of_run.has_finished if self.position.data.shards else with_others),
+            finished=finished and self.has_trained(with_others=with_others),
         )
+
+    def has_trained(self, *, with_others: bool) -> bool:
+        """Whether the script, which ends, has done its training. See :meth:`leave_others` for the argument."""
+        return self.step.end_of_run.has_finished if self.position.data.shards else with_others
 
     # The services of the step
 

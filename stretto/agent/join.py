@@ -15,6 +15,7 @@ from stretto.agent.components import AgentComponents
 from stretto.agent.connect import connect
 from stretto.agent.own_device import choose_device, keep_backward_in_this_thread
 from stretto.agent.probation import PATIENCE
+from stretto.agent.saving.finished_job import JobRecord
 from stretto.agent.split_models import load_split_models
 from stretto.checkpoint import Keep
 from stretto.checkpoint.saver import DEFAULT_INTERVAL, Saver
@@ -72,6 +73,7 @@ def join(
         NetworkError: The coordinator or the other agents cannot be reached.
         TurnedAway: All other agents have finished. If the script does not catch it, the process exits with a short
             message.
+        SystemExit: With code 0, in a pod of Kubernetes that restarts after the others have finished its job.
     """
     environ = os.environ if environ is None else environ
     if gpus and replica is None:
@@ -135,6 +137,7 @@ def join_as_agent(
         )
     if link == "grpc":
         check_usable()
+    record = _begin_job(identity)
     started: list[CoordinatorHandle] = []
     try:
         options = connect(
@@ -167,6 +170,8 @@ def join_as_agent(
             coordinator.release()
 
     components = AgentComponents(ProcessChannel(options), saver, track=options.track, is_explicit=is_explicit)
+    if record is not None:
+        components.finish_observers.append(record.on_finished)
     patience = identity.patience or PATIENCE
     agent = _joined[key] = Agent(options, on_leave=on_leave, patience=patience, components=components)
     agent.launched_size = identity.size
@@ -187,6 +192,16 @@ def _end_quietly_if_late() -> None:
         previous_hook(kind, error, at)
 
     sys.excepthook = hook
+
+
+def _begin_job(identity: ProcessIdentity) -> JobRecord | None:
+    """Return the record of the job's end; None if the launcher knows that end itself, or there is no place for it."""
+    if identity.launcher != "environment" or identity.checkpoint is None:
+        return None
+    assert identity.secret is not None and identity.rank is not None
+    record = JobRecord(identity.checkpoint, identity.secret, identity.size, identity.rank)
+    record.begin()
+    return record
 
 
 def _make_saver(identity: ProcessIdentity) -> Saver | None:

@@ -92,11 +92,23 @@ class Departure:
             components.tell_launcher(failed=failed, is_turned_away=isinstance(error, TurnedAway))
         if failed and self._position.catching_up and not isinstance(error, StrettoError):
             logger.warning(f"agent {components.label} {FAILED_BEHIND}")
+        is_complete = finished and with_others and not failed and self._has_final_model
+        is_first = self._is_first
         with components.checkpointer.leaving(failed=failed, finished=finished and with_others):
             components.metrics_logger.close(error)
             if components.peers.is_connected:
                 components.leave_others(error, finished=finished, with_others=with_others)
                 self._on_leave()
+        if is_complete:
+            for observer in components.finish_observers:
+                observer(is_first)
+
+    @property
+    def _has_final_model(self) -> bool:
+        """At the end of the script: whether it has trained with the others to their end."""
+        components = self._components
+        is_member = bool(self._state.prepared) and components.peers.is_connected
+        return is_member and components.has_trained(with_others=True) and not self._problem_at_end()
 
     @property
     def _is_first(self) -> bool:

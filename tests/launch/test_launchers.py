@@ -321,6 +321,6 @@ def test_the_kubernetes_manifest_matches_its_schema() -> None:
     yaml = pytest.importorskip("yaml")
     manifest = Path(__file__).parents[2] / "examples" / "kubernetes.yaml"
     documents = list(yaml.safe_load_all(manifest.read_text()))
-    assert [one["kind"] for one in documents] == ["Service", "Job"]
+    assert [one["kind"] for one in documents] == ["PersistentVolumeClaim", "Service", "Job"]
     for one in documents:
         validate.validate(one, "1.31", strict=True)
