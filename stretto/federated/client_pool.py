@@ -54,9 +54,11 @@ class ClientPool:
     Attributes:
         num_present: how many are connected.
         num_spent: how many have left since their privacy budget is spent.
+        contributors: those with an update that is in the model.
     """
 
     def __init__(self) -> None:
+        self.contributors: set[str] = set()
         self.num_present = self.num_spent = 0
         self._records: dict[str, ClientRecord] = {}
         self._durations: list[float] = []
@@ -152,6 +154,7 @@ class ClientPool:
         return {
             "clients": {name: (client.seconds, client.turns) for name, client in self._records.items()},
             "durations": self._durations,
+            "contributors": sorted(self.contributors),
             "spent": [name for name, client in self._records.items() if client.is_spent],
         }
 
@@ -166,6 +169,10 @@ class ClientPool:
         spent = state["spent"] if keep_spent else []
         assert isinstance(clients, dict) and isinstance(durations, list) and isinstance(spent, list)
         self._records = {name: ClientRecord(seconds=seconds, turns=turns) for name, (seconds, turns) in clients.items()}
+        senders = [name for name, client in self._records.items() if client.turns]
+        contributors = state.get("contributors", senders)  # (earlier versions did not save whose updates were used)
+        assert isinstance(contributors, list)
+        self.contributors = set(contributors)
         for name in spent:
             self._records[name].is_spent = True
         self._durations, self.num_present, self.num_spent = list(durations), 0, len(spent)

@@ -172,6 +172,11 @@ class Federation:
         """How many clients have ever been there."""
         return len(self._clients)
 
+    @property
+    def num_contributors(self) -> int:
+        """How many clients have sent an update that is in the model."""
+        return len(self._clients.contributors)
+
     def waits_for(self) -> str:
         """Return why no round can begin or end now, for the user; empty if clients train."""
         if self._expected:
@@ -448,6 +453,7 @@ class Federation:
             model.apply(updates, self.round, self.population)
         else:
             model.apply_privately(updates, totals.expected, self._randomness, self.round, self.population)
+        self._clients.contributors.update(name for name, _ in arrived)
         model.check_memories(dict(arrived), self._clients.gone_for_good)
         model.forget_rounds(self._clients.tasks)
         tested = self._test(model.layout.to_state_dict(model.weights)) if self._test is not None else None

@@ -85,6 +85,8 @@ def serve(
     def on_round(result: Round) -> None:
         logger.info("%s", result)
         log.add(result)
+        if result.number == 1 and result.population < chosen.clients:
+            logger.warning("the training has begun with %s", _too_few(result.population, chosen))
 
     def on_over() -> None:
         on_weights(federation.model.layout.to_state_dict(federation.weights))
@@ -127,6 +129,7 @@ def serve(
         logger.info("the training ends after round %d of %d: %s", len(history), rounds, federation.why_over)
     if final_evaluation:
         history[-1] = _report_final(history[-1], hub.evaluations)
+    _report_contributors(federation)
     return federation.model.layout.to_state_dict(federation.weights), history
 
 
@@ -158,6 +161,21 @@ def _privacy_of(strategy: FederatedStrategy) -> dict[str, dict[str, float]]:
     """Return all arguments of each mechanism of differential privacy. The text of a strategy leaves defaults out."""
     mechanisms = {"private_mean": strategy.aggregation, "gaussian": strategy.noise}
     return {name: asdict(x) for name, x in mechanisms.items() if isinstance(x, PrivateMean | GaussianNoise)}
+
+
+def _report_contributors(federation: Federation) -> None:
+    seen = federation.num_contributors
+    if seen < federation.strategy.clients:
+        logger.warning("the model has seen %s", _too_few(seen, federation.strategy))
+    else:
+        logger.info("the model has seen %d of the %d clients that have joined", seen, federation.population)
+
+
+def _too_few(count: int, strategy: FederatedStrategy) -> str:
+    return (
+        f"only {count} of the {strategy.clients} clients that the strategy asks for in a round; to wait for all, "
+        f"start the server with --min-available {strategy.clients} (min_available in serve())"
+    )
 
 
 def _report_final(last: Round, evaluations: dict[str, Evaluation]) -> Round:

@@ -14,6 +14,7 @@ from stretto.errors import Disagreement, UsageError
 from stretto.federated import FedAvg, FedBuff, Scaffold
 from stretto.federated.layout import Entry, Layout
 from stretto.federated.rounds import Federation
+from stretto.federated.serving import _report_contributors
 from stretto.federated.updates import Task, Update
 
 LAYOUT = Layout((Entry(("w",), "float32", (2,)),))
@@ -235,3 +236,16 @@ def test_clients_that_were_quick_are_chosen_more_often_with_prefer_fast() -> Non
 def test_prefer_fast_is_refused_with_private_mean() -> None:
     with pytest.raises(UsageError, match="leave prefer_fast out"):
         parse("fedavg(aggregation=private_mean, prefer_fast=true)", "federated")
+
+
+def test_a_model_that_has_seen_too_few_clients_names_the_option_to_wait(capsys: pytest.CaptureFixture[str]) -> None:
+    server = federation(clients=1, rounds=1)
+    server.advance(11.0)
+    ((name, task),) = server.take_tasks()
+    server.receive(name, update(task), 12.0)
+    server.add("late", LAYOUT, 13.0)
+    resumed = Federation(FedAvg(2), 1)
+    resumed.load(server.state(), LAYOUT, server.history, 0.0)
+    _report_contributors(resumed)
+    said = capsys.readouterr().err
+    assert "has seen only 1 of the 2 clients" in said and "--min-available 2" in said
