@@ -1,17 +1,19 @@
 """The event logs of recent runs on this machine, so that a run can be inspected without having asked for a log.
 
-The trained model of ``stretto train`` is beside the log of its run, with the ending ``.safetensors``, and so is a page
-with charts of its results, if the workload has one.
+The trained model of ``stretto train`` is beside the log of its run, with the ending ``.safetensors`` (``.zip`` for
+a policy), and so is a page with charts of its results, if the workload has one.
 
 They are in ``$XDG_STATE_HOME/stretto/runs`` (by default ``~/.local/state/stretto/runs``). If ``STRETTO_TRACE`` is set,
-a run writes its log there instead; if it is set but empty, the run writes none.
+a run writes its log there instead; if it is set but empty, the run writes none. Its model stays in this folder.
 """
 
 from __future__ import annotations
 
 import os
+import re
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -25,6 +27,8 @@ KEPT: Final = 20
 """Number of event logs to keep; older ones are deleted."""
 KEPT_MODELS: Final = 5
 """Number of runs whose trained model is kept."""
+WEIGHTS: Final = ".safetensors"
+POLICY: Final = ".zip"
 
 
 def folder() -> Path:
@@ -36,15 +40,12 @@ def begin(name: str) -> dict[str, str]:
     """Creates the event log of a new run and returns the environment variables that its agents need."""
     if "STRETTO_TRACE" in os.environ:
         return {}
-    path = folder() / f"{time.strftime('%Y%m%d-%H%M%S')}-{name}-{os.getpid()}.jsonl"
+    path = _new_log_path(name)
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.touch(0o600)
         for old in _newest_first()[KEPT:]:
             old.unlink(missing_ok=True)
-            _remove_model(old)
-        for old in [log for log in _newest_first() if model_path(log).exists()][KEPT_MODELS - 1 :]:
-            _remove_model(old)
     except OSError as e:
         click.echo(
             f"stretto: this run has no event log, because {path.parent} cannot be written ({e.strerror}); set "
@@ -62,9 +63,18 @@ def name_host(environ: Mapping[str, str], name: str, labels: range) -> None:
             log.event("host", host=name, labels=list(labels))
 
 
-def model_path(log: Path) -> Path:
-    """Returns where the trained model of the run with this event log is."""
-    return log.with_suffix(".safetensors")
+def _new_log_path(name: str) -> Path:
+    return folder() / f"{time.strftime('%Y%m%d-%H%M%S')}-{name}-{os.getpid()}.jsonl"
+
+
+def new_model_path(name: str, environ: Mapping[str, str], suffix: str = WEIGHTS) -> Path:
+    """Makes room for the model of a run, and returns where to write it. ``environ``: the result of :func:`begin`."""
+    with suppress(OSError):  # (whoever writes the model says that it cannot)
+        folder().mkdir(parents=True, exist_ok=True)
+        for old in _models()[KEPT_MODELS - 1 :]:
+            old.unlink(missing_ok=True)
+            page_path(old).unlink(missing_ok=True)
+    return Path(environ.get("STRETTO_TRACE") or _new_log_path(name)).with_suffix(suffix)
 
 
 def page_path(log: Path) -> Path:
@@ -72,9 +82,9 @@ def page_path(log: Path) -> Path:
     return log.with_suffix(".html")
 
 
-def _remove_model(log: Path) -> None:
-    model_path(log).unlink(missing_ok=True)
-    page_path(log).unlink(missing_ok=True)
+def _models() -> list[Path]:
+    """Returns the models of runs, newest first, without files that the user has named."""
+    return [path for path in _newest_first((WEIGHTS, POLICY)) if re.fullmatch(r"\d{8}-\d{6}-.+-\d+", path.stem)]
 
 
 def find_model(name: str) -> Path:
@@ -83,11 +93,13 @@ def find_model(name: str) -> Path:
     Raises:
         DataError: there is none.
     """
-    logs = [log for log in _newest_first() if model_path(log).exists()]
-    found = [log for log in logs if _workload(log) == name] or [log for log in logs if name in log.name]
+    models = _models()
+    found = [path for path in models if _workload(path) == name] or [
+        path for path in models if name in path.with_suffix(".jsonl").name
+    ]
     if found:
-        return model_path(found[0])
-    known = ", ".join(log.stem for log in logs) or "none yet"
+        return found[0]
+    known = ", ".join(path.stem for path in models) or "none yet"
     raise DataError(
         f"there is no file, no checkpoint and no trained run named {name!r}; trained runs on this machine: {known}; "
         f"the models of the last {KEPT_MODELS} are kept, and others with stretto train --checkpoint PATH"
@@ -96,7 +108,7 @@ def find_model(name: str) -> Path:
 
 def has_model(workload: str) -> bool:
     """Returns whether there is a trained model of a workload."""
-    return any(_workload(log) == workload and model_path(log).exists() for log in _newest_first())
+    return any(_workload(path) == workload for path in _models())
 
 
 def _workload(log: Path) -> str:
@@ -132,5 +144,6 @@ def find(name: str | None) -> Path:
     )
 
 
-def _newest_first() -> list[Path]:
-    return sorted(folder().glob("*.jsonl"), key=lambda path: (path.stat().st_mtime, path.name), reverse=True)
+def _newest_first(suffixes: tuple[str, ...] = (".jsonl",)) -> list[Path]:
+    paths = (path for suffix in suffixes for path in folder().glob(f"*{suffix}"))
+    return sorted(paths, key=lambda path: (path.stat().st_mtime, path.name), reverse=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import tempfile
 from importlib.util import find_spec
@@ -58,14 +59,25 @@ def train_policy(
     _options.check_link(link)
     strategy = _options.canonical_strategy(strategy)
     console.print(f"{workload}: {agents} agents, {strategy}, link {link}")
+    environ = _event_logs.begin(workload)
+    model = str(_event_logs.new_model_path(workload, environ, _event_logs.POLICY))
     with tempfile.TemporaryDirectory(prefix="stretto-") as folder:
-        job = PolicyJob(world=workload, strategy=strategy, link=link, seed=seed, threads=1, folder=folder, film=film)
+        job = PolicyJob(
+            world=workload,
+            strategy=strategy,
+            link=link,
+            seed=seed,
+            threads=1,
+            folder=folder,
+            film=film,
+            saved_model=model,
+        )
         code = run_agents(
             [sys.executable, "-m", _PROGRAM, msgspec.json.encode(job).decode()],
             agents,
             link=link,
             options=options,
-            environ={"PYGAME_HIDE_SUPPORT_PROMPT": "1"} | _event_logs.begin(workload),
+            environ={"PYGAME_HIDE_SUPPORT_PROMPT": "1"} | environ,
             on_line=lambda line: console.print(line.removeprefix("0| ")),
         )
         if code == INTERRUPTED:
@@ -83,6 +95,8 @@ def train_policy(
         f"{steps:,} environment steps in {result.seconds:.1f} s "
         f"({steps / result.seconds:,.0f} a second); {len(result.digests)} agents with {equal} weights"
     )
+    if os.path.exists(model):
+        console.print(f"the model is {model}; stable_baselines3.PPO.load() reads it")
     if film:
         console.print(f"film: {film}")
     return result

@@ -41,7 +41,12 @@ if TYPE_CHECKING:
     metavar="PATH",
     help="Checkpoint directory or URL. The server saves every round there, and resumes from it.",
 )
-@click.option("--out", metavar="FILE", help="Save the final weights to this file, for torch.load() or as .safetensors.")
+@click.option(
+    "--out",
+    metavar="FILE",
+    help="Save the final weights to this file, for torch.load() or as .safetensors. "
+    "[default: beside the models of stretto train, of which the last five are kept]",
+)
 @click.option(
     "--init", metavar="FILE", help="Initial weights: a saved state_dict() or a safetensors file. [default: a client's]"
 )
@@ -120,11 +125,12 @@ def federate(
         console.print(f"clients join with: STRETTO_FEDERATION={address}{proof}")
 
     def write_out(weights: Mapping[str, Tensor]) -> None:
-        if out is not None:
-            weight_files.write_weights(weights, out)
-            console.print(f"written: {out}")
+        path = out or str(_event_logs.new_model_path("federate", environ))
+        weight_files.write_weights(weights, path)
+        console.print(f"written: {path}")
 
-    event_log = (_event_logs.begin("federate") | os.environ).get("STRETTO_TRACE")
+    environ = _event_logs.begin("federate")
+    event_log = (environ | os.environ).get("STRETTO_TRACE")
     _, history = serve(
         strategy,
         rounds,

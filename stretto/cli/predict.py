@@ -97,7 +97,10 @@ def _read_model(source: str) -> SavedModel:
 
     if "://" in source or (Path(source).is_dir() and not _is_only_a_run(source)):
         return saved_model.read_checkpoint(source)
-    return saved_model.read(Path(source) if Path(source).is_file() else _event_logs.find_model(source))
+    path = Path(source) if Path(source).is_file() else _event_logs.find_model(source)
+    if path.suffix == _event_logs.POLICY:
+        raise UsageError(f"a policy makes no predictions for files; load it with stable_baselines3.PPO.load('{path}')")
+    return saved_model.read(path)
 
 
 def _is_only_a_run(folder: str) -> bool:

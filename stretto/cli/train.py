@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import statistics
-from pathlib import Path
 from typing import Any
 
 import click
@@ -132,13 +131,13 @@ def run_and_summarize(
     title = f"{job.workload}, {job.model}: {who}, {job.strategy}, link {job.link}"
     with progress_view(console, title, agents) as view:
         environ = _event_logs.begin(job.workload)
-        model = _event_logs.model_path(Path(environ["STRETTO_TRACE"])) if environ else None
-        job = msgspec.structs.replace(job, saved_model=str(model) if model else None)
+        model = _event_logs.new_model_path(job.workload, environ)
+        job = msgspec.structs.replace(job, saved_model=str(model))
         result = launch(
             job, agents, view.show, _output.printer(console), launch_options, servers=servers, environ=environ
         )
     print_summary(console, result)
-    if model is not None and model.exists():
+    if os.path.exists(model):
         console.print(f"predictions: stretto predict {model.stem} FILE; the model is {model}")
         if _event_logs.page_path(model).exists():
             console.print(f"charts: {_event_logs.page_path(model)}")

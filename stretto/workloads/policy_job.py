@@ -19,6 +19,7 @@ from msgspec import Struct
 from stretto import rl
 from stretto.agent.agent import Agent
 from stretto.agent.join import join
+from stretto.core.logging import logger
 from stretto.workloads.film import write_film
 from stretto.workloads.worlds import choose_world
 
@@ -38,6 +39,7 @@ class PolicyJob(Struct, frozen=True, kw_only=True):
         threads: number of PyTorch's threads in each agent.
         folder: where the first agent writes the :class:`PolicyResult`, as ``result.json``.
         film: where it writes a film of what was learned; empty for none.
+        saved_model: where it writes the trained model; empty for nowhere.
     """
 
     world: str
@@ -47,6 +49,7 @@ class PolicyJob(Struct, frozen=True, kw_only=True):
     threads: int
     folder: str
     film: str = ""
+    saved_model: str = ""
 
 
 class PolicyResult(Struct, frozen=True, kw_only=True):
@@ -97,6 +100,8 @@ def train(job: PolicyJob, agent: Agent) -> PolicyResult:
         shown.seed(job.seed)
         write_film(model, shown, job.film)
     results = agent.gather([float(mean), agent.digest()])
+    if job.saved_model and agent.rank == 0:
+        _save(model, job.saved_model)
     return PolicyResult(
         mean_return=sum(value for value, _ in results) / len(results),
         episodes=test.num_envs * len(results),
@@ -105,6 +110,13 @@ def train(job: PolicyJob, agent: Agent) -> PolicyResult:
         seconds=seconds,
         digests=[digest for _, digest in results],
     )
+
+
+def _save(model: Any, path: str) -> None:
+    try:
+        model.save(path)
+    except OSError as e:
+        logger.warning("the trained model is not saved: cannot write %s: %s", path, e.strerror)
 
 
 class Reporter:

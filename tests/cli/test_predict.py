@@ -193,7 +193,7 @@ def test_a_run_is_found_by_its_workload(monkeypatch: pytest.MonkeyPatch, tmp_pat
         _event_logs.find_model("mnist")
     kept = []
     for name in ("mnist", "fashion-mnist", *(f"text{i}" for i in range(_event_logs.KEPT_MODELS))):
-        kept.append(_event_logs.model_path(Path(_event_logs.begin(name)["STRETTO_TRACE"])))
+        kept.append(_event_logs.new_model_path(name, _event_logs.begin(name)))
         kept[-1].touch()
         if name == "fashion-mnist":
             assert _event_logs.find_model("mnist") == kept[0] and _event_logs.find_model("fashion") == kept[1]
@@ -211,7 +211,7 @@ def test_a_folder_of_data_does_not_hide_the_run_of_its_workload(
     (tmp_path / "text" / "new.txt").write_text("card\n")
     with pytest.raises(DataError, match="there is no complete checkpoint at text"):
         ask("text", "text/new.txt")
-    trained("text", QUESTIONS).rename(_event_logs.model_path(Path(_event_logs.begin("text")["STRETTO_TRACE"])))
+    trained("text", QUESTIONS).rename(_event_logs.new_model_path("text", _event_logs.begin("text")))
     assert rows(ask("text", "text/new.txt"))[0]["prediction"] == "card"
 
 
@@ -254,3 +254,14 @@ def test_wrong_names_are_errors_that_say_what_to_give(tmp_path: Path) -> None:
     ):
         with pytest.raises(DataError, match=words):
             ask(source, file)
+
+
+def test_a_model_is_kept_without_an_event_log_and_outlasts_runs_that_store_none(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    model = _event_logs.new_model_path("text", {})
+    model.touch()
+    for number in range(_event_logs.KEPT + 1):
+        _event_logs.begin(f"script{number}")
+    assert _event_logs.find_model("text") == model

@@ -13,11 +13,13 @@ from support.processes import agents
 from support.written_logs import event, run
 
 from stretto.agent.agent import Agent
+from stretto.cli import _event_logs
 from stretto.cli.train import train
 from stretto.cli.watch import _summary
 from stretto.errors import StrettoError, UsageError
 from stretto.monitoring import Run
 from stretto.monitoring.export import prometheus_text
+from stretto.workloads.worlds import create_cartpole
 
 
 def test_returns_are_shown_over_the_steps_of_all_environments() -> None:
@@ -69,6 +71,11 @@ def test_four_agents_learn_to_balance_the_pole_and_a_resumed_run_counts_only_its
     found = json.loads((tmp_path / "result.json").read_text())
     assert result.exit_code == 0 and found["mean_return"] > 400 and len(set(found["digests"])) == 1
     assert found["resumed_steps"] == 0
+    from stable_baselines3 import PPO
+    from stable_baselines3.common.evaluation import evaluate_policy
+
+    saved = PPO.load(_event_logs.find_model("cartpole"))
+    assert evaluate_policy(saved, create_cartpole(4, None), n_eval_episodes=4)[0] > 400
     resumed = CliRunner().invoke(train, arguments, catch_exceptions=False)
     assert "\n0 environment steps in" in resumed.output
 
