@@ -17,6 +17,18 @@ from .loop import Hand, Loop
 from .patching import replace, replaced
 
 _NAME: Final = "Lightning"
+_NEEDED: Final = (
+    "epoch_loop.automatic_optimization.run(optimizer, batch_idx, kwargs)",
+    "epoch_loop.automatic_optimization._make_zero_grad_fn(batch_idx, optimizer)",
+    "epoch_loop.automatic_optimization.optim_progress.optimizer.step",
+    "epoch_loop._should_check_val_fx",
+    "epoch_loop.val_loop.run",
+    "epoch_loop.val_loop.setup_data()",
+    "epoch_loop.val_loop._combined_loader",
+    "_should_accumulate()",
+    "on_run_end",
+)
+"""Of the fit loop, with the parameters of each method whose arguments the adapter reads or supplies."""
 _MONITORS: Final = {"Checkpoint", "EarlyStopping"}
 """The callbacks that must not see a step that the run has made without this script."""
 
@@ -40,9 +52,7 @@ class LightningAdapter:
     def _knows(self, trainer: Any) -> bool:
         return self._loop.knows(
             _NAME,
-            (trainer.fit_loop.epoch_loop, "_should_check_val_fx"),
-            (getattr(trainer.fit_loop.epoch_loop, "automatic_optimization", None), "_make_zero_grad_fn"),
-            (trainer.fit_loop, "_should_accumulate"),
+            *((trainer.fit_loop, need) for need in _NEEDED),
             (sys.modules[type(trainer.fit_loop).__module__], "_request_dataloader"),
             (self._calls, "_call_callback_hooks"),
             (self._calls, "_call_lightning_module_hook"),

@@ -13,6 +13,7 @@ from ...settings import Options
 from ...shared.recipes import Recipe
 from ..rank import Rank
 from ..shared_step import SharedStep
+from .patching import has
 
 
 class Loop:
@@ -31,8 +32,8 @@ class Loop:
             self._say(text)
 
     def knows(self, framework: str, *needs: tuple[object, str]) -> bool:
-        """Return whether each object has the attribute that an adapter needs. If not, say so."""
-        missing = next((name for owner, name in needs if not hasattr(owner, name)), None)
+        """Return whether each object has what an adapter needs, in the notation of :func:`has`. If not, say so."""
+        missing = next((need for owner, need in needs if not has(owner, need)), None)
         if missing is not None:
             self.say_once(f"this version of {framework} has no {missing}, so its training counts as a plain loop")
         return missing is None

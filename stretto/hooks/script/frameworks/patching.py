@@ -2,10 +2,22 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import wraps
+from operator import attrgetter
 from typing import Any
+
+
+def has(owner: object, need: str) -> bool:
+    """Return whether ``owner`` has an attribute ``a.b``, or a function ``a.b(x, y)`` with exactly these parameters."""
+    path, is_function, parameters = need.removesuffix(")").partition("(")
+    try:
+        found = attrgetter(path)(owner)
+    except AttributeError:
+        return False
+    return not is_function or (callable(found) and ", ".join(inspect.signature(found).parameters) == parameters)
 
 
 def replace(owner: object, name: str, replacement: Callable[..., Any]) -> None:
@@ -32,6 +44,20 @@ def replaced(owner: object, **replacements: Callable[..., Any]) -> Iterator[None
                 setattr(owner, name, before[name])
             else:
                 delattr(owner, name)
+
+
+@contextmanager
+def assigned(owner: object, name: str, value: object) -> Iterator[None]:
+    """Inside, the attribute has this value, if ``owner`` has it at all."""
+    if not hasattr(owner, name):
+        yield
+        return
+    before = getattr(owner, name)
+    setattr(owner, name, value)
+    try:
+        yield
+    finally:
+        setattr(owner, name, before)
 
 
 def skip(*_: object, **__: object) -> None:

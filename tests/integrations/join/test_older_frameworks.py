@@ -1,0 +1,61 @@
+"""The adapters with whichever releases are installed. ``make versions`` runs this file with older ones."""
+
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+from support import forked
+from test_joined_runs import join as join
+
+from stretto.hooks.script.frameworks.patching import has
+
+SCRIPTS = str(Path(__file__).with_name("release_scripts.py"))
+PACKAGES = {"trainer": "transformers", "lightning": "pytorch_lightning"}
+
+
+def train_alone(loop: str, **arguments: object) -> dict:
+    assert pytest.importorskip(PACKAGES[loop]).Trainer  # (forks then need not import it)
+    words = [sys.executable, SCRIPTS, loop, "alone", *(f"{k}={v!r}" for k, v in arguments.items())]
+    assert forked.ForkedPopen(words).wait() == 0
+    return torch.load("alone.pt")
+
+
+def test_a_method_fits_an_adapter_only_with_the_expected_parameters():
+    owner = SimpleNamespace(loop=SimpleNamespace(run=lambda optimizer, kwargs: None, count=0))
+    assert all(has(owner, need) for need in ("loop.count", "loop.run", "loop.run(optimizer, kwargs)"))
+    assert not any(has(owner, need) for need in ("gone.run", "loop.count()", "loop.run(optimizer, index, kwargs)"))
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize(
+    ("loop", "machines", "arguments"),
+    [
+        ("lightning", 2, {}),
+        ("trainer", 2, {}),
+        ("trainer", 3, {"samples": 98}),
+        ("trainer", 2, {"streams": True}),
+        ("trainer", 3, {"batch": 7, "accumulate": 2}),
+    ],
+    ids=str,
+)
+def test_all_reduce_keeps_the_weights_if_an_epoch_ends_inside_an_accumulation(join, loop, machines, arguments):
+    expected = train_alone(loop, **arguments)
+    ended = join(loop, "--strategy=allreduce", machines=machines, file=SCRIPTS, **arguments)
+    assert ended.code == 0 and ended.has_one_model(machines)
+    joined = ended.saved(0)
+    assert joined["steps"] == expected["steps"] and joined["samples"] < 0.6 * expected["samples"]
+    torch.testing.assert_close(joined["weights"], expected["weights"], atol=1e-5, rtol=0)
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("options", [(), ("--strategy=local_sgd(1)", "--divide=steps"), ("--divide=epochs",)], ids=str)
+@pytest.mark.parametrize("loop", PACKAGES)
+def test_the_other_modes_end_with_one_model(join, loop, options):
+    expected = train_alone(loop)
+    ended = join(loop, *options, file=SCRIPTS)
+    assert ended.code == 0 and ended.has_one_model()
+    assert ended.saved(0)["samples"] < 0.6 * expected["samples"]
+    if "--divide=steps" in options:  # (not exact, since averaged weights count unequal parts of a step equally)
+        torch.testing.assert_close(ended.saved(0)["weights"], expected["weights"], atol=5e-3, rtol=0)
