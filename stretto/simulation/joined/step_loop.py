@@ -64,8 +64,8 @@ class StepLoop:
         ends_epoch = step % self._size == 0
         every = self._training.saves_every
         saves = every > 0 and step % every == 0 and step < self._training.steps_of(0)
-        if has_framework or step == self._command.start.global_step + 1:  # TEMP
-            controller.announce_step(step, needs_full_sync=has_framework and (ends_epoch or saves))
+        if has_framework:
+            controller.announce_step(step, needs_full_sync=ends_epoch or saves)
         self._load(step)
         if controller.is_fast_forwarding:
             self._work.clear()
@@ -77,7 +77,9 @@ class StepLoop:
         self._command.end_step(EpochProgress(self._size, may_have_ended=ends_epoch))
         if controller.is_sync_due:
             yield from self._sync()
-        if saves and not (has_framework and controller.fast_forwards(step)):
+        if (ends_epoch or (saves and has_framework)) and controller.before_save():
+            yield from self._sync(before_save=True)
+        if saves and (controller.may_save or not has_framework):
             self._save()
 
     @property

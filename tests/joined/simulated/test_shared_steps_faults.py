@@ -8,6 +8,7 @@ import pytest
 from joined_clusters import FAR, run
 
 from stretto.hooks.shared.recipes import Recipe
+from stretto.hooks.step.controller import StepController
 from stretto.joined.protocol.divisions import StepTally
 from stretto.simulation import Fault, InvariantError
 from stretto.simulation.joined.script import ToyScript
@@ -164,3 +165,34 @@ def test_a_planted_fault_is_found(monkeypatch, target, planted, training, kind, 
     monkeypatch.setattr("stretto.joined.protocol.sync.AllReduce.check_updates", lambda _, plan, __: plan)
     with pytest.raises(InvariantError, match=finding):
         run(training, Fault(1.5, kind, (1,)))
+
+
+@pytest.mark.parametrize(
+    ("method", "spoil", "training"),
+    [
+        ("loss_scale", lambda own, *args: 0.9 * own(*args), sharing(2, steps=4)),
+        ("loss_scale", lambda *_: 1.0, sharing(2, ToySteps(recipe=Recipe(batch_size=5, slices=5)), steps=4)),
+        ("finish_locally", lambda *_: 1.0, local(2, steps=4)),
+    ],
+    ids=["micro-batches", "uneven slices", "local steps"],
+)
+def test_a_fault_in_the_loss_scale_of_the_controller_is_found(monkeypatch, method, spoil, training):
+    assert "missed no sample" in said(run(training))
+    own = getattr(StepController, method)
+    monkeypatch.setattr(StepController, method, lambda *args: spoil(own, *args))
+    with pytest.raises(InvariantError, match=r"wrong factor|no sum of steps"):
+        run(training)
+
+
+@pytest.mark.parametrize(
+    ("method", "planted"),
+    [
+        ("fast_forwards", lambda self, step: step < self.orders.fast_forward_until),
+        ("may_update", lambda *_: True),
+    ],
+    ids=["a step too few", "the optimizer stays on"],
+)
+def test_a_fault_in_the_fast_forwarding_of_the_controller_is_found(monkeypatch, method, planted):
+    monkeypatch.setattr(StepController, method, planted)
+    with pytest.raises(InvariantError):
+        run(sharing(2, steps=12), Fault(1.5, "crash", (1,)))
