@@ -104,7 +104,7 @@ def _describe(setting: Setting, result: Result | None, alone: Result | None) -> 
 
 
 def _find_exchange(output: str) -> str:
-    return ", ".join(dict.fromkeys(re.findall(r"summed|(?<=made )local steps(?: after step \d+)?", output)))
+    return ", ".join(dict.fromkeys(re.findall(r"all-reduced|(?<=made )local steps(?: after step \d+)?", output)))
 
 
 class _Hosts:

@@ -47,7 +47,7 @@ def _train(data: Path, recipe: str, machines: int, seed: int, divide: str) -> tu
         raise ScriptFailed(f"{recipe} has failed on {machines} machines:\n{done.stderr}")
     print(*re.findall(r"(?m)^0\| stretto: (.*can use.*|.*cheaper.*)", done.stderr), sep="\n")
     print(f"{recipe}, {machines} machines, seed {seed}: loss {found[2]} in {found[1]} s", flush=True)
-    summed = re.search(r"made local steps after step ([\d,]+)|shared ([\d,]+) steps.*summed", done.stderr)
+    summed = re.search(r"made local steps after step ([\d,]+)|shared ([\d,]+) steps.*all-reduced", done.stderr)
     return float(found[2]), float(found[1]), int((summed[1] or summed[2]).replace(",", "")) if summed else 0
 
 
