@@ -28,11 +28,13 @@ from stretto.errors import DataError
 from stretto.workloads.base import IGNORED, Data, Examples, Row, Workload
 from stretto.workloads.download import Remote, Source, locate
 from stretto.workloads.entities import count_entities, f1, is_correct, lookup_baseline, tag_names
+from stretto.workloads.predictions import warn_of_unknown
 from stretto.workloads.readers import conll, word_vectors
 from stretto.workloads.readers.choices import CHOSEN, NONE, Choices
 from stretto.workloads.readers.files import read_text
 from stretto.workloads.readers.parts import DEV, TEST, TRAIN, Parts, find_files, subfolder
 from stretto.workloads.readers.table import numbered
+from stretto.workloads.readers.words import describe_division
 from stretto.workloads.sequences import Sequences
 from stretto.workloads.taggers import (
     SPELLING,
@@ -105,6 +107,7 @@ def load(path: Path | None, source: Source, encode: Encode | None = None, choice
     _check_types(train, test, files)
     every = [*train, *test, *development]
     metadata: dict[str, Any] = {"types": sorted(_types(every)), CHOSEN: dict(choices.saved)}
+    metadata |= describe_division(word for sentence in train for word in sentence.words)
     arguments, weights = {"tags": 1 + 2 * len(metadata["types"])}, dict[str, Tensor]()
     if encode is None:
         numbers, known, weights = _number_words(train, every, (files.train[0].parent, found))
@@ -267,6 +270,9 @@ def predict(
     """Yields the words of a file with their sentence and tag. The file has one sentence, or one word, in each line."""
     tags = tag_names(metadata["types"])
     columns = conll.parse_untagged(read_text(path), str(path), replace(choices, trained=metadata))
+    if known := set(metadata.get("words", ())):  # (a pretrained model knows more than its training data)
+        every = (row[conll.WORD] for rows in columns.named_rows() for row in rows)
+        warn_of_unknown(columns.name, every, lambda words: [_key(word) in known for word in words])
     model.eval()
     for number, rows in enumerate(columns.named_rows(), 1):
         words = [row[conll.WORD] for row in rows]

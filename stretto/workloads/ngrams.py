@@ -58,6 +58,11 @@ class TfIdf(nn.Module):
         norms = weights.new_zeros(2 * len(x)).index_add_(0, groups, weights.square()).sqrt()
         return Bags(indices, torch.searchsorted(rows, torch.arange(len(x), device=x.device)), weights / norms[groups])
 
+    def knows(self, x: Tensor) -> Tensor:
+        """Returns for each text whether the vocabulary has one of its words."""
+        rows, hashes, _ = _count_ngrams(x)
+        return rows[(hashes % 2 == 1) & torch.isin(hashes, self.hashes)].bincount(minlength=len(x)) > 0
+
 
 class NgramClassifier(nn.Module):
     """Maps texts to scores of the classes. In each step most n-grams of a text are dropped, which makes it robust.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import islice
 from typing import Final
 
 import torch
@@ -10,13 +11,14 @@ from torch import Tensor, nn
 
 from stretto.core.logging import logger
 from stretto.workloads.base import Row
-from stretto.workloads.readers.files import counted
+from stretto.workloads.readers.files import counted, shorten
 from stretto.workloads.readers.table import Table
 from stretto.workloads.sequences import Sequences
 
 _BATCH_SIZE: Final = 250
 _CHUNK: Final = 10_000
 """Rows of a table that are encoded at once."""
+_CHECKED_WORDS: Final = 5000
 
 
 @torch.no_grad()
@@ -35,6 +37,20 @@ def most_likely(scores: Tensor, classes: Sequence[str]) -> Iterator[Row]:
     best = scores.softmax(-1).max(-1)
     for score, index in zip(best.values.tolist(), best.indices.tolist(), strict=True):
         yield {"prediction": classes[index], "score": round(score, 4)}
+
+
+def warn_of_unknown(name: str, words: Iterable[str], are_known: Callable[[list[str]], list[bool]]) -> None:
+    """Logs a warning if the model knows hardly any of the first words of a file. Numbers and signs do not count."""
+    some = list(islice((word for word in words if any(map(str.isalpha, word))), _CHECKED_WORDS))
+    if not some:
+        return
+    known = are_known(some)
+    if 10 * sum(known) <= len(some):
+        logger.warning(
+            f"{name}: the model does not know {known.count(False):,} of the first {counted(len(some), 'word')}, such "
+            f"as {shorten(some[known.index(False)])!r}, so its predictions are guesses; check that the file has the "
+            "language and the columns of the training data"
+        )
 
 
 def beside_rows(

@@ -32,7 +32,7 @@ from stretto.workloads.base import Data, Examples, Row, Workload
 from stretto.workloads.download import Remote, Source, locate
 from stretto.workloads.held_out import hold_out, warn_of_repeated
 from stretto.workloads.models import WordBag
-from stretto.workloads.predictions import beside_rows, most_likely, outputs
+from stretto.workloads.predictions import beside_rows, most_likely, outputs, warn_of_unknown
 from stretto.workloads.readers import texts as reader
 from stretto.workloads.readers.choices import CHOSEN, NONE, Choices
 from stretto.workloads.readers.files import shorten
@@ -63,8 +63,17 @@ _BASELINE_WEIGHTS: Final = 1 << 24
 
 Encode: TypeAlias = Callable[[Sequence[str]], Sequences]
 """Returns the inputs of a model for texts."""
-_WORD: Final = re.compile(r"[\u3040-\u30ff\u3400-\u9fff]|\w+|[^\w\s]")
+_IDEOGRAPH: Final = r"[\u3040-\u30ff\u3400-\u9fff]"
+_WORD: Final = re.compile(rf"{_IDEOGRAPH}|\w+|[^\w\s]")
 """A word, a sign, or a character of Chinese or Japanese, which have no spaces."""
+_SEPARATES: Final = "separates_ideographs"
+"""Says in the metadata that such a character also ends a word. Models of earlier versions read 5星好评 as one word."""
+
+
+def _separated(texts: list[str], separates: bool) -> list[str]:
+    if not separates:
+        return texts
+    return [re.sub(f"(?={_IDEOGRAPH})", " ", unicodedata.normalize("NFKC", text)) for text in texts]
 
 
 def encode(texts: Sequence[str]) -> Sequences:
@@ -114,14 +123,16 @@ def load(path: Path | None, choices: Choices = NONE) -> Data:
     )
 
 
-def load_encoded(path: Path | None, encode: Encode, choices: Choices = NONE) -> Data:
+def load_encoded(path: Path | None, encode: Encode, choices: Choices = NONE, *, has_tokenizer: bool = False) -> Data:
     """Returns the texts as inputs of a model; the targets are the classes in the order of their names.
 
     Raises:
         DataError: a file cannot be read, or it has no column with texts or classes.
     """
+    separates = choices.trained.get(_SEPARATES, False) if choices.trained else not has_tokenizer
     train, test, choices = reader.read(find(path), _with_former_column(choices))
-    texts, labels = train.texts + (test.texts if test else []), train.labels + (test.labels if test else [])
+    texts = _separated(train.texts + (test.texts if test else []), separates)
+    labels = train.labels + (test.labels if test else [])
     if test is not None:
         _check_labels(train, test)
     classes = sorted(set(labels))
@@ -141,7 +152,7 @@ def load_encoded(path: Path | None, encode: Encode, choices: Choices = NONE) -> 
         (training, y[training]),
         (testing, y[testing]),
         {"classes": len(classes)},
-        metadata={"classes": classes, CHOSEN: dict(choices.saved)},
+        metadata={"classes": classes, CHOSEN: dict(choices.saved), _SEPARATES: separates},
         inputs=encode(texts),
         baseline=partial(_baseline, trained, y[training], tested, y[testing], len(classes)),
     )
@@ -190,18 +201,28 @@ def predict(
 ) -> Iterator[Row]:
     """Yields each row of a table, or each line of a ``.txt`` file, with the class of its text."""
     table, text = reader.read_unlabeled(path, _with_former_column(replace(choices, trained=metadata)))
+    separates = metadata.get(_SEPARATES, False)
+    if isinstance(model, ngrams.NgramClassifier):  # (the other models have no list of the words that they know)
+        words = (word for row in table.rows for word in _words(*_separated([row[text]], separates)))
+        warn_of_unknown(table.name, words, partial(_are_known, model))
 
     def classify(samples: list[list[str]]) -> Iterator[Row]:
-        return most_likely(outputs(model, encode([text for (text,) in samples])), metadata["classes"])
+        return most_likely(
+            outputs(model, encode(_separated([text for (text,) in samples], separates))), metadata["classes"]
+        )
 
     return beside_rows(table, [text], ("prediction", "score"), classify)
+
+
+def _are_known(model: ngrams.NgramClassifier, words: list[str]) -> list[bool]:
+    return torch.cat([model.tf_idf.knows(x) for x in encode(words).batches(_BATCH_SIZE)]).tolist()
 
 
 def pretrained(name: str) -> Workload:
     """Returns the workload for a pretrained model of Hugging Face. Training takes minutes to hours on a processor."""
     from stretto.workloads import pretrained_text  # noqa: PLC0415  imports transformers
 
-    return pretrained_text.adapt(WORKLOAD, name, load_encoded, predict)
+    return pretrained_text.adapt(WORKLOAD, name, partial(load_encoded, has_tokenizer=True), predict)
 
 
 WORKLOAD: Final = Workload(

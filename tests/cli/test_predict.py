@@ -265,3 +265,23 @@ def test_a_model_is_kept_without_an_event_log_and_outlasts_runs_that_store_none(
     for number in range(_event_logs.KEPT + 1):
         _event_logs.begin(f"script{number}")
     assert _event_logs.find_model("text") == model
+
+
+@pytest.mark.slow
+def test_a_tagger_of_chinese_characters_tags_ordinary_sentences_and_warns_of_another_language(
+    trained: Callable[..., Path], tmp_path: Path
+) -> None:
+    model = trained("ner", "他 O\n在 O\n上 B-LOC\n海 I-LOC\n。 O\n\n" * 80, "own.conll")
+    (new := tmp_path / "new.txt").write_text("他在上海。\n")
+    result = CliRunner().invoke(predict, [str(model), str(new)])
+    assert [row["word"] for row in rows(result.stdout) if row["prediction"] != "O"] == ["上", "海"]
+    assert "does not know" not in result.stderr
+    new.write_text("He is in Shanghai.\n")
+    assert "does not know 4 of the first 4 words" in CliRunner().invoke(predict, [str(model), str(new)]).stderr
+
+
+def test_a_classifier_warns_only_if_nearly_all_words_are_unknown(trained: Callable[..., Path], tmp_path: Path) -> None:
+    model = trained("text", "text,label\n" + "5星好评,good\n1星差评,bad\n" * 10)
+    for text, warns in (("iPhone好评", False), ("very good", True)):
+        (new := tmp_path / "new.txt").write_text(text)
+        assert ("does not know" in CliRunner().invoke(predict, [str(model), str(new)]).stderr) == warns

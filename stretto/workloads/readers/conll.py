@@ -28,6 +28,7 @@ from stretto.errors import DataError
 from stretto.workloads.readers.choices import NONE, Choices, log_use
 from stretto.workloads.readers.files import counted
 from stretto.workloads.readers.table import numbered
+from stretto.workloads.readers.words import at_spaces, divide
 
 WORD: Final = "word"
 TAG: Final = "tag"
@@ -141,13 +142,27 @@ def parse_untagged(text: str, name: str, choices: Choices = NONE) -> Columns:
     rows = [row for row in _without_comments(list(_rows(text))) if row.fields]
     if not rows:
         raise DataError(f"{name} is empty; expected one sentence, or one word, in each line")
-    if choices.named or _has_columns(lines, rows):
+    if choices.named or (_has_columns(lines, rows) and not _lack_spaces(rows, choices)):
         found = parse(text, name, choices)
         log_use(name, f"{counted(len(found.sentences), 'sentence')}", {WORD: numbered(found.word)})
         return found
     log_use(name, f"{counted(len(lines), 'sentence')}, one in each line")
-    words = (re.findall(r"\w+(?:[-.']\w+)*|[^\w\s]", line) for line in lines)
+    words = divide(lines, choices.trained)
     return Columns(name, [[_Row(number, [word]) for word in some] for number, some in enumerate(words, 1)], 0)
+
+
+def _lack_spaces(rows: list[_Row], choices: Choices) -> bool:
+    """Returns whether what looks like a column of words has sentences without spaces. Beside tags it never has."""
+    if any(OUTSIDE in row.fields[1:] for row in rows):
+        return False
+    texts = [" ".join(row.fields) for row in rows]
+    divided = zip(texts, divide(texts, choices.trained), strict=True)
+    return 2 * sum(_count_foreign(words) > _count_foreign(at_spaces(text)) for text, words in divided) >= len(rows)
+
+
+def _count_foreign(words: Sequence[str]) -> int:
+    """Counts the words that cannot be numbers or tags."""
+    return sum(not word.isascii() for word in words)
 
 
 def _has_columns(lines: Sequence[str], rows: list[_Row]) -> bool:

@@ -1,7 +1,7 @@
 """Reads text as people save it.
 
-Text is UTF-8, or UTF-16 or UTF-32 with or without a byte order mark, and may be compressed with gzip. Another encoding
-cannot be recognized reliably, so it is an error that says how to convert the file.
+Text is UTF-8, or UTF-16 or UTF-32 with or without a byte order mark, and may be compressed with gzip. For other
+encodings see :mod:`~stretto.workloads.readers.code_pages`.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from stretto.errors import DataError
+from stretto.workloads.readers.code_pages import decode_code_page
 
 MOST_BYTES: Final = 1 << 29
 """Largest content of a file, after decompression."""
@@ -73,7 +74,7 @@ def decode(content: bytes, name: str) -> str:
     """Returns ``content`` as text. ``name`` is that of the file, for errors.
 
     Raises:
-        DataError: it is neither UTF-8 nor UTF-16 nor UTF-32.
+        DataError: it is no text, or its encoding is not certain.
     """
     for begin, kind in _FORMATS.items():
         if content.startswith(begin):
@@ -85,13 +86,7 @@ def decode(content: bytes, name: str) -> str:
     except UnicodeDecodeError as e:
         if encoding != "utf-8":
             raise DataError(f"{name} begins like {encoding.upper()} but is not valid: {e}; save it as UTF-8") from e
-        line = content.count(b"\n", 0, e.start) + 1
-        before = content[max(0, e.start - 15) : e.start].decode("utf-8", "ignore").rpartition("\n")[2]
-        raise DataError(
-            f"{name}, line {line}: the character after {before!r} is not UTF-8 (byte {content[e.start]:02x}); save the "
-            f"file as UTF-8, or convert it from its encoding, such as: iconv -f WINDOWS-1252 -t UTF-8 {name} > "
-            f"utf8{Path(name).suffix}"
-        ) from e
+        return decode_code_page(content, name, e.start)
 
 
 def _encoding_without_mark(content: bytes, name: str) -> str:

@@ -36,6 +36,11 @@ LABEL: Final = Role(
     ),
 )
 ROLES: Final = (TEXT.name, LABEL.name, TRAIN, TEST)
+_TOTAL: Final = re.compile(
+    r"(grand |sub ?)?totals?|sum|summe|gesamt(ergebnis)?|total g[eé]n[eé]ral|totale|итого"
+    r"|[合总總総小共] ?[计計]|총?합계|[총소]계"
+)
+"""How spreadsheets and people name a row of totals."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,6 +175,7 @@ def _read_further(table: Table, choices: Choices, purpose: str, classes: Collect
 
 def _labeled(table: Table, text: int, label: int, purpose: str, classes: Collection[str]) -> LabeledTexts:
     """Returns the rows that have a text and a label. ``classes``: those of a run that is resumed, which stay."""
+    table = _only_samples(table, text, label, classes)
     written = table.column(label)
     labels = {x: x if x in classes else _single_label(x, table, label) for x in dict.fromkeys(written)}
     rows = [(row[text], labels[row[label]]) for row in table.rows if row[text] and labels[row[label]]]
@@ -180,6 +186,28 @@ def _labeled(table: Table, text: int, label: int, purpose: str, classes: Collect
             "%s: left out %s without a text or a label", table.name, counted(len(written) - len(rows), "row")
         )
     return LabeledTexts(table.name, [x for x, _ in rows], [y for _, y in rows])
+
+
+def _only_samples(table: Table, text: int, label: int, classes: Collection[str]) -> Table:
+    """Leaves out repeated headers and rows of totals, unless other rows show that their label is a class."""
+    names = {i: simplify(table.header[i]) for i in (label, text)}
+
+    def is_sample(row: list[str]) -> bool:
+        return not (all(simplify(row[i]) == name for i, name in names.items()) or _is_total(row))
+
+    real = {*classes, *(row[label] for row in table.rows if is_sample(row))}
+    if lines := [line for line, row in zip(table.lines, table.rows, strict=True) if row[label] not in real]:
+        rows = counted(len(lines), "row")
+        logger.warning(
+            "%s: left out %s with totals or the names of columns, such as line %d", table.name, rows, lines[0]
+        )
+    return table.only(lambda row: row[label] in real)
+
+
+def _is_total(row: list[str]) -> bool:
+    """Returns whether a row has a word such as Total, and otherwise only numbers, perhaps with a unit."""
+    words = [field for field in row if not re.fullmatch(r"\W*(\d[\d\W]*\w{0,8})?", field)]
+    return len(words) == 1 and _TOTAL.fullmatch(simplify(words[0][:40])) is not None
 
 
 def _single_label(field: str, table: Table, column: int) -> str:

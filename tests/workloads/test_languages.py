@@ -1,0 +1,83 @@
+"""Text without spaces, and tables as the spreadsheets of other countries save them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from stretto.errors import DataError
+from stretto.workloads import text
+from stretto.workloads.readers import conll, texts
+from stretto.workloads.readers.choices import Choices
+from stretto.workloads.readers.files import decode
+from stretto.workloads.readers.words import describe_division
+
+TABLES = {
+    "gbk": "这个产品的质量很好，我们一家人都在使用,好评\n服务不好，等了一个星期也没有发货,差评\n"
+    "中国的大城市可以送到家,其他\n",
+    "cp950": "這個產品的品質很好，我們一家人都在使用,好評\n服務不好，等了一個星期也沒有出貨,負評\n"
+    "在這裏可以用€付款,其他\n",
+    "cp932": "この商品はとても使いやすいです①,良い\n一週間待っても届きませんでした～,悪い\n",
+    "euc_jp": "この商品はとても使いやすいです,良い\n一週間待っても届きませんでした,悪い\n",
+    "cp949": "이 제품은 품질이 좋고 사용하기 편합니다,긍정\n일주일을 기다려도 배송이 되지 않았습니다,부정\n",
+}
+
+
+@pytest.mark.parametrize("encoding", TABLES)
+def test_the_encodings_of_east_asia_are_read(encoding: str) -> None:
+    assert decode(TABLES[encoding].encode(encoding), "x.csv") == TABLES[encoding]
+
+
+def test_another_encoding_is_named_with_what_it_gives() -> None:
+    with pytest.raises(DataError, match=r"Очень хороший.*iconv -f WINDOWS-1251"):
+        decode("Очень хороший товар, доставили быстро и без проблем\n".encode("cp1251"), "x.csv")
+
+
+@pytest.mark.parametrize("content", [TABLES["gbk"].encode()[:-2], TABLES["gbk"].encode("gbk") + "质量很好\n".encode()])
+def test_a_file_that_is_partly_utf8_is_not_read_as_something_else(content: bytes) -> None:
+    with pytest.raises(DataError, match="unlike other text in the file"):
+        decode(content, "x.csv")
+
+
+@pytest.mark.parametrize(
+    ("trained", "given", "expected"),
+    [
+        ("他 在 上 海", "他在上海。\n你好", "他 在 上 海 。|你 好"),
+        ("他 在 上 海", "他\n在\n\n上\n海", "他 在|上 海"),
+        ("他 在 I B M", "他\tPN\n在\tVV", "他 在"),
+        ("他 在 I B M", "在IBM工作", "在 I B M 工 作"),
+        ("他 在 IBM", "在IBM工作", "在 IBM 工 作"),
+        ("他 在 上 海", "你好 上海\n" * 5, "|".join(["你 好 上 海"] * 5)),
+        ("他 在 上海 工作", "他在上海工作。", "他 在 上海 工作 。"),
+        ("他 在 上海 工作", "他 在 北京 工作", "他 在 北京 工作"),
+        ("他 在 上海 工作", "他\n在\n北京\n工作", "他 在 北京 工作"),
+        ("서 울 에 서", "서울에 간다", "서 울 에 간 다"),
+        ("ฉัน อยู่ กรุงเทพ", "ฉันอยู่กรุงเทพ", "ฉัน อยู่ กรุงเทพ"),
+        ("भारत में", "वह भारत में है", "वह भारत में है"),
+    ],
+)
+def test_sentences_are_divided_like_the_training_data(trained: str, given: str, expected: str) -> None:
+    of_earlier_version = {"words": trained.split()}
+    for metadata in (describe_division(trained.split()), of_earlier_version):
+        sentences = conll.parse_untagged(given, "x", Choices({}, metadata)).named_rows()
+        assert "|".join(" ".join(row["word"] for row in rows) for rows in sentences) == expected
+
+
+def test_a_classifier_of_an_earlier_version_resumes_with_its_own_words(tmp_path: Path) -> None:
+    (path := tmp_path / "x.csv").write_text("text,label\n" + "5星好评,a\n1星差评,b\n" * 5)
+    for trained, expected in (({}, " 5 星 好 评 "), ({"classes": ["a", "b"]}, " 5星好评 ")):
+        inputs = text.load(path, Choices({}, trained)).inputs
+        assert inputs is not None and "".join(map(chr, next(inputs.batches(1))[0].tolist())) == expected
+
+
+@pytest.mark.parametrize(
+    ("row", "is_sample"),
+    [
+        *((row, False) for row in ("text,label", "\ufeffText,Label", "Total:,24", "合计,8条", "8,Grand Total")),
+        *((row, True) for row in ("total,5", "what is my total,total", "a wrong label,label")),
+    ],
+)
+def test_repeated_headers_and_totals_are_no_classes(tmp_path: Path, row: str, is_sample: bool) -> None:
+    (path := tmp_path / "x.csv").write_text("text,label\n" + "good,5\nbad,1\n" * 4 + row)
+    assert len(texts.read(path)[0].labels) == 8 + is_sample
