@@ -10,6 +10,7 @@ from rich.live import Live
 from rich.table import Table
 
 from stretto.cli._output import megabytes, percent
+from stretto.monitoring.snapshot import format_duration
 from stretto.workloads.result import Progress
 
 LINE_INTERVAL = 5.0
@@ -40,13 +41,17 @@ class LiveTable:
         self.title = title
         self.latest: dict[int, Progress] = {}
         self.agents = agents
+        self.time_left = ""
         self.live = Live(get_renderable=self.table, console=console, refresh_per_second=8)
 
     def show(self, progress: Progress) -> None:
         self.latest[progress.rank] = progress
+        self.time_left = _time_left(progress)
 
     def table(self) -> Table:
-        table = Table(title=self.title, title_justify="left", title_style="bold", box=None, pad_edge=False)
+        table = Table(
+            title=self.title + self.time_left, title_justify="left", title_style="bold", box=None, pad_edge=False
+        )
         table.add_column("agent", justify="right", style="cyan")
         for name in ("epoch", "step", "samples/s", "loss", "accuracy", "sent", "received", "waiting"):
             table.add_column(name, justify="right")
@@ -84,7 +89,7 @@ class PlainLines:
         self.console.print(
             f"{progress.seconds:6.1f} s  epoch {progress.epoch}, step {progress.step}, loss {progress.loss:.3f}"
             f"{accuracy}, {sum(self.speeds.values()):,.0f} samples/s, "
-            f"agent 0 sent {megabytes(progress.bytes_sent)} through sockets"
+            f"agent 0 sent {megabytes(progress.bytes_sent)} through sockets{_time_left(progress)}"
         )
 
     def __enter__(self) -> Self:
@@ -93,6 +98,10 @@ class PlainLines:
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
         return None
+
+
+def _time_left(p: Progress) -> str:
+    return "" if p.seconds_left is None else f"; {int(100 * p.done)} % done, {format_duration(p.seconds_left)} left"
 
 
 def _cells(p: Progress) -> list[str]:

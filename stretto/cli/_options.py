@@ -260,6 +260,7 @@ def build_job(
         DataError: the data are missing or damaged.
     """
     from stretto import workloads  # noqa: PLC0415  imports torch, which `stretto run` does not need
+    from stretto.workloads.phases import phase, reporting  # noqa: PLC0415
     from stretto.workloads.readers.choices import Choices  # noqa: PLC0415
     from stretto.workloads.result import Job  # noqa: PLC0415
     from stretto.workloads.saved_model import to_resume  # noqa: PLC0415
@@ -274,11 +275,13 @@ def build_job(
     if model not in chosen.models and Path(model).is_dir():
         model = str(Path(model).absolute())  # so that stretto predict finds it from another folder
     settings, trained = (earlier.settings, earlier.metadata) if earlier else ({}, {})
-    chosen = replace(chosen.with_model(model).using(Choices(use or {}, trained)), **settings)
+    with reporting(), phase(f"loading {model}"):
+        chosen = replace(chosen.with_model(model).using(Choices(use or {}, trained)), **settings)
     if batch_size is not None and batch_size < 1:
         raise UsageError(f"--batch-size {batch_size}: give at least 1")
-    found = chosen.find(_data_path(chosen, data))
-    samples, prepared, baseline = _prepare_data(chosen, found, with_baseline)
+    with reporting(), phase("preparing the data"):
+        found = chosen.find(_data_path(chosen, data))
+        samples, prepared, baseline = _prepare_data(chosen, found, with_baseline)
     if agents > samples:
         raise UsageError(f"more agents than samples: {agents} agents, {samples} samples of {workload}")
     return Job(

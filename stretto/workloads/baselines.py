@@ -11,6 +11,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from stretto.workloads.ngrams import Bags
+from stretto.workloads.phases import tracked
 
 _SVM_EPOCHS: Final = 8
 _PENALTIES: Final = (1.0, 10.0, 100.0, 1e3, 1e4)
@@ -30,7 +31,8 @@ def linear_svm(batches: Sequence[Bags], labels: Tensor, features: int, classes: 
     ]
     found, duals = np.zeros((features, classes), np.float32), np.zeros((len(samples), classes), np.float32)
     draw, targets = np.random.default_rng(0), labels.tolist()
-    for i in np.concatenate([draw.permutation(len(samples)) for _ in range(_SVM_EPOCHS)]):
+    order = np.concatenate([draw.permutation(len(samples)) for _ in range(_SVM_EPOCHS)])
+    for i in tracked(order, "fitting the baseline", len(order)):
         (indices, values), signs = samples[i], np.full(classes, -1, np.float32)
         signs[targets[i]] = 1
         rows = found[indices]

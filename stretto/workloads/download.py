@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from stretto.errors import DataError
+from stretto.workloads.phases import phase
 
 TIMEOUT = 30.0
 """Seconds without data after which the next mirror is tried."""
@@ -84,9 +85,12 @@ def fetch(file: Remote, mirrors: Sequence[str], folder: Path) -> None:
 
 def _download(url: str, size: int) -> bytes:
     request = urllib.request.Request(url, headers={"User-Agent": "stretto"})
-    with urllib.request.urlopen(request, timeout=TIMEOUT) as answer:
-        content: bytes = answer.read(size + 1)
-        return content
+    content = bytearray()
+    with phase(f"downloading {url}", size) as progress, urllib.request.urlopen(request, timeout=TIMEOUT) as answer:
+        while chunk := answer.read(min(1 << 16, size + 1 - len(content))):
+            content += chunk
+            progress.done = len(content)
+    return bytes(content)
 
 
 def _write(content: bytes, path: Path) -> None:

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from stretto.errors import DataError, UsageError
+from stretto.workloads.phases import tracked
 
 WIDTH: Final = 320
 """Pixels; taller or wider pictures are made smaller."""
@@ -39,7 +40,7 @@ def write_film(model: Any, environments: Any, path: str, frames: int = FRAMES) -
     from PIL import Image  # noqa: PLC0415  (an optional package)
 
     pictures, seen = [], environments.reset()
-    for _ in range(frames):
+    for _ in tracked(range(frames), "rendering the film", frames):
         picture = Image.fromarray(environments.get_images()[0])
         picture.thumbnail((WIDTH, WIDTH))
         pictures.append(picture.quantize(COLORS))

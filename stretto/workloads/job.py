@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from stretto.core.logging import logger
 from stretto.errors import DataError, Diverged
 from stretto.workloads import prepared_data
 from stretto.workloads.agent_protocol import Agent
+from stretto.workloads.phases import reporting
 from stretto.workloads.result import Job, ProgressPipe, write_outcome
 from stretto.workloads.train import train
 
@@ -23,7 +25,7 @@ def run(job: Job) -> None:
     """Joins the other agents and runs the job."""
     torch.set_num_threads(job.threads)
     sys.argv[:] = [job.workload, "--model", job.model, "--seed", str(job.seed)]  # (how pages and trackers name the run)
-    with join(link=job.link) as agent:
+    with join(link=job.link) as agent, reporting() if agent.label == 0 else nullcontext():
         run_job(job, agent, job.strategy)
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import sys
 import time
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,7 +21,9 @@ from stretto import rl
 from stretto.agent.agent import Agent
 from stretto.agent.join import join
 from stretto.core.logging import logger
+from stretto.monitoring.snapshot import format_duration
 from stretto.workloads.film import write_film
+from stretto.workloads.phases import phase, reporting
 from stretto.workloads.worlds import choose_world
 
 TESTS: Final = 12
@@ -89,12 +92,13 @@ def train(job: PolicyJob, agent: Agent) -> PolicyResult:
     )
     rl.prepare(agent, model, job.strategy, exchange="experience" if job.strategy == "allreduce" else "gradients")
     begin = time.monotonic()
-    reporter = Reporter(agent, begin)
+    reporter = Reporter(agent, begin, world.steps)
     model.learn(world.steps, callback=reporter)
     seconds = time.monotonic() - begin
     test = world.create(TESTS, None)
     test.seed(job.seed + 1000 * (agent.rank + 1))
-    mean, _ = evaluate_policy(model, test, n_eval_episodes=test.num_envs)  # (one in each, all at the same time)
+    with phase("evaluating"):
+        mean, _ = evaluate_policy(model, test, n_eval_episodes=test.num_envs)  # (one in each, all at the same time)
     if job.film and agent.rank == 0:  # (before the others leave)
         shown = world.create(1, "rgb_array")
         shown.seed(job.seed)
@@ -126,7 +130,8 @@ class Reporter:
         first_step: the environment step at which this process began; None if it has made no step.
     """
 
-    def __init__(self, agent: Agent, begin: float) -> None:
+    def __init__(self, agent: Agent, begin: float, steps: int) -> None:
+        self._steps = steps
         self._agent, self._begin, self._printed = agent, begin, begin
         self.first_step: int | None = None
 
@@ -138,8 +143,12 @@ class Reporter:
         if self._agent.rank == 0 and model.ep_info_buffer and now > self._printed + REPORT_INTERVAL:
             self._printed, episodes = now, list(model.ep_info_buffer)[-REPORTED_EPISODES:]
             mean = sum(episode["r"] for episode in episodes) / len(episodes)
+            done = min(model.num_timesteps, self._steps)
+            left = (now - self._begin) * (self._steps - done) / max(1, done - self.first_step)
             print(
-                f"{now - self._begin:6.1f} s  {model.num_timesteps:,} environment steps, return {mean:.1f}", flush=True
+                f"{now - self._begin:6.1f} s  {model.num_timesteps:,} environment steps, return {mean:.1f}; "
+                f"{100 * done // self._steps} % done, {format_duration(left)} left",
+                flush=True,
             )
         return True
 
@@ -147,7 +156,7 @@ class Reporter:
 def main() -> None:
     job = msgspec.json.decode(sys.argv[1], type=PolicyJob)
     torch.set_num_threads(job.threads)
-    with join(link=job.link) as agent:
+    with join(link=job.link) as agent, reporting() if agent.label == 0 else nullcontext():
         result = train(job, agent)
         if agent.rank == 0:
             Path(job.folder, "result.json").write_bytes(msgspec.json.encode(result))

@@ -72,6 +72,8 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
         loss: of the last batch.
         accuracy: result of the last test.
         earlier: the part of ``seconds`` from earlier sessions.
+        done, seconds_left: the share of the epochs or of the time limit that is over, and the expected time for the
+            rest. A target can end the training earlier.
     """
 
     rank: int
@@ -86,6 +88,8 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     bytes_received: int
     waiting: float
     earlier: float = 0.0
+    done: float = 0.0
+    seconds_left: float | None = None
 
 
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):

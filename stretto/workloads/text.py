@@ -11,6 +11,7 @@ name or path.
 
 from __future__ import annotations
 
+import math
 import re
 import unicodedata
 import zlib
@@ -32,6 +33,7 @@ from stretto.workloads.base import Data, Examples, Row, Workload
 from stretto.workloads.download import Remote, Source, locate
 from stretto.workloads.held_out import hold_out, warn_of_repeated
 from stretto.workloads.models import WordBag
+from stretto.workloads.phases import tracked
 from stretto.workloads.predictions import beside_rows, most_likely, outputs, warn_of_unknown
 from stretto.workloads.readers import texts as reader
 from stretto.workloads.readers.choices import CHOSEN, NONE, Choices
@@ -79,12 +81,14 @@ def _separated(texts: list[str], separates: bool) -> list[str]:
 def encode(texts: Sequence[str]) -> Sequences:
     """Returns the inputs of the default model: the code points of each text's words, with spaces around them."""
     spaced = (f" {' '.join(_words(text))[:MOST_CHARACTERS]} ".encode("utf-32-le", "surrogatepass") for text in texts)
-    return Sequences.of((np.frombuffer(text, "<i4") for text in spaced), np.int32)
+    return Sequences.of(
+        (np.frombuffer(text, "<i4") for text in tracked(spaced, "encoding texts", len(texts))), np.int32
+    )
 
 
 def hash_words(texts: Sequence[str]) -> Sequences:
     """Returns the inputs of the model ``words``: three hashed features for each word."""
-    return Sequences.of(map(_features, texts), np.int32)
+    return Sequences.of(map(_features, tracked(texts, "encoding texts", len(texts))), np.int32)
 
 
 def _words(text: str) -> list[str]:
@@ -115,12 +119,16 @@ def load(path: Path | None, choices: Choices = NONE) -> Data:
     """Returns the data of :func:`load_encoded` for the default model, with its vocabulary."""
     data = load_encoded(path, encode, choices)
     assert data.inputs is not None
-    vocabulary = ngrams.vocabulary(data.inputs.batches(_BATCH_SIZE, data.train[0]))
+    vocabulary = ngrams.vocabulary(_batches(data.inputs, data.train[0], "building the vocabulary"))
     size = {"ngrams": len(vocabulary["hashes"])}
     weights = {f"tf_idf.{name}": values for name, values in vocabulary.items()}
     return replace(
         data, model_arguments={**data.model_arguments, **size}, metadata={**data.metadata, **size}, weights=weights
     )
+
+
+def _batches(inputs: Sequences, indices: Tensor, purpose: str) -> Iterator[Tensor]:
+    return tracked(inputs.batches(_BATCH_SIZE, indices), purpose, math.ceil(len(indices) / _BATCH_SIZE))
 
 
 def load_encoded(path: Path | None, encode: Encode, choices: Choices = NONE, *, has_tokenizer: bool = False) -> Data:
@@ -187,10 +195,13 @@ def _baseline(texts: list[str], labels: Tensor, tested: list[str], truth: Tensor
     inputs = encode(texts)
     order = torch.randperm(len(texts), generator=torch.Generator().manual_seed(0))
     some = order[inputs.bounds.diff()[order].cumsum(0) <= _BASELINE_CHARACTERS]
-    vocabulary = ngrams.vocabulary(inputs.batches(_BATCH_SIZE, some), _BASELINE_WEIGHTS // classes)
+    vocabulary = ngrams.vocabulary(
+        _batches(inputs, some, "building the baseline's vocabulary"), _BASELINE_WEIGHTS // classes
+    )
     tf_idf = ngrams.TfIdf(size := len(vocabulary["hashes"]))
     tf_idf.load_state_dict(vocabulary)
-    weights = baselines.linear_svm(list(map(tf_idf, inputs.batches(_BATCH_SIZE, some))), labels[some], size, classes)
+    bags = list(map(tf_idf, _batches(inputs, some, "computing the baseline's features")))
+    weights = baselines.linear_svm(bags, labels[some], size, classes)
     scores = torch.cat([baselines.linear_scores(tf_idf(x), weights) for x in encode(tested).batches(_BATCH_SIZE)])
     part = f", fitted to {len(some):,} of the texts" if len(some) < len(texts) else ""
     return Baseline(f"TF-IDF with a linear SVM{part}", "accuracy", float((scores.argmax(1) == truth).double().mean()))

@@ -25,6 +25,7 @@ from stretto.workloads import saved_model as saved_models
 from stretto.workloads.agent_protocol import Agent, Report, Shard
 from stretto.workloads.base import IGNORED, Data, Split, Workload
 from stretto.workloads.best_weights import BestWeights
+from stretto.workloads.phases import phase, tracked
 from stretto.workloads.result import Outcome, Progress
 from stretto.workloads.saved_model import Description
 
@@ -76,9 +77,14 @@ class TrainingStats:
         self._agreed = 0.0
         self._earlier = 0.0
         self._before: tuple[int, float] | None = None
+        self._planned = 0
+        self._time_limit: float | None = None
+        self._testing = 0.0
 
-    def start(self) -> None:
-        """Starts the clock."""
+    def start(self, planned: int = 0, time_limit: float | None = None) -> None:
+        """Starts the clock of a training that ends after ``planned`` samples or at the time limit, if not before."""
+        self._planned = planned
+        self._time_limit = time_limit
         report = self.agent.report()
         self._waited_before, self._sent_before = report.waiting, report.bytes_sent
         self._begin = time.monotonic()
@@ -116,11 +122,23 @@ class TrainingStats:
         """Stops the clock and the counting of waiting time while the context is open."""
         since, waited = self.seconds(), self.agent.report().waiting
         yield
-        self._begin += self.seconds() - since
+        pause = self.seconds() - since
+        self._begin += pause
+        self._testing += pause
         self._waited_before += self.agent.report().waiting - waited
+
+    def _share(self, samples: int, seconds: float) -> float:
+        """Returns how much of the way to the nearest limit these samples and seconds are."""
+        return min(1.0, max(samples / (self._planned or math.inf), seconds / (self._time_limit or math.inf)))
+
+    def _seconds_left(self, done: float) -> float | None:
+        """Returns the time to the nearest limit at the pace of this session, with its tests."""
+        gained = done - self._share(*self._before) if self._before else 0.0
+        return (self.seconds() - self._earlier + self._testing) * (1 - done) / gained if gained > 0 else None
 
     def progress(self, shard: Shard, loss: float, accuracy: float | None) -> Progress:
         report = self.agent.report()
+        done = self._share(shard.sample_progress[1], self.seconds())
         return Progress(
             rank=self.agent.label,
             agents=self.agent.size,
@@ -134,6 +152,8 @@ class TrainingStats:
             bytes_received=report.bytes_received,
             waiting=report.waiting - self._waited_before,
             earlier=self._earlier,
+            done=done,
+            seconds_left=self._seconds_left(done),
         )
 
     def outcome(
@@ -216,7 +236,7 @@ def train(
     set_learning_rate = learning_rate.schedule(optimizer, workload.lr, planned)
     torch.manual_seed(derive_seed(seed, agent.label))  # agents drop out different units
     agent.mean(0.0)  # waits for all agents, so that the clocks start together
-    stats.start()
+    stats.start(samples * epochs, seconds)
     evaluator = _Evaluator(
         agent,
         stats,
@@ -272,7 +292,7 @@ def train(
         saved_models.write(saved_model, description, model)
         if workload.page is not None:
             saved_models.write_page(saved_model.with_suffix(".html"), workload.page(copy.deepcopy(model).cpu(), loaded))
-    progress(msgspec.structs.replace(last, accuracy=score.accuracy))
+    progress(msgspec.structs.replace(last, accuracy=score.accuracy, seconds_left=None))
     rmse = math.sqrt(score.loss) if workload.reports_rmse else None
     return stats.outcome(last, shard, score, report, rmse=rmse, floor=loaded.floor)
 
@@ -283,6 +303,7 @@ def _backward(loss: Tensor, model: nn.Module, greatest_norm: float | None) -> No
         nn.utils.clip_grad_norm_(model.parameters(), greatest_norm)
 
 
+@phase("creating the model")
 def _create_model(
     workload: Workload, name: str, data: Data, strategy: str, seed: int, device: torch.device
 ) -> tuple[nn.Module, torch.device]:
@@ -372,7 +393,8 @@ def evaluate(agent: Agent, workload: Workload, model: nn.Module, split: Split, d
     If an agent dies during the test, the result covers the parts of the others.
     """
     inputs, targets = (t.tensor_split(agent.size)[agent.rank] for t in split)
-    sums = sum_over_tests(workload, model, starmap(data.batch, _test_batches(inputs, targets)))
+    batches = tracked(_test_batches(inputs, targets), "evaluating", math.ceil(len(targets) / TEST_BATCH_SIZE))
+    sums = sum_over_tests(workload, model, starmap(data.batch, batches))
     correct, counted, loss, samples, *others = (agent.mean(x) for x in sums)
     others = [x * agent.size for x in others]  # the metrics take sums, not means
     return Score(correct / max(counted, 1e-9), loss / samples, workload.metrics(others) if others else {})

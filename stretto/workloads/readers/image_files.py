@@ -15,6 +15,7 @@ from torch import Tensor
 from stretto.core.linux import usable_cores
 from stretto.core.optional_packages import needs_packages
 from stretto.errors import DataError
+from stretto.workloads.phases import tracked
 
 if TYPE_CHECKING:
     from PIL.Image import Image
@@ -61,7 +62,7 @@ def read_images(paths: Sequence[Path], side: int, *, colours: bool = True) -> Te
         result[index] = _read_image(paths[index], side, colours=colours)
 
     with ThreadPoolExecutor(usable_cores()) as pool:
-        list(pool.map(read_into, range(len(paths))))
+        list(tracked(pool.map(read_into, range(len(paths))), "reading images", len(paths)))
     return torch.from_numpy(result)
 
 

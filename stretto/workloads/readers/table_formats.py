@@ -21,6 +21,7 @@ from typing import Any, Final, TypeAlias
 from stretto.core.logging import logger
 from stretto.core.optional_packages import needs_packages
 from stretto.errors import DataError
+from stretto.workloads.phases import tracked
 from stretto.workloads.readers.files import MOST_BYTES, PARQUET, ZIP, check_size, decode, read_bytes, shorten
 from stretto.workloads.readers.table import SEPARATORS, Record, Table, make_table
 
@@ -93,7 +94,7 @@ def _csv_records(text: str, separator: str, skipped: int, name: str) -> list[Rec
     limit = csv.field_size_limit(MOST_BYTES)
     reader, found, begin = csv.reader(lines, delimiter=separator, strict=True), [], 1 + skipped
     try:
-        for record in reader:
+        for record in tracked(reader, f"reading {name}", text.count("\n")):
             is_blank = len(record) == 1 and record[0].isspace()
             found.append((begin, [] if is_blank else [field.strip() for field in record]))
             begin = 1 + skipped + reader.line_num

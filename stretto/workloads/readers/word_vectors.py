@@ -13,6 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from stretto.errors import DataError
+from stretto.workloads.phases import phase
 
 PATTERNS: Final = ("glove*.txt", "*.vec")
 """Usual names of files with word vectors."""
@@ -35,8 +36,9 @@ def read(path: Path, words: Collection[str], most: int, key: Callable[[str], str
     found, others = dict[str, NDArray[np.float32]](), dict[str, NDArray[np.float32]]()
     width = 0
     try:
-        with path.open("rb") as file:
+        with path.open("rb") as file, phase(f"reading {path}", path.stat().st_size) as progress:
             for number, line in enumerate(file, 1):
+                progress.done += len(line)
                 fields = line.split() if not width else line.rstrip().rsplit(b" ", width)  # a word can contain spaces
                 if number == 1 and len(fields) == 2:
                     continue  # the size of the table
