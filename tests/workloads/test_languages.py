@@ -74,10 +74,18 @@ def test_a_classifier_of_an_earlier_version_resumes_with_its_own_words(tmp_path:
 @pytest.mark.parametrize(
     ("row", "is_sample"),
     [
-        *((row, False) for row in ("text,label", "\ufeffText,Label", "Total:,24", "合计,8条", "8,Grand Total")),
+        *(
+            (row, False)
+            for row in ("text,label", "\ufeffText,Label", "review,stars", "Total:,24", "合计,8条", "8,Grand Total")
+        ),
         *((row, True) for row in ("total,5", "what is my total,total", "a wrong label,label")),
     ],
 )
 def test_repeated_headers_and_totals_are_no_classes(tmp_path: Path, row: str, is_sample: bool) -> None:
     (path := tmp_path / "x.csv").write_text("text,label\n" + "good,5\nbad,1\n" * 4 + row)
     assert len(texts.read(path)[0].labels) == 8 + is_sample
+
+
+def test_a_label_in_full_width_is_the_same_class(tmp_path: Path) -> None:
+    (path := tmp_path / "x.csv").write_text("text,label\ngood,5\nfine,5\nbad,1\ngreat,５\n")
+    assert set(texts.read(path)[0].labels) == {"1", "5"}

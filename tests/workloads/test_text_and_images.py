@@ -75,7 +75,7 @@ def test_numbers_of_texts_are_not_taken_as_texts(tmp_path: Path) -> None:
 def test_labels_that_differ_in_case_are_one_class(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "x.csv").write_text("text,label\n" + "a,BAD\nb,bad\nc,bad\nd,Good\n" * 2)
     assert text.load(tmp_path).metadata["classes"] == ["Good", "bad"]
-    assert "differ only in case count as one, such as 'BAD' as 'bad'" in capsys.readouterr().err
+    assert "differ only in case or width count as one, such as 'BAD' as 'bad'" in capsys.readouterr().err
     earlier = {"classes": ["BAD", "Good", "bad"], "column": "text"}
     assert text.load(tmp_path, Choices(trained=earlier)).metadata["classes"] == earlier["classes"]
 

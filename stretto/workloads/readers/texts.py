@@ -190,10 +190,10 @@ def _labeled(table: Table, text: int, label: int, purpose: str, classes: Collect
 
 def _only_samples(table: Table, text: int, label: int, classes: Collection[str]) -> Table:
     """Leaves out repeated headers and rows of totals, unless other rows show that their label is a class."""
-    names = {i: simplify(table.header[i]) for i in (label, text)}
+    names = {i: {simplify(table.header[i]), *role.usual} for i, role in ((label, LABEL), (text, TEXT))}
 
     def is_sample(row: list[str]) -> bool:
-        return not (all(simplify(row[i]) == name for i, name in names.items()) or _is_total(row))
+        return not (all(simplify(row[i]) in some for i, some in names.items()) or _is_total(row))
 
     real = {*classes, *(row[label] for row in table.rows if is_sample(row))}
     if lines := [line for line, row in zip(table.lines, table.rows, strict=True) if row[label] not in real]:
@@ -234,11 +234,18 @@ def _join(parts: Sequence[LabeledTexts]) -> LabeledTexts | None:
 
 
 def _spellings(labels: Sequence[str], classes: Collection[str], name: str) -> dict[str, str]:
-    """Returns the class of each label. Labels that differ only in case are one class, in its most common spelling."""
+    """Returns the class of each label. Those that differ in case or width are one, in the most common spelling."""
     counted = [label for label, _ in Counter(labels).most_common()]
-    usual = {label.casefold(): label for label in reversed([*classes, *counted])}
-    found = {label: label if label in classes else usual[label.casefold()] for label in counted}
+    usual = {_folded(label): label for label in reversed([*classes, *counted])}
+    found = {label: label if label in classes else usual[_folded(label)] for label in counted}
     merged = [f"{shorten(label)!r} as {shorten(other)!r}" for label, other in found.items() if label != other]
     if merged:
-        logger.warning("%s: labels that differ only in case count as one, such as %s", name, ", ".join(merged[:3]))
+        logger.warning(
+            "%s: labels that differ only in case or width count as one, such as %s", name, ", ".join(merged[:3])
+        )
     return found
+
+
+def _folded(label: str) -> str:
+    """Returns a label in lower case, without the full-width forms that East Asian keyboards type."""
+    return re.sub("[\uff01-\uff9f]+", lambda wide: unicodedata.normalize("NFKC", wide[0]), label).casefold()
