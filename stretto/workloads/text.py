@@ -11,6 +11,7 @@ name or path.
 
 from __future__ import annotations
 
+import math
 import re
 import unicodedata
 import zlib
@@ -32,7 +33,8 @@ from stretto.workloads.base import Data, Examples, Row, Workload
 from stretto.workloads.download import Remote, Source, locate
 from stretto.workloads.held_out import hold_out, warn_of_repeated
 from stretto.workloads.models import WordBag
-from stretto.workloads.predictions import beside_rows, most_likely, outputs
+from stretto.workloads.phases import tracked
+from stretto.workloads.predictions import beside_rows, most_likely, outputs, warn_of_unknown
 from stretto.workloads.readers import texts as reader
 from stretto.workloads.readers.choices import CHOSEN, NONE, Choices
 from stretto.workloads.readers.files import shorten
@@ -63,19 +65,30 @@ _BASELINE_WEIGHTS: Final = 1 << 24
 
 Encode: TypeAlias = Callable[[Sequence[str]], Sequences]
 """Returns the inputs of a model for texts."""
-_WORD: Final = re.compile(r"[\u3040-\u30ff\u3400-\u9fff]|\w+|[^\w\s]")
+_IDEOGRAPH: Final = r"[\u3040-\u30ff\u3400-\u9fff]"
+_WORD: Final = re.compile(rf"{_IDEOGRAPH}|\w+|[^\w\s]")
 """A word, a sign, or a character of Chinese or Japanese, which have no spaces."""
+_SEPARATES: Final = "separates_ideographs"
+"""Says in the metadata that such a character also ends a word. Models of earlier versions read 5星好评 as one word."""
+
+
+def _separated(texts: list[str], separates: bool) -> list[str]:
+    if not separates:
+        return texts
+    return [re.sub(f"(?={_IDEOGRAPH})", " ", unicodedata.normalize("NFKC", text)) for text in texts]
 
 
 def encode(texts: Sequence[str]) -> Sequences:
     """Returns the inputs of the default model: the code points of each text's words, with spaces around them."""
     spaced = (f" {' '.join(_words(text))[:MOST_CHARACTERS]} ".encode("utf-32-le", "surrogatepass") for text in texts)
-    return Sequences.of((np.frombuffer(text, "<i4") for text in spaced), np.int32)
+    return Sequences.of(
+        (np.frombuffer(text, "<i4") for text in tracked(spaced, "encoding texts", len(texts))), np.int32
+    )
 
 
 def hash_words(texts: Sequence[str]) -> Sequences:
     """Returns the inputs of the model ``words``: three hashed features for each word."""
-    return Sequences.of(map(_features, texts), np.int32)
+    return Sequences.of(map(_features, tracked(texts, "encoding texts", len(texts))), np.int32)
 
 
 def _words(text: str) -> list[str]:
@@ -106,7 +119,7 @@ def load(path: Path | None, choices: Choices = NONE) -> Data:
     """Returns the data of :func:`load_encoded` for the default model, with its vocabulary."""
     data = load_encoded(path, encode, choices)
     assert data.inputs is not None
-    vocabulary = ngrams.vocabulary(data.inputs.batches(_BATCH_SIZE, data.train[0]))
+    vocabulary = ngrams.vocabulary(_batches(data.inputs, data.train[0], "building the vocabulary"))
     size = {"ngrams": len(vocabulary["hashes"])}
     weights = {f"tf_idf.{name}": values for name, values in vocabulary.items()}
     return replace(
@@ -114,14 +127,20 @@ def load(path: Path | None, choices: Choices = NONE) -> Data:
     )
 
 
-def load_encoded(path: Path | None, encode: Encode, choices: Choices = NONE) -> Data:
+def _batches(inputs: Sequences, indices: Tensor, purpose: str) -> Iterator[Tensor]:
+    return tracked(inputs.batches(_BATCH_SIZE, indices), purpose, math.ceil(len(indices) / _BATCH_SIZE))
+
+
+def load_encoded(path: Path | None, encode: Encode, choices: Choices = NONE, *, has_tokenizer: bool = False) -> Data:
     """Returns the texts as inputs of a model; the targets are the classes in the order of their names.
 
     Raises:
         DataError: a file cannot be read, or it has no column with texts or classes.
     """
+    separates = choices.trained.get(_SEPARATES, False) if choices.trained else not has_tokenizer
     train, test, choices = reader.read(find(path), _with_former_column(choices))
-    texts, labels = train.texts + (test.texts if test else []), train.labels + (test.labels if test else [])
+    texts = _separated(train.texts + (test.texts if test else []), separates)
+    labels = train.labels + (test.labels if test else [])
     if test is not None:
         _check_labels(train, test)
     classes = sorted(set(labels))
@@ -141,7 +160,7 @@ def load_encoded(path: Path | None, encode: Encode, choices: Choices = NONE) -> 
         (training, y[training]),
         (testing, y[testing]),
         {"classes": len(classes)},
-        metadata={"classes": classes, CHOSEN: dict(choices.saved)},
+        metadata={"classes": classes, CHOSEN: dict(choices.saved), _SEPARATES: separates},
         inputs=encode(texts),
         baseline=partial(_baseline, trained, y[training], tested, y[testing], len(classes)),
     )
@@ -176,10 +195,13 @@ def _baseline(texts: list[str], labels: Tensor, tested: list[str], truth: Tensor
     inputs = encode(texts)
     order = torch.randperm(len(texts), generator=torch.Generator().manual_seed(0))
     some = order[inputs.bounds.diff()[order].cumsum(0) <= _BASELINE_CHARACTERS]
-    vocabulary = ngrams.vocabulary(inputs.batches(_BATCH_SIZE, some), _BASELINE_WEIGHTS // classes)
+    vocabulary = ngrams.vocabulary(
+        _batches(inputs, some, "building the baseline's vocabulary"), _BASELINE_WEIGHTS // classes
+    )
     tf_idf = ngrams.TfIdf(size := len(vocabulary["hashes"]))
     tf_idf.load_state_dict(vocabulary)
-    weights = baselines.linear_svm(list(map(tf_idf, inputs.batches(_BATCH_SIZE, some))), labels[some], size, classes)
+    bags = list(map(tf_idf, _batches(inputs, some, "computing the baseline's features")))
+    weights = baselines.linear_svm(bags, labels[some], size, classes)
     scores = torch.cat([baselines.linear_scores(tf_idf(x), weights) for x in encode(tested).batches(_BATCH_SIZE)])
     part = f", fitted to {len(some):,} of the texts" if len(some) < len(texts) else ""
     return Baseline(f"TF-IDF with a linear SVM{part}", "accuracy", float((scores.argmax(1) == truth).double().mean()))
@@ -190,18 +212,28 @@ def predict(
 ) -> Iterator[Row]:
     """Yields each row of a table, or each line of a ``.txt`` file, with the class of its text."""
     table, text = reader.read_unlabeled(path, _with_former_column(replace(choices, trained=metadata)))
+    separates = metadata.get(_SEPARATES, False)
+    if isinstance(model, ngrams.NgramClassifier):  # (the other models have no list of the words that they know)
+        words = (word for row in table.rows for word in _words(*_separated([row[text]], separates)))
+        warn_of_unknown(table.name, words, partial(_are_known, model))
 
     def classify(samples: list[list[str]]) -> Iterator[Row]:
-        return most_likely(outputs(model, encode([text for (text,) in samples])), metadata["classes"])
+        return most_likely(
+            outputs(model, encode(_separated([text for (text,) in samples], separates))), metadata["classes"]
+        )
 
     return beside_rows(table, [text], ("prediction", "score"), classify)
+
+
+def _are_known(model: ngrams.NgramClassifier, words: list[str]) -> list[bool]:
+    return torch.cat([model.tf_idf.knows(x) for x in encode(words).batches(_BATCH_SIZE)]).tolist()
 
 
 def pretrained(name: str) -> Workload:
     """Returns the workload for a pretrained model of Hugging Face. Training takes minutes to hours on a processor."""
     from stretto.workloads import pretrained_text  # noqa: PLC0415  imports transformers
 
-    return pretrained_text.adapt(WORKLOAD, name, load_encoded, predict)
+    return pretrained_text.adapt(WORKLOAD, name, partial(load_encoded, has_tokenizer=True), predict)
 
 
 WORKLOAD: Final = Workload(
