@@ -233,7 +233,7 @@ def test_a_pass_that_fills_a_cache_gets_each_sample_once_and_changes_no_later_or
 
     whole, named = (run(script, 2, 3, choice, fills_shares=True) for choice in ("auto", "loader=1"))
     assert whole.result == (DATA, named.result[1]) and "more batches than len(loader)" in whole.said[0]
-    assert "saw only this machine's share" in named.said[0]
+    assert "saw only this machine's shard" in named.said[0]
 
 
 @pytest.mark.parametrize(("use", "batches"), [(len, 7), (torch.nn.Identity(), 13)], ids=["skips", "encodes"])
@@ -280,7 +280,7 @@ def test_a_pass_without_a_step_is_reported_although_it_asks_for_no_batch_after_t
         list(itertools.islice(loader, len(loader)))
         rank.train(loader)
 
-    assert "saw only this machine's share" in run(script).said[0]
+    assert "saw only this machine's shard" in run(script).said[0]
 
 
 def test_two_loaders_that_train_together_are_both_divided():

@@ -21,7 +21,7 @@ from stretto.joined.protocol.run_state import RunState
 
 def compare(ranks):
     reports = [SimpleNamespace(data=rank.division.describe()) for rank in ranks]
-    check_data([SimpleNamespace(machine=m, position=2, report=one) for m, one in enumerate(reports)], RunState())
+    check_data([SimpleNamespace(machine=m, global_step=2, report=one) for m, one in enumerate(reports)], RunState())
 
 
 @dataclass

@@ -62,5 +62,5 @@ def test_a_script_makes_fewer_steps_only_after_it_has_cost_much_time(steps, lost
         Participant(m, steps, Report(steps=16, step_seconds=1 + 3 * m, effort=Effort(steps, steps + m * lost)))
         for m in (0, 1)
     ]
-    state = RunState(steps=steps, machines=dict.fromkeys((0, 1), ReplicaProgress()))
+    state = RunState(steps=steps, replicas=dict.fromkeys((0, 1), ReplicaProgress()))
     assert slow_down(state, RunConfig(options=Options(), machines=2), training).of(1).speed == speed

@@ -178,4 +178,4 @@ def test_a_script_may_import_accelerate_before_pytorch(tmp_path):
     launcher = [sys.executable, "-m", "stretto", "join", "--local=2", SUMMED, "--"]
     command = [*launcher, sys.executable, "-c", script, "accelerate", "{machine}"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
-    assert "share the batches of each step" in done.stderr
+    assert "share the micro-batches of each step" in done.stderr
