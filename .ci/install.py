@@ -13,34 +13,43 @@ import sys
 from pathlib import Path
 
 CONSTRAINTS = ("-c", "constraints.txt")
-SETTINGS = {
-    "index-url": ("UV_INDEX_URL", " "),
-    "extra-index-url": ("UV_EXTRA_INDEX_URL", " "),
-    "find-links": ("UV_FIND_LINKS", ","),
-    "trusted-host": ("UV_INSECURE_HOST", " "),
-    "cert": ("SSL_CERT_FILE", " "),
-}
+SETTINGS = (
+    ("index-url", "UV_INDEX_URL", " "),
+    ("extra-index-url", "UV_EXTRA_INDEX_URL", " "),
+    ("find-links", "UV_FIND_LINKS", ","),
+    ("trusted-host", "UV_INSECURE_HOST", " "),
+    ("cert", "SSL_CERT_FILE", " "),
+    ("proxy", "HTTP_PROXY", " "),
+    ("proxy", "HTTPS_PROXY", " "),
+)
 """Settings of pip, and uv's environment variables for them with their separators."""
 
 
 def find_pip(python: Path) -> list[str]:
     """Return the command of a pip that installs into the environment of ``python``, which may have none of its own."""
-    has_pip = subprocess.run([sys.executable, "-m", "pip", "--version"], capture_output=True, check=False)
-    if has_pip.returncode:
-        return [str(python), "-m", "pip"]
-    return [sys.executable, "-m", "pip", "--python", str(python)]
+    for other in filter(os.path.exists, (sys.executable, f"{sys.base_prefix}/bin/python3")):
+        if subprocess.run([other, "-m", "pip", "--version"], capture_output=True, check=False).returncode == 0:
+            return [other, "-m", "pip", "--python", str(python)]
+    return [str(python), "-m", "pip"]
 
 
-def uv_environ(pip: list[str]) -> dict[str, str]:
-    """Return the environment for uv. Settings from pip's environment variables replace those from its files."""
+def read_settings(pip: list[str]) -> dict[str, str]:
+    """Settings from pip's environment variables replace those from its files."""
     listed = subprocess.run([*pip, "config", "list"], capture_output=True, text=True, check=False)
+    entries = [line.partition("=") for line in listed.stdout.splitlines()]
+    return {
+        key.removeprefix(section): ast.literal_eval(value)
+        for section in ("global.", "install.", ":env:.")
+        for key, _, value in entries
+        if key.startswith(section)
+    }
+
+
+def uv_environ(settings: dict[str, str]) -> dict[str, str]:
     environ = {"UV_INDEX_STRATEGY": "unsafe-best-match"}  # the newest version of all indexes, as pip does
-    for section in ("global.", "install.", ":env:."):
-        for line in listed.stdout.splitlines():
-            key, _, value = line.partition("=")
-            if key.startswith(section) and (setting := SETTINGS.get(key.removeprefix(section))):
-                variable, separator = setting
-                environ[variable] = separator.join(ast.literal_eval(value).split())
+    for name, variable, separator in SETTINGS:
+        if name in settings:
+            environ[variable] = separator.join(settings[name].split())
     return environ | os.environ
 
 
@@ -52,7 +61,10 @@ def main(venv: str, *what: str) -> int:
         subprocess.run([*install, "uv"], stderr=subprocess.DEVNULL, check=False)
     if uv.exists():
         command = [str(uv), "pip", "install", "-q", "--python", str(python), *CONSTRAINTS, *what]
-        if subprocess.run(command, env=uv_environ(pip), check=False).returncode == 0:
+        settings = read_settings(pip)
+        if settings.get("no-index", "").lower() in ("1", "y", "yes", "t", "true", "on"):
+            command.append("--no-index")
+        if subprocess.run(command, env=uv_environ(settings), check=False).returncode == 0:
             return 0
     print("uv cannot be installed, or has failed: pip, which takes longer, is used", flush=True)
     return subprocess.run([*install, *what], check=False).returncode

@@ -1,6 +1,7 @@
 """Test the wheel with the lowest and the newest supported Python, PyTorch and dependencies: ``make versions``.
 
-Each trial is created anew from conda-forge, whose CPU builds of PyTorch are small, and is deleted if it passes.
+Each trial is created anew, and is deleted if it passes. Other versions of Python and PyTorch come from conda-forge,
+whose CPU builds are small.
 The lowest versions are the bounds in pyproject.toml. docs/versions.md lists what was tested.
 """
 
@@ -19,7 +20,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from install import find_pip, uv_environ
+from install import find_pip, read_settings, uv_environ
 
 ROOT = Path(__file__).resolve().parents[1]
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
@@ -97,7 +98,17 @@ ENVIRONMENTS = {
     "newest-python": Environment(("python=3.14", "pytorch=*=cpu*")),
 }
 OLDEST_FOR_SCRIPTS = ("python=3.10", "pytorch=2.4.1=cpu*")
-NAMES = (*ENVIRONMENTS, "mixed")
+OLDER_FRAMEWORKS = {
+    "transformers-4.46": ("transformers==4.46.1", "accelerate==1.0.1"),
+    "transformers-4.51": ("transformers==4.51.3", "accelerate==1.6.0"),
+    "transformers-4.57": ("transformers==4.57.6", "accelerate==1.12.0"),
+    "lightning-1.9": ("pytorch-lightning==1.9.5", "setuptools<80"),
+    "lightning-2.0": ("pytorch-lightning==2.0.9", "setuptools<80"),
+    "lightning-2.1": ("pytorch-lightning==2.1.4", "setuptools<80"),
+}
+"""What scripts under ``stretto join`` may have. These releases of Lightning import ``pkg_resources``."""
+TESTS_OF_ADAPTERS = "tests/integrations/join/test_older_frameworks.py"
+NAMES = (*ENVIRONMENTS, "mixed", *OLDER_FRAMEWORKS)
 CONDA_FORGE = ("--override-channels", "-c", "conda-forge")
 
 
@@ -187,6 +198,23 @@ class Trial:
             raise Failed(f"{title}, since a package cannot be imported")
 
 
+class FrameworkTrial(Trial):
+    """``stretto join`` with an older framework, in this Python and with the PyTorch of constraints.txt."""
+
+    def __init__(self, requirements: Sequence[str], folder: Path, uv: str, environ: Mapping[str, str]) -> None:
+        super().__init__(Environment(conda=()), folder, uv, environ)
+        self._requirements = requirements
+
+    def run(self, conda: str, wheel: Path) -> None:
+        self._copy_tests()
+        self._step("venv", self._uv, "venv", "--python", sys.executable, self._prefix)
+        self._step("PyTorch", self._uv, "pip", "install", "--python", self._python, "-c", "constraints.txt", "torch")
+        self._install(self._requirements, wheel, *TEST_TOOLS)
+        loop = "trainer" if name_of(self._requirements[0]) == "transformers" else "lightning"
+        self._test("alone and joined", "-n0", "-Wignore", "-m", "proof", "-k", loop, TESTS_OF_ADAPTERS, complete=True)
+        shutil.rmtree(self._folder)
+
+
 class MixedRun:
     """Stretto as a tool joins a script in the oldest Python and PyTorch with one in the versions of constraints.txt.
 
@@ -221,6 +249,15 @@ class MixedRun:
             return run(title, command, Path(outside), self._environ)
 
 
+def make_trial(name: str, folder: Path, uv: str, environ: Mapping[str, str]) -> tuple[Trial | MixedRun, Sequence[str]]:
+    """Return a trial, and the versions that it is about."""
+    if name in ENVIRONMENTS:
+        return Trial(ENVIRONMENTS[name], folder, uv, environ), ENVIRONMENTS[name].conda
+    if name in OLDER_FRAMEWORKS:
+        return FrameworkTrial(OLDER_FRAMEWORKS[name], folder, uv, environ), OLDER_FRAMEWORKS[name]
+    return MixedRun(folder, uv, environ), OLDEST_FOR_SCRIPTS
+
+
 def build_wheel(folder: Path, uv: str, environ: Mapping[str, str]) -> Path:
     """Build the wheel with the lowest version of the build backend."""
     shutil.rmtree(folder, ignore_errors=True)
@@ -241,13 +278,14 @@ def main() -> int:
     uv = shutil.which("uv", path=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
     if conda is None or uv is None:
         parser.error("this needs uv (pip install uv), and micromamba, mamba or conda on the PATH")
-    folder, environ = options.folder.resolve(), uv_environ(find_pip(Path(sys.executable)))
+    folder = options.folder.resolve()
+    environ = uv_environ(read_settings(find_pip(Path(sys.executable))))
     wheel, failed = build_wheel(folder / "wheel", uv, environ), []
     for name in options.names or NAMES:
-        environment, place = ENVIRONMENTS.get(name), (folder / name, uv, environ)
-        print(f"== {name}: {', '.join(environment.conda if environment else OLDEST_FOR_SCRIPTS)}")
+        trial, versions = make_trial(name, folder / name, uv, environ)
+        print(f"== {name}: {', '.join(versions)}")
         try:
-            (Trial(environment, *place) if environment else MixedRun(*place)).run(conda, wheel)
+            trial.run(conda, wheel)
         except Failed as e:
             failed.append(f"{name} has failed at: {e}; the environment stays in {folder / name}")
     print("\n".join(failed) or "all environments have passed")

@@ -14,12 +14,16 @@ find_pip() {
     python3 -m venv "$root/pip"
 }
 
+pip_setting() {
+    for section in :env: install global; do
+        printf '%s\n' "$settings" | sed -n "s/^$section\.$1='\(..*\)'\$/\1/p"
+    done | sed -n '1 { s/\\n/ /g; s/^ *//; p; }'
+}
+
 # uv does not read which mirror pip uses. $1: a setting of pip, $2: uv's variable for it, $3: its separator.
 adopt_setting() {
-    for section in :env: install global; do
-        value=$(printf '%s\n' "$settings" | sed -n "s/^$section\.$1='\(.*\)'\$/\1/p" | sed 's/\\n/ /g; s/^ *//')
-        [ -z "$value" ] || printenv "$2" >/dev/null || export "$2=$(printf %s "$value" | tr -s ' ' "$3")"
-    done
+    value=$(pip_setting "$1")
+    [ -z "$value" ] || printenv "$2" >/dev/null || export "$2=$(printf %s "$value" | tr -s ' ' "$3")"
 }
 
 # pip only unpacks uv into a folder of Stretto. An old uv cannot choose the build of PyTorch.
@@ -29,6 +33,8 @@ find_uv() {
     adopt_setting find-links UV_FIND_LINKS ,
     adopt_setting trusted-host UV_INSECURE_HOST ' '
     adopt_setting cert SSL_CERT_FILE ' '
+    adopt_setting proxy HTTP_PROXY ' '
+    adopt_setting proxy HTTPS_PROXY ' '
     PATH="$root/uv/bin:$PATH:$HOME/.local/bin"
     uv pip install --help | grep -q torch-backend ||
         PIP_REQUIRE_VIRTUALENV=0 PIP_USER=0 "$pip_python" -m pip install --upgrade --target "$root/uv" uv
@@ -54,7 +60,10 @@ install_stretto() {
     "$place/bin/python" -V >>"$log" 2>&1 ||
         uv venv --no-project --allow-existing --python '>=3.11,<3.15' "$place" >>"$log" 2>&1 ||
         fail "uv cannot set up Python 3.11 to 3.14 (see $log$there); install such a Python$there"
-    if ! install_with_torch --torch-backend "$backend"; then
+    if pip_setting no-index | grep -Eqix '1|y|yes|t|true|on'; then
+        install_with_torch --no-index ||
+            fail "pip has no-index, and uv cannot install Stretto with PyTorch $torch from its find-links; see $log$there"
+    elif ! install_with_torch --torch-backend "$backend"; then
         note "the index of PyTorch has failed, so Stretto gets the default build"
         install_with_torch || fail "uv cannot install Stretto with PyTorch $torch; see $log$there"
     fi

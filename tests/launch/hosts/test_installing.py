@@ -81,6 +81,23 @@ def test_a_host_installs_from_the_mirror_that_pip_has_in_its_terminal():
     assert Path("installs").read_text().endswith(".whl file:///mirror\n")
 
 
+@pytest.mark.parametrize(("no_index", "has_index"), [("True", False), ("1", False), ("0", True)])
+def test_a_host_installs_without_an_index_if_pip_does(no_index, has_index):
+    write_program(Path("python3"), f"""echo "global.no-index='yes'"; echo ":env:.no-index='{no_index}'" """)
+    install("a")
+    call = Path("installs").read_text()
+    assert ("--torch-backend" in call) == ("--no-index" not in call) == has_index
+
+
+def test_a_host_installs_through_the_proxy_of_pip(monkeypatch):
+    for name in ("HTTP_PROXY", "HTTPS_PROXY"):
+        monkeypatch.delenv(name, raising=False)
+    write_program(Path("python3"), """echo "global.proxy='http://proxy.invalid'" """)
+    Path("uv").write_text(UV.replace("$UV_DEFAULT_INDEX", "$HTTP_PROXY $HTTPS_PROXY"))
+    install("a")
+    assert Path("installs").read_text().split()[-2:] == ["http://proxy.invalid"] * 2
+
+
 def test_a_copy_that_cannot_work_is_refused_before_the_installation(monkeypatch):
     write_program(Path("rsync"), "true")
     Path("project").mkdir()
