@@ -1,4 +1,4 @@
-# make demo      an ordinary script trains on real digits, alone and then under stretto join
+# make demo      an ordinary script trains alone, and then on three machines, one of which is killed
 # make check     linters, types and the quick tests: for use while writing
 # make test      everything that CI runs
 # make lint      only linters and types
@@ -20,6 +20,7 @@ PYTHON ?= $(if $(findstring $(call version,python3),$(call version,/usr/bin/pyth
 VENV   := .venv
 BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.ready
+DEMO   := $(VENV)/.demo
 PAGES  := $(VENV)/.pages
 COMPILED := $(VENV)/.compiled
 PROOFS := $(VENV)/.proofs
@@ -39,7 +40,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # Parts of proofs and gpu. Each runs even if another one has failed.
 .PHONY: _proofs _device_proofs _gpu_versions _gpu_tests _gpu_step _gpu_exchange
 
-demo: $(STAMP)
+demo: $(DEMO)
 	@$(BIN)/python examples/demo.py
 
 check: $(STAMP)
@@ -145,6 +146,10 @@ $(STAMP): pyproject.toml constraints.txt
 	@echo "setting up $(VENV): this downloads PyTorch, once, and may take some minutes"
 	@$(PYTHON) -m venv --clear $$($(PYTHON) -m pip --version >/dev/null 2>&1 && echo --without-pip) $(VENV)
 	@$(INSTALL) '.[dev]'
+	@touch $@
+
+$(DEMO): $(STAMP)
+	@$(INSTALL) '.[transformers]'
 	@touch $@
 
 $(PAGES): $(STAMP)

@@ -107,7 +107,7 @@ OLDER_FRAMEWORKS = {
     "lightning-2.1": ("pytorch-lightning==2.1.4", "setuptools<80"),
 }
 """What scripts under ``stretto join`` may have. These releases of Lightning import ``pkg_resources``."""
-TESTS_OF_ADAPTERS = "tests/integrations/join/test_older_frameworks.py"
+TESTS_OF_ADAPTERS = "tests/joined/test_older_frameworks.py"
 NAMES = (*ENVIRONMENTS, "mixed", *OLDER_FRAMEWORKS)
 CONDA_FORGE = ("--override-channels", "-c", "conda-forge")
 

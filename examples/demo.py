@@ -1,4 +1,4 @@
-"""``make demo``: trains tutorial/plain.py alone and then under ``stretto join``, and compares the results."""
+"""``make demo``: trains tutorial/trainer.py alone and on three machines, kills one, and compares the models."""
 
 import os
 import re
@@ -9,40 +9,72 @@ import sys
 import tempfile
 from pathlib import Path
 
-SCRIPT = os.path.relpath(Path(__file__).parent / "tutorial" / "plain.py")
-EPOCHS = 40
-LAST_EPOCH = re.compile(rf"epoch {EPOCHS}: (\d+) steps, test loss (\S+), accuracy (\S+)")
-ROWS = ("", "steps per epoch on a machine", "test loss", "test accuracy")
+import torch
+
+SCRIPT = os.path.relpath(Path(__file__).parent / "tutorial" / "trainer.py")
+JOIN = ("stretto", "join", "--local", "3", "--strategy", "allreduce", "--restarts", "0", "--")
+KILL_AFTER_EPOCH = 2
+ROUNDING = 1e-4
+"""Weights that differ by more are those of another training."""
+EPOCH = re.compile(r"\{'loss': '?(?P<loss>[\d.e-]+).*'epoch': '?(?P<number>\d+)")
+RESULT = re.compile(r"\d+ steps, test loss .*")
 
 
-def train(title: str, command: list[str]) -> tuple[str, ...]:
-    """Run a command and show its output. Return the title and the figures of the last epoch."""
-    print(f"\n== {title}\n$ {shlex.join(command)}", flush=True)
+def train(command: list[str], victim: Path | None = None) -> str:
+    """Run a training, show each epoch once, and return its result. ``victim`` is the folder of a script to kill."""
+    print(f"$ {shlex.join(command)}", flush=True)
     path = os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path()])
     environ = os.environ | {"PATH": path, "PYTHONUNBUFFERED": "1", "OMP_NUM_THREADS": "1"}
-    figures = None
-    with subprocess.Popen(command, env=environ, stdout=subprocess.PIPE, text=True) as process:
+    output = ""
+    shown = 0
+    with subprocess.Popen(command, env=environ, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
         for line in process.stdout or ():
-            print(line, end="", flush=True)
-            figures = LAST_EPOCH.search(line) or figures
-    if process.returncode or figures is None:
-        sys.exit(f"the training has not finished (exit code {process.returncode}); see its output above")
-    return title, *figures.groups()
+            output += line
+            if (epoch := EPOCH.search(line)) and int(epoch["number"]) > shown:
+                shown = int(epoch["number"])
+                print(f"epoch {shown}: training loss {float(epoch['loss']):.4f}", flush=True)
+                if victim is not None and shown == KILL_AFTER_EPOCH:
+                    kill(victim)
+    if process.returncode or (result := RESULT.search(output)) is None:
+        sys.exit(f"{output}\nthe training has not finished (exit code {process.returncode})")
+    return result[0]
+
+
+def kill(folder: Path) -> None:
+    pid = int((folder / "pid").read_text())
+    os.kill(pid, signal.SIGKILL)
+    print(f"$ kill -9 {pid}    # machine {folder.name} is gone, and the others take over its micro-batches", flush=True)
+
+
+def largest_difference(*folders: Path) -> float:
+    first, second = (torch.load(folder / "model.pt") for folder in folders)
+    return float(torch.stack([(first[name] - second[name]).abs().max() for name in first]).max())
+
+
+def compare(folder: Path) -> None:
+    script = ["python", SCRIPT, "--output"]
+    print("\n== alone")
+    alone = train([*script, str(folder)])
+    print("\n== on three machines")
+    joined = train([*JOIN, *script, str(folder / "{machine}")], victim=folder / "1")
+    difference = largest_difference(folder, folder / "0")
+    if (folder / "1" / "model.pt").exists():
+        sys.exit("machine 1 had finished before it was killed; run the demo again")
+    print("\n== results")
+    print(f"alone                    {alone}")
+    print(f"3 machines, one killed   {joined}")
+    print(f"largest difference of the weights: {difference:.0e}")
+    if not difference < ROUNDING:
+        sys.exit("that is more than rounding explains; please report it")
 
 
 def main() -> None:
     signal.signal(signal.SIGINT, lambda *_: None)  # Ctrl-C reaches the training too, whose end is awaited
-    print(f"{SCRIPT} trains a CNN on 1,437 handwritten digits. The script knows nothing of Stretto.")
+    print(f"{SCRIPT} trains a CNN on handwritten digits. The script knows nothing of Stretto.")
     with tempfile.TemporaryDirectory() as folder:
-        script = ["python", SCRIPT, "--epochs", str(EPOCHS), "--output"]
-        alone = train("alone", [*script, folder])
-        joined = train("2 joined machines", ["stretto", "join", "--local", "2", "--", *script, f"{folder}/{{machine}}"])
-    print("\n== results")
-    for name, first, second in zip(ROWS, alone, joined, strict=True):
-        print(f"{name:28} {first:>8} {second:>19}")
-    print("\nBoth machines ran on this computer and shared its cores, so the demo does not measure speed.")
-    print("For your own script, run ./install.sh, and then this in the environment of your training:\n")
-    print("    stretto join --local 2 -- python train.py --output out-{machine}")
+        compare(Path(folder))
+    print("\nThe machines were processes that shared this computer's cores, so the demo does not measure speed.")
+    print("Next: docs/tutorial.md")
 
 
 if __name__ == "__main__":

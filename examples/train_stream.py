@@ -1,11 +1,12 @@
 """Trains on messages while they arrive, and shows how good the model is on each before it learns from it.
 
+    stretto run --agents 2 examples/train_stream.py                 10,000 generated messages
     python examples/train_stream.py --write clicks.jsonl            writes messages, 500 a second, until you end it
     python examples/train_stream.py clicks.jsonl                    one process
     stretto run --agents 2 examples/train_stream.py clicks.jsonl    two agents, which share the messages
 
-Every minute users begin to like the opposite, so the accuracy falls, and rises again when the model has learned it.
-The source may also be an address, such as ``redis://127.0.0.1:6379/clicks``.
+With ``--write``, every minute users begin to like the opposite, so the accuracy falls, and rises again when the model
+has learned it. The source may also be an address, such as ``redis://127.0.0.1:6379/clicks``.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import argparse
 import json
 import random
 import time
+from collections.abc import Iterator
 
 import torch
 from torch import Tensor, nn
@@ -24,14 +26,30 @@ import stretto
 FEATURES = 8
 
 
+def make_message(rng: random.Random, *, is_reversed: bool = False) -> str:
+    """Whether a user clicks depends on the sum of the features."""
+    x = [round(rng.gauss(0, 1), 3) for _ in range(FEATURES)]
+    return json.dumps({"x": x, "clicked": (sum(x) > 0) != is_reversed})
+
+
+class GeneratedClicks:
+    """A source of your own needs these two methods."""
+
+    def seek(self, position: int | None) -> None:
+        self._position = position or 0
+
+    def __iter__(self) -> Iterator[tuple[int, str]]:
+        for position in range(self._position + 1, 10_001):
+            yield position, make_message(random.Random(position))
+
+
 def write(path: str) -> None:
-    """Append messages to a file. Whether a user clicks depends on the sum of the features."""
+    """Append messages to a file."""
+    rng = random.Random()
     while True:
         with open(path, "a") as file:
             for _ in range(50):
-                x = [round(random.gauss(0, 1), 3) for _ in range(FEATURES)]
-                clicked = (sum(x) > 0) == (time.time() // 60 % 2 == 0)
-                file.write(json.dumps({"x": x, "clicked": clicked}) + "\n")
+                file.write(make_message(rng, is_reversed=time.time() // 60 % 2 == 1) + "\n")
         time.sleep(0.1)
 
 
@@ -42,18 +60,18 @@ def parse(line: str) -> tuple[Tensor, Tensor]:
 
 def main() -> None:
     options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    options.add_argument("source", help="a growing file with one message a line, or an address")
+    options.add_argument("source", nargs="?", help="a growing file with one message a line, or an address")
     options.add_argument("--write", action="store_true", help="write messages to this file, instead of training")
     options.add_argument("--checkpoint", help="folder for checkpoints; a later start continues from there")
     options.add_argument("--idle-timeout", type=float, help="end after this many seconds without a message")
     args = options.parse_args()
     if args.write:
-        write(args.source)
+        write(args.source or options.error("--write needs a file"))
 
     agent = stretto.join()
     model = nn.Sequential(nn.Linear(FEATURES, 32), nn.ReLU(), nn.Linear(32, 2))
     model, optimizer = agent.prepare(model, torch.optim.Adam(model.parameters(), lr=0.01))
-    stream = agent.stream(args.source, batch_size=16, parse=parse, idle_timeout=args.idle_timeout)
+    stream = agent.stream(args.source or GeneratedClicks(), batch_size=16, parse=parse, idle_timeout=args.idle_timeout)
     if args.checkpoint:
         agent.checkpoint(args.checkpoint, every=10)
 

@@ -1,4 +1,4 @@
-"""Trains a classifier of handwritten digits on one machine. The script of docs/tutorial.md."""
+"""Trains a classifier of handwritten digits on one machine, in a plain loop. The script of the README's quick start."""
 
 import argparse
 import gzip

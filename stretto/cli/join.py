@@ -100,8 +100,8 @@ class _CommandAfterDashes(click.Command):
     help="allreduce shares steps, sums their gradients on any link, and keeps the script's shuffle. A strategy with "
     "local steps, such as diloco, fixes the interval and makes --divide default to epochs; a slow machine then makes "
     "all its steps, and each script that does not lag keeps its own learning rates. Both turn off the default "
-    "--lr-factor and the guessing of shares. [default: allreduce if steps are shared and the link is fast; else "
-    "DiLoCo with 4 bits, and an interval that suits the link]",
+    "--lr-factor and the guessing of shares. [default: DiLoCo with 4 bits, and an interval that suits the link. "
+    "Shared steps keep allreduce until DiLoCo would be a tenth faster, which happens on fast links too]",
 )
 @click.option(
     "--data",
@@ -121,7 +121,8 @@ class _CommandAfterDashes(click.Command):
     "--steps",
     type=click.IntRange(1),
     metavar="N",
-    help="The last optimizer step of a plain loop that does not end with an epoch. That step exchanges weights.",
+    help="The last optimizer step of a loop of your own, also with Accelerate, that does not end with an epoch. "
+    "That step exchanges weights.",
 )
 @click.option(
     "--divide-schedule",

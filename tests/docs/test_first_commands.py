@@ -13,10 +13,13 @@ from support.images import PYTHON, UV, write_program
 from support.ssh_hosts import SshHosts, why_unavailable
 from support.ssh_lab import PATIENCE
 
+from stretto.autotune import parse_strategy_or_auto
+
 ROOT = Path(__file__).parents[2]
-MAKE, INSTALL, QUICK_START = (
-    block.splitlines() for block in re.findall(r"```bash\n(.*?)```", (ROOT / "README.md").read_text("utf-8"), re.S)[:3]
-)
+README = (ROOT / "README.md").read_text("utf-8")
+MAKE, INSTALL, QUICK_START = (block.splitlines() for block in re.findall(r"```bash\n(.*?)```", README, re.S))
+METHODS = re.findall(r"^\| (.*) \| `(.*)` \|$", README, re.M)
+"""Each row of the library's table: its textbook terms, and its command."""
 USER = """
 import os, pty, sys
 def read(terminal):
@@ -38,46 +41,69 @@ assert os.getuid() and os.environ["HF_TOKEN"] and os.environ["IN_VENV"]
 """
 
 
-def test_the_tutorial_installs_as_the_readme_does_and_its_script_knows_nothing_of_stretto():
-    assert INSTALL[0] in (ROOT / "docs/tutorial.md").read_text("utf-8")
-    assert "stretto" not in (ROOT / "examples/tutorial/plain.py").read_text("utf-8").lower()
+@pytest.mark.parametrize("script", ["plain.py", "trainer.py"])
+def test_the_first_scripts_know_nothing_of_stretto(script):
+    assert "stretto" not in (ROOT / "examples/tutorial" / script).read_text("utf-8").lower()
 
 
-@pytest.mark.proof
-@pytest.mark.network
-def test_a_fresh_clone_runs_the_demo_installs_and_joins(tmp_path):
-    """This really installs, from pip's index. A backend that uv refuses keeps it away from the index of PyTorch."""
-    clone, home = tmp_path / "clone", tmp_path / "home"
+def test_the_names_beside_the_textbook_terms_are_strategies():
+    names = [name for terms, _ in METHODS for name in re.findall(r"`(.*?)`", terms)]
+    assert names and all(map(parse_strategy_or_auto, names))
+
+
+@pytest.fixture
+def in_new_clone(tmp_path):
+    """Runs lines in a copy of Git's index, with a new home. They really install, from pip's index."""
+    clone = tmp_path / "clone"
     subprocess.run(["git", "checkout-index", "--all", f"--prefix={clone}/"], cwd=ROOT, check=True)
-    home.mkdir()
+    (home := tmp_path / "home").mkdir()
     path = os.pathsep.join(folder for folder in os.get_exec_path() if not folder.startswith(sys.prefix))
     environ = {"XDG_CACHE_HOME": str(Path.home() / ".cache"), "XDG_CONFIG_HOME": str(Path.home() / ".config")}
-    environ |= os.environ | {
-        "HOME": str(home),
-        "PATH": path,
-        "XDG_STATE_HOME": str(home),
-        "MAKEFLAGS": "",
-        "MAKELEVEL": "",
-    }
+    environ |= {name: value for name, value in os.environ.items() if not name.startswith(("MAKE", "PYTHON", "STRETTO"))}
+    environ |= {"HOME": str(home), "PATH": path, "XDG_STATE_HOME": str(home)}
 
     def run(*lines):
         command = ["bash", "-ec", "\n".join(["exec 2>&1", *lines])]
         ended = subprocess.run(command, cwd=clone, env=environ, stdout=subprocess.PIPE, text=True, check=False)
-        print(ended.stdout)
+        print(f"$ {lines[-1]}\n{ended.stdout}")
         assert ended.returncode == 0
         return ended.stdout
 
-    try:
-        results = run(MAKE[0]).partition("== results")[2]
-        assert re.search(r"steps per epoch.* 45 +23\n", results) and "stretto join --local 2 --" in results
-        assert [float(value) > 95 for value in re.findall(r"(\S+)%", results)] == [True, True]
-        assert "-m pytest" in run(f"MAKEFLAGS=--dry-run {MAKE[1]}")
-        said = run("export UV_TORCH_BACKEND=unreachable", *INSTALL)
-        assert "default build" in said and "all machines have the final model" in said
-        assert (clone / "out-1/model.pt").exists()
-    finally:
-        for folder in (clone, home):
-            shutil.rmtree(folder)
+    yield run
+    for folder in (clone, home):
+        shutil.rmtree(folder)
+
+
+@pytest.mark.proof
+@pytest.mark.network
+def test_in_a_new_clone_the_demo_ends_as_the_readme_shows(in_new_clone):
+    said = in_new_clone(MAKE[0])
+    (shown,) = re.findall(r"```text\n(.*?weights:)", README, re.S)
+    assert shown in said and "kill -9" in said and len(said.splitlines()) < 40
+    assert "-m pytest" in in_new_clone(f"MAKEFLAGS=--dry-run {MAKE[1]}")
+
+
+@pytest.mark.proof
+@pytest.mark.network
+def test_in_a_new_clone_the_quick_start_installs_and_joins(in_new_clone, tmp_path):
+    """A backend that uv refuses keeps it away from the index of PyTorch."""
+    said = in_new_clone("export UV_TORCH_BACKEND=unreachable", *INSTALL)
+    assert "default build" in said and "epoch 10: 45 steps" in said
+    assert len({(tmp_path / f"clone/out-{machine}/model.pt").read_bytes() for machine in (0, 1)}) == 1
+
+
+@pytest.mark.proof
+@pytest.mark.network
+def test_in_a_new_clone_each_command_of_the_library_trains(in_new_clone):
+    (install,) = re.findall(r"`(pip install .*?)`", README)
+    activate = "source ~/venv/bin/activate"
+    in_new_clone("python3 -m venv ~/venv", activate, "export PIP_CONSTRAINT=$PWD/constraints.txt", install)
+    assert METHODS
+    for _, command in METHODS:
+        said = in_new_clone(activate, command)
+        if "cartpole" not in command:  # (tests/rl checks what it learns)
+            accuracy, percent = re.findall(r"accuracy (\d+\.\d+)( ?%)?", said)[-1]
+            assert float(accuracy) > (85 if percent else 0.85), command
 
 
 @pytest.fixture

@@ -48,29 +48,59 @@ def numbers(text: str) -> set[str]:
 def test_each_figure_is_in_the_section_of_the_benchmarks_that_it_links_to() -> None:
     _, *sections = (README.parent / "docs" / "benchmarks.md").read_text(encoding="utf-8").split("\n## ")
     measured = {text.partition("\n")[0].lower().replace(" ", "-"): numbers(text) for text in sections}
-    _, *claims = README.read_text(encoding="utf-8").split("## What to expect")[1].split("\n## ")[0].split("\n* ")
+    claims = [text for text in README.read_text(encoding="utf-8").split("\n\n") if "benchmarks.md#" in text]
     assert claims
     for claim in claims:
         (anchor,) = re.findall(r"benchmarks\.md#([\w-]+)", claim)
         assert numbers(claim) <= measured[anchor], claim
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/benchmarks.md"])
-def test_the_headline_table_has_the_measured_times_and_losses(page: str) -> None:
-    text, rows = (README.parent / page).read_text(encoding="utf-8"), dict[str, list[str]]()
-    trainings = FinishedRuns(README.parent / "benchmarks/headline/results/compare.jsonl", Training).all
-    cells = {x.setting: f"{x.result.seconds:.0f} s, {x.result.loss:.3f}" if x.result else "fails" for x in trainings}
-    for setting, cell in cells.items():
+def headline_rows() -> dict[str, list[Training]]:
+    """Return the trainings of each row, beginning with the script alone."""
+    finished = FinishedRuns(README.parent / "benchmarks/headline/results/compare.jsonl", Training)
+    trainings = {training.setting: training for training in finished.all}
+    rows = dict[str, list[Training]]()
+    for setting, training in trainings.items():
         if setting.machines > 1:
-            rows.setdefault(setting.title, [cells[Setting(setting.task)]]).append(cell)
+            rows.setdefault(setting.title, [trainings[Setting(setting.task)]]).append(training)
+    return rows
+
+
+def test_the_benchmarks_have_the_measured_times_and_losses() -> None:
+    text = (README.parent / "docs/benchmarks.md").read_text(encoding="utf-8")
+    rows = headline_rows()
     assert len(rows) == 5
     for title, row in rows.items():
-        assert f"| {title} | {' | '.join(row)} |" in text
+        cells = (f"{x.result.seconds:.0f} s, {x.result.loss:.3f}" if x.result else "fails" for x in row)
+        assert f"| {title} | {' | '.join(cells)} |" in text
+
+
+def describe_speedup(training: Training, alone: Training) -> str:
+    if training.result is None:
+        return "fails without restarts"
+    change = f"{training.result.loss / alone.result.loss - 1:+z.0%}".replace("+0", "0").replace("-", "\N{MINUS SIGN}")
+    return f"{alone.result.seconds / training.result.seconds:.1f}\N{MULTIPLICATION SIGN} ({change})"
+
+
+def test_the_speedups_follow_from_the_measurements() -> None:
+    shown = re.findall(r"^\| (\d hosts.*?) \| (.*) \|$", README.read_text(encoding="utf-8"), re.M)
+    assert shown
+    for title, cells in shown:
+        alone, *others = headline_rows()[title]
+        assert cells.removesuffix(" | not run") == " | ".join(describe_speedup(one, alone) for one in others)
+
+
+def test_the_counts_of_public_programs_are_those_of_their_page() -> None:
+    page = (README.parent / "docs/details/joined-programs.md").read_text(encoding="utf-8")
+    counts = [page.count(f"| {result}") for result in ("works |", "works. Needs", "runs", "is refused")]
+    (line,) = re.findall(r".*public programs.*", README.read_text(encoding="utf-8"))
+    assert list(map(int, re.findall(r"\d+", line))) == [sum(counts), *counts]
 
 
 def test_the_translation_has_the_same_code_links_and_numbers() -> None:
     def facts(path: Path) -> tuple[object, ...]:
         text = re.sub(r" +# .*", "", path.read_text(encoding="utf-8"))
-        return re.findall(r"```.*?```", text, re.DOTALL), re.findall(r"\]\((?!README)(.*?)\)", text), numbers(text)
+        code = sorted(re.findall(r"```.*?```|`.*?`", text, re.DOTALL))
+        return code, re.findall(r"\]\((?!README)(.*?)\)", text), numbers(text)
 
     assert facts(README.with_name("README.zh.md")) == facts(README)

@@ -15,7 +15,7 @@ ROOT = Path(__file__).parents[2]
 TUTORIAL, WITH_CALLS = (
     (ROOT / "docs" / name).read_text(encoding="utf-8") for name in ("tutorial.md", "how-to/write-a-script.md")
 )
-PATIENCE = 300
+PATIENCE = 600
 QUERIES = ("stretto status", "stretto logs")
 """The reader repeats these commands until they show the output."""
 _MEASURED = re.compile(
@@ -60,7 +60,9 @@ class Terminal:
         return ended.stdout
 
 
-@pytest.mark.parametrize(("page", "script"), [(TUTORIAL, "plain.py"), (WITH_CALLS, "train.py")], ids=["plain", "calls"])
+@pytest.mark.parametrize(
+    ("page", "script"), [(TUTORIAL, "trainer.py"), (WITH_CALLS, "train.py")], ids=["join", "calls"]
+)
 def test_the_page_shows_the_script_that_the_reader_runs(page: str, script: str) -> None:
     (shown,) = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
     assert shown == (ROOT / "examples" / "tutorial" / script).read_text(encoding="utf-8").partition('"""\n\n')[2]
@@ -84,9 +86,8 @@ def follow(page: str, home: Path) -> str:
 @pytest.mark.proof
 @pytest.mark.network
 def test_a_reader_with_one_machine_can_follow_the_tutorial(tmp_path: Path) -> None:
-    (installed := tmp_path / ".local/share/stretto").mkdir(parents=True)  # (test_first_commands.py really installs)
-    (installed / "env").symlink_to(sys.prefix)
-    assert float(re.findall(r"accuracy (\S+)%", follow(TUTORIAL, tmp_path))[-1]) > 94
+    losses = re.findall(r"test loss (\S+),", follow(TUTORIAL, tmp_path))
+    assert len(losses) >= 3 and list(map(float, losses)) == pytest.approx([float(losses[0])] * len(losses), abs=2e-4)
 
 
 @pytest.mark.proof
