@@ -116,7 +116,7 @@ def main() -> None:
     parser.add_argument("--data", type=Path, default=os.environ.get("STRETTO_DATA"))
     options = pages.parse(parser)
     task, runs = TASKS[options.task], FinishedRuns(options.folder / RUNS, Run)
-    strategies = (REFERENCE, *Auto("bandit").strategies, *MORE)
+    strategies = (REFERENCE, *Auto("greedy").strategies, *MORE)
     if options.quick:
         strategies, task, options.seeds = (REFERENCE, "diloco(48, codec=int4)"), replace(task, steps=2 * INTERVAL), 1
     if not options.page:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
@@ -21,7 +22,7 @@ DEFAULT_STRATEGIES = (
     "allreduce; allreduce(codec=int8); diloco(16, codec=int4); diloco(48, codec=int4); "
     "streaming_diloco(48, 2, 20, codec=int4); asp"
 )
-"""The default of ``among``. For the ladder it stands for :data:`stretto.autotune.ladder.RUNGS`."""
+"""The default of ``among``. The ladder and the bandit take strategies of their own in its place."""
 
 
 class RecordedDecision(NamedTuple):
@@ -52,7 +53,7 @@ class Auto:
         policy: how to choose, a policy or its text: ``ladder(0.05)`` allows less waiting. ``bandit`` and ``greedy``
             estimate from the loss what each strategy learns.
         among: texts of the strategies to choose from, separated by semicolons, in any order. If it is left at its
-            default, the ladder has the rungs above.
+            default, the ladder has the rungs above, and ``bandit`` has strategies of its own.
         share: fraction of the training time that trials may cost. The ladder makes no trials.
         grace: seconds that trials may cost in addition.
         seed: random seed of policies that draw numbers.
@@ -87,8 +88,8 @@ class Auto:
     @cached_property
     def strategies(self) -> tuple[str, ...]:
         """The canonical texts of the strategies to choose from; in a replay, those that the other run chose."""
-        has_rungs = isinstance(self.policy, Ladder) and self.among == DEFAULT_STRATEGIES
-        texts = [decision.strategy for decision in self.recorded] or (RUNGS if has_rungs else split(self.among))
+        named = _defaults_of(self.policy) if self.among == DEFAULT_STRATEGIES else split(self.among)
+        texts = [decision.strategy for decision in self.recorded] or named
         return tuple(dict.fromkeys(str(parse(text, "strategy")) for text in texts))
 
     def without_servers(self) -> Auto:
@@ -114,6 +115,14 @@ class Auto:
     @cached_property
     def budget(self) -> TrialBudget:
         return TrialBudget(self.share, self.grace)
+
+
+def _defaults_of(policy: object) -> Sequence[str]:
+    if isinstance(policy, Ladder):
+        return RUNGS
+    from stretto.autotune.policies import ARMS, Bandit  # noqa: PLC0415  (few scripts need it)
+
+    return ARMS if isinstance(policy, Bandit) else split(DEFAULT_STRATEGIES)
 
 
 def _uses_servers(strategy: str) -> bool:

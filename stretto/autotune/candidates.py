@@ -60,7 +60,8 @@ class TrainingPhase:
         current: index of the candidate that trains now.
         waiting: part of the time that agents wait for each other.
         elapsed: seconds since training began.
-        random: a random number from 0 to 1 for each candidate, which follows from the seed.
+        random: a random number from 0 to 1 for each candidate, which follows from the seed. These are the quantiles of
+            one joint draw of the progress, so similar strategies have similar numbers.
     """
 
     candidates: tuple[Candidate, ...]

@@ -16,6 +16,9 @@ from stretto.agent.metrics import StepMeter
 from stretto.agent.peers import Connected
 from stretto.autotune import Auto, Decision, StepTimes, StrategyForecasts, Tuner, min_steps
 from stretto.autotune.forecast import shapes_of
+from stretto.autotune.policies import FIRST_ARM
+from stretto.autotune.progress_model import local_steps
+from stretto.autotune.step_times import Slowdown
 from stretto.core import Network
 from stretto.monitoring.metrics import ClusterMetrics
 from stretto.training.position import Position
@@ -40,6 +43,7 @@ class ForecastReviews:
         self._auto, self._tuner, self._step_times = auto, Tuner(auto), StepTimes()
         self._review_after, self._expected_step_seconds, self._review_seconds = 1.0, 0.0, 0.0
         self._forecasts: StrategyForecasts | None = None
+        self._slowdown = Slowdown(0.0, 0, 0.0)
 
     def choose_first(self, models: Sequence[nn.Module], link: str, possible: Callable[[str], bool]) -> str:
         parameters, buffers = shapes_of(*models)
@@ -65,6 +69,9 @@ class ForecastReviews:
         if self._auto.recorded:
             return False
         steps, seconds, least = self._meter.steps, self._meter.seconds, min_steps(self._state.switch_request.strategy)
+        is_first = not self._tuner.reviews and self._state.switch_request.strategy == FIRST_ARM
+        if steps and (is_first or self._slowdown.is_seen(steps, seconds)):
+            return True
         if steps < least or seconds < MIN_SECONDS_PER_REVIEW_SECOND * self._review_seconds:
             return False
         return seconds >= self._review_after or self._step_times.are_unexpected(
@@ -83,9 +90,21 @@ class ForecastReviews:
             return None
         self._review_seconds = speeds.pop(_REVIEW)
         decision = self._tuner.decide(metrics, speeds.get, speeds.pop(_PAST, None))
-        self._review_after = decision.pause
-        self._expected_step_seconds = decision.step_seconds * metrics.relative_step_time(self._position.rank)
+        self._plan_review(decision, metrics)
         return decision
+
+    def _plan_review(self, decision: Decision, metrics: ClusterMetrics) -> None:
+        assert self._forecasts is not None
+        own = metrics.agents[self._position.rank]
+        self._review_after = decision.pause
+        usual = self._expected_step_seconds = decision.step_seconds * metrics.relative_step_time(self._position.rank)
+        if decision.strategy == decision.before:  # (a forecast that stays wrong must not call review after review)
+            usual = max(usual, own.seconds / max(1.0, own.steps))
+        elif not self._tuner.is_on_trial and not self._auto.recorded:  # (with overlap, a review costs an exchange)
+            self._review_seconds = self._forecasts.next_review_seconds(
+                decision.strategy, self._position.world.hosts, self._state.network, metrics
+            )
+        self._slowdown = Slowdown(usual, local_steps(decision.strategy), self._review_seconds)
 
     def _forecast_speeds(self, metrics: ClusterMetrics, review_seconds: float) -> dict[str, float] | None:
         """Return the samples per second with each strategy; None if agents joined or left meanwhile.
@@ -111,3 +130,4 @@ class ForecastReviews:
 
     def load(self, state: Any) -> None:
         self._tuner.load(state)
+        self._slowdown = Slowdown(0.0, 0, 0.0)

@@ -5,12 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import cache
 from statistics import NormalDist
-from typing import ClassVar
+from typing import ClassVar, Final
 
 from stretto.autotune.candidates import MIN_GAIN, TrainingPhase, best_index
-from stretto.autotune.ladder import Ladder
+from stretto.autotune.ladder import LOCAL_RUNGS, RUNGS, Ladder
 from stretto.core.logging import logger
 from stretto.core.registry import register
+from stretto.strategies import streaming_diloco
 
 _GAIN_IF_TRIED = 0.3
 """A change to a strategy that was tried before needs only this part of the usual gain."""
@@ -60,6 +61,15 @@ class Greedy:
 
 
 _NORMAL = NormalDist()
+FIRST_ARM: Final = LOCAL_RUNGS[8]
+"""The bandit begins with this strategy if it may. Forecasts need the time of a step, and this one measures it for the
+price of one small exchange. A long interval would put off the first review."""
+ARMS: Final = (
+    *RUNGS[:2],
+    *(LOCAL_RUNGS[n] for n in (8, 16, 32, 64, 128)),
+    *(str(streaming_diloco(n, 2, n // 2, outer="isotropic", codec="int4")) for n in (8, 16, 32, 64, 128)),
+)
+"""The strategies of the bandit, unless the user names others."""
 
 
 @register("bandit", kind="policy")
@@ -68,7 +78,9 @@ class Bandit:
     """Thompson sampling: draws the progress of each strategy from its estimated distribution, and takes the best draw.
 
     Thompson: On the likelihood that one unknown probability exceeds another in view of the evidence of two samples,
-    Biometrika 1933. The estimates begin at forecasts, so there is little to explore.
+    Biometrika 1933. The estimates begin at forecasts, so there is little to explore. By default it chooses among
+    ``allreduce``, ``allreduce(codec=int8)``, and ``diloco`` and ``streaming_diloco`` with ``outer=isotropic``,
+    ``codec=int4`` and several intervals.
 
     Args:
         curiosity: factor of the standard deviation in the draws.

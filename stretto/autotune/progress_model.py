@@ -16,13 +16,15 @@ have the same estimate, to the bit.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+import random
+from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, NamedTuple, TypeAlias
 
 from stretto.codecs import Identity
 from stretto.core import Strategy, steps_between
 from stretto.core.registry import parse
+from stretto.strategies.isotropic_outer import Isotropic
 from stretto.strategies.server_options import ServerOptions
 
 Terms: TypeAlias = Mapping[str, float]
@@ -73,11 +75,19 @@ class GaussianEstimate:
             for j, other in enumerate(gains):
                 self._covariance[i][j] -= gain * other / variance
 
-    def widen(self, share: float) -> None:
-        """Moves the variance of each number towards that of its prior by ``share``: it may have changed since."""
+    def widen(self, share: float, only: str | None = None) -> None:
+        """Moves the variance of each number, or of one, towards that of its prior by ``share``: it may have changed."""
         for i, name in enumerate(self._names):
-            prior_variance = self._prior(name).deviation ** 2
-            self._covariance[i][i] += share * max(0.0, prior_variance - self._covariance[i][i])
+            if only in (None, name):
+                prior_variance = self._prior(name).deviation ** 2
+                self._covariance[i][i] += share * max(0.0, prior_variance - self._covariance[i][i])
+
+    def draw(self, sums: Sequence[Terms], generator: random.Random) -> list[float]:
+        """Draws all numbers together, and returns how far each sum is from its mean."""
+        weights = [self._weights(terms) for terms in sums]
+        noise = [generator.gauss() for _ in self._names]
+        drawn = [_dot(row, noise) for row in _cholesky(self._covariance)]
+        return [sum(drawn[i] * weight for i, weight in own) for own in weights]
 
     def state(self) -> Any:
         """Returns the state as plain values."""
@@ -99,9 +109,25 @@ class GaussianEstimate:
         return sorted((self._names.index(name), weight) for name, weight in terms.items() if weight)
 
 
+def _dot(a: Sequence[float], b: Sequence[float]) -> float:
+    return math.fsum(x * y for x, y in zip(a, b, strict=False))
+
+
+def _cholesky(matrix: Sequence[Sequence[float]]) -> list[list[float]]:
+    """Returns the rows of the lower triangular factor. LAPACK would give other bits on other processors."""
+    rows: list[list[float]] = []
+    for i, values in enumerate(matrix):
+        row: list[float] = []
+        for value, above in zip(values, rows, strict=False):
+            row.append((value - _dot(row, above)) / above[-1])
+        rows.append([*row, math.sqrt(max(values[i] - _dot(row, row), 1e-12))])
+    return rows
+
+
 PRIORS = {
     "drift": Gaussian(0.15, 0.08),
     "outer": Gaussian(-0.04, 0.1),
+    "isotropic": Gaussian(-0.2, 0.15),
     "late": Gaussian(0.14, 0.08),
     "delayed": Gaussian(0.35, 0.2),
     "codec": Gaussian(0.03, 0.04),
@@ -111,6 +137,8 @@ PRIORS = {
 """Priors of the terms. The names are stored in checkpoints.
 
 * ``drift``: agents train locally and average their weights; ``outer``: the outer optimizer has momentum.
+* ``isotropic``: the outer optimizer of that name, which mostly needs fewer samples than ``allreduce``
+  (``benchmarks/local_steps/worth.py``, and the first two tasks of ``benchmarks/auto/policies.py``).
 * ``late``: pseudo-gradients are applied some steps late; ``delayed``: gradients are.
 * ``codec``: lossy compression.
 * ``stale``: agents do not wait for each other's gradients.
@@ -126,7 +154,8 @@ def extra_samples(strategy: str) -> Terms:
     parsed: Strategy = parse(strategy, "strategy")
     terms: dict[str, float] = {}
     if parsed.signal == "pseudo_gradient":
-        terms["outer" if getattr(parsed.outer, "momentum", 0.0) else "drift"] = 1.0
+        plain = "outer" if getattr(parsed.outer, "momentum", 0.0) else "drift"
+        terms["isotropic" if isinstance(parsed.outer, Isotropic) else plain] = 1.0
         terms["mixing"] = float(parsed.beside is not None)
     if parsed.landing.behind:
         terms["late" if parsed.signal == "pseudo_gradient" else "delayed"] = 1.0

@@ -37,3 +37,28 @@ class StepTimes:
             return False
         self._steps, self._seconds = steps, seconds
         return expected > 0 and not 1 / _UNEXPECTED_RATIO < duration / count / expected < _UNEXPECTED_RATIO
+
+
+class Slowdown:
+    """Notices a sharp slowdown within one exchange, by a cumulative sum (CUSUM) of the time that steps lose.
+
+    Args:
+        expected: mean seconds of a step; 0 if they are not known.
+        interval: steps between two exchanges. The last of them has all their waiting.
+        review_seconds: how long a review takes. Twice as much must be lost.
+
+    >>> slowdown = Slowdown(0.1, interval=8, review_seconds=0.0)
+    >>> slowdown.is_seen(steps=1000, seconds=100.0), slowdown.is_seen(steps=1001, seconds=103.0)
+    (False, True)
+    """
+
+    def __init__(self, expected: float, interval: int, review_seconds: float) -> None:
+        self._allowed = _UNEXPECTED_RATIO * expected
+        self._tolerated = interval * expected + max(_MIN_SECONDS, 2 * review_seconds)
+        self._least = 0.0
+
+    def is_seen(self, steps: int, seconds: float) -> bool:
+        """``steps`` and ``seconds`` count from the last review."""
+        lost = seconds - steps * self._allowed
+        self._least = min(self._least, lost)
+        return self._allowed > 0 and lost - self._least > self._tolerated

@@ -50,6 +50,13 @@ class StrategyForecasts:
         """Returns how long the first review will take if training begins with this strategy."""
         return review_seconds(strategy, self._initial_situation(hosts, network))
 
+    def next_review_seconds(
+        self, strategy: str, hosts: tuple[int, ...], network: Network, metrics: ClusterMetrics
+    ) -> float:
+        """Returns how long a review will take with this strategy, on the network in ``metrics``."""
+        measured = measured_network([row.links for row in metrics.agents], network)
+        return review_seconds(strategy, replace(self._initial_situation(hosts, network), network=measured))
+
     def _initial_situation(self, hosts: tuple[int, ...], network: Network) -> Situation:
         return Situation(
             parameters=self.parameters,
@@ -97,18 +104,20 @@ class StrategyForecasts:
             network=measured_network([row.links for row in metrics.agents], network),
             agreed=network,
         )
-        return self._forecasts(situation, metrics.samples_per_step)
+        return self._forecasts(situation, metrics.samples_per_step, max(*steps, 1e-4) / max(situation.compute))
 
-    def _forecasts(self, situation: Situation, samples: float) -> ForecastSpeed:
-        """``samples``: of all agents in a step."""
+    def _forecasts(self, situation: Situation, samples: float, unrounded: float = 1.0) -> ForecastSpeed:
+        """``samples``: of all agents in a step. ``unrounded``: the longest computing time, over its rounded value."""
 
         def speed(strategy: str) -> float | None:
             if not self.possible(strategy):
                 return None
             try:
-                return samples / forecast(strategy, situation).seconds
+                seconds = forecast(strategy, situation).seconds
             except UsageError:
                 return None
+            computing = 0.0 if _is_asynchronous(strategy) else min(seconds, max(situation.compute))
+            return samples / (seconds + (unrounded - 1) * computing)
 
         return speed
 

@@ -22,14 +22,15 @@ import math
 import random
 from collections.abc import Callable
 from dataclasses import astuple
+from statistics import NormalDist
 from typing import Any, Final, TypeAlias
 
 from stretto.autotune.auto import Auto
 from stretto.autotune.budget import is_trial, regret
-from stretto.autotune.candidates import Candidate, TrainingPhase, min_steps, neighbours_of
+from stretto.autotune.candidates import MIN_GAIN, Candidate, TrainingPhase, min_steps, neighbours_of
 from stretto.autotune.decision import Decision
 from stretto.autotune.ladder import Ladder
-from stretto.autotune.policies import Greedy
+from stretto.autotune.policies import FIRST_ARM, Bandit, Greedy
 from stretto.autotune.progress_model import (
     Gaussian,
     GaussianEstimate,
@@ -56,11 +57,16 @@ _DECAY: Final = "curve"
 """Name of the term b, the power by which the loss falls. It is stored in checkpoints."""
 _DECAY_PRIOR: Final = Gaussian(-1.2, 1.0)
 """Prior of the logarithm of b."""
+_DECAY_DRIFT: Final = 0.1
+"""What is known of b is widened by this share after each slope. Real curves flatten sooner than a power law, and the
+strategy that comes last must not get the blame."""
+_CHANGED: Final = 1.5
+"""Conditions have changed if the forecast of a strategy has changed by this factor from one review to the next."""
 _MAX_SLOPE_ERROR: Final = 0.3
 """The slope of the loss is used when its standard deviation is below this part of it."""
 _LOSS_ROSE: Final = 4.0
 """The loss has risen when it is this many standard deviations above its former level."""
-_MIN_STEPS: Final = 5000
+_MIN_STEPS: Final = 1000
 """Strategies are chosen for as many more steps as were made, because the training will probably last as long again; but
 at least for this number of steps."""
 _MIN_PAUSE, _MAX_PAUSE = 2.0, 60.0
@@ -84,6 +90,11 @@ class Tuner:
         self._seconds_tried: dict[str, float] = {}
         self._trend = self._last_loss = LossTrend()
         self._loss_rose = self._on_trial = False
+        self._last_forecast = 0.0
+
+    @property
+    def is_on_trial(self) -> bool:
+        return self._on_trial
 
     def choose_first(self, forecast: ForecastSpeed) -> str:
         """Returns the strategy to begin with. Uncertain forecasts count less.
@@ -96,6 +107,8 @@ class Tuner:
         candidates = self._candidates(self._auto.strategies, forecast, _MIN_STEPS)
         if not candidates:
             raise UsageError(f"{self._auto}: none of these can be used here: {', '.join(self._auto.strategies)}")
+        if isinstance(self._policy, Bandit) and any(one.strategy == FIRST_ARM for one in candidates):
+            return FIRST_ARM
         return max(candidates, key=lambda one: one.progress.mean - one.progress.deviation).strategy
 
     def candidates(self, metrics: ClusterMetrics) -> tuple[str, ...]:
@@ -129,13 +142,14 @@ class Tuner:
             current=current,
             waiting=metrics.waiting_share,
             elapsed=self._elapsed,
-            random=self._random_numbers(len(candidates)),
+            random=self._draw_quantiles(candidates),
         )
         chosen = self._choose(phase, metrics.samples_per_step)
         self._on_trial = is_trial(candidates, chosen) and not self._loss_rose  # leaving a rising loss is no trial
         self._pause = min(2 * self._pause, _MAX_PAUSE) if chosen == current else _MIN_PAUSE
         if chosen != current:
             self._trend = LossTrend()  # each strategy has its own slope
+        self._last_forecast = forecast(candidates[chosen].strategy) or 0.0
         pause = self._pause
         if self._on_trial:
             pause = min(pause, self._auto.budget.remaining(self._spent, self._elapsed))
@@ -172,12 +186,14 @@ class Tuner:
             self._progress_terms.state(),
             astuple(self._trend),
             astuple(self._last_loss),
+            self._last_forecast,
         ]
 
     def load(self, state: Any) -> None:
         if isinstance(state, dict):  # (the run used the ladder, which has learned none of this)
             return
-        plain, forecast_errors, progress_terms, trend, last_loss = state
+        plain, forecast_errors, progress_terms, trend, last_loss, *newer = state
+        self._last_forecast = newer[0] if newer else 0.0
         self.reviews, self._progress, self._spent, self._elapsed, self._pause, self._on_trial, tried = plain
         self._seconds_tried = dict(tried)
         self._forecast_errors.load(forecast_errors)
@@ -191,8 +207,8 @@ class Tuner:
             strategies = [one.strategy for one in candidates]
             done = self.reviews >= len(recorded)
             return phase.current if done else strategies.index(recorded[self.reviews].strategy)
-        if self._loss_rose:  # return to the strategy that makes the most progress with a sample
-            return min(range(len(candidates)), key=lambda i: (candidates[i].extra_samples.mean, i))
+        if self._loss_rose:
+            return _safer_index(candidates, phase.current)
         chosen = self._policy.choose(phase)
         needed = min_steps(candidates[chosen].strategy) * _seconds(candidates[chosen], samples)
         return self._auto.budget.limit(candidates, chosen, self._spent, self._elapsed, needed)
@@ -221,9 +237,20 @@ class Tuner:
                 )
         return tuple(found)
 
-    def _random_numbers(self, count: int) -> tuple[float, ...]:
-        draw = random.Random(f"{self._auto.seed} {self.reviews}")
-        return tuple(draw.random() for _ in range(count))
+    def _draw_quantiles(self, candidates: tuple[Candidate, ...]) -> tuple[float, ...]:
+        """Draws the progress of all candidates from the joint posterior, and returns the quantile of each.
+
+        With independent draws, one of many similar strategies would nearly always beat the current one. The time of
+        computing is measured, so the drawn error of a forecast counts only for the share of the time that is waited.
+        """
+        generator = random.Random(f"{self._auto.seed} {self.reviews}")
+        errors = self._forecast_errors.draw([_speed_terms(one.strategy) for one in candidates], generator)
+        extras = self._progress_terms.draw([extra_samples(one.strategy) for one in candidates], generator)
+        fastest = max(one.speed.mean for one in candidates)
+        return tuple(
+            NormalDist(0.0, one.progress.deviation).cdf(error * (1 - math.exp(one.speed.mean - fastest)) - extra)
+            for one, error, extra in zip(candidates, errors, extras, strict=True)
+        )
 
     def _learn(self, metrics: ClusterMetrics, expected: float | None) -> None:
         """Updates what is known of the current strategy. ``expected``: the forecast of its speed."""
@@ -233,11 +260,15 @@ class Tuner:
         self._seconds_tried[metrics.strategy] = tried + metrics.seconds
         steps = max(row.steps for row in metrics.agents)
         self._forecast_errors.widen(_FORGETTING)
-        if expected and steps and metrics.speed > 0:
+        if expected and steps and metrics.speed > 0 and not self._have_conditions_changed(expected):
             error = math.log(metrics.speed / expected)
             deviation = _MEASUREMENT_ERROR + 0.3 / math.sqrt(steps)
             self._forecast_errors.update(_speed_terms(metrics.strategy), error, deviation)
         self._learn_progress(metrics)
+
+    def _have_conditions_changed(self, forecast: float) -> bool:
+        """Then the measured speed is a mix of the old and the new one, and says nothing about the forecast's error."""
+        return self._last_forecast > 0 and not 1 / _CHANGED < forecast / self._last_forecast < _CHANGED
 
     def _learn_progress(self, metrics: ClusterMetrics) -> None:
         """Estimates from the slope of the loss how many extra samples the strategy needs."""
@@ -259,6 +290,7 @@ class Tuner:
             half = 1000 * math.sqrt(3 * variance) * progress_per_sample
             decay = math.log(-slope * _equivalent_position(middle, half) / 1000)
             self._progress_terms.update({_DECAY: 1.0, **scaled(terms, -1.0)}, decay, max(0.1, deviation / -slope))
+            self._progress_terms.widen(_DECAY_DRIFT, only=_DECAY)
         self._trend = LossTrend()
 
     def _reason(self, metrics: ClusterMetrics, candidates: tuple[Candidate, ...], current: int, chosen: int) -> str:
@@ -275,6 +307,13 @@ class Tuner:
             trial = is_trial(candidates, chosen)
             reasons.append("on trial" if trial else f"expected {gain:.3g} times the progress per second")
         return f"step {metrics.step:,}: {what}: {'; '.join(reasons)}"
+
+
+def _safer_index(candidates: tuple[Candidate, ...], current: int) -> int:
+    """Returns the candidate with the most progress per sample; an exact one if that is no better than the current."""
+    extras = [one.extra_samples.mean for one in candidates]
+    exact = [i for i, one in enumerate(candidates) if not extra_samples(one.strategy)]
+    return exact[0] if exact and extras[current] - min(extras) < MIN_GAIN else extras.index(min(extras))
 
 
 def _speed_terms(strategy: str) -> Terms:

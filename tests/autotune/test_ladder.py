@@ -181,7 +181,7 @@ def test_long_waiting_brings_the_review_forward() -> None:
 
 def test_the_ladder_is_the_default_and_other_policies_keep_their_strategies() -> None:
     assert Auto().strategies == RUNGS and str(Auto().without_servers()) == "auto"
-    assert Auto("bandit").strategies[-1] == "asp" and "asp" not in Auto("bandit").without_servers().strategies
+    assert Auto("greedy").strategies[-1] == "asp" and "asp" not in Auto("greedy").without_servers().strategies
     assert parse_strategy_or_auto("auto(rules(most=0.2, least=0.1))") == Auto(Ladder(0.2))
     assert parse_strategy_or_auto("auto(rules(1.0))") == Auto(Ladder(0.999))
     with pytest.raises(UsageError, match="share of the time"):
