@@ -35,6 +35,7 @@ nav:
       - how-to/write-a-script.md
       - how-to/use-a-training-framework.md
       - how-to/choose-a-strategy.md
+      - how-to/let-agents-learn-to-synchronize.md
       - how-to/compare-strategies.md
       - how-to/load-data.md
       - how-to/validate-a-model.md

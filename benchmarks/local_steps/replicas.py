@@ -102,6 +102,14 @@ class _Fragment:
         self._outer_state = strategy.outer.init(self._shared)
         self._sent: list[Tensor] = []
         self._arrival = 0
+        self.numel = self._shared.numel()
+
+    @property
+    def momentum(self) -> Tensor | None:
+        return self._strategy.outer.momentum_of(self._outer_state)
+
+    def load_momentum(self, velocity: Tensor) -> None:
+        self._outer_state = self._strategy.outer.state_from_momentum(velocity)
 
     def after_step(self, step: int, *, is_due: bool, is_last: bool) -> None:
         """The training ends with the plain mean, unless an exchange is due that no replica would train beside."""

@@ -117,4 +117,7 @@ def learned() -> Ladder:
 @cache
 def _warn_about_learned() -> None:
     """Logs the message once in each process."""
-    logger.warning("auto(policy=learned): the policy 'learned' was removed; using the default policy, 'ladder'")
+    logger.warning(
+        "auto(policy=learned): the policy 'learned' was removed; using the default policy, 'ladder'. "
+        "For a policy that learns, write auto(bandit)"
+    )

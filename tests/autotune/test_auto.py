@@ -273,6 +273,20 @@ def test_the_ladder_resumes_a_run_of_another_policy_from_a_strategy_that_is_no_r
     assert first == second and first["used"] == ["streaming_diloco(4, 2)", "allreduce"]
 
 
+@pytest.mark.proof
+def test_the_bandit_resumes_a_run_whose_strategy_is_no_arm(tmp_path: Path) -> None:
+    place = str(tmp_path / "saved")
+    agents(2, train, "auto(bandit, among='diloco(48, codec=int4)')", 20, place)
+    first, second = agents(2, train, "auto(bandit)", 200, place, True, link="tcp")
+    assert first == second and first["used"][0] == "diloco(48, codec=int4)"
+
+
+@pytest.mark.proof
+def test_the_bandit_works_with_gradient_accumulation_and_without_losses() -> None:
+    first, second = agents(2, add_up, "auto(bandit)")
+    assert first == second and first[0] == RUNGS[4]
+
+
 def test_a_single_agent_uses_allreduce() -> None:
     with join(environ={}) as alone:
         assert train(alone, "auto")["used"] == ["allreduce"]
