@@ -1,8 +1,8 @@
-"""Plots what the bandit chooses in a real run whose link changes. Needs root.
+"""Plots what the bandit chooses in a real run whose link changes.
 
     python -m benchmarks.auto.changing_link --data DIR
 
-Two agents train on emulated hosts for four minutes. Each step also sleeps, as a CPU does beside a GPU.
+Two agents train on emulated hosts for four minutes. Each step also sleeps, as a CPU does beside a GPU. Needs root.
 """
 
 from __future__ import annotations

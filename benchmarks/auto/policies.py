@@ -50,7 +50,7 @@ ABOUT: Final = f"""\
 **The trainings are real, and their time is virtual.** {AGENTS} replicas of an MLP with up to 12,000 parameters train
 batches of {BATCH} each, with the real codecs and outer optimizers. The real code of the policies decides. The target is
 the least test loss of `allreduce` within {TARGET} steps. The loss is tested every {_TEST_EVERY} steps, and averaged
-over {_SMOOTHED} tests. A cell has the median and the range of three seeds; `inf` means no success in {_LIMIT * TARGET:,}
+over {_SMOOTHED} tests. Cells have the median and range of three seeds; `inf` means no success in {_LIMIT * TARGET:,}
 steps. The ratios are those of medians.
 
 The clock is that of a model with a million parameters and steps of {STEP} s. An exchange takes its forecast time, with

@@ -100,8 +100,9 @@ class ForecastReviews:
         usual = self._expected_step_seconds = decision.step_seconds * metrics.relative_step_time(self._position.rank)
         if decision.strategy == decision.before:  # (a forecast that stays wrong must not call review after review)
             usual = max(usual, own.seconds / max(1.0, own.steps))
-        elif not self._tuner.is_on_trial and not self._auto.recorded:  # (with overlap, a review costs an exchange)
-            self._review_seconds = self._forecasts.next_review_seconds(
+        elif not self._tuner._on_trial and not self._auto.recorded:  # noqa: SLF001  (Tuner's public names are kept)
+            # With overlap, a review costs a whole exchange. Only a trial must end on time anyway.
+            self._review_seconds = self._forecasts._next_review_seconds(  # noqa: SLF001
                 decision.strategy, self._position.world.hosts, self._state.network, metrics
             )
         self._slowdown = Slowdown(usual, local_steps(decision.strategy), self._review_seconds)

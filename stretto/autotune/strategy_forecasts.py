@@ -50,7 +50,7 @@ class StrategyForecasts:
         """Returns how long the first review will take if training begins with this strategy."""
         return review_seconds(strategy, self._initial_situation(hosts, network))
 
-    def next_review_seconds(
+    def _next_review_seconds(
         self, strategy: str, hosts: tuple[int, ...], network: Network, metrics: ClusterMetrics
     ) -> float:
         """Returns how long a review will take with this strategy, on the network in ``metrics``."""

@@ -92,10 +92,6 @@ class Tuner:
         self._loss_rose = self._on_trial = False
         self._last_forecast = 0.0
 
-    @property
-    def is_on_trial(self) -> bool:
-        return self._on_trial
-
     def choose_first(self, forecast: ForecastSpeed) -> str:
         """Returns the strategy to begin with. Uncertain forecasts count less.
 
