@@ -64,6 +64,14 @@ def test_a_script_that_fails_after_its_training_has_not_finished(
     assert joins(tmp_path, 2)
 
 
+def test_a_script_that_is_stopped_in_its_second_training_has_not_finished(tmp_path: Path) -> None:
+    first = JobRecord(str(tmp_path), SECRET, 3, 0)
+    first.on_finished(True)
+    JobRecord(str(tmp_path), SECRET, 3, 0).at_exit()
+    first.at_exit()
+    assert joins(tmp_path, 2)
+
+
 SCRIPT = """
 import os, sys, torch, stretto
 epochs, victim, signal = map(int, sys.argv[1:])

@@ -26,6 +26,8 @@ from stretto.errors import DataError
 _RESULT: Final = "result"
 _WITHDRAWAL_SECONDS: Final = 10.0
 """How long the result must stand. The other agents may just be starting again, too."""
+_newest: dict[tuple[str, str, int], JobRecord] = {}
+"""A script may join several times, and only its last training ends the job."""
 
 
 class JobRecord:
@@ -39,6 +41,8 @@ class JobRecord:
         self._label = label
         self._own = f"agent-{label}"
         self._earned: list[str] = []
+        self._key = (location, job, label)
+        _newest[self._key] = self
 
     def begin(self) -> None:
         """Exit with 0 if the others have finished. Call it before the agent exists, which so leaves first at exit."""
@@ -54,8 +58,8 @@ class JobRecord:
         self._earned = [self._own, _RESULT] if is_first else [self._own]
 
     def at_exit(self) -> None:
-        """Write the files of this agent, unless the script has failed."""
-        if getattr(sys, "last_value", None) is None:
+        """Write the files of this agent, unless the script has failed or has joined again."""
+        if getattr(sys, "last_value", None) is None and _newest[self._key] is self:
             self._write(self._earned)
 
     def _is_late(self) -> bool:
