@@ -52,6 +52,7 @@ def test_a_file_that_is_partly_utf8_is_not_read_as_something_else(content: bytes
         ("他 在 上海 工作", "他在上海工作。", "他 在 上海 工作 。"),
         ("他 在 上海 工作", "他 在 北京 工作", "他 在 北京 工作"),
         ("他 在 上海 工作", "他\n在\n北京\n工作", "他 在 北京 工作"),
+        ("他 在 上海 工作", "张三 访问 杭州", "张三 访问 杭州"),
         ("서 울 에 서", "서울에 간다", "서 울 에 간 다"),
         ("ฉัน อยู่ กรุงเทพ", "ฉันอยู่กรุงเทพ", "ฉัน อยู่ กรุงเทพ"),
         ("भारत में", "वह भारत में है", "वह भारत में है"),
@@ -62,6 +63,12 @@ def test_sentences_are_divided_like_the_training_data(trained: str, given: str, 
     for metadata in (describe_division(trained.split()), of_earlier_version):
         sentences = conll.parse_untagged(given, "x", Choices({}, metadata)).named_rows()
         assert "|".join(" ".join(row["word"] for row in rows) for rows in sentences) == expected
+
+
+@pytest.mark.parametrize("given", ["张三 在 上海 工作", "张三\n在\n上海\n工作"])
+def test_a_pretrained_tagger_of_an_earlier_version_keeps_the_words_that_it_is_given(given: str) -> None:
+    (rows,) = conll.parse_untagged(given, "x", Choices({}, {"types": ["LOC"]})).named_rows()
+    assert [row["word"] for row in rows] == given.split()
 
 
 def test_a_classifier_of_an_earlier_version_resumes_with_its_own_words(tmp_path: Path) -> None:
@@ -84,6 +91,13 @@ def test_a_classifier_of_an_earlier_version_resumes_with_its_own_words(tmp_path:
 def test_repeated_headers_and_totals_are_no_classes(tmp_path: Path, row: str, is_sample: bool) -> None:
     (path := tmp_path / "x.csv").write_text("text,label\n" + "good,5\nbad,1\n" * 4 + row)
     assert len(texts.read(path)[0].labels) == 8 + is_sample
+
+
+def test_the_totals_of_receipts_are_a_class_in_training_and_in_testing(tmp_path: Path) -> None:
+    for name, receipts in (("train", 5), ("test", 1)):
+        (tmp_path / f"{name}.csv").write_text("text,label\n" + "Aldi,shop\nmilk,item\n$12.50,total\n" * receipts)
+    train, test, _ = texts.read(tmp_path)
+    assert test is not None and (train.labels.count("total"), test.labels.count("total")) == (5, 1)
 
 
 def test_a_label_in_full_width_is_the_same_class(tmp_path: Path) -> None:

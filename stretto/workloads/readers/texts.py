@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+import statistics
 import unicodedata
 from collections import Counter
 from collections.abc import Collection, Sequence
@@ -69,9 +70,10 @@ def read(path: Path, choices: Choices = NONE) -> tuple[LabeledTexts, LabeledText
     train = _join([first, *(_read_further(x, later, "training", classes) for x in parts.train[1:])])
     if train is None:
         raise DataError(f"{table.name}: no row has both a text and a label; name the columns with --use")
-    test = _join([_read_further(x, later, "testing", classes) for x in parts.test])
+    trained = {*classes, *train.labels}
+    test = _join([_read_further(x, later, "testing", trained) for x in parts.test])
     if test is None:
-        test = _join([_read_further(x, later, "testing", classes) for x in parts.dev])
+        test = _join([_read_further(x, later, "testing", trained) for x in parts.dev])
     elif parts.dev:
         log_use(parts.dev[0].name, "not used")
     spelling = _spellings(train.labels + (test.labels if test else []), classes, train.name)
@@ -174,7 +176,7 @@ def _read_further(table: Table, choices: Choices, purpose: str, classes: Collect
 
 
 def _labeled(table: Table, text: int, label: int, purpose: str, classes: Collection[str]) -> LabeledTexts:
-    """Returns the rows that have a text and a label. ``classes``: those of a run that is resumed, which stay."""
+    """Returns the rows that have a text and a label. ``classes``: those that are already known, which stay."""
     table = _only_samples(table, text, label, classes)
     written = table.column(label)
     labels = {x: x if x in classes else _single_label(x, table, label) for x in dict.fromkeys(written)}
@@ -195,13 +197,21 @@ def _only_samples(table: Table, text: int, label: int, classes: Collection[str])
     def is_sample(row: list[str]) -> bool:
         return not (all(simplify(row[i]) in some for i, some in names.items()) or _is_total(row))
 
-    real = {*classes, *(row[label] for row in table.rows if is_sample(row))}
+    sizes = Counter(row[label] for row in table.rows if is_sample(row))
+    real = {*classes, *sizes, *_classes_of_totals(table, label, sizes)}
     if lines := [line for line, row in zip(table.lines, table.rows, strict=True) if row[label] not in real]:
         rows = counted(len(lines), "row")
         logger.warning(
             "%s: left out %s with totals or the names of columns, such as line %d", table.name, rows, lines[0]
         )
     return table.only(lambda row: row[label] in real)
+
+
+def _classes_of_totals(table: Table, label: int, sizes: Counter[str]) -> list[str]:
+    """Returns the labels of totals that are about as common as the other classes, as in the fields of receipts."""
+    totals = Counter(row[label] for row in table.rows if row[label] not in sizes and _is_total(row))
+    fewest = max(3, statistics.median(sizes.values()) / 4) if sizes else 0
+    return [name for name, count in totals.items() if count >= fewest]
 
 
 def _is_total(row: list[str]) -> bool:

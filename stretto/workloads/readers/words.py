@@ -19,6 +19,8 @@ _HAS_UNSPACED: Final = re.compile(f"[{_UNSPACED}]")
 _MOST_WORDS: Final = 30_000
 _LONGEST: Final = 20
 """Characters of a known word."""
+_MEAN_LENGTH: Final = 3
+"""Words of Chinese and Japanese have at most this many characters on average, and clauses have more."""
 
 
 def describe_division(words: Iterable[str]) -> dict[str, Any]:
@@ -36,10 +38,14 @@ def divide(lines: Sequence[str], metadata: Mapping[str, Any]) -> list[list[str]]
     >>> divide(["他在上海用iPhone。"], describe_division(["上海", "IBM"]))
     [['他', '在', '上海', '用', 'iPhone', '。']]
     """
-    # The vocabulary of a model of an earlier version shows its division.
+    spaced = list(map(at_spaces, lines))
+    # The vocabulary of a model of an earlier version shows its division. A pretrained one has none.
+    if _DIVISION not in metadata and "words" not in metadata and _are_short(spaced):
+        return spaced
     division = metadata.get(_DIVISION) or describe_division(metadata.get("words", ()))[_DIVISION]
     known = set(division["words"])
-    if known and _are_divided(spaced := list(map(at_spaces, lines)), known):
+    has_spaces = 2 * sum(len(line.split()) > 1 for line in lines) > len(lines)
+    if known and (_are_divided(spaced, known) or (has_spaces and _are_short(spaced))):
         return spaced
     piece = re.compile(r"\S") if division["by_character"] else _word_pattern(_UNSPACED)
     return [[word for part in line.split() for word in _longest_matches(piece.findall(part), known)] for line in lines]
@@ -62,6 +68,12 @@ def _are_divided(sentences: Sequence[Sequence[str]], known: Collection[str]) -> 
     """Returns whether someone has already put spaces between the words."""
     words = [word for sentence in sentences for word in sentence if _HAS_UNSPACED.search(word)]
     return 2 * sum(len(word) == 1 or word in known for word in words) > len(words)
+
+
+def _are_short(sentences: Sequence[Sequence[str]]) -> bool:
+    """Returns whether the pieces between spaces and signs are as short as words."""
+    words = [word for sentence in sentences for word in sentence if _HAS_UNSPACED.search(word)]
+    return sum(map(len, words)) <= _MEAN_LENGTH * len(words)
 
 
 def _longest_matches(pieces: Sequence[str], known: Collection[str]) -> Iterator[str]:
