@@ -28,8 +28,15 @@ class Stream(IterableDataset):
         return iter(self.rows)
 
 
-def trainer(net: Net, *, samples: int = 101, batch: int = 2, accumulate: int = 4, streams: bool = False) -> int:
+def trainer(
+    net: Net, *, samples: int = 101, batch: int = 2, accumulate: int = 4, streams: bool = False, cuts: bool = False
+) -> int:
     import transformers
+
+    class CutAccumulation(transformers.TrainerCallback):
+        def on_step_begin(self, args, state, control, **_) -> None:
+            if cuts and state.global_step == 3:
+                args.gradient_accumulation_steps = 2
 
     arguments = transformers.TrainingArguments(
         f"out-{MACHINE}",
@@ -46,7 +53,8 @@ def trainer(net: Net, *, samples: int = 101, batch: int = 2, accumulate: int = 4
         use_cpu=True,
     )
     rows = [{"x": x} for x in torch.randn(samples, 8)]
-    return transformers.Trainer(net, arguments, train_dataset=Stream(rows) if streams else rows).train().global_step
+    data = Stream(rows) if streams else rows
+    return transformers.Trainer(net, arguments, train_dataset=data, callbacks=[CutAccumulation()]).train().global_step
 
 
 def lightning(net: Net) -> int:

@@ -59,3 +59,10 @@ def test_the_other_modes_end_with_one_model(join, loop, options):
     assert ended.saved(0)["samples"] < 0.6 * expected["samples"]
     if "--divide=steps" in options:  # (not exact, since averaged weights count unequal parts of a step equally)
         torch.testing.assert_close(ended.saved(0)["weights"], expected["weights"], atol=5e-3, rtol=0)
+
+
+@pytest.mark.proof
+def test_a_trainer_that_steps_inside_its_accumulation_is_stopped(join):
+    assert pytest.importorskip("transformers").Trainer
+    ended = join("trainer", "--strategy=allreduce", file=SCRIPTS, cuts=True)
+    assert ended.code != 0 and "--divide epochs" in ended.said and not Path("0.pt").exists()
