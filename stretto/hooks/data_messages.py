@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from .encoding import Message
-from .shared.recipes import EPOCHS, Recipe
+from .shared.recipes import EPOCHS, SLICES, Recipe
 
 
 @dataclass(frozen=True)
@@ -104,6 +104,10 @@ class DataState(Message):
     division: str = EPOCHS
     recipe: Recipe = field(default_factory=Recipe)
     read_ahead: int = 0
+
+    @property
+    def slices_unknown_loss(self) -> bool:
+        return self.division == SLICES and self.recipe.slices > 1 and not self.recipe.is_mean
 
 
 @dataclass(frozen=True, kw_only=True)

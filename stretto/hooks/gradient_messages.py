@@ -8,6 +8,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from .encoding import Message
+from .shared.reasons import Reason
+
+
+@dataclass(frozen=True)
+class ScalerState(Message):
+    """A ``GradScaler``'s factor on the loss, and its steps since that has changed."""
+
+    scale: float
+    growth_tracker: int
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -19,10 +28,12 @@ class Gradients(Message):
         numel, is_double: the length and the precision of the vector that the rank would write.
         origin: in its first all-reduce, a checksum of its weights and of the shape of its steps.
         content: a checksum of its gradients, if the machine has several ranks.
-        fraction: how much of the step's samples it has computed.
-        others: the micro-batches of the step that it has not computed, if it still can.
+        fraction, tokens, micro_batches, count, can_recompute: see :class:`~stretto.hooks.step.values.Contribution`.
+        norm: that of its unscaled gradients, as a mean over its own samples or tokens.
+        scaler: None without a ``GradScaler``. The rank writes unscaled gradients.
         loss: its summand of the step's loss.
         seconds: how long it has computed since the last exchange.
+        deviation: why it does not train as it does alone.
     """
 
     rank: int = 0
@@ -34,9 +45,15 @@ class Gradients(Message):
     origin: int = 0
     content: int = 0
     fraction: float
-    others: tuple[int, ...] = ()
+    tokens: float | None = None
+    micro_batches: tuple[int, ...] = ()
+    count: int = 0
+    can_recompute: bool = False
+    norm: float = 0.0
+    scaler: ScalerState | None = None
     loss: float = 0.0
     seconds: float = 0.0
+    deviation: Reason | None = None
 
 
 @dataclass(frozen=True)
@@ -53,12 +70,14 @@ class Proceed(Message):
 
     Attributes:
         is_reduced: if false, keep this machine's own gradients, and send none until the next sync point.
-        recompute: first compute these micro-batches too, which another machine has left, and send the gradients again.
+        recompute: first compute these micro-batches too, which are missing or in doubt, and send the gradients again.
         loss: the loss of the whole step.
+        scaler: the state that all scalers adopt. The result is scaled by it.
         needs_sync: stop at a sync point after this step.
     """
 
     is_reduced: bool = True
     recompute: tuple[int, ...] = ()
     loss: float = 0.0
+    scaler: ScalerState | None = None
     needs_sync: bool = False

@@ -91,6 +91,9 @@ def _from_saved(value: Any) -> Any:
     if isinstance(value, saved.SavedAllReduce):
         given["obstacle"] = because(Cause.SAVED, value.obstacle) if value.obstacle else None
         given["deviation"] = because(Cause.SAVED, value.deviation) if value.deviation else None
+        given |= {"usual_norm": 0.0, "suspects": {}, "slices_unknown_loss": False}  # A resumed run finds these anew.
+    elif isinstance(value, saved.SavedState):
+        given["datasets"] = ()
     elif isinstance(value, saved.SavedReplica):
         given["state"] = state_after_resume(is_stalled=value.is_stalled, is_behind=value.is_behind)
     return _translate(value, _PROTOCOL_TYPES, _from_saved, **given)

@@ -81,7 +81,7 @@ class Order:
     backlog: Backlog | None = None
     indices: Sequence[Any] = ()
     """The samples of all machines, if they are kept for the backlog of the next epoch."""
-    slices: list[float] = field(default_factory=list)
+    slices: list[float | None] = field(default_factory=list)
     """With shared steps, this machine's part of each batch that the loader has read."""
     withheld: list[Any] | None = None
     """What other machines get instead of this one, until the pass shows that it trains."""

@@ -125,6 +125,7 @@ class RankData:
     def on_optimizer(self) -> None:
         """Note that the script has created an optimizer, so that a training may begin."""
         self._sources.on_optimizer()
+        self._choices.on_optimizer()
 
     def on_recipe(self, recipe: Recipe, loader: object = None) -> None:
         """Note what a framework is about to train, and on which loader."""
@@ -205,7 +206,7 @@ class RankData:
         recipe = replace(self.controller.recipe, ranks=ranks)
         if (current := self._progress.leading or self._progress.latest) is None:
             return recipe
-        slices = self.slices.count_slices(current.source)
+        slices = self.slices.count_slices(current.source) if recipe.can_slice else 1
         return replace(recipe, batch_size=current.batch_size or recipe.batch_size, slices=slices or recipe.slices)
 
     @property

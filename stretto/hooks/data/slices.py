@@ -48,7 +48,7 @@ class Slices:
         """This machine's fraction of the last batch that the script has got; None if that was not cut."""
         return next(iter(self.find_latest(1)), None)
 
-    def find_latest(self, count: int) -> list[float]:
+    def find_latest(self, count: int) -> list[float | None]:
         """Return this machine's part of each of the last batches that the script has got; nothing if none was cut."""
         current = self._progress.latest
         end = 0 if current is None else current.discarded + current.drawn
@@ -61,7 +61,7 @@ class Slices:
         current = self._passes.get(source)
         size = self._sizes.setdefault(source, (current.batch_size if current is not None else 0) or len(batch))
         if self._controller.division != SLICES:
-            order.slices.append(1.0)
+            order.slices.append(None)
             return batch
         number, ahead = self._locate(current, order)
         self.read_ahead = max(self.read_ahead, ahead)

@@ -18,6 +18,7 @@ import torch
 from torch.optim.lr_scheduler import LRScheduler
 
 from ..data.digests import length_of
+from ..data.random_streams import is_main_thread
 from ..data.sources import sampler_of
 from ..shared.errors import UsageError
 from ..shared.reasons import Cause, because
@@ -60,6 +61,7 @@ class AccelerateAdapter:
         """The methods that only some ranks have called."""
 
         # Signs that the script counts its micro-batches itself
+        self._stepped: set[int] = set()  # The id of each optimizer that it has called in this step.
         self._has_batch = False
         self._reads_sync = False
         self._is_after_backward = False
@@ -71,12 +73,15 @@ class AccelerateAdapter:
     def patch(self, module: Any) -> None:
         kind = module.Accelerator
         loaders = sys.modules["accelerate.data_loader"]
-        if not self._context.knows(_NAME, *((kind, name) for name in ("_do_sync", *_SAVING, *_ENDING))):
+        if not self._context.knows(
+            _NAME, *((kind, name) for name in ("_do_sync", "unscale_gradients", *_SAVING, *_ENDING))
+        ):
             return
         replace(kind, "__init__", self._construct)
         replace(kind, "_do_sync", self._accumulate)
         replace(kind, "backward", partial(self._note_call, _BACKWARD))
-        replace(module.AcceleratedOptimizer, "step", partial(self._note_call, _ASK))
+        replace(module.AcceleratedOptimizer, "step", self._step)
+        replace(kind, "unscale_gradients", self._reduce_first)  # (Accelerate's clipping calls it)
         asks = kind.sync_gradients
         kind.sync_gradients = asks.getter(partial(self._read_sync, asks.fget))
         replace(LRScheduler, "step", partial(self._note_call, _OTHER))
@@ -142,12 +147,18 @@ class AccelerateAdapter:
         self._events = None
         if events is None or self._controller.recipe.framework != _NAME:
             return
-        if _REGULAR_STEP.fullmatch(events) and self._accelerator.gradient_state.sync_gradients:
+        # Several optimizers may take turns by the number of the batch, which the loop would count wrongly.
+        optimizers = vars(self._accelerator).get("_optimizers", ())
+        take_turns = len(optimizers) > 1 and 0 < len(self._stepped) < len(optimizers)
+        if _REGULAR_STEP.fullmatch(events) and self._accelerator.gradient_state.sync_gradients and not take_turns:
             self._is_sharing = self._controller.shares_steps
+            if self._is_sharing:
+                replace(torch.nn.Module, "state_dict", self._read_weights)
         else:
             self._context.say_once(
                 "Accelerate's micro-batches cannot be shared. That needs one prepared loader, accumulate() and one "
-                "accelerator.backward() for each batch, and optimizers and schedulers that step when Accelerate says"
+                "accelerator.backward() for each batch, and optimizers and schedulers that all step when Accelerate "
+                "says"
             )
             self._context.data.on_recipe(Recipe())
 
@@ -193,7 +204,7 @@ class AccelerateAdapter:
         if self._is_sharing:
             self._controller.note_deviation(because(Cause.COUNTS_MICRO_BATCHES))
             self._context.say_once(
-                f"the script {sign}. If it ends after a number of batches, it makes more steps than alone, since it "
+                f"the script {sign}. If it decides by a number of batches, it trains otherwise than alone, since it "
                 "gets only this machine's micro-batches; let it count when accelerator.sync_gradients is true"
             )
 
@@ -219,6 +230,7 @@ class AccelerateAdapter:
         for own in queue.swap(batch, ends_step=ends_step):
             global_step = self._controller.completed_steps
             yield own
+            self._context.rank.side_effects.after_micro_batch()
             if ends_step and accelerator.step != counted and accelerator.distributed_type != "DEEPSPEED":
                 self._check_step(was_made=self._controller.completed_steps > global_step)
             if accelerator.step == counted and not ends_epoch:
@@ -228,9 +240,26 @@ class AccelerateAdapter:
                 )
         accelerator.step = 0 if ends_epoch else counted + 1
 
+    def _step(self, original: Callable[..., Any], optimizer: Any, /, *args: Any, **kwargs: Any) -> Any:
+        result = self._reduce_first(original, optimizer, *args, **kwargs)
+        self._note(_ASK)
+        self._stepped.add(id(optimizer))
+        return result
+
+    def _reduce_first(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """The step needs its all-reduce even if the script has skipped the last backward pass."""
+        controller = self._controller
+        is_own_loop = self._accelerator is not None and not controller.is_run_by_trainer
+        if is_own_loop and controller.owes_all_reduce and self._accelerator.gradient_state.sync_gradients:
+            self._context.rank.gradients.complete()
+        return original(*args, **kwargs)
+
     def _check_step(self, *, was_made: bool) -> None:
         """A script may leave out a step now and then, as after a loss that is not finite."""
         self._steps += 1
+        if 0 < len(self._stepped) < len(vars(self._accelerator).get("_optimizers", ())):
+            self._doubt("lets its optimizers take turns")
+        self._stepped.clear()
         self._missed_steps += not was_made
         if self._missed_steps >= max(_MISSED_STEPS, self._steps / _MISSED_STEPS):
             raise UsageError(
@@ -239,6 +268,12 @@ class AccelerateAdapter:
             )
 
     # Checkpoints and the end
+
+    def _read_weights(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """After its loop, a script may save without Accelerate. The all-reduce has kept its weights equal anyway."""
+        if is_main_thread() and not self._controller.all_reduces:
+            return self._sync_first("state_dict", original, *args, **kwargs)
+        return original(*args, **kwargs)
 
     def _sync_first(self, name: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         context = self._context

@@ -54,7 +54,9 @@ class AdapterContext:
             self.rank.clock.lap()  # The set-up is no part of the first step.
         return self.controller.begin_step(count, scales_loss=scales_loss)
 
-    def begin_micro_batch(self, sliced: float | None) -> None:
+    def begin_micro_batch(self, sliced: float | None, owner: object) -> None:
+        """``owner`` is the object whose ``training_step`` computes it, if there is one."""
+        self.rank.side_effects.before_micro_batch(owner)
         self.rank.clock.begin_micro_batch()
         self.controller.begin_micro_batch(sliced)
 
@@ -74,14 +76,14 @@ class MicroBatchQueue:
         self._index = -1
         self._held: dict[int, tuple[Any, float | None]] = {}
 
-    def swap(self, micro_batch: Any, *, ends_step: bool) -> Iterator[Any]:
+    def swap(self, micro_batch: Any, *, ends_step: bool, owner: object = None) -> Iterator[Any]:
         """Yield the micro-batch to compute in place of this one, or nothing."""
         self._index += 1
         if ends_step or self._index in self._plan.computed:
             self._held[self._index] = (micro_batch, self._context.data.slices.latest)
         for index in self._context.controller.take_micro_batches(self._index, ends_step=ends_step):
             due, sliced = self._held.pop(index)
-            self._context.begin_micro_batch(sliced)
+            self._context.begin_micro_batch(sliced, owner)
             yield due
 
 

@@ -63,6 +63,14 @@ def _is_one_of(callback: object, names: set[str]) -> bool:
     return any(kind.__name__ in names for kind in type(callback).__mro__)
 
 
+def _list_accumulations(trainer: Any) -> list[int]:
+    """Return each number of micro-batches that the steps of some epoch have."""
+    for callback in trainer.callbacks:
+        if _is_one_of(callback, {"GradientAccumulationScheduler"}):
+            return list(callback.scheduling.values())
+    return [trainer.accumulate_grad_batches]
+
+
 class _Fitting:
     """One call of ``fit()``. It patches classes, because scripts copy and pickle models that refer to their trainer."""
 
@@ -108,7 +116,7 @@ class _Fitting:
         )
         last_step = trainer.max_steps if ends_by_steps else None
         return Recipe(
-            framework=_NAME, micro_batches=trainer.accumulate_grad_batches, last_step=last_step, counts_steps=True
+            framework=_NAME, micro_batches=min(_list_accumulations(trainer)), last_step=last_step, counts_steps=True
         )
 
     def _judge_checkpoint(self) -> None:
@@ -121,7 +129,7 @@ class _Fitting:
             and controller.shares_steps
             and trainer.num_training_batches < math.inf
         ):
-            steps = trainer.current_epoch * (trainer.num_training_batches // trainer.accumulate_grad_batches)
+            steps = trainer.current_epoch * (trainer.num_training_batches // max(_list_accumulations(trainer)))
             if trainer.global_step < 0.75 * steps:
                 self._context.data.on_recipe(replace_fields(controller.recipe, checkpoint="divided"))
 
@@ -142,8 +150,11 @@ class _Fitting:
         ends_step = not trainer.fit_loop._should_accumulate()
         self._queue = None if ends_step else queue
         self._controller.set_accumulating(True)
-        for own in [] if self._can_skip_step() else queue.swap(inputs, ends_step=ends_step):
+        for own in (
+            [] if self._can_skip_step() else queue.swap(inputs, ends_step=ends_step, owner=trainer.lightning_module)
+        ):
             self._computed = original(owner, optimizer, index, own), next(iter(own.values()))
+            self._context.rank.side_effects.after_micro_batch()
             return self._computed[0]
         if (zero_grad := owner._make_zero_grad_fn(index, optimizer)) is not None:
             zero_grad()

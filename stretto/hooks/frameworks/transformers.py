@@ -7,7 +7,7 @@ list is planned ahead. Other micro-batches wait until ``Trainer`` says that thei
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from dataclasses import replace as replace_fields
@@ -18,12 +18,16 @@ import torch
 from torch import Tensor
 
 from ..shared.errors import UsageError
-from ..shared.recipes import EPOCHS, Recipe
+from ..shared.reasons import Cause, because
+from ..shared.recipes import BATCHES, EPOCHS, Recipe
+from ..step.values import StepPlan, TokenCount
 from .context import AdapterContext, counts_batches_itself
 from .patching import assigned, replace, replaced, skip
 from .transformers_recipe import read_recipe
+from .transformers_tokens import LoadedTokens
 
 _NEEDED: Final = ("_inner_training_loop", "get_batch_samples", "_maybe_log_save_evaluate")
+_CHECKED_STEPS: Final = 2
 _DIVISOR: Final = "current_gradient_accumulation_steps"
 
 
@@ -80,6 +84,10 @@ class _Training:
         """The micro-batches that it has given in this step."""
         self._count: int | None = None
         """The number of micro-batches in this step, once it is planned."""
+        self._tokens = LoadedTokens(trainer, [], None)
+        self._planned_steps = 0
+        self._earlier_steps = context.controller.global_step
+        self._repeats_batches = False
         self._expected_step: int | None = None
         self._loss: Tensor | float = 0.0
         self._optimizer_off = ExitStack()
@@ -109,6 +117,11 @@ class _Training:
                 )
             context.data.on_recipe(recipe, loader)
             self._check_resume()
+            if self._controller.has_synced and self._controller.division == BATCHES and recipe.micro_batches == 1:
+                context.say_once(
+                    "this later training runs undivided, since slices might change its loss. To share it, accumulate "
+                    "a micro-batch for each machine"
+                )
             if self._controller.shares_steps and self._trainer.is_deepspeed_enabled:
                 self._controller.give_up_all_reduce("DeepSpeed")
         return loader
@@ -135,7 +148,10 @@ class _Training:
             number = self._trainer.state.global_step + 1
             self._controller.announce_step(number, needs_full_sync=self._needs_full_sync(number))
             if self._controller.shares_steps and not counts_batches_itself(self._trainer.accelerator):
-                self._slices = [*self._context.data.slices.find_latest(count)] or [None] * count
+                self._slices = self._context.data.slices.find_latest(count) or [None] * count
+                self._tokens = LoadedTokens(self._trainer, *loaded[:2])
+                if self._planned_steps < _CHECKED_STEPS:
+                    self._repeats_batches = count > 1 and _are_equal(*loaded[0][:2])
                 if count == self._controller.recipe.micro_batches and not self._micro_batches:
                     self._begin_step(count)
         return loaded
@@ -151,10 +167,38 @@ class _Training:
     def _begin_step(self, count: int) -> None:
         self._count = count
         self._loss = 0.0
-        self._context.begin_step(count, scales_loss=self._trainer.is_deepspeed_enabled)
+        self._planned_steps += 1
+        plan = self._context.begin_step(count, scales_loss=self._trainer.is_deepspeed_enabled)
         self._controller.set_accumulating(True)
         if self._skips_step:
             self._turn_optimizer_off()
+        elif self._controller.needs_all_reduce:
+            self._weigh_slices(plan)
+
+    def _weigh_slices(self, plan: StepPlan) -> None:
+        """With whole micro-batches, ``Trainer`` has counted the tokens of all machines. With slices, it has not."""
+        tokens = self._tokens
+        slices = [*(one.sliced for one in self._micro_batches), *self._slices]
+        is_one_mean = plan.count == 1 and tokens.has_labels and self._controller.recipe.is_mean
+        if None in slices or not (tokens.is_mean_of_step or is_one_mean):
+            return
+        if tokens.are_equal_on_ranks and len(tokens) == plan.count:
+            own = tokens.count(index for index in plan.assigned if slices[index])
+            self._controller.weigh_by_tokens(TokenCount(float(tokens.count(range(plan.count))), float(own)))
+        elif tokens.has_sequences:
+            self._controller.note_deviation(because(Cause.UNCOUNTED_TOKENS))
+
+    def _complete_step(self) -> Tensor | float:
+        """Complete the gradients, and return the loss to log. With local steps, that is a mean over the own tokens."""
+        plan = self._controller.plan
+        assert plan is not None
+        tokens = self._tokens
+        is_local = not self._controller.all_reduces
+        loss = self._context.rank.gradients.complete(self._loss, self._compute)
+        if is_local and tokens.is_mean_of_step and len(tokens) == plan.count:
+            expected = tokens.count(range(plan.count)) * len(plan.computed) / plan.count
+            return loss * expected / tokens.count(plan.computed)
+        return loss
 
     @property
     def _skips_step(self) -> bool:
@@ -188,7 +232,7 @@ class _Training:
         if self._count is not None and not self._skips_step:
             self._compute_due(ends_step=ends_step)
             if ends_step:
-                loss = loss + self._context.rank.gradients.complete(self._loss, self._compute)
+                loss = loss + self._complete_step()
         if ends_step:
             self._micro_batches = []
             self._count = None
@@ -197,17 +241,41 @@ class _Training:
     def _compute_due(self, *, ends_step: bool) -> None:
         due = self._controller.take_micro_batches(len(self._micro_batches) - 1, ends_step=ends_step)
         for index in due:
-            self._context.begin_micro_batch(self._micro_batches[index].sliced)
             # DeepSpeed steps after any backward pass that synchronizes.
             with assigned(self._trainer.accelerator, "sync_gradients", ends_step and index == due[-1]):
-                self._loss += self._compute([index])
+                self._compute_own(index)
+
+    def _compute_own(self, index: int) -> None:
+        micro_batch = self._micro_batches[index]
+        with assigned(self._trainer, _DIVISOR, micro_batch.divisor):
+            self._context.begin_micro_batch(micro_batch.sliced, self._trainer)
+            self._loss += self._compute([index])
+            self._context.rank.side_effects.after_micro_batch()
+        if self._repeats_batches and self._controller.deviation is not None:
+            raise UsageError(
+                f"{type(self._trainer).__name__} repeats its batches and counts its calls of training_step, so "
+                "machines that share a step would drop samples. Add --data own, and give each machine its own files"
+            )
 
     def _compute(self, indices: Sequence[int]) -> Tensor:
         loss = self._zero()
         for micro_batch in (self._micro_batches[index] for index in indices):
             with assigned(self._trainer, _DIVISOR, micro_batch.divisor):
-                loss = loss + self._controller.loss_scale() * micro_batch.train()
+                own = micro_batch.train()
+            if scale := self._controller.loss_scale():  # (a loss that does not count may be NaN)
+                loss = loss + scale * own
         return loss
+
+    def _check_calls(self) -> None:
+        """A step has ended. The loop must have loaded and computed it through the methods that this adapter wraps."""
+        controller = self._controller
+        if self._expected_step is not None or not controller.shares_steps or controller.recipe.micro_batches == 1:
+            return
+        problem = "this Trainer bypasses get_batch_samples or training_step, so its micro-batches cannot be shared"
+        if self._context.options.divide == "steps":
+            raise UsageError(f"{problem}; use --divide epochs")
+        self._context.say_once(problem)
+        self._context.data.on_recipe(Recipe())
 
     def _check_step(self) -> None:
         if self._expected_step not in (None, self._trainer.state.global_step):
@@ -218,6 +286,8 @@ class _Training:
 
     def _end_step(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         self._check_step()
+        if self._controller.global_step > self._earlier_steps:
+            self._check_calls()
         self._optimizer_off.close()
         trainer = self._trainer
         control = self._trainer.control
@@ -235,3 +305,13 @@ class _Training:
             vars(trainer)["_globalstep_last_logged"] = trainer.state.global_step
             args[0].zero_()  # (the sum of the losses since that step)
         return original(*args, **kwargs)
+
+
+def _are_equal(one: object, other: object) -> bool:
+    if isinstance(one, Tensor) and isinstance(other, Tensor):
+        return one.layout == torch.strided and torch.equal(one, other)
+    if isinstance(one, Mapping) and isinstance(other, Mapping):
+        return _are_equal(list(one.values()), list(other.values()))
+    if isinstance(one, (list, tuple)) and isinstance(other, (list, tuple)):
+        return len(one) == len(other) and all(map(_are_equal, one, other))
+    return isinstance(one, (str, int, float, type(None))) and type(one) is type(other) and one == other

@@ -18,7 +18,9 @@ from .context import counts_batches_itself
 
 _TRAINERS_OF_MEANS: Final = ("transformers.trainer", "trl.trainer.sft_trainer", "llamafactory.train.sft.trainer")
 """The modules whose ``compute_loss`` returns the model's loss."""
-_MODELS_OF_MEANS: Final = ("CausalLM", "MaskedLM", "LMHeadModel", "Classification", "Generation", "QuestionAnswering")
+CAUSAL_MODELS: Final = ("CausalLM", "LMHeadModel")
+_MEANS_OVER_TOKENS: Final = (*CAUSAL_MODELS, "MaskedLM", "TokenClassification", "Generation")
+_MODELS_OF_MEANS: Final = (*_MEANS_OVER_TOKENS, "Classification", "QuestionAnswering")
 
 
 def read_recipe(trainer: Any, loader: Any, checkpoint: str | None) -> Recipe:
@@ -27,12 +29,14 @@ def read_recipe(trainer: Any, loader: Any, checkpoint: str | None) -> Recipe:
         length = length_of(loader) or 0
     batches = min(args.gradient_accumulation_steps, length or math.inf)
     last_step = args.max_steps if args.max_steps > 0 else None
+    can_slice = args.n_gpu <= 1  # With DataParallel, Trainer expects a piece for each GPU.
     return Recipe(
         framework="Trainer",
         micro_batches=1 if counts_batches_itself(trainer.accelerator) else batches,
         batch_size=args.train_batch_size,
-        slices=_count_slices(loader),
-        is_mean=_has_mean_loss(trainer),
+        slices=_count_slices(loader) if can_slice else 1,
+        can_slice=can_slice,
+        is_mean=_has_mean_loss(trainer) and (batches == 1 or _can_weigh_micro_batches(trainer)),
         steps=last_step or math.ceil(args.num_train_epochs * math.ceil(length / batches)),
         last_step=last_step,
         warm_up=int(args.warmup_steps or 0),
@@ -47,13 +51,26 @@ def _count_slices(loader: Any) -> int:
     return getattr(batch_samplers_of(loader)[-1], "batch_size", None) or 1
 
 
+def base_model(trainer: Any) -> Any:
+    return trainer.model.get_base_model() if hasattr(trainer.model, "get_base_model") else trainer.model
+
+
+def _can_weigh_micro_batches(trainer: Any) -> bool:
+    """A step has one denominator. That is not enough if each of its micro-batches is a mean over its own tokens."""
+    name = type(base_model(trainer)).__name__
+    if name.endswith(CAUSAL_MODELS):
+        return bool(getattr(trainer, "model_accepts_loss_kwargs", False))
+    return not name.endswith(_MEANS_OVER_TOKENS)
+
+
 def _has_mean_loss(trainer: Any) -> bool:
-    model = trainer.model.get_base_model() if hasattr(trainer.model, "get_base_model") else trainer.model
+    model = base_model(trainer)
     if trainer.compute_loss.__module__ not in _TRAINERS_OF_MEANS or getattr(trainer, "compute_loss_func", None):
         return False
     if not (type(model).__module__.startswith("transformers.") and type(model).__name__.endswith(_MODELS_OF_MEANS)):
         return False
-    balances_experts = getattr(model.config, "output_router_logits", False)
+    # An input of the model can turn that loss on, too.
+    balances_experts = any(getattr(model.config, name, 0) for name in ("output_router_logits", "router_aux_loss_coef"))
     return not balances_experts and not any(isinstance(module, NormBase) for module in model.modules())
 
 

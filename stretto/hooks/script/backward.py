@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
+from typing import Any
 
 from torch import Tensor
 
+from ..gradient_messages import ScalerState
 from .parts import local_part
 
 
@@ -14,7 +16,7 @@ class BackwardPasses:
 
     def __init__(self) -> None:
         self.depth = 0
-        self.scaler: object = None
+        self.scaler: Any = None
         self._loss: Tensor | None = None
         self._unscaled: object = None
         self._since_step = 0
@@ -25,6 +27,16 @@ class BackwardPasses:
         """A ``GradScaler`` multiplies this loss."""
         self.scaler = scaler
         self._unscaled = loss
+
+    @property
+    def scaler_state(self) -> ScalerState | None:
+        """The state of the latest ``GradScaler``, if that is enabled."""
+        state = {} if self.scaler is None else self.scaler.state_dict()
+        return ScalerState(float(state["scale"]), int(state["_growth_tracker"])) if state else None
+
+    def load_scaler_state(self, state: ScalerState) -> None:
+        given = {"scale": state.scale, "_growth_tracker": state.growth_tracker}
+        self.scaler.load_state_dict(self.scaler.state_dict() | given)
 
     def on_pass(self, output: object) -> None:
         self._since_step += 1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from typing import Final
 from zlib import crc32
 
 import torch
@@ -10,13 +11,17 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from ..data import RankData
-from ..gradient_messages import CopyGradients, Gradients, Proceed
+from ..gradient_messages import CopyGradients, Proceed
 from ..messages import Order
 from ..shared.torch_internals import has_process_group, local_tensor, multiply_all
 from ..step.values import Contribution
+from .backward import BackwardPasses
 from .connection import MachineConnection
 from .gradients import FlatGradients, parameters_of
 from .work import WorkClock
+
+_SMALLEST_SCALE: Final = 2.0**-100
+"""The scale of a training that keeps overflowing sinks to 0."""
 
 
 class GradientExchange:
@@ -24,12 +29,14 @@ class GradientExchange:
         self,
         data: RankData,
         optimizers: Iterable[Optimizer],
+        backward: BackwardPasses,
         clock: WorkClock,
         connect: Callable[[], MachineConnection],
     ) -> None:
         self._data = data
         self._controller = data.controller
         self._optimizers = optimizers
+        self._backward = backward
         self._clock = clock
         self._connect = connect
         self._reduced: set[int] | None = None
@@ -61,36 +68,39 @@ class GradientExchange:
             answer = self._all_reduce(contribution, float(loss))
             self._multiply(controller.on_reduced(contribution, answer))
             if compute is None or not answer.recompute:
-                return answer.loss if answer.is_reduced else loss / (contribution.fraction or 1)
+                return answer.loss if answer.is_reduced else loss * contribution.mean_factor
             loss = loss + compute(answer.recompute)
 
     def _all_reduce(self, contribution: Contribution, loss: float) -> Proceed:
         connection = self._connect()
         flat = FlatGradients(self._optimizers)
+        scaler = self._backward.scaler_state
+        scale = 1.0 if scaler is None else max(scaler.scale, _SMALLEST_SCALE)
 
         def obey(order: Order, memory: Tensor) -> None:
             assert isinstance(order, CopyGradients)
             if order.writes:
-                flat.write(memory, order.offset, contribution.weight)
+                flat.write(memory, order.offset, contribution.weight / scale, has_samples=contribution.fraction > 0)
             else:
                 flat.read(memory, order.offset)
 
         with torch.no_grad(), self._clock.stopped():
-            offer = Gradients(
+            offer = contribution.to_message(
                 rank=connection.rank,
                 ranks=connection.ranks,
-                global_step=contribution.global_step,
-                turn=contribution.turn,
                 numel=flat.numel,
                 is_double=flat.is_double,
-                fraction=contribution.fraction,
-                others=contribution.others,
-                loss=loss,
+                norm=flat.measure_norm() / scale,
+                scaler=scaler,
+                loss=loss * contribution.weight if contribution.weight else 0.0,
+                deviation=self._controller.deviation,
                 seconds=self._clock.lap(),
                 origin=self._find_origin(flat),
                 content=flat.digest_gradients() if connection.ranks > 1 else 0,
             )
             answer = connection.offer(offer, obey)
+        if answer.scaler is not None and answer.scaler != scaler:
+            self._backward.load_scaler_state(answer.scaler)
         if not answer.recompute:
             self._reduced = (self._reduced or set()) | {id(p) for p in flat.parameters if p.grad is not None}
         return answer
@@ -107,9 +117,11 @@ class GradientExchange:
         """After a step, check that the optimizer has used only gradients that the all-reduce reaches."""
         if not self._controller.all_reduces:
             return
-        reduced = self._reduced or ()
-        if any(id(p) not in reduced and p.grad is not None for p in parameters_of([optimizer])):
+        used = {id(p) for p in parameters_of([optimizer]) if p.grad is not None}
+        if not used.issubset(self._reduced or ()):
             self._controller.give_up_all_reduce(type(optimizer).__name__)
+        elif used:
+            self._controller.check_update()
 
     def withhold(self, optimizer: Optimizer) -> None:
         """Without gradients, an optimizer changes neither the weights nor its state."""

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
+from functools import cached_property
 from zlib import crc32
 
 import torch
@@ -37,12 +39,22 @@ class FlatGradients:
     def digest_weights(self) -> int:
         return crc32(str([checksum(x) for x in self._weights]).encode())
 
-    def digest_gradients(self) -> int:
-        """Waits for the device only once. The ranks of DDP get the same number, and shards do not."""
-        norms = [torch.linalg.vector_norm(_dense(x).float()) for x in self.gradients]
-        return checksum(torch.stack([x.to(norms[0].device) for x in norms])) if norms else 0
+    @cached_property
+    def _norms(self) -> Tensor:
+        """The norm of each gradient. That waits for the device only once."""
+        dtype = torch.float64 if self.is_double else torch.float32
+        norms = [torch.linalg.vector_norm(_values(x), dtype=dtype) for x in self.gradients]
+        return torch.stack([x.to(norms[0].device) for x in norms]).cpu() if norms else torch.zeros(1, device="cpu")
 
-    def write(self, memory: Tensor, offset: int, weight: float) -> None:
+    def digest_gradients(self) -> int:
+        """The ranks of DDP get the same number, and shards do not."""
+        return checksum(self._norms)
+
+    def measure_norm(self) -> float:
+        return math.hypot(*self._norms.tolist())
+
+    def write(self, memory: Tensor, offset: int, weight: float, *, has_samples: bool = True) -> None:
+        """Samples without a token have the weight 0, but still give the parameters a gradient, of zeros."""
         flat = self._view(memory, offset)
         *pieces, flags = flat.split(self._sizes)
         kinds = list[int]()
@@ -56,11 +68,11 @@ class FlatGradients:
                 dense.append(Piece(p, (), local_part(p.grad), piece.view(x.shape)))
             kinds += [0, 0] if p.grad is None else [not p.grad.is_sparse, p.grad.is_sparse]
         copies.write(dense, keeps_precision=False)
-        flags.copy_(torch.tensor(kinds, dtype=flat.dtype, device="cpu"))
         if not weight:  # (a product would keep NaN)
             flat.zero_()
         elif weight != 1:
             flat.mul_(weight)
+        flags.copy_(torch.tensor(kinds, dtype=flat.dtype, device="cpu") * has_samples)
 
     def read(self, memory: Tensor, offset: int) -> None:
         """A parameter that no machine has used keeps no gradient, so that the optimizer leaves it alone."""
@@ -80,6 +92,10 @@ class FlatGradients:
     def _view(self, memory: Tensor, offset: int) -> Tensor:
         dtype = torch.float64 if self.is_double else torch.float32
         return memory[offset : offset + self.numel * dtype.itemsize].view(dtype)
+
+
+def _values(gradient: Tensor) -> Tensor:
+    return local_part(gradient.coalesce().values() if gradient.is_sparse else gradient)
 
 
 def _dense(gradient: Tensor) -> Tensor:

@@ -30,7 +30,7 @@ class Contents:
         self._parameters = _follow_parameters(module)
         self._buffers = own_buffers(module)
         self._unsaved = unsaved_buffer_names(module)
-        self._at_start = {key: _fingerprint(x) for key, x in self.buffers.items()}
+        self._at_start = {key: fingerprint(x) for key, x in self.buffers.items()}
         self._has_parameters = self.is_of_set_up = False
 
     @property
@@ -44,10 +44,10 @@ class Contents:
     def note_parameters(self) -> None:
         if not self._has_parameters:
             self._has_parameters = True
-            self._at_start |= {key: _fingerprint(p) for key, p in self.parameters.items()}
+            self._at_start |= {key: fingerprint(p) for key, p in self.parameters.items()}
 
     def has_changed(self, key: str, x: Tensor) -> bool:
-        return _fingerprint(x) not in ([], self._at_start.get(key))
+        return fingerprint(x) not in ([], self._at_start.get(key))
 
 
 class Modules:
@@ -111,7 +111,7 @@ def _follow_parameters(module: nn.Module) -> Callable[[], Mapping[str, Tensor | 
     return lambda: {} if (found := living()) is None else own_parameters(found)
 
 
-def _fingerprint(x: Tensor) -> list[int]:
+def fingerprint(x: Tensor) -> list[int]:
     """Return checksums of evenly spaced elements, so that a large frozen model costs little; none if unreadable."""
     try:
         parts = [part.reshape(-1) for _, part in plain_parts("", local_part(x))]

@@ -29,6 +29,7 @@ from .optimizer_states import count_steps
 from .optimizer_transfer import Companions
 from .refusals import InnerOptimizers, UpdatesByHand
 from .schedules import Schedules
+from .side_effects import SideEffects
 from .work import IntervalTimer, WorkClock
 
 T = TypeVar("T")
@@ -54,6 +55,7 @@ class Rank:
         self.clock = WorkClock()
         self._interval = IntervalTimer(self.clock)
         self.backward = BackwardPasses()
+        self.side_effects = SideEffects(modules, data.controller)
         self.plateaus = WeakKeyDictionary[Any, None]()
 
         # The machine process
@@ -72,7 +74,7 @@ class Rank:
         self._latest: Callable[[], Optimizer | None] = lambda: None
         self._by_hand = UpdatesByHand()
         self._inner_optimizers = InnerOptimizers()
-        self.gradients = GradientExchange(data, self._optimizers, self.clock, self._connect)
+        self.gradients = GradientExchange(data, self._optimizers, self.backward, self.clock, self._connect)
 
         # The call of step() in progress
         self._outermost: Optimizer | None = None  # It may call the steps of other optimizers.
@@ -139,6 +141,7 @@ class Rank:
             self._after_updates(updated)
         if self._is_linked and get_worker_info() is None:
             self.clock.end_micro_batch()
+            self.side_effects.after_micro_batch(may_go_on=True)
             if self._controller.after_backward() and self.gradients.has_gradients:
                 _ = self.backward.loss  # Wait for the device, whose time belongs to the step.
                 self.gradients.complete()

@@ -33,6 +33,7 @@ class Cause(Message, Enum):
     SLOW_LINK = auto()
     HIDDEN_GRADIENTS = auto()
     UNEQUAL_PARAMETERS = auto()
+    UNEQUAL_PRECISION = auto()
 
     # Why the model is not that of the script alone, despite the all-reduce
     UNEQUAL_START = auto()
@@ -44,6 +45,13 @@ class Cause(Message, Enum):
     OPTIMIZER_STATE_LOST = auto()
     OPTIMIZER_STATE_INCOMPLETE = auto()
     COUNTS_MICRO_BATCHES = auto()
+    CHANGES_WITH_MICRO_BATCHES = auto()
+    MISMATCHED_MICRO_BATCHES = auto()
+    UNREDUCED_STEP = auto()
+    UNCOUNTED_TOKENS = auto()
+
+    # Why a machine is left out
+    WRONG_GRADIENTS = auto()
 
     # A saved run keeps only the sentence.
     SAVED = auto()

@@ -24,6 +24,7 @@ class Recipe(Message):
         micro_batches: their number in a step, as far as the framework lets them be assigned.
         batch_size: the samples in a micro-batch of one rank; 0 if it is not fixed.
         slices: into how many slices a micro-batch can be cut.
+        can_slice: false if the model itself cuts each micro-batch into a fixed number of pieces.
         is_mean: whether the loss is known to be a mean over independent samples or tokens.
         steps: the length of the whole training on one machine; 0 if that is not known.
         last_step: the number of the last step, if the training ends by steps.
@@ -36,6 +37,7 @@ class Recipe(Message):
     micro_batches: int = 1
     batch_size: int = 0
     slices: int = 1
+    can_slice: bool = True
     ranks: int = 1
     is_mean: bool = False
     steps: int = 0
@@ -59,7 +61,7 @@ def choose(wanted: str, recipe: Recipe, machines: int) -> Choice:
     """Return the division. ``wanted`` is the value of ``--divide``, or a division that is fixed already."""
     has_one_for_each = recipe.micro_batches >= machines
     if wanted == "steps":
-        return Choice(BATCHES if has_one_for_each else SLICES)
+        return Choice(BATCHES if has_one_for_each or not recipe.can_slice else SLICES)
     if wanted != "auto":
         return Choice(wanted)
     if recipe.checkpoint == "divided":

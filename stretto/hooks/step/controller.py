@@ -24,6 +24,7 @@ and the scheduler advance, but it contributes nothing and its optimizer changes 
 
 from __future__ import annotations
 
+from dataclasses import replace
 from enum import Enum, auto
 from typing import Final
 
@@ -32,10 +33,10 @@ from ..messages import Resume
 from ..settings import ALLREDUCE, Settings
 from ..shared.assignments import Assignment, StepAssignment, assign_step, assignment_at
 from ..shared.errors import UsageError
-from ..shared.reasons import Reason
-from ..shared.recipes import EPOCHS, Recipe, choose
+from ..shared.reasons import Cause, Reason, because
+from ..shared.recipes import BATCHES, EPOCHS, SLICES, Recipe, choose
 from .optimizer_calls import OptimizerCalls, ParameterSet
-from .values import Contribution, EpochProgress, StepPlan
+from .values import Contribution, EpochProgress, StepPlan, TokenCount
 
 _SHORT_EPOCH: Final = 16
 _TINY_EPOCH: Final = 8
@@ -95,6 +96,7 @@ class StepController:
         self._recomputed: list[int] = []  # Taken over from a lost machine.
         self._loss_scale = 1.0
         self._weight = 1.0
+        self._tokens: TokenCount | None = None
         self._is_accumulating = False
         self._last_reduced = (0, 0)  # The step and the turn.
 
@@ -123,6 +125,12 @@ class StepController:
     def adopt_recipe(self, recipe: Recipe, *, has_told_length: bool) -> None:
         """Change to the division that suits this recipe, unless that would change a ``len()`` that the script has."""
         self.recipe = recipe
+        if self.has_synced:
+            # The run keeps its kind of division, but a later training is sliced only if its own loss allows that.
+            suiting = choose(self._settings.options.divide, recipe, self._settings.machines).division
+            if self.shares_steps:
+                self.division = SLICES if suiting == SLICES else BATCHES
+            return
         keeps_length = self.shares_steps == (self.wanted_division != EPOCHS)
         if keeps_length or not has_told_length:
             self.division = self.wanted_division
@@ -204,13 +212,17 @@ class StepController:
         last one waits until then.
         """
         assert self.plan is not None
-        *earlier, last = self.plan.computed
-        due = {number for number in earlier if number <= index}
-        if ends_step:
-            due.add(min(last, index))  # (a stream may end before the step is full)
+        if ends_step and index + 1 < self.plan.count:  # A stream has ended before the step is full.
+            assigned = range(self.plan.assigned.start, min(self.plan.assigned.stop, index + 1))
+            self.plan = replace(self.plan, count=index + 1, assigned=assigned)
+        due = {number for number in self.plan.computed[: None if ends_step else -1] if number <= index}
         taken = sorted(due.difference(self._computed))
         self._computed += taken
         return taken
+
+    def weigh_by_tokens(self, tokens: TokenCount) -> None:
+        """The slices of this step count by their tokens, and not by their samples."""
+        self._tokens = tokens
 
     def begin_micro_batch(self, sliced: float | None = None) -> None:
         """Choose the loss scale for a micro-batch. ``sliced``: the fraction of it that the loader has cut out.
@@ -221,8 +233,10 @@ class StepController:
         assert plan is not None
         if not self.all_reduces:
             self._loss_scale = plan.count / len(plan.computed) if plan.scales_loss else 1.0
-        elif not plan.assigned:
+        elif not plan.assigned or sliced == 0:
             self._loss_scale = 0.0
+        elif self._tokens is not None:
+            self._loss_scale = 1.0
         else:
             self._loss_scale = plan.slice_fraction if sliced is None else sliced
 
@@ -267,6 +281,11 @@ class StepController:
     def needs_all_reduce(self) -> bool:
         return self.all_reduces and not self.is_fast_forwarding
 
+    @property
+    def owes_all_reduce(self) -> bool:
+        """Whether the step has gradients, or a plan, that no all-reduce has followed."""
+        return self.needs_all_reduce and self.phase is Phase.COMPUTING
+
     def finish_locally(self) -> float:
         """Complete the gradients without an all-reduce. Return the factor that gives them the size they have alone.
 
@@ -285,10 +304,18 @@ class StepController:
         turn = last_turn + 1 if last_step == step else 0
         if self.plan is None:
             return Contribution(step, turn, weight=self._usual_fraction, fraction=self._usual_fraction)
-        covered = {*self.plan.assigned, *self._recomputed}
-        fraction = len(covered) / self.plan.count * self.plan.slice_fraction
-        others = sorted(set(range(self.plan.count)) - covered) if can_recompute else []
-        return Contribution(step, turn, self._weight if covered else 0.0, fraction, tuple(others))
+        covered = tuple(sorted({*self.plan.assigned, *self._recomputed}))
+        weight = self._weight if self._tokens is None else self._tokens.loaded
+        return Contribution(
+            step,
+            turn,
+            weight=weight if covered else 0.0,
+            fraction=len(covered) / self.plan.count * self.plan.slice_fraction,
+            tokens=None if self._tokens is None else self._tokens.own,
+            micro_batches=covered,
+            count=self.plan.count,
+            can_recompute=can_recompute and self.plan.slice_fraction == 1,
+        )
 
     def on_reduced(self, offered: Contribution, answer: Proceed) -> float:
         """Follow the answer of the machine process, and return the factor that the gradients still need.
@@ -311,7 +338,7 @@ class StepController:
             self._loss_scale = self._loss_scale * self._weight / offered.fraction
             self._weight = offered.fraction
         # If the run has declined, the gradients become a mean over this machine's samples.
-        return 1.0 if answer.is_reduced else offered.weight / offered.fraction
+        return 1.0 if answer.is_reduced else offered.mean_factor
 
     def give_up_all_reduce(self, holder: str) -> None:
         """Change to local steps, because ``holder`` uses other gradients than those of the parameters.
@@ -328,6 +355,11 @@ class StepController:
         self._is_sync_requested = True
 
     # The optimizer step
+
+    def check_update(self) -> None:
+        """An optimizer has used gradients. They must have been the result of an all-reduce."""
+        if self.owes_all_reduce:
+            self.note_deviation(because(Cause.UNREDUCED_STEP, self.completed_steps + 1))
 
     def is_new_step(self, parameters: ParameterSet) -> bool:
         """Return whether an update of these parameters is the first of its step. A GAN has two in each."""
@@ -368,6 +400,7 @@ class StepController:
     def _forget_step(self) -> None:
         self.phase = Phase.IDLE
         self.plan = None
+        self._tokens = None
         self._loss_scale = 1.0
         self._weight = 1.0
 
@@ -402,6 +435,8 @@ class StepController:
 
     def before_save(self) -> bool:
         """The script is about to evaluate, save or end. Return whether it needs a sync point for that."""
+        if self.phase in (Phase.REDUCING, Phase.SYNCING):
+            return False
         # A rank that was admitted by a full sync of this step has its result.
         was_admitted_here = self.global_step == self.orders.last_full_sync and not self.needs_full_sync
         return self._has_begun and self.may_save and not (self._is_fully_synced or was_admitted_here)

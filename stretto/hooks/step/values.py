@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Any, NamedTuple
+
+from ..gradient_messages import Gradients
 
 
 @dataclass(frozen=True)
@@ -34,16 +36,48 @@ class Contribution:
 
     Attributes:
         global_step, turn: the number of the step, and of the all-reduce within that step.
-        weight: the factor that makes its gradients a summand of the whole step's gradients.
+        weight: the factor on its gradients. The sum of all machines is divided by the sum of their denominators.
         fraction: how much of the step's samples it covers.
-        others: the micro-batches that it could still compute for a lost machine.
+        tokens: how many it covers, if the loss is a mean over tokens of which the rank knows only its own.
+        micro_batches, count: the indices of those that it covers, of this many. Empty without an adapter.
+        can_recompute: whether it could also compute any other micro-batch.
     """
 
     global_step: int
     turn: int
     weight: float
     fraction: float
-    others: tuple[int, ...] = ()
+    tokens: float | None = None
+    micro_batches: tuple[int, ...] = ()
+    count: int = 0
+    can_recompute: bool = False
+
+    @property
+    def mean_factor(self) -> float:
+        """The factor that makes its gradients a mean over its own samples or tokens."""
+        denominator = self.fraction if self.tokens is None else self.tokens
+        return self.weight / denominator if denominator else 0.0
+
+    def to_message(self, *, norm: float, **details: Any) -> Gradients:
+        """``norm`` is that of the unscaled gradients as the rank holds them."""
+        return Gradients(
+            global_step=self.global_step,
+            turn=self.turn,
+            fraction=self.fraction,
+            tokens=self.tokens,
+            micro_batches=self.micro_batches,
+            count=self.count,
+            can_recompute=self.can_recompute,
+            norm=norm * self.mean_factor if self.mean_factor else 0.0,
+            **details,
+        )
+
+
+class TokenCount(NamedTuple):
+    """The framework divides the losses of a step by the ``loaded`` tokens. The machine's own slices have ``own``."""
+
+    loaded: float
+    own: float
 
 
 class EpochProgress(NamedTuple):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import statistics
@@ -291,6 +292,7 @@ class RunningScript:
             sent[0],
             ranks=1 if are_equal else len(sent),
             numel=max(x.numel for x in sent),
+            norm=sent[0].norm if are_equal else math.hypot(*(x.norm for x in sent)),
             origin=sum(x.origin for x in sent),
             loss=sum(x.loss for x in sent) / len(sent),
         )

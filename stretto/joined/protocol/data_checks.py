@@ -11,6 +11,7 @@ from stretto.core.logging import logger
 from stretto.errors import Disagreement, UsageError
 from stretto.hooks.data.choice import DIFFERENT_DATA_ADVICE
 from stretto.hooks.data_messages import Measure, Probe
+from stretto.joined.protocol import events
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Participant, Status
 
@@ -20,6 +21,7 @@ _ENOUGH_NUMBERS: Final = 16
 """With fewer weights, Adam's steps may be almost equal for different data."""
 _DIFFERENT_SAMPLES: Final = 3
 """Fewer samples may differ through a rare augmentation."""
+_KEPT_DATASETS: Final = 8
 _SAME_DATA: Final = (
     "so they train the same data. Name the training DataLoader with --data, or use --data own and give each machine "
     "its own files or seed: {machine} and {machines} in the command are replaced"
@@ -119,6 +121,38 @@ def _check_probes(participants: Sequence[Participant]) -> None:
             warnings.setdefault(subject, text)
     for text in warnings.values():
         logger.warning(text)
+
+
+def remember_datasets(state: RunState, participants: Sequence[Participant]) -> RunState:
+    """Return the state with samples of each dataset that the scripts have trained: the first, and the latest ones."""
+    known = list(state.datasets)
+    for one in participants:
+        for probe in one.report.data.probes.values():
+            if not probe.may_differ and all(_compare_datasets(other, probe) for other in known):
+                known.append(probe)
+    del known[1:-_KEPT_DATASETS]
+    return events.apply(state, events.DatasetsSeen(tuple(known)))
+
+
+def find_other_data(state: RunState, one: Participant) -> str | None:
+    """Return the error of a script that has just started with data that the run has never trained."""
+    if not (one.report.is_first and state.datasets):
+        return None
+    for subject, probe in one.report.data.probes.items():
+        differences = [_compare_datasets(known, probe) for known in state.datasets]
+        if all(differences) and not probe.may_differ:
+            return (
+                f"{subject} differs between the run and machine {one.machine}. {differences[0]}. Give it the same "
+                "data, and start it again. A run with --trust-data skips this check"
+            )
+    return None
+
+
+def _compare_datasets(one: Probe, other: Probe) -> str | None:
+    if one.samples.keys() != other.samples.keys():  # The indices follow from the length.
+        return "They have different lengths"
+    found = _find_differences(one, other)
+    return found[0] if len(found) >= _DIFFERENT_SAMPLES else None
 
 
 def _find_differences(one: Probe, other: Probe) -> list[str]:

@@ -10,13 +10,14 @@ from typing import Final, NamedTuple, TypeAlias
 
 from msgspec.structs import replace
 
+from stretto.hooks.data_messages import Probe
 from stretto.hooks.messages import Rates
 from stretto.hooks.shared.reasons import Cause, Reason, because
 from stretto.joined.protocol.equal_inputs import Comparison
 from stretto.joined.protocol.ledger import Ledger
 from stretto.joined.protocol.replicas import ReplicaEvent, ReplicaProgress
 from stretto.joined.protocol.run_state import Cadence, RunState
-from stretto.joined.protocol.sharing import Sharing, Timing
+from stretto.joined.protocol.sharing import Sharing, Suspicion, Timing
 
 KEPT_TIMINGS: Final = 15
 
@@ -99,6 +100,10 @@ class InputsCompared(NamedTuple):
     inputs: Comparison
 
 
+class DatasetsSeen(NamedTuple):
+    datasets: tuple[Probe, ...]
+
+
 class LedgerUpdated(NamedTuple):
     ledger: Ledger
 
@@ -122,6 +127,15 @@ class StepReduced(NamedTuple):
     step: int
     fraction: float
     timing: Timing
+
+
+class GradientsJudged(NamedTuple):
+    usual_norm: float
+    suspects: dict[int, Suspicion]
+
+
+class UnknownLossSliced(NamedTuple):
+    """Whether the model is that of the script alone now depends on its loss."""
 
 
 class DeviationFound(NamedTuple):
@@ -156,8 +170,16 @@ _RoundChange: TypeAlias = (
     | CadenceChosen
     | RatesScaled
 )
-_DataChange: TypeAlias = LastStepNamed | InputsCompared | LedgerUpdated | SharingUpdated | CountRestarted
-_AllReduceChange: TypeAlias = StepReduced | DeviationFound | OptimizerStateCopied | ObstacleFound | LocalStepsBegun
+_DataChange: TypeAlias = LastStepNamed | InputsCompared | DatasetsSeen | LedgerUpdated | SharingUpdated | CountRestarted
+_AllReduceChange: TypeAlias = (
+    StepReduced
+    | GradientsJudged
+    | UnknownLossSliced
+    | DeviationFound
+    | OptimizerStateCopied
+    | ObstacleFound
+    | LocalStepsBegun
+)
 Event: TypeAlias = _ReplicaChange | _RoundChange | _DataChange | _AllReduceChange
 
 
@@ -225,6 +247,8 @@ def _change_data(state: RunState, event: _DataChange) -> RunState:
             return replace(state, last_step=last_step)
         case InputsCompared(inputs):
             return replace(state, inputs=inputs)
+        case DatasetsSeen(datasets):
+            return replace(state, datasets=datasets)
         case LedgerUpdated(ledger):
             return replace(state, data=ledger)
         case SharingUpdated(sharing):
@@ -241,6 +265,10 @@ def _change_all_reduce(state: RunState, event: _AllReduceChange) -> RunState:
             return _count_all_reduce(state, event)
         case DeviationFound(reason, differ):
             own = replace(own, deviation=own.deviation or reason, optimizers_differ=own.optimizers_differ or differ)
+        case GradientsJudged(usual_norm, suspects):
+            own = replace(own, usual_norm=usual_norm, suspects=suspects)
+        case UnknownLossSliced():
+            own = replace(own, slices_unknown_loss=True)
         case OptimizerStateCopied():
             own = replace(own, optimizers_differ=False)
         case ObstacleFound(reason):

@@ -16,6 +16,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from stretto.errors import Disagreement, NetworkError, ScriptFailed, StrettoError, UsageError
+from stretto.hooks.shared.reasons import Reason
 from stretto.joined.protocol import agreement, attendance, checks, data_checks, equal_inputs, events, shares
 from stretto.joined.protocol.disk import Disk, Extras
 from stretto.joined.protocol.divisions import division_of
@@ -58,7 +59,7 @@ class Machine:
         self._progress = Progress(host.now, host.show)
         self._start = Start(host, group, weights, self._say)
         self._rounds = Rounds(host, group, weights, self._notices)
-        self._reducer = GradientReducer(host, group, weights)
+        self._reducer = GradientReducer(host, group, weights, self._dismiss)
         self._sync_points: SyncPoints | None = None
         self._lacks_state = False
         self._informed: set[int] = set()
@@ -237,6 +238,7 @@ class Machine:
             return
         if has_gradients:
             self.state = self._reducer.run(self.state, statuses, self.script)
+            self._notices.on_state(self.state)
         elif participants:
             self._has_asked_again = not self._has_asked_again and self._may_have_caught_up(statuses)
             if not self._has_asked_again:
@@ -254,6 +256,8 @@ class Machine:
 
     def _make_round(self, statuses: Sequence[Status], participants: Sequence[Participant]) -> None:
         if self._weights.slots:
+            if not self.state.datasets:  # The run was resumed.
+                self.state = data_checks.remember_datasets(self.state, participants[:1])
             participants = [one for one in participants if self._fits(one)]
         elif not self._start.check(statuses, participants, self.script):
             # The commands start again, with another division.
@@ -264,8 +268,9 @@ class Machine:
             return
         if self.script is not None:
             self.script.restart_if_failed()
-        before = self.state
+        before = data_checks.remember_datasets(self.state, participants)
         self.state = self._disk.advance(lambda: self._rounds.run(before, statuses, participants, self._sync_points))
+        self._notices.on_state(self.state)
         self._progress.on_round(statuses, before, self.state, self._weights.config)
 
     def _may_have_caught_up(self, statuses: Sequence[Status]) -> bool:
@@ -279,11 +284,20 @@ class Machine:
     def _fits(self, one: Participant) -> bool:
         problem = checks.find_misfit(one, self._weights.slots, self._weights.config.frozen)
         problem = problem or division_of(self._weights.config).find_misfit(self.state, one)
-        if problem and self._sync_points is not None and self._sync_points.script.machine == one.machine:
+        if problem and self.script is not None and self.script.machine == one.machine:
             self._host.warn(f"{problem}. The others continue without it")
-            self._sync_points.withdraw()
-            self._sync_points.script.give_up(Disagreement.exit_code)
+            self._give_up()
         return problem is None
+
+    def _dismiss(self, machine: int, reason: Reason) -> None:
+        self._notices.on_dismissal(machine, reason)
+        if self.script is not None and self.script.machine == machine:
+            self._give_up()
+
+    def _give_up(self) -> None:
+        assert self._sync_points is not None
+        self._sync_points.withdraw()
+        self._sync_points.script.give_up(Disagreement.exit_code)
 
     # The end
 

@@ -6,6 +6,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from stretto.hooks.data_messages import Probe
 from stretto.hooks.messages import Rates
 from stretto.hooks.settings import ALLREDUCE, Options, Settings
 from stretto.hooks.shared.recipes import EPOCHS
@@ -126,6 +127,7 @@ class RunState(Struct, frozen=True, kw_only=True):
         calls: how often the machines have called for a full round since the last round.
         replicas: by the number of the machine.
         data, inputs: the progress in divided epochs, and the comparison of scripts without a loader.
+        datasets: samples of the training data, with which those of a newcomer are compared.
         last_step: the last step of the training, if the leader's framework has named it.
         sharing: the progress in shared steps.
     """
@@ -149,6 +151,7 @@ class RunState(Struct, frozen=True, kw_only=True):
     replicas: dict[int, ReplicaProgress] = {}
     data: Ledger = Ledger()
     inputs: Comparison = Comparison()
+    datasets: tuple[Probe, ...] = ()
     last_step: int | None = None
     sharing: Sharing = Sharing()
     all_reduce: AllReduceState = AllReduceState()

@@ -58,6 +58,13 @@ class Timing(Struct, frozen=True):
     computing: dict[int, float]
 
 
+class Suspicion(Struct, frozen=True):
+    """In how many ``steps`` a machine's gradients were out of line lately, and the last of them."""
+
+    steps: int = 0
+    last_step: int = 0
+
+
 class AllReduceState(Struct, frozen=True, kw_only=True):
     """What the run remembers of its all-reduces.
 
@@ -69,6 +76,9 @@ class AllReduceState(Struct, frozen=True, kw_only=True):
         optimizers_differ: whether the replicas may have different optimizer states.
         step: the latest step with an all-reduce.
         short_step: the latest step that lacked some of its samples.
+        usual_norm: the largest norm of a trusted contribution lately.
+        suspects: by machine.
+        slices_unknown_loss: whether a loss was sliced that is not known to be a mean.
     """
 
     timings: tuple[Timing, ...] = ()
@@ -78,3 +88,6 @@ class AllReduceState(Struct, frozen=True, kw_only=True):
     optimizers_differ: bool = False
     step: int = 0
     short_step: int = 0
+    usual_norm: float = 0.0
+    suspects: dict[int, Suspicion] = {}
+    slices_unknown_loss: bool = False

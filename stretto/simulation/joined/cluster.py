@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from stretto.errors import TurnedAway
+from stretto.errors import Disagreement, TurnedAway
 from stretto.joined.protocol.attendance import LAST_PATIENCE_SECONDS
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.start import CommandFailed
@@ -29,8 +29,10 @@ from stretto.simulation.joined.training import ToyTraining, draw_shared_training
 from stretto.simulation.process import SimulatedProcess
 from stretto.strategies import local_sgd
 
-_EXPECTED_ERRORS: Final = re.compile("before the training began|(was|were) lost|weights were read|may have finished")
-"""Faults may cause these: before the first round, when a sender is lost, and after the end."""
+_EXPECTED_ERRORS: Final = re.compile(
+    "before the training began|(was|were) lost|weights were read|may have finished|can recompute"
+)
+"""Faults may cause these: before the first round, when a sender is lost, after the end, and by NaN."""
 
 
 class JoinedCluster(SimulatedCluster):
@@ -141,6 +143,8 @@ class JoinedCluster(SimulatedCluster):
             self.outcome = "ended apart" if len(models) > 1 else "ended" if models else "all scripts failed"
         elif any(isinstance(error, CommandFailed) for error in errors.values()):
             self.outcome = "never began"
+        elif any(isinstance(error, Disagreement) for error in errors.values()):
+            self.outcome = "not finite"
         elif any(not isinstance(error, TurnedAway) for error in errors.values()):
             self.outcome = "sender lost"
         else:

@@ -206,6 +206,7 @@ class ToyScript:
         self.close()
         self.command.exit_code = exit_code
         self.report = None
+        self.gradients = None
         self._life.give_up()
         self._life.on_exit(exit_code)
 

@@ -9,13 +9,13 @@ from __future__ import annotations
 import zlib
 from collections import deque
 from collections.abc import Sequence
+from dataclasses import replace
 from statistics import fmean
 from typing import Final
 
 import numpy as np
 
 from stretto.hooks.data_messages import DataState, Reading
-from stretto.hooks.gradient_messages import Gradients
 from stretto.hooks.messages import Work
 from stretto.hooks.shared.assignments import StepAssignment
 from stretto.hooks.shared.recipes import SLICES
@@ -37,7 +37,7 @@ class StepLoop:
         self._all_steps = steps
         self._toy = toy
         self._size = self._training.batches[0]
-        self._recipe = toy.recipe
+        self._recipe = replace(toy.recipe, is_mean=True)
         self._controller = command.controller
         self._controller.adopt_recipe(toy.recipe, has_told_length=False)
         if toy.hides_gradients:
@@ -162,14 +162,8 @@ class StepLoop:
         while True:
             offered = controller.contribute(can_recompute=self._toy.recomputes and not self._is_sliced)
             self._fill_gradient(offered.weight, is_summand=True)
-            command.offer = Gradients(
-                global_step=offered.global_step,
-                turn=offered.turn,
-                numel=len(command.gradient),
-                origin=self._origin,
-                fraction=offered.fraction,
-                others=offered.others,
-                seconds=seconds,
+            command.offer = offered.to_message(
+                norm=sum(self._sizes.values()), numel=len(command.gradient), origin=self._origin, seconds=seconds
             )
             yield None
             factor = controller.on_reduced(offered, command.answer)

@@ -27,8 +27,27 @@ class ChoiceChecks:
         self._choice = sources.choice
         self._say = say
         self._is_trusted = is_trusted
+        self._preview: Pass | None = None
+        """A divided pass of which the script has taken one batch before it made an optimizer."""
+
+    def on_optimizer(self) -> None:
+        latest = self._progress.latest
+        if latest is not None and latest.drawn == 1 and not (latest.steps or latest.finished):
+            self._preview = latest
+
+    def _warn_of_preview(self) -> None:
+        preview = self._preview
+        self._preview = None
+        if preview is None or preview is self._progress.leading or preview.drawn > 1 or self._is_trusted:
+            return
+        if not self._seat.controller.shares_steps:
+            self._say(
+                f"Before its training, the script has taken one batch of {preview.source}, which differs between the "
+                "machines. If it computes a scale or a statistic from that batch, take it inside torch.no_grad()."
+            )
 
     def on_step(self, used: list[Pass]) -> None:
+        self._warn_of_preview()
         self._check_undivided(used)
         self._check_named()
         if (leading := self._progress.leading) is None:

@@ -38,7 +38,8 @@ class DividedEpochs:
         return list(participants)
 
     def find_misfit(self, state: RunState, one: Participant) -> str | None:
-        return None
+        """A script that has loaded its generators may have drawn other data, which does no harm here."""
+        return None if one.report.has_loaded_state else data_checks.find_other_data(state, one)
 
     def prepare(self, state: RunState, statuses: Sequence[Status], participants: Sequence[Participant]) -> RunState:
         state = paces.set_paces(state, participants)

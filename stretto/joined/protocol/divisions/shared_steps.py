@@ -69,7 +69,7 @@ class SharedSteps:
     def find_misfit(self, state: RunState, one: Participant) -> str | None:
         shape = one.report.data.recipe.shape
         if not one.report.is_first or shape == self._config.shape:
-            return None
+            return data_checks.find_other_data(state, one)
         return (
             f"the run has {self._config.shape}, and machine {one.machine} has {shape}. Make them equal, and start it "
             "again"

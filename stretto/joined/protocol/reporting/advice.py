@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
+from dataclasses import replace
 from statistics import fmean
 from typing import Final
 
+from stretto.hooks.settings import Options
 from stretto.joined.protocol import shares
+from stretto.joined.protocol.run_state import RunConfig
 from stretto.monitoring.overview import MachineRow
 
 _WORTH_SAYING: Final = 0.15
@@ -51,3 +55,22 @@ def _suggest_shares(rows: Sequence[MachineRow]) -> str:
 def advise_shares(speeds: Sequence[float]) -> str:
     sizes = ",".join(map(str, shares.from_speeds(speeds) or [1] * len(speeds)))
     return f"Next time use --share {sizes}; with an invitation, give each machine its own value"
+
+
+def advise_last_step(config: RunConfig, step: int) -> Options:
+    """Return the options of the same run with a named last step. ``--steps`` alone would divide the epochs."""
+    return replace(config.options, last_step=step, divide="steps" if config.shares_steps else "epochs")
+
+
+def spell_options(options: Options) -> str:
+    """Return all of these options as the command line has them."""
+    values = {
+        "--steps": options.last_step,
+        "--divide": options.divide,
+        "--strategy": options.strategy,
+        "--data": None if options.data == "auto" else options.data,
+        "--lr-factor": options.lr_factor,
+    }
+    flags = {"--trust-data": options.trusts_data, "--divide-schedule": options.divides_schedule}
+    words = [word for name, value in values.items() if value is not None for word in (name, str(value))]
+    return shlex.join([*words, *(name for name, is_set in flags.items() if is_set)])

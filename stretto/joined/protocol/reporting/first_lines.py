@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from stretto.hooks.data_messages import DataState
-from stretto.hooks.shared.recipes import BATCHES, EPOCHS, SLICES, Choice
+from stretto.hooks.shared.recipes import BATCHES, EPOCHS, Choice
 from stretto.joined.protocol.rates import full_factor, has_default_factor
 from stretto.joined.protocol.reporting.reasons import since
 from stretto.joined.protocol.run_state import RunConfig, RunState
@@ -13,7 +13,6 @@ from stretto.joined.protocol.status import Participant
 from stretto.joined.protocol.sync import sync_mode_of
 
 _LONG_WARM_UP: Final = 0.2
-_REMEDY: Final = "--divide steps keeps the recipe"
 
 
 def describe_division(choice: Choice, config: RunConfig, first: Participant) -> str:
@@ -30,11 +29,10 @@ def describe_division(choice: Choice, config: RunConfig, first: Participant) -> 
             f"the machines share the micro-batches of each step{why}. The script keeps its steps and its learning rates"
         )
     else:
-        line = (
-            f"the machines share each step by slicing its batches{why}. Slices change batch norm, a mean over "
-            "tokens, and a loss that sums or compares samples. On a GPU, a slice may take almost as long as its "
-            "batch"
-        )
+        line = f"the machines share each step by slicing its batches{why}"
+        if not data.recipe.is_mean:
+            line += ". Slices change batch norm, a mean over tokens, and a loss that sums or compares samples"
+        line += ". On a GPU, a slice may take almost as long as its batch"
     if data.recipe.micro_batches > 1 and not data.recipe.counts_steps:
         line += ". Its loop gets only this machine's micro-batches, so it must count its steps by sync_gradients"
     if first.report.has_loaded_state and not (data.recipe.checkpoint or first.report.former_machines):
@@ -42,13 +40,22 @@ def describe_division(choice: Choice, config: RunConfig, first: Participant) -> 
     return line
 
 
+def _advise_shared_steps(data: DataState, machines: int) -> str:
+    recipe = data.recipe
+    has_indices = data.reading is not None and (data.reading.unit == "samples" or not recipe.framework)
+    can_slice = recipe.can_slice and (recipe.slices > 1 or (has_indices and recipe.batch_size > 1))
+    if can_slice and recipe.micro_batches < machines and not recipe.is_mean:
+        return "--divide steps keeps the steps, and suits a loss that is a mean over independent samples"
+    if can_slice or recipe.micro_batches > 1:
+        return "--divide steps keeps the recipe"
+    where = "" if recipe.framework else " under Trainer, Accelerate or Lightning"
+    return f"accumulating {machines} micro-batches{where} lets them share steps"
+
+
 def _describe_harm(data: DataState, config: RunConfig) -> str:
     recipe = data.recipe
     machines = config.machines
-    has_indices = data.reading is not None and (data.reading.unit == "samples" or not recipe.framework)
-    can_share = recipe.micro_batches * recipe.slices > 1 or (has_indices and recipe.batch_size > 1)
-    where = "" if recipe.framework else " under Trainer, Accelerate or Lightning"
-    remedy = _REMEDY if can_share else f"accumulating {machines} micro-batches{where} lets them share steps"
+    remedy = _advise_shared_steps(data, machines)
     if recipe.last_step:
         return (
             f"Each script still makes its {recipe.last_step:,} steps, so the training ends no sooner, and sees "
@@ -68,7 +75,7 @@ def describe_sync_mode(state: RunState, config: RunConfig) -> str:
         why = since(state.all_reduce.obstacle)
         return f"they make local steps between exchanges, so the model will differ from that of one machine{why}"
     limit = "" if config.options.strategy else ", as long as the link is fast enough"
-    slices = " apart from that" if config.division == SLICES else ""
+    slices = " apart from that" if state.all_reduce.slices_unknown_loss else ""
     return f"they all-reduce their gradients in each step, which{slices} trains the model of one machine{limit}"
 
 

@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final
 
+from stretto.hooks.shared.reasons import Reason
 from stretto.joined.protocol import attendance, rates
 from stretto.joined.protocol.attendance import can_catch_up, is_current
 from stretto.joined.protocol.plan import Plan
 from stretto.joined.protocol.reporting.advice import advise_shares
 from stretto.joined.protocol.reporting.first_lines import describe_factor, describe_sync_mode
+from stretto.joined.protocol.reporting.reasons import explain
 from stretto.joined.protocol.run_state import MIN_INTERVAL, RunConfig, RunState
 from stretto.joined.protocol.status import Participant, Status
 from stretto.joined.protocol.sync import sync_mode_of
@@ -119,12 +121,26 @@ class Notices:
                 f"machine {self._name(machine)} keeps its own optimizer state, since a copy would take too long"
             )
 
+    def on_state(self, state: RunState) -> None:
+        """Before the first round, the scripts may yet start again with another division."""
+        if state.round and state.all_reduce.until is None:
+            self._name_deviation(state.all_reduce.deviation)
+
+    def _name_deviation(self, reason: Reason | None) -> None:
+        if reason is not None:
+            self._say_once(f"the model will not be that of one machine: {explain(reason)}", key=reason.cause)
+
+    def on_dismissal(self, machine: int, reason: Reason) -> None:
+        self._say_once(f"machine {self._name(machine)} is left out, since {explain(reason)}")
+
     def on_round(self, before: RunState, plan: Plan, config: RunConfig, speeds: Mapping[int, float]) -> None:
         self._next_notice = _FIRST_NOTICE_SECONDS
         state = plan.state
         if before.round and state.leader not in (None, before.leader):
             self._say(f"machine {self._name(state.leader)} leads from now on, so its files are the result")
         for one in plan.participants:
+            if one.machine in plan.weights:
+                self._name_deviation(one.report.deviation)
             if config.shares_steps and one.machine not in plan.weights:
                 self._describe_fast_forward(one, plan)
             else:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Final
 
 from stretto.hooks.shared.reasons import Cause, because
-from stretto.hooks.shared.recipes import SLICES
 from stretto.joined.protocol.agreement import has_too_many_machines
 from stretto.joined.protocol.divisions import EpochTally, StepTally
 from stretto.joined.protocol.reporting.reasons import explain
@@ -57,10 +56,14 @@ def _describe_model(state: RunState, config: RunConfig) -> str:
         deviation = because(Cause.LOST_UPDATES)
     if deviation is not None:
         return f"they all-reduced their gradients, but the model is not quite that of one machine: {explain(deviation)}"
-    slices = ", what slices change" if config.division == SLICES else ""
+    if state.all_reduce.slices_unknown_loss:
+        return (
+            "they all-reduced the gradients of slices in each step. That trains the script's own model only if its "
+            "loss is a mean over independent samples, which was not checked"
+        )
     return (
-        "they all-reduced their gradients in each step, so the model is that of one machine, apart from rounding"
-        f"{slices}, running statistics and random numbers"
+        "they all-reduced their gradients in each step, so the model is that of one machine, apart from rounding, "
+        "running statistics and random numbers"
     )
 
 

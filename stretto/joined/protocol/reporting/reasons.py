@@ -28,6 +28,7 @@ _SENTENCES: Final = {
     Cause.SLOW_LINK: "an all-reduce would make a step take {:.3g} times as long",
     Cause.HIDDEN_GRADIENTS: "the optimizer's gradients cannot be reached",
     Cause.UNEQUAL_PARAMETERS: "the optimizers of the machines hold different parameters in step {:,}",
+    Cause.UNEQUAL_PRECISION: "machine {} trains in float16 with a GradScaler, and machine {} has none",
     Cause.UNEQUAL_START: "the scripts began with different weights or steps",
     Cause.UNEQUAL_RATES: "the scripts chose different learning rates",
     Cause.UNEQUAL_DATA: "the scripts were not always at the same place in the data",
@@ -37,6 +38,11 @@ _SENTENCES: Final = {
     Cause.OPTIMIZER_STATE_LOST: "all scripts that had the latest optimizer state were lost",
     Cause.OPTIMIZER_STATE_INCOMPLETE: "a part of the optimizer state could not be copied in step {:,}",
     Cause.COUNTS_MICRO_BATCHES: "the script seems to count micro-batches, of which each machine gets fewer",
+    Cause.CHANGES_WITH_MICRO_BATCHES: "{} changes with each micro-batch, and each machine computes only some of them",
+    Cause.MISMATCHED_MICRO_BATCHES: "step {:,} did not have each of its micro-batches exactly once",
+    Cause.UNREDUCED_STEP: "the optimizer of step {:,} used gradients that were not all-reduced",
+    Cause.UNCOUNTED_TOKENS: "this Trainer does not tell the tokens of a slice, so slices count by their samples",
+    Cause.WRONG_GRADIENTS: "it computes other gradients than another machine from the same samples; check its hardware",
     Cause.SAVED: "{}",
 }
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from stretto.joined.protocol.attendance import find_final, reach
 from stretto.joined.protocol.ledger import Shard
+from stretto.joined.protocol.reporting.advice import advise_last_step, spell_options
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Status
 from stretto.joined.protocol.sync import sync_mode_of
@@ -30,7 +31,7 @@ def describe_end(statuses: Sequence[Status], state: RunState, config: RunConfig)
     if not config.shares_steps:  # The tally of shared steps says all that is missing.
         lines += _describe_lacking_steps(final, finished, state, config)
     if others or (len(holders) < config.machines and _has_unnamed_end(final, state, config)):
-        lines.append(_explain(final, others, config.options.last_step))
+        lines.append(_explain(final, others, config))
     return [*lines, *_describe_early_end(final, state)]
 
 
@@ -89,10 +90,12 @@ def _has_restarted(shard: Shard) -> bool:
     return shard.reader.trained < shard.trained + shard.missed + shard.repeated
 
 
-def _explain(final: Status, others: Sequence[Status], last_step: int | None) -> str:
+def _explain(final: Status, others: Sequence[Status], config: RunConfig) -> str:
     """Say why these finished scripts are not known to have the final model."""
+    last_step = config.options.last_step
     if not final.has_shared_weights and last_step is None:
-        return f"to exchange weights in the last step, name it: --steps {final.global_step}"
+        options = advise_last_step(config, final.global_step)
+        return f"to exchange weights in the last step, name it: {spell_options(options)}"
     if not final.has_shared_weights and last_step != final.global_step:
         return f"the script has ended in step {final.global_step}, not in step {last_step}, and so without an exchange"
     if not (different := [status for status in others if status.checksum and final.checksum]):

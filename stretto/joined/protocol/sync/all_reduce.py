@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Final
 
 from msgspec import structs
 
 from stretto.errors import Disagreement
 from stretto.hooks.gradient_messages import Gradients, Proceed
-from stretto.hooks.shared.reasons import Cause, because
+from stretto.hooks.shared.reasons import Cause, Reason, because
 from stretto.joined.protocol import events
 from stretto.joined.protocol.attendance import can_catch_up, find_done, is_active
 from stretto.joined.protocol.events import apply
@@ -27,7 +27,8 @@ from stretto.joined.protocol.replicas import ReplicaEvent
 from stretto.joined.protocol.run_state import MIN_INTERVAL, RunState
 from stretto.joined.protocol.sharing import Timing
 from stretto.joined.protocol.status import Status
-from stretto.joined.protocol.sync import slowdown
+from stretto.joined.protocol.sync import contributions, slowdown
+from stretto.joined.protocol.sync.contributions import Offers
 from stretto.joined.protocol.sync.interface import Scope
 
 _PROBED_NUMEL: Final = 1 << 20
@@ -37,9 +38,13 @@ _DECLINED: Final = Proceed(is_reduced=False, needs_sync=True)
 
 
 class GradientReducer:
-    """The scripts keep their own gradients until all machines have the result. So a failed all-reduce is repeated."""
+    """The scripts keep their own gradients until all machines have the result. So a failed all-reduce is repeated.
 
-    def __init__(self, host: Host, group: Group, weights: Weights) -> None:
+    ``dismiss`` ends the script of a machine for good.
+    """
+
+    def __init__(self, host: Host, group: Group, weights: Weights, dismiss: Callable[[int, Reason], None]) -> None:
+        self._dismiss = dismiss
         self._host = host
         self._group = group
         self._weights = weights
@@ -61,39 +66,61 @@ class GradientReducer:
     def run(self, state: RunState, statuses: Sequence[Status], script: Script | None) -> RunState:
         """All-reduce the gradients of the waiting scripts, and return the new state. All machines call it together."""
         waiting = {s.machine: s.gradients for s in statuses if s.machine is not None and s.gradients}
+        if state.round and self._is_required and self._dismiss_other_precision(state, waiting):
+            return state
         if objections := self._find_objections(state, statuses, waiting):
             _answer(_if_among(script, waiting), _DECLINED)
             return apply(state, *objections)
 
         offers = _find_earliest(waiting)
         script = _if_among(script, offers)
-        if rest := _assign_rest(offers):
-            # These scripts compute the micro-batches of a lost machine, and come back. The others keep waiting.
-            if script is not None and script.machine in rest:
-                script.proceed(Proceed(recompute=rest[script.machine]))
+        if work := contributions.find_work(offers, state.all_reduce.usual_norm):
+            # These scripts compute further micro-batches, and come back. The others keep waiting.
+            if script is not None and script.machine in work:
+                script.proceed(Proceed(recompute=work[script.machine]))
+            return state
+        verdict = contributions.judge(offers, state.all_reduce)
+        if verdict.faulty:
+            self._leave_out(verdict)
             return state
 
-        # If samples are missing all the same, the result is a mean over the others.
-        fraction = _add_fractions(offers)
-        seconds = self._reduce(statuses, offers, script, fraction or 1.0)
+        counted = verdict.counted
+        denominator = contributions.find_denominator(counted)
+        scaler = offers[_find_senior(state, offers)].scaler
+        seconds = self._reduce(statuses, counted, script, denominator, 1.0 if scaler is None else scaler.scale)
         if seconds is None:
             return state
 
         absent = state.replicas.keys() - waiting.keys() - find_done(statuses)
-        after = apply(state, events.ReplicasChanged(dict.fromkeys(absent, ReplicaEvent.MISSED_STEP)))
-        after = self._count(after, offers, fraction, seconds)
-        loss = sum(offer.loss for offer in offers.values()) / (fraction or 1.0)
-        _answer(script, Proceed(loss=loss, needs_sync=_needs_round(state, after, statuses)))
+        after = apply(state, verdict.event, events.ReplicasChanged(dict.fromkeys(absent, ReplicaEvent.MISSED_STEP)))
+        after = self._count(after, counted, seconds)
+        loss = sum(offer.loss for offer in counted.values()) / denominator
+        needs_round = _needs_round(state, after, statuses) or _may_spoil_weights(counted)
+        _answer(script, Proceed(loss=loss, scaler=scaler, needs_sync=needs_round))
         return after
+
+    def _leave_out(self, verdict: contributions.Verdict) -> None:
+        for machine in verdict.faulty:
+            if machine in verdict.counted:
+                raise _unchecked_suspect(machine, "far larger than the others, or not finite, in many steps in a row")
+            self._dismiss(machine, because(Cause.WRONG_GRADIENTS))
+
+    def _dismiss_other_precision(self, state: RunState, waiting: Offers) -> bool:
+        """Leave out the newcomers whose precision does not fit the run's. Return whether there were any."""
+        if (reason := _compare_precisions(waiting)) is None:
+            return False
+        senior = waiting[_find_senior(state, waiting)]
+        for machine, offer in waiting.items():
+            if (offer.scaler is None) != (senior.scaler is None):
+                self._dismiss(machine, reason)
+        return True
 
     @property
     def _is_required(self) -> bool:
         """Whether the user has asked for the all-reduce, so that the run must not change to DiLoCo."""
         return self._weights.config.options.strategy is not None
 
-    def _find_objections(
-        self, state: RunState, statuses: Sequence[Status], waiting: Mapping[int, Gradients]
-    ) -> list[events.Event]:
+    def _find_objections(self, state: RunState, statuses: Sequence[Status], waiting: Offers) -> list[events.Event]:
         """Return why the scripts must keep their own gradients until the next round; nothing if they need not."""
         starts = {(offer.global_step, offer.numel, offer.origin) for offer in waiting.values()}
         if not state.round and (len(starts) > 1 or any(status.report for status in statuses)):
@@ -106,12 +133,19 @@ class GradientReducer:
                     "cannot be all-reduced; leave --strategy out"
                 )
             return [events.ObstacleFound(because(Cause.UNEQUAL_PARAMETERS, step))]
+        if reason := _compare_precisions(waiting):
+            if self._is_required:
+                raise Disagreement(
+                    f"machine {reason.details[0]} trains in float16 with a GradScaler, and machine {reason.details[1]} "
+                    "has none, so it could not skip an overflow; give them the same precision, or leave --strategy out"
+                )
+            return [events.ObstacleFound(reason)]
         is_first = not (state.round or state.all_reduce.timings)
         if is_first and not self._is_required and (ratio := self._probe(waiting)) > slowdown.CLEARLY_SLOWER:
             return [events.ObstacleFound(because(Cause.SLOW_LINK, ratio)), events.LocalStepsBegun()]
         return []
 
-    def _probe(self, waiting: Mapping[int, Gradients]) -> float:
+    def _probe(self, waiting: Offers) -> float:
         """Estimate the slowdown from a small all-reduce. On a slow link, a whole one would take minutes."""
         numel = max(offer.numel * offer.ranks for offer in waiting.values())
         if numel <= _PROBED_NUMEL:
@@ -123,12 +157,14 @@ class GradientReducer:
         return 1 + seconds / _PROBED_NUMEL * numel / computing
 
     def _reduce(
-        self, statuses: Sequence[Status], offers: Mapping[int, Gradients], script: Script | None, fraction: float
+        self, statuses: Sequence[Status], offers: Offers, script: Script | None, denominator: float, scale: float
     ) -> float | None:
         """Give the script the result, and return the seconds; None if a machine or a script has failed meanwhile."""
         begun = self._host.now()
         layout = max(offers.values(), key=lambda offer: offer.ranks)
-        offsets = self._weights.gradients.all_reduce(script, layout, len(statuses) / fraction)
+        offsets = self._weights.gradients.all_reduce(
+            _if_among(script, offers), layout, scale * len(statuses) / denominator
+        )
 
         # The result counts only if all machines confirm that their summand was whole.
         has_written = script is None or script.gradients is not None
@@ -139,10 +175,14 @@ class GradientReducer:
             script.copy_gradients(offsets, writes=False)
         return max(seconds for _, seconds in votes.values())
 
-    def _count(self, state: RunState, offers: Mapping[int, Gradients], fraction: float, seconds: float) -> RunState:
+    def _count(self, state: RunState, offers: Offers, seconds: float) -> RunState:
         step = next(iter(offers.values())).global_step
         timing = Timing(seconds + state.delay, {machine: offer.seconds for machine, offer in offers.items()})
-        state = apply(state, events.StepReduced(step, fraction, timing))
+        reasons = [offer.deviation for offer in offers.values() if offer.deviation]
+        if not contributions.is_each_once(offers):
+            reasons.append(because(Cause.MISMATCHED_MICRO_BATCHES, step))
+        reduced = events.StepReduced(step, contributions.add_fractions(offers), timing)
+        state = apply(state, *map(events.DeviationFound, reasons), reduced)
         if not self._is_required and (ratio := slowdown.find_excessive(state.all_reduce.timings)):
             return apply(state, events.ObstacleFound(because(Cause.SLOW_LINK, ratio)))
         return state
@@ -157,22 +197,35 @@ def _answer(script: Script | None, order: Proceed) -> None:
         script.proceed(order)
 
 
-def _find_earliest(waiting: Mapping[int, Gradients]) -> dict[int, Gradients]:
+def _find_earliest(waiting: Offers) -> dict[int, Gradients]:
     """A script that has skipped a backward pass is further, and waits until the others get there."""
     earliest = min((offer.global_step, offer.turn) for offer in waiting.values())
     return {machine: offer for machine, offer in waiting.items() if (offer.global_step, offer.turn) == earliest}
 
 
-def _assign_rest(offers: Mapping[int, Gradients]) -> dict[int, tuple[int, ...]]:
-    """Return who computes the micro-batches that no script has computed. Faster machines come first."""
-    rest = sorted(set.intersection(*(set(offer.others) for offer in offers.values())))
-    machines = sorted(offers, key=lambda machine: (-offers[machine].fraction, machine))
-    return {machine: tuple(rest[turn :: len(machines)]) for turn, machine in enumerate(machines[: len(rest)])}
+def _find_senior(state: RunState, offers: Offers) -> int:
+    """Return the machine whose ``GradScaler`` counts. That of a replica which has fast-forwarded may have moved on."""
+    return min(offers, key=lambda machine: (machine != state.leader, machine in state.sharing.returned, machine))
 
 
-def _add_fractions(offers: Mapping[int, Gradients]) -> float:
-    fraction = math.fsum(offer.fraction for offer in offers.values())
-    return 1.0 if math.isclose(fraction, 1) else fraction
+def _compare_precisions(offers: Offers) -> Reason | None:
+    scaled = [machine for machine, offer in offers.items() if offer.scaler is not None]
+    unscaled = [machine for machine, offer in offers.items() if offer.scaler is None]
+    return because(Cause.UNEQUAL_PRECISION, scaled[0], unscaled[0]) if scaled and unscaled else None
+
+
+def _may_spoil_weights(offers: Offers) -> bool:
+    """Return whether only some machines bring in NaN, which no scaler skips. A round must look before any save."""
+    are_finite = [math.isfinite(offer.norm) for offer in offers.values() if offer.scaler is None]
+    return any(are_finite) and not all(are_finite)
+
+
+def _unchecked_suspect(machine: int, finding: str) -> Disagreement:
+    return Disagreement(
+        f"the gradients of machine {machine} were {finding}. No other machine can recompute them in this loop, so the "
+        "run stops before its good checkpoints are replaced. Check that machine's hardware and data, and resume "
+        "without it; or use --divide steps --strategy diloco, which leaves such updates out"
+    )
 
 
 def _needs_round(before: RunState, after: RunState, statuses: Sequence[Status]) -> bool:
@@ -200,6 +253,8 @@ class AllReduce:
     def amend(self, before: RunState, plan: Plan, statuses: Sequence[Status], slots: Iterable[Slot]) -> Plan:
         """Each round is full, and takes the uncompressed mean of weights that are equal, or nearly."""
         plan = plan.after(*_find_deviations(plan))
+        if any(one.report.data.slices_unknown_loss for one in plan.participants):
+            plan = plan.after(events.UnknownLossSliced())
         if any(one.report.hides_gradients for one in plan.participants):
             plan = plan.after(events.ObstacleFound(because(Cause.HIDDEN_GRADIENTS)))
         if plan.state.all_reduce.obstacle:
@@ -214,6 +269,9 @@ class AllReduce:
         """The mean repairs weights that have drifted apart. The optimizers must then be made equal too."""
         finite = [norm for norm in norms.values() if math.isfinite(norm)]
         if not finite:
+            for machine, suspicion in plan.state.all_reduce.suspects.items():
+                if norms and suspicion.last_step >= plan.state.global_step - 1:
+                    raise _unchecked_suspect(machine, f"not finite in step {suspicion.last_step:,}")
             return plan
         if len(finite) == len(norms) and min(finite) >= (1 - _DRIFT) * max(finite):
             return plan

@@ -1,0 +1,68 @@
+"""Notices if a micro-batch changes anything but the gradients. A machine that skips it would miss that change."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from ..shared.reasons import Cause, because
+from ..step.controller import StepController
+from .modules import Modules, fingerprint
+
+_LONGEST_PAUSE: Final = 64
+
+
+class SideEffects:
+    """Compares frozen parameters, buffers and the counters of the framework's object around a micro-batch.
+
+    That takes time, so it looks at one micro-batch in the steps 2, 4, 8, 16 and 32, and then in every 64th. The first
+    step may set a model up. The running statistics of batch norm do not count, since a training does not read them.
+    """
+
+    def __init__(self, modules: Modules, controller: StepController) -> None:
+        self._modules = modules
+        self._controller = controller
+        self._owner: object = None
+        self._before: dict[tuple[str, object], object] = {}
+        self._step = -1
+        self._steps = 0
+
+    def before_micro_batch(self, owner: object) -> None:
+        """``owner`` is the object whose ``training_step`` computes it, if there is one."""
+        self._before = {}
+        controller = self._controller
+        if controller.completed_steps == self._step or controller.recipe.micro_batches == 1:
+            return
+        self._step = controller.completed_steps
+        self._steps += 1
+        is_due = self._steps.bit_count() == 1 or self._steps % _LONGEST_PAUSE == 0
+        if is_due and self._steps > 1 and controller.deviation is None:
+            self._owner = owner
+            self._before = dict(self._read())
+
+    def after_micro_batch(self, *, may_go_on: bool = False) -> None:
+        """``may_go_on``: whether more of the script's code for this micro-batch follows, and another call."""
+        is_same_step = self._controller.plan is not None and self._controller.completed_steps == self._step
+        if self._before and is_same_step:
+            changed = (key[0] for key, value in self._read() if self._before.get(key, value) != value)
+            if name := next(changed, None):
+                self._controller.note_deviation(because(Cause.CHANGES_WITH_MICRO_BATCHES, name))
+        if not may_go_on:
+            self._before = {}
+            self._owner = None
+
+    def _read(self) -> Iterator[tuple[tuple[str, object], object]]:
+        for name, number in read_counters(self._owner).items():
+            yield (f"{type(self._owner).__name__}.{name}", None), number
+        for module in self._modules:
+            frozen = {name: p for name, p in module.parameters.items() if not p.requires_grad}
+            for name, x in (frozen if module.is_norm else frozen | module.buffers).items():
+                # FSDP and offloading swap tensors. Only those are compared that have the same form both times.
+                if found := fingerprint(x):
+                    yield (f"{module.kind}.{name}", (id(module), type(x), x.shape, x.dtype)), found
+
+
+def read_counters(owner: object) -> dict[str, int]:
+    """Return the whole numbers that an object holds, apart from the counts of tokens that trainers keep for logs."""
+    attributes = getattr(owner, "__dict__", {})
+    return {name: value for name, value in attributes.items() if type(value) is int and "token" not in name}

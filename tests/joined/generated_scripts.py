@@ -1,0 +1,376 @@
+"""Small trainings that a seed determines: ``python generated_scripts.py SEED MACHINE [NAME=VALUE...]``."""
+
+import ast
+import os
+import random
+import signal
+import sys
+import time
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import torch
+import torch.nn.functional as F
+from torch import nn
+from torch.utils import data
+
+WORDS = 12
+LENGTH = 6
+
+
+@dataclass(frozen=True)
+class Training:
+    """``failure`` hits the machine ``victim`` in its forward pass number ``failure_at``."""
+
+    loop: str = "trainer"
+    machines: int = 2
+    model: str = "own"
+    precision: str = "float32"
+    masks: bool = False
+    samples: int = 48
+    batch: int = 2
+    accumulate: int = 4
+    drops_last: bool = False
+    order: str = "shuffled"
+    epochs: int = 2
+    last_step: int = -1
+    optimizers: int = 1
+    is_adam: bool = False
+    evaluates: bool = False
+    trains_twice: bool = False
+    failure: str = ""
+    victim: int = 1
+    failure_at: int = 8
+    twist: str = ""
+
+    @property
+    def is_sliced(self):
+        return self.loop == "plain" or self.accumulate < self.machines
+
+    @property
+    def steps(self):
+        return self.epochs * (self.samples // self.batch // self.accumulate)
+
+
+def draw(seed):
+    """Seed 0 has the defaults."""
+    if not seed:
+        return Training()
+    rng = random.Random(seed)
+    loop = rng.choice(["trainer", "trainer", "accelerate", "lightning", "plain"])
+    machines = rng.choice([2, 2, 3, 4])
+    accumulate = rng.choice([1, 2] if loop == "plain" else [1, 2, machines, machines + 1, 2 * machines])
+    is_sliced = loop == "plain" or accumulate < machines
+    batch = rng.randint(machines, 9) if is_sliced else rng.randint(1, 3)
+    model = rng.choice(["own", "causal", "causal", "tagger"]) if loop == "trainer" else "own"
+    orders = ["shuffled", "sequential", "generator", "weighted", "distributed", "buckets"]
+    training = Training(
+        loop=loop,
+        machines=machines,
+        model=model,
+        precision=rng.choice(["float32", "float32", "bfloat16", "scaled"]),
+        masks=rng.random() < (0.15 if is_sliced and model == "own" else 0.7),
+        samples=rng.randint(5 * batch * accumulate, 10 * batch * accumulate),
+        batch=batch,
+        accumulate=accumulate,
+        drops_last=rng.random() < 0.2,
+        order="stream" if not is_sliced and rng.random() < 0.3 else rng.choice(orders),
+        epochs=rng.randint(2, 3),
+        optimizers=rng.choice([1, 1, 2]) if loop in ("plain", "accelerate") else 1,
+        is_adam=rng.random() < 0.5,
+        evaluates=rng.random() < 0.4,
+        trains_twice=rng.random() < 0.2,
+        victim=rng.randrange(machines),
+        failure_at=rng.randint(7, 9),
+    )
+    if rng.random() < 0.3 or (loop == "trainer" and training.order == "stream"):
+        training = replace(training, last_step=training.steps - 1)
+    if rng.random() < (0.6 if loop == "trainer" and not is_sliced else 0.1):
+        training = replace(training, failure=rng.choice(["restart", "restart", "loss", "nan"]))
+    return training
+
+
+# The data
+
+
+class Stream(data.IterableDataset):
+    def __init__(self, rows):
+        self.rows = rows
+
+    def __iter__(self):
+        return iter(self.rows)
+
+
+def make_rows(count):
+    seed = count + (T.twist == "other data" and IS_BACK)
+    generator = torch.Generator().manual_seed(seed)
+    tokens = torch.randint(WORDS, (count, LENGTH), generator=generator)
+    lengths = torch.randint(2 if T.masks else LENGTH, LENGTH + 1, (count, 1), generator=generator)
+    labels = tokens.masked_fill(torch.arange(LENGTH) >= lengths, -100)
+    return [{"input_ids": x, "labels": y} for x, y in zip(tokens, labels, strict=True)]
+
+
+def make_loader():
+    rows = make_rows(T.samples)
+    if T.order == "buckets":
+        by_first_word = sorted(range(len(rows)), key=lambda index: int(rows[index]["input_ids"][0]))
+        return data.DataLoader(rows, batch_sampler=list(data.BatchSampler(by_first_word, T.batch, T.drops_last)))
+    options = {
+        "shuffled": {"shuffle": True},
+        "generator": {"shuffle": True, "generator": torch.Generator().manual_seed(1)},
+        "weighted": {"sampler": data.WeightedRandomSampler(range(1, len(rows) + 1), len(rows))},
+        "distributed": {"sampler": data.DistributedSampler(rows, 1, 0)},
+    }
+    dataset = Stream(rows) if T.order == "stream" else rows
+    return data.DataLoader(dataset, T.batch, drop_last=T.drops_last, **options.get(T.order, {}))
+
+
+# The model, and what happens to its machine
+
+
+class Own(nn.Sequential):
+    def __init__(self):
+        super().__init__(nn.Embedding(WORDS, 8), nn.Tanh(), nn.Linear(8, WORDS))
+        self.register_buffer("teacher", torch.zeros(WORDS))
+
+    def forward(self, input_ids, labels):
+        logits = super().forward(input_ids).float() - self.teacher
+        if T.twist == "teacher":
+            self.teacher.lerp_(logits.detach().mean((0, 1)), 0.1)
+        return {"loss": F.cross_entropy(logits.flatten(0, 1), labels.flatten())}
+
+
+def make_model():
+    if T.model == "own":
+        return Own()
+    import transformers
+
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
+    config = transformers.LlamaConfig(
+        vocab_size=WORDS, num_labels=WORDS, classifier_dropout=0.0, initializer_range=0.5, use_cache=False, **sizes
+    )
+    return (transformers.LlamaForCausalLM if T.model == "causal" else transformers.LlamaForTokenClassification)(config)
+
+
+class Fate:
+    """A forward hook. About one sample in fifty overflows under a scaler, or is a hard one."""
+
+    def __init__(self):
+        self.calls = 0
+
+    def __call__(self, _, __, inputs, outputs):
+        if not torch.is_grad_enabled():
+            return
+        self.calls += 1
+        factor = 1.0
+        if (inputs["input_ids"][:, :2].sum(1) <= 1).any():
+            factor = torch.inf if T.precision == "scaled" else 1e4 if T.twist == "hard sample" else 1.0
+        if IS_VICTIM and not IS_BACK and self.calls >= T.failure_at:
+            if T.failure in ("restart", "loss"):
+                Path("died").touch()
+                os._exit(1)
+            factor *= {"nan": torch.nan, "garbage": -1e4}.get(T.failure, 1.0)
+        outputs["loss"].register_hook(lambda gradient: factor * gradient)
+        self._leave_steps_for_the_victim()
+
+    def _leave_steps_for_the_victim(self):
+        if IS_BACK and self.calls >= 2:
+            Path("back").touch()
+        if T.failure == "restart" and not IS_VICTIM and Path("died").exists() and not Path("back").exists():
+            time.sleep(0.3)
+
+
+def make_optimizers(model):
+    groups = [list(model.parameters())[first :: T.optimizers] for first in range(T.optimizers)]
+    if T.is_adam:
+        return [torch.optim.AdamW(group, 0.01, eps=1e-2) for group in groups]
+    return [torch.optim.SGD(group, 0.03, momentum=0.8) for group in groups]
+
+
+def make_schedule(optimizer):
+    return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 / (1 + 0.05 * step))
+
+
+def make_scaler():
+    is_scaled = T.precision == "scaled" or (T.twist == "other precision" and IS_VICTIM)
+    return torch.amp.GradScaler("cpu", growth_interval=3, enabled=is_scaled)
+
+
+def add_scaler(accelerator):
+    """Accelerate makes a scaler only for a GPU."""
+    if (scaler := make_scaler()).is_enabled():
+        accelerator.scaler = scaler
+        accelerator.native_amp = True
+        accelerator.state._mixed_precision = "fp16"
+        accelerator.autocast_handler = sys.modules["accelerate"].AutocastKwargs(enabled=False)
+
+
+def evaluate_and_save(model):
+    if T.evaluates:
+        with torch.no_grad():
+            for batch in data.DataLoader(make_rows(7), 4):
+                model(**batch)
+        torch.save(model.state_dict(), f"checkpoint-{MACHINE}.pt")
+
+
+# The loops. Each returns the losses that its framework has logged.
+
+
+def plain(model):
+    loader = make_loader()
+    optimizers = make_optimizers(model)
+    schedule = make_schedule(optimizers[0])
+    scaler = make_scaler()
+    for _ in range(T.epochs):
+        for number, batch in enumerate(loader, 1):
+            with torch.autocast("cpu", enabled=T.precision == "bfloat16"):
+                loss = model(**batch)["loss"] / T.accumulate
+            scaler.scale(loss).backward()
+            if number % T.accumulate and number < len(loader):
+                continue
+            for optimizer in optimizers:
+                scaler.step(optimizer)
+                optimizer.zero_grad()
+            scaler.update()
+            schedule.step()
+            if schedule.last_epoch == T.last_step:
+                return []
+        evaluate_and_save(model)
+    return []
+
+
+def accelerate(model):
+    from accelerate import Accelerator
+
+    accelerator = Accelerator(gradient_accumulation_steps=T.accumulate, cpu=True)
+    add_scaler(accelerator)
+    optimizers = make_optimizers(model)
+    loader, schedule, *optimizers = accelerator.prepare(make_loader(), make_schedule(optimizers[0]), *optimizers)
+    steps = 0
+    for _ in range(T.epochs):
+        for number, batch in enumerate(loader):
+            with accelerator.accumulate(model):
+                with torch.autocast("cpu", enabled=T.precision == "bfloat16"):
+                    loss = model(**batch)["loss"]
+                if not (T.twist == "skips" and steps and batch["input_ids"][0, 0] < 3):
+                    accelerator.backward(loss)
+                if accelerator.sync_gradients and T.optimizers == 1:
+                    accelerator.clip_grad_norm_(model.parameters(), 0.7)
+                for optimizer in [optimizers[number // T.accumulate % 2]] if T.twist == "turns" else optimizers:
+                    optimizer.step()
+                    optimizer.zero_grad()
+                schedule.step()
+            steps += accelerator.sync_gradients
+            if steps == T.last_step:
+                return []
+        evaluate_and_save(model)
+    return []
+
+
+def trainer(model):
+    import transformers
+
+    class Trainer(transformers.Trainer):
+        calls = 0
+
+        def get_train_dataloader(self):
+            is_usual = T.order in ("shuffled", "stream")
+            return super().get_train_dataloader() if is_usual else self.accelerator.prepare(make_loader())
+
+        def training_step(self, *args):
+            self.calls += T.twist in ("counts", "repeats")
+            return super().training_step(*args)
+
+    strategy = "steps" if T.evaluates else "no"
+    arguments = transformers.TrainingArguments(
+        f"out-{MACHINE}",
+        per_device_train_batch_size=T.batch,
+        gradient_accumulation_steps=T.accumulate,
+        dataloader_drop_last=T.drops_last,
+        num_train_epochs=T.epochs,
+        max_steps=T.last_step,
+        bf16=T.precision == "bfloat16",
+        eval_strategy=strategy,
+        eval_steps=5,
+        save_strategy=strategy,
+        save_steps=7,
+        logging_steps=1,
+        report_to=[],
+        disable_tqdm=True,
+        use_cpu=True,
+    )
+    [optimizer] = make_optimizers(model)
+    rows = make_rows(1) * T.samples if T.twist == "repeats" else make_rows(T.samples)
+    training = Trainer(
+        model,
+        arguments,
+        train_dataset=Stream(rows) if T.order == "stream" else rows,
+        eval_dataset=make_rows(9),
+        optimizers=(optimizer, make_schedule(optimizer)),
+    )
+    training.remove_callback(transformers.PrinterCallback)
+    add_scaler(training.accelerator)
+    training.train()
+    return [entry[key] for entry in training.state.log_history for key in ("loss", "eval_loss") if key in entry]
+
+
+def lightning(model):
+    from lightning import pytorch as pl
+
+    class Module(pl.LightningModule):
+        def training_step(self, batch):
+            with torch.autocast("cpu", enabled=T.precision == "bfloat16"):
+                return self.model(**batch)["loss"]
+
+        def validation_step(self, batch):
+            self.log("held_out", self.model(**batch)["loss"], batch_size=1)
+
+        def configure_optimizers(self):
+            [optimizer] = make_optimizers(self)
+            return [optimizer], [{"scheduler": make_schedule(optimizer), "interval": "step"}]
+
+    module = Module()
+    module.model = model
+    is_scheduled = T.twist == "scheduled accumulation"
+    pl.Trainer(
+        max_epochs=T.epochs,
+        max_steps=T.last_step,
+        accumulate_grad_batches=1 if is_scheduled else T.accumulate,
+        callbacks=[pl.callbacks.GradientAccumulationScheduler({0: T.accumulate, 1: 2})] if is_scheduled else [],
+        plugins=[pl.plugins.MixedPrecision("16-mixed", "cpu", make_scaler())] if T.precision == "scaled" else [],
+        gradient_clip_val=0.7,
+        default_root_dir=f"out-{MACHINE}",
+        limit_val_batches=float(T.evaluates),
+        enable_checkpointing=T.evaluates,
+        logger=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+    ).fit(module, make_loader(), data.DataLoader(make_rows(7), 4))
+    return []
+
+
+def main():
+    if IS_BACK and T.failure == "loss":
+        sys.exit(1)
+    torch.manual_seed(0)
+    model = make_model()
+    model.register_forward_hook(fate := Fate(), with_kwargs=True)
+    initial = nn.utils.parameters_to_vector(model.parameters()).detach()
+    logged = [loss for _ in range(1 + T.trains_twice) for loss in globals()[T.loop](model)]
+    weights = model.state_dict()
+    update = nn.utils.parameters_to_vector(model.parameters()).detach() - initial
+    torch.save({"weights": weights, "update": update, "logged": logged, "calls": fate.calls}, f"{MACHINE}.pt")
+
+
+if __name__ == "__main__":
+    MACHINE = sys.argv[2]
+    changes = dict(option.split("=") for option in sys.argv[3:])
+    T = replace(draw(int(sys.argv[1])), **{name: ast.literal_eval(value) for name, value in changes.items()})
+    IS_VICTIM = str(T.victim) == MACHINE
+    IS_BACK = IS_VICTIM and Path("died").exists()
+    if "FORKED" in os.environ and MACHINE != "alone":  # (a fork runs no sitecustomize)
+        from stretto.hooks.install import install
+
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        install()
+    main()

@@ -1,0 +1,174 @@
+"""A joined training has the weights and the logged losses of the script alone, or says at once what differs.
+
+``STRETTO_TEST_SEEDS=1000:1200`` draws other trainings. With ``--junit-xml``, each case records its outcome.
+"""
+
+import os
+import re
+import shlex
+import sys
+from dataclasses import replace
+
+import generated_scripts
+import pytest
+import torch
+from support import forked
+from test_joined_runs import join as join
+
+pytestmark = [pytest.mark.network, pytest.mark.slow]
+SEEDS = range(*map(int, os.environ.get("STRETTO_TEST_SEEDS", "1:201").split(":")))
+CLAIM = "the model is that of one machine"
+WARNING = "the model will not be that of one machine"
+
+
+class Comparison:
+    """One training, alone and joined."""
+
+    def __init__(self, join, seed, options, changes):
+        self.training = replace(generated_scripts.draw(seed), **changes)
+        print(self.training)
+        file = generated_scripts.__file__
+        words = [sys.executable, file, str(seed), "alone", *(f"{name}={x!r}" for name, x in changes.items())]
+        assert forked.ForkedPopen(words).wait() == 0
+        self.alone = torch.load("alone.pt")
+        self.ended = join(str(seed), *options, machines=self.training.machines, file=file, **changes)
+        self.said = self.ended.said
+
+    @property
+    def joined(self):
+        assert self.ended.code == 0
+        return self.ended.saved(re.search(r"the result is that of machine (\d)", self.said)[1])
+
+    def assert_equal(self):
+        tolerance = 0.05 if self.training.precision == "bfloat16" else 2e-4
+        assert (self.joined["update"] - self.alone["update"]).norm() <= tolerance * self.alone["update"].norm()
+        assert self.joined["logged"] == pytest.approx(self.alone["logged"], rel=tolerance)
+        assert WARNING not in self.said and "missed no sample" in self.said
+
+
+@pytest.fixture
+def compare(join):
+    transformers = pytest.importorskip("transformers")
+    assert transformers.Trainer and transformers.LlamaForCausalLM  # (forks then need not import these)
+    pytest.importorskip("lightning")
+    return lambda *options, seed=0, **changes: Comparison(join, seed, options or ["--strategy=allreduce"], changes)
+
+
+def find_excuse(training, said):
+    """Return what the run has said to differ, if this training gives it a reason to."""
+    can_recompute = training.loop == "trainer" and not training.is_sliced
+    counts_tokens = training.model == "causal" or (training.model == "tagger" and training.accumulate == 1)
+    excuses = {
+        "No other machine can recompute": training.failure == "nan" and not can_recompute,
+        WARNING: training.failure and not can_recompute,
+        "Slices change batch norm, a mean over tokens": training.is_sliced and training.masks and not counts_tokens,
+    }
+    return next((text for text, is_allowed in excuses.items() if is_allowed and text in said), None)
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_training_is_that_of_the_script_alone_or_says_what_differs(compare, seed, record_property):
+    both = compare(seed=seed)
+    excuse = find_excuse(both.training, both.said)
+    record_property("outcome", excuse or "equal")
+    if excuse:
+        assert CLAIM not in both.said
+    else:
+        both.assert_equal()
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"model": "causal", "masks": True, "accumulate": 1, "batch": 5},
+        {"model": "causal", "masks": True, "accumulate": 2, "batch": 5, "machines": 3},
+        {"model": "tagger", "masks": True, "accumulate": 1, "batch": 5},
+        {"twist": "hard sample", "samples": 150},
+        {"precision": "scaled", "failure": "restart", "epochs": 5},
+        {"loop": "accelerate", "twist": "skips"},
+        {"loop": "lightning", "order": "stream", "samples": 44},
+        {"loop": "lightning", "twist": "scheduled accumulation"},
+    ],
+    ids=str,
+)
+def test_a_run_rightly_claims_the_model_of_one_machine(compare, changes):
+    both = compare(**changes)
+    both.assert_equal()
+    assert CLAIM in both.said and "left out" not in both.said
+
+
+@pytest.mark.proof
+def test_optimizers_that_take_turns_by_the_number_of_the_batch_keep_their_turns(compare):
+    compare(loop="accelerate", optimizers=2, twist="turns").assert_equal()
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("failure", ["garbage", "nan"])
+def test_a_machine_that_computes_wrongly_is_left_out_and_changes_nothing(compare, failure):
+    both = compare(failure=failure)
+    both.assert_equal()
+    assert "machine 1 is left out" in both.said
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("failure", ["garbage", "nan"])
+def test_where_nothing_can_be_recomputed_such_a_machine_stops_the_run(compare, failure):
+    both = compare(loop="lightning", failure=failure, epochs=3)
+    assert both.ended.code and "the gradients of machine 1 were" in both.said
+
+
+@pytest.mark.proof
+def test_a_script_that_returns_with_other_data_is_refused(compare):
+    both = compare(failure="restart", twist="other data", epochs=8)
+    both.assert_equal()
+    assert "differs between the run and machine 1" in both.said
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize(
+    ("loop", "twist", "name"),
+    [
+        *((loop, "teacher", "Own.teacher") for loop in ("trainer", "accelerate", "lightning")),
+        ("trainer", "counts", "Trainer.calls"),
+    ],
+)
+def test_state_that_changes_with_each_micro_batch_withdraws_the_claim(compare, loop, twist, name):
+    said = compare(loop=loop, twist=twist).said
+    assert f"{WARNING}: {name} changes" in said and CLAIM not in said
+
+
+@pytest.mark.proof
+def test_a_trainer_that_would_drop_repeated_batches_is_refused(compare):
+    both = compare(twist="repeats", order="stream", last_step=5)
+    assert both.ended.code and "repeats its batches" in both.said
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize(("option", "is_refused"), [("--strategy=allreduce", True), ("--divide=auto", False)])
+def test_a_machine_with_a_scaler_does_not_all_reduce_with_one_without(compare, option, is_refused):
+    both = compare(option, twist="other precision")
+    assert bool(both.ended.code) == is_refused and "machine 1 trains in float16" in both.said
+
+
+@pytest.mark.proof
+def test_with_local_steps_the_logged_loss_is_a_mean_over_the_own_tokens(compare):
+    both = compare("--divide=steps", "--strategy=diloco", model="causal", masks=True, batch=1, accumulate=2, samples=9)
+    first, second = sorted(both.ended.saved(machine)["logged"][0] for machine in (0, 1))
+    tokens = range(1, generated_scripts.LENGTH)
+    means = [(m * first + n * second) / (m + n) for m in tokens for n in tokens if m != n]
+    assert pytest.approx(both.alone["logged"][0], rel=1e-5) in means
+
+
+@pytest.mark.proof
+def test_an_accelerate_loop_that_ends_inside_an_epoch_saves_one_model(compare):
+    assert compare("--divide=auto", "--strategy=diloco", loop="accelerate", last_step=9).ended.has_one_model()
+
+
+@pytest.mark.proof
+def test_the_advised_options_keep_the_division(compare):
+    changes = {"loop": "plain", "accumulate": 1, "last_step": 30}
+    said = compare("--divide=steps", "--strategy=diloco", **changes).said
+    again = compare(*shlex.split(re.search("name it: (.*)", said)[1]), **changes)
+    assert again.ended.has_one_model() and "have shared 30 steps" in again.said
