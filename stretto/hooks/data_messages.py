@@ -81,7 +81,7 @@ class DataState(Message):
         samples: a digest of early batches, which must differ between machines; empty if it is not known.
         inputs: without a loader, digests of what the model receives, in the same steps on all machines.
         has_all_inputs: whether no further one follows.
-        skipping_sampler: the name of a batch sampler that resumes as if it yielded only this machine's micro-batches.
+        skipping_sampler: the name of a batch sampler that resumes as if it yielded only this machine's batches.
         reading: None until a divided loader trains.
         probes: of the datasets with which the latest training has begun, by a phrase for an error message.
         steps_per_epoch: the optimizer steps of the present epoch; 0 if that is not known.

@@ -13,10 +13,11 @@ from .shared.reasons import Reason
 
 @dataclass(frozen=True)
 class ScalerState(Message):
-    """A ``GradScaler``'s factor on the loss, and its steps since that has changed."""
+    """A ``GradScaler``'s factor on the loss, its steps since that has changed, and those of each ``LambdaLR``."""
 
     scale: float
     growth_tracker: int
+    scheduler_steps: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau, SequentialLR
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau, SequentialLR
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from . import frameworks
@@ -63,6 +63,7 @@ def install() -> None:
     for scheduler in (LRScheduler, SequentialLR):  # (the latter does not call the constructor of the former)
         _call_after(scheduler, schedules.add, ["__init__"])
     _call_after(ReduceLROnPlateau, lambda scheduler: rank.plateaus.update({scheduler: None}), ["__init__"])
+    _call_after(LambdaLR, rank.overflows.add_scheduler, ["__init__"])
     hide_hooks()
     _follow_backward(rank)
     _follow_scalers(rank)

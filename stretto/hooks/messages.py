@@ -17,9 +17,9 @@ from .shared.reasons import Reason
 
 HEADER_BYTES: Final = 4096
 """The shared memory begins with numbers (int64), and weights follow."""
+# Two numbers: the steps that rank 0 has begun since its last arrival, and whether it has updated any weights.
 STEPS: Final = 0
 HAS_STEPPED: Final = 1
-"""Two numbers: the steps that rank 0 has begun since its last arrival, and whether it has updated any weights."""
 HEARTBEAT: Final = 2
 """A number that changes while any rank shows signs of life."""
 CHECKSUMS: Final = range(128, HEADER_BYTES // 8)
@@ -247,7 +247,7 @@ class Resume(Message):
         data: how far the run has trained this machine's share.
         shortfall: what stays untrained of the script's present epoch.
         assignments: the machines' fractions of the shared steps, the earliest first.
-        fast_forward_until: up to this step, fast-forward without training, since the run has made them.
+        fast_forward_until: up to this step, fast-forward without training, since the run has made those steps.
         is_active: whether the script has the weights of that step, and so evaluates and saves after it.
         last_full_sync: the latest step after which the active replicas have made a full sync.
         all_reduces: whether each step has an all-reduce.

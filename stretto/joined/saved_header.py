@@ -31,7 +31,7 @@ class Header(Struct, frozen=True, kw_only=True):
         blocks: for each of the first tensors, the index of its slot. The blocks of a slot are its rows, in order.
         buckets: the blocks that each state of the outer optimizer is about.
         outer: describes these states, which have the remaining tensors; see :func:`stretto.checkpoint.flatten`.
-        machine: the shard of the machine that has saved it.
+        machine: the number of the machine that has saved it.
         names: of the parameters, by their places in the optimizers.
         buffers: the small buffers of that machine's script, by name.
     """

@@ -26,13 +26,13 @@ class Comparison:
 
     def __init__(self, join, seed, options, changes):
         self.training = replace(generated_scripts.draw(seed), **changes)
-        print(self.training)
         file = generated_scripts.__file__
         words = [sys.executable, file, str(seed), "alone", *(f"{name}={x!r}" for name, x in changes.items())]
         assert forked.ForkedPopen(words).wait() == 0
         self.alone = torch.load("alone.pt")
-        self.ended = join(str(seed), *options, machines=self.training.machines, file=file, **changes)
+        self.ended = join(str(seed), *options, file=file, **changes | {"machines": self.training.machines})
         self.said = self.ended.said
+        print(self.training)
 
     @property
     def joined(self):

@@ -13,7 +13,7 @@ from test_joined_runs import join as join
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]
 SCRIPTS = str(Path(__file__).with_name("sharing_scripts.py"))
-SUMMED = "--strategy=allreduce"
+ALL_REDUCE = "--strategy=allreduce"
 LOCAL = "--strategy=diloco(8)", "--divide=auto"
 SAME_MODEL = "so the model is that of one machine"
 
@@ -55,9 +55,10 @@ def assert_same_training(joined, expected):
     ],
     ids=str,
 )
-def test_summed_gradients_train_the_model_of_one_machine(share, loop, arguments):
-    expected, ended = alone(loop, **arguments), share(loop, SUMMED, machines=3, **arguments)
-    assert ended.code == 0 and ended.has_one_model(3) and SAME_MODEL in ended.said
+def test_the_all_reduce_trains_the_model_of_one_machine(share, loop, arguments):
+    expected, ended = alone(loop, **arguments), share(loop, ALL_REDUCE, machines=3, **arguments)
+    assert ended.code == 0 and ended.has_one_model(3) and "will not be" not in ended.said
+    assert ("was not checked" if "slicing" in ended.said else SAME_MODEL) in ended.said
     assert_same_training(joined := ended.saved(0), expected)
     assert len(samples_of(joined)) < 0.45 * len(samples_of(expected))
     assert joined.get("logged", []) == pytest.approx(expected.get("logged", []), abs=1e-4)
@@ -68,14 +69,14 @@ def test_summed_gradients_train_the_model_of_one_machine(share, loop, arguments)
 @pytest.mark.parametrize(("returns", "plateau"), [(True, False), (True, True), (False, False)])
 def test_under_trainer_a_failure_changes_nothing(share, returns, plateau):
     arguments = {"epochs": 6, "dies_at": 30, "returns": returns, "plateau": plateau}
-    expected, ended = alone("trainer", **arguments), share("trainer", SUMMED, **arguments)
+    expected, ended = alone("trainer", **arguments), share("trainer", ALL_REDUCE, **arguments)
     assert ended.code == 0 and SAME_MODEL in ended.said and "missed no sample" in ended.said
     for machine in range(1 + returns):
         assert_same_training(ended.saved(machine), expected)
 
 
 @pytest.mark.sampled(1)
-@pytest.mark.parametrize("options", [(SUMMED,), (LOCAL[0], "--divide=steps"), ("--divide=steps",)], ids=str)
+@pytest.mark.parametrize("options", [(ALL_REDUCE,), (LOCAL[0], "--divide=steps"), ("--divide=steps",)], ids=str)
 @pytest.mark.parametrize("loop", ["plain", "trainer", "accelerate", "lightning"])
 def test_a_restarted_script_catches_up_and_ends_with_the_final_model(share, loop, options):
     expected, ended = alone(loop, epochs=12), share(loop, *options, epochs=12, dies_at=45)
@@ -84,7 +85,7 @@ def test_a_restarted_script_catches_up_and_ends_with_the_final_model(share, loop
     assert ("missed about" in ended.said and SAME_MODEL not in ended.said) or loop == "trainer"
 
 
-def test_with_local_steps_each_batch_is_dealt_once_and_checkpoints_have_the_shared_weights(share):
+def test_with_local_steps_each_batch_is_computed_once_and_checkpoints_have_the_shared_weights(share):
     expected, ended = alone("trainer", steps=27), share("trainer", *LOCAL, steps=27)
     assert "since Trainer accumulates 5 micro-batches" in ended.said and "local steps" in ended.said
     first, second = ended.saved(0), ended.saved(1)
@@ -106,7 +107,7 @@ def test_a_framework_names_its_last_step(share, loop, divide):
 
 def test_a_checkpoint_moves_from_one_machine_to_several_and_back(share):
     expected = alone("trainer")
-    assert_same_training(share("trainer", SUMMED, resume="out-alone/checkpoint-11").saved(0), expected)
+    assert_same_training(share("trainer", ALL_REDUCE, resume="out-alone/checkpoint-11").saved(0), expected)
     assert_same_training(alone("trainer", resume="out-1/checkpoint-22"), expected)
 
 
@@ -142,14 +143,14 @@ def test_a_script_that_has_taken_a_divided_length_starts_again(share):
     ],
     ids=str,
 )
-def test_the_default_divides_epochs_where_it_cannot_deal_and_says_why(share, loop, arguments, reason):
+def test_the_default_divides_epochs_where_it_cannot_share_steps_and_says_why(share, loop, arguments, reason):
     ended = share(loop, **arguments)
     assert ended.code == 0 and "divide each epoch" in ended.said and reason in ended.said
 
 
 @pytest.mark.proof
-def test_gradients_that_cannot_be_reached_are_not_summed(share):
-    assert (ended := share("plain", SUMMED, by_hand=True)).code and "cannot reach the gradients" in ended.said
+def test_gradients_that_cannot_be_reached_are_not_all_reduced(share):
+    assert (ended := share("plain", ALL_REDUCE, by_hand=True)).code and "cannot reach the gradients" in ended.said
     ended = share("plain", "--divide=steps", by_hand=True)
     assert ended.has_one_model() and "they made local steps, so" in ended.said
 
@@ -160,7 +161,7 @@ def test_a_step_of_one_sample_cannot_be_shared(share):
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("option", [SUMMED, "--divide=steps"])
+@pytest.mark.parametrize("option", [ALL_REDUCE, "--divide=steps"])
 def test_a_machine_beyond_what_a_step_can_feed_is_a_spare(share, option):
     ended = share("trainer", option, machines=3, batch=1, accumulate=2)
     assert ended.code == 0 and "machine 2 is a spare" in ended.said and "missed no sample" in ended.said
@@ -175,7 +176,7 @@ def test_models_that_were_saved_before_the_last_exchange_are_not_called_equal(sh
 @pytest.mark.proof
 def test_a_script_may_import_accelerate_before_pytorch(tmp_path):
     script = f"import accelerate, runpy; runpy.run_path({SCRIPTS!r}, run_name='__main__')"
-    launcher = [sys.executable, "-m", "stretto", "join", "--local=2", SUMMED, "--"]
+    launcher = [sys.executable, "-m", "stretto", "join", "--local=2", ALL_REDUCE, "--"]
     command = [*launcher, sys.executable, "-c", script, "accelerate", "{machine}"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
     assert "share the micro-batches of each step" in done.stderr

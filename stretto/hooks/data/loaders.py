@@ -99,7 +99,7 @@ class Loaders:
         return self.seat.count(own_length) if source.is_stream and self._divides_now(source) else own_length
 
     def start(self, loader: DataLoader[Any], make_iterator: Callable[[], Any]) -> tuple[Pass, Any]:
-        """Begin a pass. Return it, and an iterator over this machine's micro-batches."""
+        """Begin a pass. Return it, and an iterator over this machine's batches."""
         current = self._describe(loader)
         self._begin(current, batch_samplers_of(loader))
         if current.divided and current.source.is_stream:

@@ -73,7 +73,7 @@ class Order:
     later_digests: dict[int, str] = field(default_factory=dict)
     """By the number of batches, if a thread reads them."""
     first_batch: str = ""
-    """Its digest, if whole micro-batches are divided."""
+    """Its digest, if whole batches are divided."""
     batch_size: int | None = None
     """Of that batch."""
     is_epoch: bool = False

@@ -227,7 +227,7 @@ class RandomStreams:
         torch.set_rng_state(state)
         self._written = seed
 
-    # The generators of Python and NumPy, which all threads shard
+    # The generators of Python and NumPy, which all threads share
 
     @property
     def common_is_active(self) -> bool:

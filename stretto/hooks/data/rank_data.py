@@ -222,6 +222,11 @@ class RankData:
         return self._progress.ends_epoch
 
     @property
+    def keeps_orders(self) -> bool:
+        """Whether the loaders still draw from PyTorch's generator as they do alone."""
+        return self._seat.streams.keeps_orders
+
+    @property
     def is_divided(self) -> bool:
         """Whether a divided loader counts the epochs."""
         return self._progress.leading is not None and self._progress.leading.divided

@@ -27,12 +27,12 @@ from .context import AdapterContext, MicroBatchQueue, counts_batches_itself
 from .patching import replace
 
 _NAME: Final = "Accelerate"
+# The script asks Accelerate whether to step through ``optimizer.step()`` or ``sync_gradients``.
 _LOAD: Final = "l"
 _ACCUMULATE: Final = "a"
 _BACKWARD: Final = "b"
 _ASK: Final = "s"
 _OTHER: Final = "x"
-"""The script asks Accelerate whether to step through ``optimizer.step()`` or ``sync_gradients``."""
 _REGULAR_STEP: Final = re.compile("(labs)*la(bs?)?")
 _MISSED_STEPS: Final = 4
 _IDLE_STEPS: Final = 8
@@ -183,10 +183,10 @@ class AccelerateAdapter:
         controller = self._controller
         sampler = sampler_of(loader)
         self._begin_epoch(sampler)
-        global_step = controller.completed_steps
+        steps_before = controller.completed_steps
         try:
             for number, batch in enumerate(batches):
-                if controller.completed_steps > global_step and not self._is_in_loop:
+                if controller.completed_steps > steps_before and not self._is_in_loop:
                     self._sampler = sampler
                 trains = sampler is self._sampler
                 self._is_in_loop |= trains
@@ -194,7 +194,7 @@ class AccelerateAdapter:
                 self._note(_LOAD if trains else _OTHER)
                 yield from self._choose(batch, loader, number) if trains and self._is_sharing else [batch]
         except GeneratorExit:
-            if sampler is self._sampler and controller.completed_steps > global_step and not self._reads_sync:
+            if sampler is self._sampler and controller.completed_steps > steps_before and not self._reads_sync:
                 self._doubt("has left its loop without ever reading sync_gradients")
             raise
         finally:
@@ -228,11 +228,11 @@ class AccelerateAdapter:
         ends_step = left == 1 or ends_epoch
         self._queue = None if ends_step else queue
         for own in queue.swap(batch, ends_step=ends_step):
-            global_step = self._controller.completed_steps
+            steps_before = self._controller.completed_steps
             yield own
             self._context.rank.side_effects.after_micro_batch()
             if ends_step and accelerator.step != counted and accelerator.distributed_type != "DEEPSPEED":
-                self._check_step(was_made=self._controller.completed_steps > global_step)
+                self._check_step(was_made=self._controller.completed_steps > steps_before)
             if accelerator.step == counted and not ends_epoch:
                 self._context.say_once(
                     "the script has read its training loader outside accumulate(), and got only this machine's "

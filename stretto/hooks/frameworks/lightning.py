@@ -172,7 +172,7 @@ class _Fitting:
     def _compute(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Lightning unscales and clips after its closure, which runs inside the step of the optimizer."""
         result = original(*args, **kwargs)
-        if self._controller.plan is not None and self._queue is None:
+        if self._is_automatic and self._controller.shares_steps and self._queue is None:
             self._context.rank.gradients.complete(0.0 if result.loss is None else result.loss.sum())
             if self._controller.is_fast_forwarding:
                 for p in self._trainer.lightning_module.parameters():

@@ -284,6 +284,17 @@ class _Training:
                 "micro-batches; upgrade Transformers, or add --divide epochs"
             )
 
+    def _skip_evaluation(self) -> None:
+        trainer = self._trainer
+        if trainer.args.metric_for_best_model:
+            self._context.warn_of_best_model()
+        if not self._context.data.keeps_orders or trainer.eval_dataset is None:
+            return
+        # Each iterator draws a seed, and the order of the next epoch may follow from the same generator.
+        with self._context.data.evaluating():
+            for name in trainer.eval_dataset if isinstance(trainer.eval_dataset, dict) else [None]:
+                next(iter(trainer.get_eval_dataloader(name)), None)
+
     def _end_step(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         self._check_step()
         if self._controller.global_step > self._earlier_steps:
@@ -297,8 +308,8 @@ class _Training:
         ):
             context.rank.before_save()
         if not self._controller.may_save and not control.should_training_stop:
-            if control.should_evaluate and trainer.args.metric_for_best_model:
-                context.warn_of_best_model()
+            if control.should_evaluate:
+                self._skip_evaluation()
             control.should_evaluate = control.should_save = False
         if trainer.state.global_step and self._controller.fast_forwards(self._controller.completed_steps):
             control.should_log = False

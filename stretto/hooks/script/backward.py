@@ -7,7 +7,6 @@ from typing import Any
 
 from torch import Tensor
 
-from ..gradient_messages import ScalerState
 from .parts import local_part
 
 
@@ -27,16 +26,6 @@ class BackwardPasses:
         """A ``GradScaler`` multiplies this loss."""
         self.scaler = scaler
         self._unscaled = loss
-
-    @property
-    def scaler_state(self) -> ScalerState | None:
-        """The state of the latest ``GradScaler``, if that is enabled."""
-        state = {} if self.scaler is None else self.scaler.state_dict()
-        return ScalerState(float(state["scale"]), int(state["_growth_tracker"])) if state else None
-
-    def load_scaler_state(self, state: ScalerState) -> None:
-        given = {"scale": state.scale, "_growth_tracker": state.growth_tracker}
-        self.scaler.load_state_dict(self.scaler.state_dict() | given)
 
     def on_pass(self, output: object) -> None:
         self._since_step += 1

@@ -15,9 +15,9 @@ from ..gradient_messages import CopyGradients, Proceed
 from ..messages import Order
 from ..shared.torch_internals import has_process_group, local_tensor, multiply_all
 from ..step.values import Contribution
-from .backward import BackwardPasses
 from .connection import MachineConnection
 from .gradients import FlatGradients, parameters_of
+from .overflows import Overflows
 from .work import WorkClock
 
 _SMALLEST_SCALE: Final = 2.0**-100
@@ -29,14 +29,14 @@ class GradientExchange:
         self,
         data: RankData,
         optimizers: Iterable[Optimizer],
-        backward: BackwardPasses,
+        overflows: Overflows,
         clock: WorkClock,
         connect: Callable[[], MachineConnection],
     ) -> None:
         self._data = data
         self._controller = data.controller
         self._optimizers = optimizers
-        self._backward = backward
+        self._overflows = overflows
         self._clock = clock
         self._connect = connect
         self._reduced: set[int] | None = None
@@ -74,7 +74,7 @@ class GradientExchange:
     def _all_reduce(self, contribution: Contribution, loss: float) -> Proceed:
         connection = self._connect()
         flat = FlatGradients(self._optimizers)
-        scaler = self._backward.scaler_state
+        scaler = self._overflows.describe()
         scale = 1.0 if scaler is None else max(scaler.scale, _SMALLEST_SCALE)
 
         def obey(order: Order, memory: Tensor) -> None:
@@ -100,7 +100,7 @@ class GradientExchange:
             )
             answer = connection.offer(offer, obey)
         if answer.scaler is not None and answer.scaler != scaler:
-            self._backward.load_scaler_state(answer.scaler)
+            self._overflows.adopt(answer.scaler)
         if not answer.recompute:
             self._reduced = (self._reduced or set()) | {id(p) for p in flat.parameters if p.grad is not None}
         return answer

@@ -27,6 +27,7 @@ from .model import RankModel
 from .modules import Modules
 from .optimizer_states import count_steps
 from .optimizer_transfer import Companions
+from .overflows import Overflows
 from .refusals import InnerOptimizers, UpdatesByHand
 from .schedules import Schedules
 from .side_effects import SideEffects
@@ -55,6 +56,7 @@ class Rank:
         self.clock = WorkClock()
         self._interval = IntervalTimer(self.clock)
         self.backward = BackwardPasses()
+        self.overflows = Overflows(self.backward)
         self.side_effects = SideEffects(modules, data.controller)
         self.plateaus = WeakKeyDictionary[Any, None]()
 
@@ -74,7 +76,7 @@ class Rank:
         self._latest: Callable[[], Optimizer | None] = lambda: None
         self._by_hand = UpdatesByHand()
         self._inner_optimizers = InnerOptimizers()
-        self.gradients = GradientExchange(data, self._optimizers, self.backward, self.clock, self._connect)
+        self.gradients = GradientExchange(data, self._optimizers, self.overflows, self.clock, self._connect)
 
         # The call of step() in progress
         self._outermost: Optimizer | None = None  # It may call the steps of other optimizers.

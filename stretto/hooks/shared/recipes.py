@@ -8,10 +8,10 @@ from typing import Final, Literal, NamedTuple
 from ..encoding import Message
 from .reasons import Cause, Reason, because
 
+# The divisions. With the last two, the machines share each step.
 EPOCHS: Final = "epochs"
 BATCHES: Final = "batches"
 SLICES: Final = "slices"
-"""The divisions. With the last two, the machines share each step."""
 _SHORT_TRAINING: Final = 2000
 
 

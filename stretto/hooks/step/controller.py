@@ -3,6 +3,7 @@
 ::
 
     IDLE ─► COMPUTING ⇄ REDUCING ─► UPDATING ─► IDLE ⇄ SYNCING
+                └──── local steps ─────┘
 
 With four micro-batches on two machines, a framework's adapter and PyTorch's hooks make these calls on one of them::
 
@@ -16,7 +17,10 @@ With four micro-batches on two machines, a framework's adapter and PyTorch's hoo
 
 With local steps there is no all-reduce, and the gradients become a mean over this machine's micro-batches. A plain loop
 has no adapter and no plan: its loader yields slices, and each backward pass ends with an all-reduce. With divided
-epochs, only the last two lines apply.
+epochs, the controller only counts steps and chooses sync points. A script that saves inside a step has a sync point
+there.
+
+The *loss scale* is Stretto's own factor for a machine's part of the work. That of a ``GradScaler`` comes on top.
 
 A rank *fast-forwards* through the steps that the run has made without it. Its script runs its loop, so that the loader
 and the scheduler advance, but it contributes nothing and its optimizer changes nothing.
@@ -292,7 +296,8 @@ class StepController:
         That is safer than a factor on the loss, which would count twice in a backward pass with two stages.
         """
         self.phase = Phase.UPDATING
-        if self.plan is None or self.plan.scales_loss or self.all_reduces:
+        was_declined = self._last_reduced[0] == self.completed_steps + 1  # Then the loss scale has the factor.
+        if self.plan is None or self.plan.scales_loss or self.all_reduces or was_declined:
             return 1.0
         return self.plan.count / len(self.plan.computed)
 

@@ -27,9 +27,9 @@ _AT_RISK: Final = 0.01
 """Between these limits, this part of the time so far lies between two saves."""
 _BUSY: Final = 0.02
 """The part of the time that regular saves may take."""
+# The run counts as blocked when it has made no round for the longer of these.
 _BLOCKED_SECONDS: Final = 5.0
 _BLOCKED_ROUNDS: Final = 3
-"""The run counts as blocked when it has made no round for the longer of these."""
 _ROUND_SECONDS: Final = 2.0
 """How long a save waits for the round in progress."""
 

@@ -44,9 +44,9 @@ from stretto.joined.protocol.status import Effort, Overhead, Report, State
 _POLL_SECONDS: Final = 0.1
 _SEARCH_SECONDS: Final = 1.0
 """The pause between two searches for a process without hooks, until the ranks have arrived."""
+# The time that ranks get for an order, and the bytes for which they get one more second.
 _COPY_SECONDS: Final = 60.0
 _COPY_RATE: Final = 1e8
-"""The time that ranks get for an order, and the bytes for which they get one more second."""
 _MEASURED_ROUNDS: Final = 9
 """A step takes the median of this number of intervals, since some of them include an evaluation."""
 

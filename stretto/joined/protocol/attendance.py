@@ -12,9 +12,9 @@ from stretto.joined.protocol.replicas import ReplicaEvent, ReplicaState
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import RUNNING, Report, Status
 
+# The others wait this long for a script without a sign of life, or as long as this number of their steps takes.
 PATIENCE_SECONDS: Final = 60.0
 _PATIENCE_STEPS: Final = 20
-"""The others wait this long for a script without a sign of life, or as long as this number of their steps takes."""
 LAST_PATIENCE_SECONDS: Final = 600.0
 """How long such a script may stay so when all others have ended."""
 LONG_PATIENCE_SECONDS: Final = 3600.0

@@ -128,7 +128,8 @@ def remember_datasets(state: RunState, participants: Sequence[Participant]) -> R
     known = list(state.datasets)
     for one in participants:
         for probe in one.report.data.probes.values():
-            if not probe.may_differ and all(_compare_datasets(other, probe) for other in known):
+            is_new = all(_compare_datasets(other, probe) for other in known)
+            if not known or (is_new and not probe.may_differ):
                 known.append(probe)
     del known[1:-_KEPT_DATASETS]
     return events.apply(state, events.DatasetsSeen(tuple(known)))
@@ -146,6 +147,17 @@ def find_other_data(state: RunState, one: Participant) -> str | None:
                 "data, and start it again. A run with --trust-data skips this check"
             )
     return None
+
+
+def have_tolerated_differences(state: RunState, participants: Sequence[Participant]) -> bool:
+    """Return whether the scripts differ in data that may be rollouts, and so does not stop the run."""
+    seen: dict[str, Probe] = {}
+    for one in participants:
+        for subject, probe in one.report.data.probes.items():
+            known = state.datasets if one.report.is_first else [seen.setdefault(subject, probe)]
+            if probe.may_differ and known and all(_compare_datasets(other, probe) for other in known):
+                return True
+    return False
 
 
 def _compare_datasets(one: Probe, other: Probe) -> str | None:

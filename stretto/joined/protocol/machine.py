@@ -51,7 +51,7 @@ class Machine:
     def __init__(self, host: Host, group: Group, weights: Weights, disk: Disk | None = None) -> None:
         self._disk = disk or Disk()
         self._share: int | None = None
-        """The shard of this machine, also while its command has yet to start."""
+        """The number of this machine in the run, also while its command has yet to start."""
         self._host = host
         self._group = group
         self._weights = weights
@@ -74,7 +74,7 @@ class Machine:
 
     @property
     def script(self) -> Script | None:
-        """None while this machine has no shard of the data."""
+        """None while this machine has no place in the run."""
         sync_points = self._sync_points
         return sync_points.script if sync_points is not None else None
 
@@ -209,7 +209,7 @@ class Machine:
         return [replace(status, lacks_state=False) for status in left] if sender in found else left
 
     def _follow_assignment(self, statuses: Sequence[Status]) -> list[Status]:
-        """Start the command if this machine has got a shard of the data. Return the statuses with these shards."""
+        """Start the command if this machine has got a place in the run. Return the statuses with these places."""
         config = self._weights.config
         script = self.script
         if (count := division_of(config).count_machines(self.state, statuses)) != config.machines:

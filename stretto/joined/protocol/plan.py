@@ -23,9 +23,9 @@ from stretto.joined.protocol.replicas import ReplicaProgress
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Participant, Report
 
+# Checkpoints of the same step may differ by this many steps: optimizers do not count what a ``GradScaler`` skips.
 _SKIPPED_STEPS: Final = 16
 _STEPS_PER_SKIPPED: Final = 1000
-"""Checkpoints of the same step may differ by this many steps: optimizers do not count what a ``GradScaler`` skips."""
 _WRONG_RATE: Final = 0.1
 """A script's first steps are dropped if the leader's learning rate is less than this part of its own."""
 _OUT_OF_LINE: Final = 20.0

@@ -22,9 +22,9 @@ FIRST_STEPS: Final = 2
 
 class ReplicaState(Enum):
     JOINING = auto()
-    """Its script starts, or has failed and will start again. No round has seen the new process yet."""
+    """Its script starts, or has failed and will start again. Only the first round of a run waits for it."""
     ACTIVE = auto()
-    """It trains with the run, and the others wait for it."""
+    """It has the run's weights and work, so the others wait for it, even while it fast-forwards its last steps."""
     STALLED = auto()
     """It has shown no heartbeat for too long, so the others no longer wait for it."""
     FAST_FORWARDING = auto()
@@ -34,7 +34,7 @@ class ReplicaState(Enum):
     SPARE = auto()
     """It has caught up, but a step has no work for it. It keeps fast-forwarding close behind the run."""
     DONE = auto()
-    """Its script has made its last step as an active replica."""
+    """Its ranks have ended while it was active. Only a launcher such as torchrun may start them again."""
 
 
 class ReplicaEvent(Enum):
@@ -42,7 +42,7 @@ class ReplicaEvent(Enum):
     RESTARTED = auto()
     """Its script has failed, or is a new process."""
     EXITED = auto()
-    """Its ranks have ended without an error."""
+    """Its ranks have ended, and its command has not failed so far."""
     TIMED_OUT = auto()
     """The others have waited long enough for it."""
 
@@ -54,7 +54,7 @@ class ReplicaEvent(Enum):
     NOT_NEEDED = auto()
     """It has come to a round near the run's step, and gets no work."""
     ADMITTED = auto()
-    """It has come to a round, and trains on from the weights of that round."""
+    """It has come to a round, and trains on from its weights. An active replica is admitted in each round."""
 
 
 # What a round decides about a replica that is present does not depend on the state that it had.
@@ -95,6 +95,7 @@ TRANSITIONS: Final[dict[ReplicaState, dict[ReplicaEvent, ReplicaState]]] = {
         **_IN_A_ROUND,
         ReplicaEvent.RESTARTED: ReplicaState.JOINING,
         ReplicaEvent.MISSED_STEP: ReplicaState.FAST_FORWARDING,
+        ReplicaEvent.TIMED_OUT: ReplicaState.STALLED,
     },
 }
 """An event that a state does not list changes nothing. So only a round ends a stall or a fast-forward."""

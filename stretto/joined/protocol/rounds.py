@@ -30,9 +30,9 @@ from stretto.joined.protocol.sync_points import SyncPoints
 _MEASURED_ROUNDS: Final = 7
 _MEASURED_SECONDS: Final = 5.0
 """Shorter trainings say too little about the speeds of the machines."""
+# The values of ``RunState.calls``: no script is released any more; scripts have got further steps.
 _CALLED: Final = 1
 _EXTENDED: Final = 2
-"""The values of ``RunState.calls``: no script is released any more; scripts have got further steps."""
 
 
 class Rounds:

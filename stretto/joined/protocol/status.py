@@ -16,7 +16,7 @@ from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import RunState
 
 State: TypeAlias = Literal["spare", "starting", "stepping", "waiting", "ending", "finished", "failed"]
-"""``spare``: no shard of the data is free; ``starting``: the script has yet to make its first steps; ``waiting``: it
+"""``spare``: the run has no place for it; ``starting``: the script has yet to make its first steps; ``waiting``: it
 has made its steps for the next round; ``ending``: its ranks have ended, but not its command.
 """
 RUNNING: tuple[State, ...] = ("starting", "stepping", "waiting", "ending")
@@ -84,7 +84,7 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         label: its number as an agent.
         host: its host name; empty if it is imitated.
-        machine: its shard of the data; None for a spare.
+        machine: its number in the run; None for a spare.
         global_step: the steps of its script.
         quiet_seconds: for how long its script has made no step, or has been ended.
         report: what its script has said, if that is at a sync point.
@@ -131,7 +131,7 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def name(self) -> str:
-        """Its shard of the data, with its host."""
+        """Its number, with its host."""
         return f"{self.machine} ({self.host})" if self.host else str(self.machine)
 
 

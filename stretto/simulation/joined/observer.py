@@ -13,9 +13,9 @@ from stretto.simulation.checks import InvariantError
 from stretto.simulation.joined.command import ToyCommand
 from stretto.simulation.joined.training import COUNTING, ROUNDING, Step, ToyTraining
 
+# Machines that gather so often in this time, and make neither a round nor an all-reduce, are in a busy loop.
 _IDLE_GATHERS = 40
 _IDLE_SECONDS = 20.0
-"""Machines that gather so often in this time, and make neither a round nor an all-reduce, are in a busy loop."""
 
 
 class Snapshot(NamedTuple):

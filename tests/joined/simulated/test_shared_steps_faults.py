@@ -76,7 +76,7 @@ def test_a_lost_machine_costs_at_most_its_part_of_an_interval():
     assert 0 < missed_steps(run(local(3), Fault(6.0, "kill", (1,)))) <= 16 / 3 + 1e-9
 
 
-@pytest.mark.parametrize("training", [sharing(2, steps=14), local(2, steps=40)], ids=["sums", "local steps"])
+@pytest.mark.parametrize("training", [sharing(2, steps=14), local(2, steps=40)], ids=["all-reduce", "local steps"])
 def test_an_added_machine_gets_an_equal_part(training):
     assert last_parts(run(training, Fault(1.5, "add", (0,)))) == {0: 2, 1: 2, 2: 2}
 
@@ -92,7 +92,7 @@ def test_a_script_that_restarts_far_behind_the_run_catches_up():
     assert last_parts(run(local(2, steps=70), Fault(6.0, "crash", (1,)))) == {0: 3, 1: 3}
 
 
-def test_a_slow_link_ends_the_sums():
+def test_a_slow_link_ends_the_all_reduce():
     assert "they made local steps after step 3" in said(run(sharing(2, steps=8, strategy=None), seed=FAR))
 
 
@@ -105,8 +105,13 @@ def test_a_machine_that_is_lost_before_the_first_round_is_in_the_tally():
     assert "have missed about 6 samples" in said(run(local(2, steps=6), Fault(0.7, "kill", (1,))))
 
 
-def test_weights_that_were_not_finite_end_the_claim_of_one_machine():
-    assert "not quite" in said(run(sharing(2), Fault(2.0, "nan", (1,))))
+def test_a_machine_that_computes_nan_is_left_out_and_the_others_recompute_its_work():
+    text = said(run(sharing(2, steps=10), Fault(1.5, "nan", (1,))))
+    assert "is left out, since it computes other gradients" in text and ONE_MACHINE in text
+
+
+def test_nan_that_cannot_be_recomputed_stops_the_run():
+    assert run(sharing(2, PLAIN), Fault(1.5, "nan", (1,))).outcome == "not finite"
 
 
 @pytest.mark.parametrize("machine", [0, 2], ids=["source", "taker"])
@@ -135,7 +140,7 @@ def test_steps_that_are_lost_with_the_only_script_that_has_them_end_the_claim_of
     assert "not quite" in said(run(sharing(2, steps=4), Fault(1.5, "crash", (1,)), epochs=3))
 
 
-@pytest.mark.parametrize("training", [sharing(2), local(2, steps=24)], ids=["sums", "local steps"])
+@pytest.mark.parametrize("training", [sharing(2), local(2, steps=24)], ids=["all-reduce", "local steps"])
 def test_after_a_power_cut_the_steps_between_the_saved_run_and_a_newer_checkpoint_are_in_the_tally(
     monkeypatch, training
 ):

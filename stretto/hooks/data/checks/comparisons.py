@@ -108,7 +108,11 @@ class Comparisons:
             samples = probe(loader, self._seat.streams)
         except Exception as e:  # the dataset may need other keys than numbers
             return f"reading them by number raises {type(e).__name__}. If a reading uses a sample up, add --trust-data"
-        self._unsent[source] = Probe(samples, source.may_be_generated, split_digest(dataset_of(loader)))
+        # The data with which a framework begins its shared steps are no rollouts, whenever the loader was made.
+        is_fixed = source.is_named and self._seat.controller.shares_steps and not self._progress.steps
+        self._unsent[source] = Probe(
+            samples, source.may_be_generated and not is_fixed, split_digest(dataset_of(loader))
+        )
         if tells_apart(samples):
             self._told_apart.add(source)
         return None if any(samples.values()) else "they are random, or of an unknown type"

@@ -15,9 +15,9 @@ from ..digests import arrays_in, digest
 
 _STEPS: Final = 3
 _FIRST_END: Final = 16
+# Until then, batches may follow from the set-up, as a first permutation or a first rollout does.
 _SECONDS: Final = 45.0
 _LEAST_WINDOWS: Final = 3
-"""Until then, batches may follow from the set-up, as a first permutation or a first rollout does."""
 _MAX_TENSORS: Final = 64
 _WITH_KWARGS: Final = vars(torch.nn.modules.module).get("_global_forward_hooks_with_kwargs")
 """None in an older PyTorch, whose global hooks see only positional arguments."""

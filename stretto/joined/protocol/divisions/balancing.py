@@ -12,9 +12,9 @@ from typing import Final
 from stretto.hooks.shared.assignments import fit
 from stretto.joined.protocol.status import Participant
 
+# Other fractions must make a step this many times as fast, and this much shorter. Smaller gains may be noise.
 _GAIN: Final = 1.08
 _GAIN_SECONDS: Final = 0.03
-"""Other fractions must make a step this many times as fast, and this much shorter. Smaller gains may be noise."""
 _REMEMBERED_STEPS: Final = 512
 """A machine that was too slow for any fraction is tried again after these."""
 

@@ -14,12 +14,12 @@ from stretto.joined.protocol.replicas import FIRST_STEPS
 from stretto.joined.protocol.run_state import MIN_INTERVAL, RunConfig, RunState
 from stretto.joined.protocol.status import Effort, Participant
 
+# A script with a fixed number of steps makes fewer if a step takes this many times as long, and this much longer.
 _SLOW = 1.5
 _SLOW_SECONDS = 0.05
-"""A script with a fixed number of steps makes fewer if a step takes this many times as long, and this much longer."""
+# It then never reaches its final save. So it must first have lost this much time, and this part of all time.
 _LOST_SECONDS = 60.0
 _LOST_PART = 0.1
-"""It then never reaches its final save. So it must first have lost this much time, and this part of all time."""
 
 
 def measure_speeds(config: RunConfig, participants: Sequence[Participant]) -> Mapping[int, float]:

@@ -85,6 +85,8 @@ class SharedSteps:
         sharing = replace(state.sharing, machines=self._config.machines)
         if active:
             sharing = step_tally.compare_orders(sharing, active)
+        if data_checks.have_tolerated_differences(state, participants):
+            sharing = replace(sharing, had_other_data=True)
         recipe = first.report.data.recipe
         last_step = recipe.last_step or recipe.steps or None
         return apply(state, events.SharingUpdated(sharing), events.LastStepNamed(last_step))

@@ -17,9 +17,9 @@ from stretto.joined.protocol.status import Participant, Status
 from stretto.joined.protocol.sync import sync_mode_of
 
 _FIRST_NOTICE_SECONDS: Final = 120.0
+# A machine is slow if it takes this many times as long as another one, for this number of steps in a row.
 _SLOW_FACTOR: Final = 1.5
 _SLOW_STEPS: Final = 3 * MIN_INTERVAL
-"""A machine is slow if it takes this many times as long as another one, for this number of steps in a row."""
 _TAKEN_OVER: Final = "The others take over its part of each step"
 _VACANT_SHARD: Final = (
     "Its shard of the data is not trained until it returns or is replaced: by stretto add HOST under --hosts, or else "

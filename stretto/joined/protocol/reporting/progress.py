@@ -27,9 +27,9 @@ _MEASURED_SECONDS: Final = 5.0
 _OVERVIEWS: Final = 2000
 """This many come a second apart. Later ones are rarer, as are those of more than ``_MANY_MACHINES``."""
 _MANY_MACHINES: Final = 8
+# The last loss is the mean of at most so many rounds, in this part of the steps.
 _LAST_ROUNDS: Final = 32
 _LAST_PART: Final = 0.1
-"""The last loss is the mean of at most so many rounds, in this part of the steps."""
 _AWAY: Final = ("absent", "lost", "failed", "starting", "catching up")
 _STATES: Final[Mapping[str, MachineState]] = {
     "starting": "starting",

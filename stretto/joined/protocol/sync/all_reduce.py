@@ -162,6 +162,7 @@ class GradientReducer:
         """Give the script the result, and return the seconds; None if a machine or a script has failed meanwhile."""
         begun = self._host.now()
         layout = max(offers.values(), key=lambda offer: offer.ranks)
+        # The agents take a mean over all machines, of which those without an offer add zeros.
         offsets = self._weights.gradients.all_reduce(
             _if_among(script, offers), layout, scale * len(statuses) / denominator
         )
