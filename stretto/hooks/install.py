@@ -28,6 +28,7 @@ from .script.schedules import Schedules
 from .script.store_port import replace_store_ports
 from .script.transparency import hide_hooks
 from .settings import VARIABLE, Settings
+from .shared.import_watch import when_imported
 from .shared.logging import logger
 from .shared.torch_internals import never_compiled
 
@@ -98,15 +99,22 @@ def _follow_backward(rank: Rank) -> None:
     torch.autograd.backward = backward
 
 
-def _follow_scalers(rank: Rank) -> None:
-    scaler_scale = torch.amp.GradScaler.scale
+def _follow_scale(rank: Rank, kind: Any) -> None:
+    scaler_scale = kind.scale
 
     @wraps(scaler_scale)
     def scale(scaler: Any, outputs: Any) -> Any:
         rank.backward.on_scale(scaler, outputs)
         return scaler_scale(scaler, outputs)
 
-    torch.amp.GradScaler.scale = scale  # type: ignore[method-assign,assignment]
+    kind.scale = scale
+
+
+def _follow_scalers(rank: Rank) -> None:
+    _follow_scale(rank, torch.amp.GradScaler)
+    when_imported(
+        "torch.distributed.fsdp.sharded_grad_scaler", lambda module: _follow_scale(rank, module.ShardedGradScaler)
+    )
     scaler_step = torch.amp.GradScaler.step
 
     @wraps(scaler_step)

@@ -93,7 +93,7 @@ def _from_saved(value: Any) -> Any:
         given["deviation"] = because(Cause.SAVED, value.deviation) if value.deviation else None
         given |= {"usual_norm": 0.0, "suspects": {}, "slices_unknown_loss": False}  # A resumed run finds these anew.
     elif isinstance(value, saved.SavedState):
-        given["datasets"] = ()
+        given |= {"datasets": (), "has_several_datasets": False}
     elif isinstance(value, saved.SavedReplica):
         given["state"] = state_after_resume(is_stalled=value.is_stalled, is_behind=value.is_behind)
     return _translate(value, _PROTOCOL_TYPES, _from_saved, **given)

@@ -61,6 +61,7 @@ def find_excuse(training, said):
     excuses = {
         "No other machine can recompute": training.failure == "nan" and not can_recompute,
         WARNING: training.failure and not can_recompute,
+        "were far out of line": training.failure == "nan" and training.precision == "scaled",
         "Slices change batch norm, a mean over tokens": training.is_sliced and training.masks and not counts_tokens,
     }
     return next((text for text, is_allowed in excuses.items() if is_allowed and text in said), None)
@@ -107,7 +108,7 @@ def test_optimizers_that_take_turns_by_the_number_of_the_batch_keep_their_turns(
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("failure", ["garbage", "nan"])
 def test_a_machine_that_computes_wrongly_is_left_out_and_changes_nothing(compare, failure):
-    both = compare(failure=failure)
+    both = compare(failure=failure, epochs=3)
     both.assert_equal()
     assert "machine 1 is left out" in both.said
 

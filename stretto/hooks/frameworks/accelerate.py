@@ -62,6 +62,7 @@ class AccelerateAdapter:
 
         # Signs that the script counts its micro-batches itself
         self._stepped: set[int] = set()  # The id of each optimizer that it has called in this step.
+        self._last_steps: dict[int, int] = {}  # By that id.
         self._has_batch = False
         self._reads_sync = False
         self._is_after_backward = False
@@ -257,8 +258,9 @@ class AccelerateAdapter:
     def _check_step(self, *, was_made: bool) -> None:
         """A script may leave out a step now and then, as after a loss that is not finite."""
         self._steps += 1
-        if 0 < len(self._stepped) < len(vars(self._accelerator).get("_optimizers", ())):
+        if any(step < self._steps - 1 for key, step in self._last_steps.items() if key in self._stepped):
             self._doubt("lets its optimizers take turns")
+        self._last_steps |= dict.fromkeys(self._stepped or self._last_steps, self._steps)
         self._stepped.clear()
         self._missed_steps += not was_made
         if self._missed_steps >= max(_MISSED_STEPS, self._steps / _MISSED_STEPS):

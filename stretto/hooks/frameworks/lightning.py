@@ -182,6 +182,8 @@ class _Fitting:
     def _call_hook(self, original: Callable[..., Any], trainer: Any, name: str, /, *args: Any, **kwargs: Any) -> Any:
         if trainer is not self._trainer or not self._controller.shares_steps:
             return original(trainer, name, *args, **kwargs)
+        if name == "on_before_zero_grad":  # Each machine calls it once in each step.
+            self._context.rank.side_effects.after_micro_batch()
         if name == "on_train_batch_end" and self._is_automatic:
             if self._computed is None:
                 return None

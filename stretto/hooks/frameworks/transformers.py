@@ -17,6 +17,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
+from ..script.modules import fingerprint
 from ..shared.errors import UsageError
 from ..shared.reasons import Cause, because
 from ..shared.recipes import BATCHES, EPOCHS, Recipe
@@ -319,10 +320,15 @@ class _Training:
 
 
 def _are_equal(one: object, other: object) -> bool:
-    if isinstance(one, Tensor) and isinstance(other, Tensor):
-        return one.layout == torch.strided and torch.equal(one, other)
-    if isinstance(one, Mapping) and isinstance(other, Mapping):
-        return _are_equal(list(one.values()), list(other.values()))
-    if isinstance(one, (list, tuple)) and isinstance(other, (list, tuple)):
-        return len(one) == len(other) and all(map(_are_equal, one, other))
-    return isinstance(one, (str, int, float, type(None))) and type(one) is type(other) and one == other
+    """Compare the tensors, numbers and texts of two micro-batches. Images and other objects are left out."""
+    values = _list_values(one)
+    return bool(values) and values == _list_values(other)
+
+
+def _list_values(item: object) -> list[object]:
+    if isinstance(item, Tensor):
+        return [fingerprint(item)]
+    if isinstance(item, (Mapping, list, tuple)):
+        parts = item.values() if isinstance(item, Mapping) else item
+        return [value for part in parts for value in _list_values(part)]
+    return [item] if isinstance(item, (str, int, float)) else []

@@ -43,7 +43,9 @@ class LoadedTokens:
     def are_equal_on_ranks(self) -> bool:
         """Whether all ranks of the machine get the same counts, as they get the same gradients."""
         args = self._trainer.args
-        return bool(args.world_size == 1 or (self._can_ask and args.average_tokens_across_devices))
+        if args.world_size == 1:
+            return True
+        return self.is_mean_of_step and self._can_ask and bool(args.average_tokens_across_devices)
 
     @property
     def _can_ask(self) -> bool:

@@ -57,7 +57,6 @@ class Rank:
         self._interval = IntervalTimer(self.clock)
         self.backward = BackwardPasses()
         self.overflows = Overflows(self.backward)
-        self.side_effects = SideEffects(modules, data.controller)
         self.plateaus = WeakKeyDictionary[Any, None]()
 
         # The machine process
@@ -76,6 +75,7 @@ class Rank:
         self._latest: Callable[[], Optimizer | None] = lambda: None
         self._by_hand = UpdatesByHand()
         self._inner_optimizers = InnerOptimizers()
+        self.side_effects = SideEffects(modules, self._optimizers, data.controller)
         self.gradients = GradientExchange(data, self._optimizers, self.overflows, self.clock, self._connect)
 
         # The call of step() in progress

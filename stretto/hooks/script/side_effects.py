@@ -2,26 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
+
+from torch.optim import Optimizer
 
 from ..shared.reasons import Cause, because
 from ..step.controller import StepController
+from .gradients import parameters_of
 from .modules import Modules, fingerprint
 
 _LONGEST_PAUSE: Final = 64
 
 
 class SideEffects:
-    """Compares frozen parameters, buffers and the counters of the framework's object around a micro-batch.
+    """Compares untrained parameters, buffers and the counters of the framework's object around a micro-batch.
 
     That takes time, so it looks at one micro-batch in the steps 2, 4, 8, 16 and 32, and then in every 64th. The first
     step may set a model up. The running statistics of batch norm do not count, since a training does not read them.
     """
 
-    def __init__(self, modules: Modules, controller: StepController) -> None:
+    def __init__(self, modules: Modules, optimizers: Iterable[Optimizer], controller: StepController) -> None:
         self._modules = modules
+        self._optimizers = optimizers
         self._controller = controller
+        self._recipe = controller.recipe
         self._owner: object = None
         self._before: dict[tuple[str, object], object] = {}
         self._step = -1
@@ -34,7 +39,8 @@ class SideEffects:
         if controller.completed_steps == self._step or controller.recipe.micro_batches == 1:
             return
         self._step = controller.completed_steps
-        self._steps += 1
+        self._steps = self._steps + 1 if controller.recipe is self._recipe else 1  # (each training has its own)
+        self._recipe = controller.recipe
         is_due = self._steps.bit_count() == 1 or self._steps % _LONGEST_PAUSE == 0
         if is_due and self._steps > 1 and controller.deviation is None:
             self._owner = owner
@@ -52,17 +58,18 @@ class SideEffects:
             self._owner = None
 
     def _read(self) -> Iterator[tuple[tuple[str, object], object]]:
-        for name, number in read_counters(self._owner).items():
+        for name, number in _read_counters(self._owner).items():
             yield (f"{type(self._owner).__name__}.{name}", None), number
+        trained = {id(p) for p in parameters_of(self._optimizers) if p.requires_grad}
         for module in self._modules:
-            frozen = {name: p for name, p in module.parameters.items() if not p.requires_grad}
+            frozen = {name: p for name, p in module.parameters.items() if id(p) not in trained}
             for name, x in (frozen if module.is_norm else frozen | module.buffers).items():
                 # FSDP and offloading swap tensors. Only those are compared that have the same form both times.
                 if found := fingerprint(x):
                     yield (f"{module.kind}.{name}", (id(module), type(x), x.shape, x.dtype)), found
 
 
-def read_counters(owner: object) -> dict[str, int]:
+def _read_counters(owner: object) -> dict[str, int]:
     """Return the whole numbers that an object holds, apart from the counts of tokens that trainers keep for logs."""
     attributes = getattr(owner, "__dict__", {})
     return {name: value for name, value in attributes.items() if type(value) is int and "token" not in name}

@@ -48,6 +48,7 @@ class Cause(Message, Enum):
     CHANGES_WITH_MICRO_BATCHES = auto()
     MISMATCHED_MICRO_BATCHES = auto()
     UNREDUCED_STEP = auto()
+    DOUBTFUL_GRADIENTS = auto()
     UNCOUNTED_TOKENS = auto()
 
     # Why a machine is left out

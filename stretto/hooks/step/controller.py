@@ -80,6 +80,7 @@ class StepController:
         # The training
         self.recipe = Recipe()
         self.division = self.wanted_division
+        self._division_of_run = self.division
         self.is_run_by_trainer = False
         self.hides_gradients = False
         self.deviation: Reason | None = None
@@ -130,14 +131,14 @@ class StepController:
         """Change to the division that suits this recipe, unless that would change a ``len()`` that the script has."""
         self.recipe = recipe
         if self.has_synced:
-            # The run keeps its kind of division, but a later training is sliced only if its own loss allows that.
-            suiting = choose(self._settings.options.divide, recipe, self._settings.machines).division
-            if self.shares_steps:
-                self.division = SLICES if suiting == SLICES else BATCHES
+            # The run keeps its division, but a later training is sliced only if its own loss allows that.
+            if self._division_of_run == SLICES:
+                is_allowed = recipe.is_mean or self._settings.options.divide == "steps"
+                self.division = SLICES if is_allowed and recipe.can_slice else BATCHES
             return
         keeps_length = self.shares_steps == (self.wanted_division != EPOCHS)
         if keeps_length or not has_told_length:
-            self.division = self.wanted_division
+            self.division = self._division_of_run = self.wanted_division
 
     def begin_training(self, loaded_steps: int | None = None) -> None:
         """The next optimizer step is the first that can change weights."""
@@ -239,10 +240,10 @@ class StepController:
             self._loss_scale = plan.count / len(plan.computed) if plan.scales_loss else 1.0
         elif not plan.assigned or sliced == 0:
             self._loss_scale = 0.0
-        elif self._tokens is not None:
-            self._loss_scale = 1.0
+        elif sliced is None or self._tokens is not None:
+            self._loss_scale = plan.slice_fraction  # (with tokens, that keeps float16 in its usual range)
         else:
-            self._loss_scale = plan.slice_fraction if sliced is None else sliced
+            self._loss_scale = sliced
 
     def loss_scale(self, sliced: float | None = None) -> float:
         """Return the factor on the loss of this backward pass. ``sliced`` describes a plain loop's batch."""
@@ -310,7 +311,7 @@ class StepController:
         if self.plan is None:
             return Contribution(step, turn, weight=self._usual_fraction, fraction=self._usual_fraction)
         covered = tuple(sorted({*self.plan.assigned, *self._recomputed}))
-        weight = self._weight if self._tokens is None else self._tokens.loaded
+        weight = self._weight if self._tokens is None else self._tokens.loaded / self.plan.slice_fraction
         return Contribution(
             step,
             turn,

@@ -132,13 +132,16 @@ def remember_datasets(state: RunState, participants: Sequence[Participant]) -> R
             if not known or (is_new and not probe.may_differ):
                 known.append(probe)
     del known[1:-_KEPT_DATASETS]
-    return events.apply(state, events.DatasetsSeen(tuple(known)))
+    are_several = any(one.report.data.has_several_datasets for one in participants)
+    return events.apply(state, events.DatasetsSeen(tuple(known), are_several))
 
 
 def find_other_data(state: RunState, one: Participant) -> str | None:
     """Return the error of a script that has just started with data that the run has never trained."""
     if not (one.report.is_first and state.datasets):
         return None
+    if one.report.has_loaded_state and state.has_several_datasets:
+        return None  # Its checkpoint may be of a later stage.
     for subject, probe in one.report.data.probes.items():
         differences = [_compare_datasets(known, probe) for known in state.datasets]
         if all(differences) and not probe.may_differ:

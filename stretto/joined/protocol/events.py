@@ -102,6 +102,7 @@ class InputsCompared(NamedTuple):
 
 class DatasetsSeen(NamedTuple):
     datasets: tuple[Probe, ...]
+    are_several: bool
 
 
 class LedgerUpdated(NamedTuple):
@@ -247,8 +248,8 @@ def _change_data(state: RunState, event: _DataChange) -> RunState:
             return replace(state, last_step=last_step)
         case InputsCompared(inputs):
             return replace(state, inputs=inputs)
-        case DatasetsSeen(datasets):
-            return replace(state, datasets=datasets)
+        case DatasetsSeen(datasets, are_several):
+            return replace(state, datasets=datasets, has_several_datasets=state.has_several_datasets or are_several)
         case LedgerUpdated(ledger):
             return replace(state, data=ledger)
         case SharingUpdated(sharing):

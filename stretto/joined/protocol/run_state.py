@@ -128,6 +128,7 @@ class RunState(Struct, frozen=True, kw_only=True):
         replicas: by the number of the machine.
         data, inputs: the progress in divided epochs, and the comparison of scripts without a loader.
         datasets: samples of the training data, with which those of a newcomer are compared.
+        has_several_datasets: whether a script has trained on more than one. Then some may lack their samples.
         last_step: the last step of the training, if the leader's framework has named it.
         sharing: the progress in shared steps.
     """
@@ -152,6 +153,7 @@ class RunState(Struct, frozen=True, kw_only=True):
     data: Ledger = Ledger()
     inputs: Comparison = Comparison()
     datasets: tuple[Probe, ...] = ()
+    has_several_datasets: bool = False
     last_step: int | None = None
     sharing: Sharing = Sharing()
     all_reduce: AllReduceState = AllReduceState()

@@ -59,10 +59,14 @@ class Timing(Struct, frozen=True):
 
 
 class Suspicion(Struct, frozen=True):
-    """In how many ``steps`` a machine's gradients were out of line lately, and the last of them."""
+    """A machine's ``score`` after the last step in which its gradients were out of line. Each such step adds 1."""
 
-    steps: int = 0
+    score: float = 0.0
     last_step: int = 0
+
+    def before(self, step: int) -> float:
+        """Return the score before a later step. Each sound step takes half a point off, so chance does not add up."""
+        return max(0.0, self.score - max(0, step - 1 - self.last_step) / 2)
 
 
 class AllReduceState(Struct, frozen=True, kw_only=True):

@@ -106,7 +106,7 @@ def test_a_machine_that_is_lost_before_the_first_round_is_in_the_tally():
 
 
 def test_a_machine_that_computes_nan_is_left_out_and_the_others_recompute_its_work():
-    text = said(run(sharing(2, steps=10), Fault(1.5, "nan", (1,))))
+    text = said(run(sharing(2, steps=12), Fault(1.5, "nan", (1,))))
     assert "is left out, since it computes other gradients" in text and ONE_MACHINE in text
 
 

@@ -41,6 +41,7 @@ _SENTENCES: Final = {
     Cause.CHANGES_WITH_MICRO_BATCHES: "{} changes with each micro-batch, and each machine computes only some of them",
     Cause.MISMATCHED_MICRO_BATCHES: "step {:,} did not have each of its micro-batches exactly once",
     Cause.UNREDUCED_STEP: "the optimizer of step {:,} used gradients that were not all-reduced",
+    Cause.DOUBTFUL_GRADIENTS: "the gradients of machine {} were far out of line in several steps up to step {:,}",
     Cause.UNCOUNTED_TOKENS: "this Trainer does not tell the tokens of a slice, so slices count by their samples",
     Cause.WRONG_GRADIENTS: "it computes other gradients than another machine from the same samples; check its hardware",
     Cause.SAVED: "{}",

@@ -74,7 +74,7 @@ class GradientReducer:
 
         offers = _find_earliest(waiting)
         script = _if_among(script, offers)
-        if work := contributions.find_work(offers, state.all_reduce.usual_norm):
+        if work := contributions.find_work(offers, state.all_reduce):
             # These scripts compute further micro-batches, and come back. The others keep waiting.
             if script is not None and script.machine in work:
                 script.proceed(Proceed(recompute=work[script.machine]))
@@ -93,7 +93,7 @@ class GradientReducer:
 
         absent = state.replicas.keys() - waiting.keys() - find_done(statuses)
         after = apply(state, verdict.event, events.ReplicasChanged(dict.fromkeys(absent, ReplicaEvent.MISSED_STEP)))
-        after = self._count(after, counted, seconds)
+        after = self._count(after, verdict, seconds)
         loss = sum(offer.loss for offer in counted.values()) / denominator
         needs_round = _needs_round(state, after, statuses) or _may_spoil_weights(counted)
         _answer(script, Proceed(loss=loss, scaler=scaler, needs_sync=needs_round))
@@ -102,7 +102,7 @@ class GradientReducer:
     def _leave_out(self, verdict: contributions.Verdict) -> None:
         for machine in verdict.faulty:
             if machine in verdict.counted:
-                raise _unchecked_suspect(machine, "far larger than the others, or not finite, in many steps in a row")
+                raise _unchecked_suspect(machine, "far larger than the others, or not finite, in most recent steps")
             self._dismiss(machine, because(Cause.WRONG_GRADIENTS))
 
     def _dismiss_other_precision(self, state: RunState, waiting: Offers) -> bool:
@@ -176,10 +176,12 @@ class GradientReducer:
             script.copy_gradients(offsets, writes=False)
         return max(seconds for _, seconds in votes.values())
 
-    def _count(self, state: RunState, offers: Offers, seconds: float) -> RunState:
+    def _count(self, state: RunState, verdict: contributions.Verdict, seconds: float) -> RunState:
+        offers = verdict.counted
         step = next(iter(offers.values())).global_step
         timing = Timing(seconds + state.delay, {machine: offer.seconds for machine, offer in offers.items()})
         reasons = [offer.deviation for offer in offers.values() if offer.deviation]
+        reasons += [because(Cause.DOUBTFUL_GRADIENTS, machine, step) for machine in verdict.doubtful]
         if not contributions.is_each_once(offers):
             reasons.append(because(Cause.MISMATCHED_MICRO_BATCHES, step))
         reduced = events.StepReduced(step, contributions.add_fractions(offers), timing)

@@ -3,6 +3,9 @@
 A contribution is *suspect* if its norm is not finite, or far above the others and all recent ones. The cause may be a
 hard sample, an overflow, or a broken GPU. So another machine adds the same micro-batches to its own contribution, which
 then replaces the suspect one. The step is right either way, and the new norm tells whether the suspect was wrong.
+
+One disagreement proves nothing, since the other machine draws another dropout mask. So only a machine that disagrees in
+most steps is faulty. For the same reason, a ``GradScaler`` first gets a few overflows, and may cure them.
 """
 
 from __future__ import annotations
@@ -23,22 +26,22 @@ _OUT_OF_LINE: Final = 20.0
 _NORM_DECAY: Final = 0.99
 _AGREEMENT: Final = 0.25
 """A recomputed gradient confirms a large one if it has at least this fraction of its norm."""
-_WRONG_STEPS: Final = 3
-"""A machine is faulty after these. Once may be chance, since another machine draws another dropout mask."""
-_FORGIVEN_AFTER: Final = 16
-_SUSPECT_STEPS: Final = 8
-"""If nothing can be recomputed, a machine is faulty when it is suspect in this many steps in a row."""
+# The scores from which a machine is in doubt, is faulty by another's recomputation, and is faulty without one.
+_DOUBTFUL: Final = 3
+_REFUTED: Final = 6
+_FAULTY: Final = 8
 
 
 class Verdict(NamedTuple):
-    """The contributions that count, the machines that are faulty, and what the run remembers of this."""
+    """The contributions that count, the faulty machines, those that may have done harm, and what the run remembers."""
 
     counted: Offers
     faulty: list[int]
+    doubtful: list[int]
     event: GradientsJudged
 
 
-def find_work(offers: Offers, usual_norm: float) -> dict[int, tuple[int, ...]]:
+def find_work(offers: Offers, state: AllReduceState) -> dict[int, tuple[int, ...]]:
     """Return who must first compute which further micro-batches: those of lost machines, then the suspect ones."""
     if not all(offer.can_recompute for offer in offers.values()):
         return {}
@@ -49,7 +52,8 @@ def find_work(offers: Offers, usual_norm: float) -> dict[int, tuple[int, ...]]:
         return {machine: tuple(missing[turn :: len(takers)]) for turn, machine in enumerate(takers)}
     if _find_replaced(offers) or not is_each_once(offers):
         return {}
-    if suspects := _find_suspects(offers, usual_norm):
+    suspects = _find_suspects(offers, state.usual_norm)
+    if not all(_is_left_to_scaler(offers[machine], state.suspects.get(machine, Suspicion())) for machine in suspects):
         checker = next(machine for machine in fastest_first if machine not in suspects)
         return {checker: tuple(sorted(index for machine in suspects for index in offers[machine].micro_batches))}
     return {}
@@ -63,17 +67,18 @@ def judge(offers: Offers, state: AllReduceState) -> Verdict:
         suspects = [machine for machine, again in replaced.items() if not _confirms(again, offers[machine])]
     else:
         suspects = _find_suspects(offers, state.usual_norm)
-    longest_gap = _FORGIVEN_AFTER if replaced else 1
     record = dict(state.suspects)
     for machine in suspects:
-        before = record.get(machine, Suspicion())
-        earlier = before.steps if step - before.last_step <= longest_gap else 0
-        record[machine] = Suspicion(earlier + (step != before.last_step), step)
-    limit = _WRONG_STEPS if replaced else _SUSPECT_STEPS
+        earlier = record.get(machine, Suspicion())
+        record[machine] = Suspicion(earlier.before(step) + (step != earlier.last_step), step)
+    limit = _REFUTED if replaced else _FAULTY
+    # Large gradients that nobody has checked are in the model. So are the steps that a false overflow has skipped.
+    harmful = [m for m in suspects if (_has_overflowed(offers[m]) if replaced else math.isfinite(offers[m].norm))]
     trusted = [x.norm for machine, x in offers.items() if machine not in suspects and math.isfinite(x.norm)]
     return Verdict(
         counted={machine: offer for machine, offer in offers.items() if machine not in replaced},
-        faulty=[machine for machine in suspects if record[machine].steps >= limit],
+        faulty=[machine for machine in suspects if record[machine].score >= limit],
+        doubtful=[machine for machine in harmful if record[machine].score >= _DOUBTFUL],
         event=GradientsJudged(max([state.usual_norm * _NORM_DECAY, *trusted]), record),
     )
 
@@ -84,6 +89,14 @@ def _find_suspects(offers: Offers, usual_norm: float) -> list[int]:
         return []
     limit = _OUT_OF_LINE * max(usual_norm, median_low(finite))
     return [machine for machine, x in offers.items() if not math.isfinite(x.norm) or 0 < limit < x.norm]
+
+
+def _has_overflowed(offer: Gradients) -> bool:
+    return offer.scaler is not None and not math.isfinite(offer.norm)
+
+
+def _is_left_to_scaler(offer: Gradients, suspicion: Suspicion) -> bool:
+    return _has_overflowed(offer) and suspicion.before(offer.global_step) < _DOUBTFUL
 
 
 def _find_replaced(offers: Offers) -> dict[int, Gradients]:

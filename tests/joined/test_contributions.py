@@ -1,0 +1,56 @@
+"""Which contributions to an all-reduce count, and which machines are faulty."""
+
+import math
+import random
+from dataclasses import replace
+
+import pytest
+
+from stretto.hooks.gradient_messages import Gradients, ScalerState
+from stretto.joined.protocol.events import apply
+from stretto.joined.protocol.run_state import RunState
+from stretto.joined.protocol.sync.contributions import find_work, is_each_once, judge
+
+SCALER = ScalerState(1024.0, 0)
+
+
+def offer(*indices, step=1, **details):
+    return Gradients(global_step=step, numel=1, fraction=len(indices) / 2, micro_batches=indices, count=2, **details)
+
+
+def verdicts(norm_of, steps, **details):
+    """Two machines have a micro-batch each. ``norm_of(machine, step)`` is what a machine computes for one."""
+    state = RunState()
+    for step in range(1, steps + 1):
+        offers = {machine: offer(machine, step=step, norm=norm_of(machine, step), **details) for machine in (0, 1)}
+        for machine in find_work(offers, state.all_reduce):
+            offers[machine] = offer(0, 1, step=step, norm=norm_of(machine, step), **details)
+        yield (verdict := judge(offers, state.all_reduce))
+        state = apply(state, verdict.event)
+
+
+@pytest.mark.parametrize("can_recompute", [True, False])
+@pytest.mark.parametrize(("spike", "scaler"), [(100.0, None), (math.inf, SCALER)])
+def test_spikes_by_chance_make_no_machine_faulty(spike, scaler, can_recompute):
+    rng = random.Random(0)
+    found = verdicts(lambda *_: spike if rng.random() < 0.03 else 1.0, 3000, scaler=scaler, can_recompute=can_recompute)
+    assert not any(verdict.faulty for verdict in found)
+
+
+@pytest.mark.parametrize("can_recompute", [True, False])
+def test_a_machine_that_is_wrong_in_most_steps_is_faulty(can_recompute):
+    found = list(verdicts(lambda machine, step: 1e6 if machine and step % 4 else 1.0, 14, can_recompute=can_recompute))
+    assert found[-1].faulty == [1]
+    assert (1 in found[0].counted) == any(verdict.doubtful for verdict in found) == (not can_recompute)
+
+
+def test_a_scaler_gets_the_first_overflows_and_later_ones_are_recomputed():
+    found = list(verdicts(lambda machine, _: math.nan if machine else 1.0, 6, scaler=SCALER, can_recompute=True))
+    assert [1 in verdict.counted for verdict in found] == [True] * 3 + [False] * 3
+    assert found[-2].doubtful == found[-1].faulty == [1]
+
+
+def test_a_micro_batch_that_is_there_twice_is_noticed_although_the_fractions_add_up():
+    assert is_each_once({0: offer(0), 1: offer(1)})
+    assert not is_each_once({0: offer(0), 1: offer(0)})
+    assert not is_each_once({0: offer(0), 1: replace(offer(1), count=3)})
