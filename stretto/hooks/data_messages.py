@@ -84,6 +84,7 @@ class DataState(Message):
         skipping_sampler: the name of a batch sampler that resumes as if it yielded only this machine's batches.
         reading: None until a divided loader trains.
         probes: of the datasets with which the latest training has begun, by a phrase for an error message.
+        has_other_data: whether it has made steps without a batch of the loader, as on rollouts.
         has_several_datasets: whether the script has trained on more than one so far.
         steps_per_epoch: the optimizer steps of the present epoch; 0 if that is not known.
         max_shortening: how many times fewer steps any number of machines can make of it; 0 if that is not known.
@@ -96,6 +97,7 @@ class DataState(Message):
     inputs: tuple[str, ...] = ()
     has_all_inputs: bool = False
     probes: dict[str, Probe] = field(default_factory=dict)
+    has_other_data: bool = False
     has_several_datasets: bool = False
     is_resumed_inside_epoch: bool = False
     is_divided: bool = False

@@ -29,7 +29,7 @@ class Gradients(Message):
         numel, is_double: the length and the precision of the vector that the rank would write.
         origin: in its first all-reduce, a checksum of its weights and of the shape of its steps.
         content: a checksum of its gradients, if the machine has several ranks.
-        fraction, tokens, micro_batches, count, can_recompute: see :class:`~stretto.hooks.step.values.Contribution`.
+        fraction, tokens, micro_batches, count, can_recompute, checks: see ``Contribution`` in ``step/values.py``.
         norm: that of its unscaled gradients, as a mean over its own samples or tokens.
         scaler: None without a ``GradScaler``. The rank writes unscaled gradients.
         loss: its summand of the step's loss.
@@ -50,6 +50,7 @@ class Gradients(Message):
     micro_batches: tuple[int, ...] = ()
     count: int = 0
     can_recompute: bool = False
+    checks: tuple[int, ...] = ()
     norm: float = 0.0
     scaler: ScalerState | None = None
     loss: float = 0.0
@@ -72,6 +73,7 @@ class Proceed(Message):
     Attributes:
         is_reduced: if false, keep this machine's own gradients, and send none until the next sync point.
         recompute: first compute these micro-batches too, which are missing or in doubt, and send the gradients again.
+        checks: the machines that are in doubt.
         loss: the loss of the whole step.
         scaler: the state that all scalers adopt. The result is scaled by it.
         needs_sync: stop at a sync point after this step.
@@ -79,6 +81,7 @@ class Proceed(Message):
 
     is_reduced: bool = True
     recompute: tuple[int, ...] = ()
+    checks: tuple[int, ...] = ()
     loss: float = 0.0
     scaler: ScalerState | None = None
     needs_sync: bool = False

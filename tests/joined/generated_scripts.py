@@ -1,6 +1,7 @@
 """Small trainings that a seed determines: ``python generated_scripts.py SEED MACHINE [NAME=VALUE...]``."""
 
 import ast
+import logging
 import os
 import random
 import signal
@@ -329,6 +330,7 @@ def lightning(model):
             [optimizer] = make_optimizers(self)
             return [optimizer], [{"scheduler": make_schedule(optimizer), "interval": "step"}]
 
+    logging.getLogger("lightning.pytorch.utilities.rank_zero").disabled = True
     module = Module()
     module.model = model
     is_scheduled = T.twist == "scheduled accumulation"

@@ -23,8 +23,8 @@ def verdicts(norm_of, steps, **details):
     state = RunState()
     for step in range(1, steps + 1):
         offers = {machine: offer(machine, step=step, norm=norm_of(machine, step), **details) for machine in (0, 1)}
-        for machine in find_work(offers, state.all_reduce):
-            offers[machine] = offer(0, 1, step=step, norm=norm_of(machine, step), **details)
+        for machine, order in find_work(offers, state.all_reduce).items():
+            offers[machine] = offer(0, 1, step=step, checks=order.checks, norm=norm_of(machine, step), **details)
         yield (verdict := judge(offers, state.all_reduce))
         state = apply(state, verdict.event)
 

@@ -88,6 +88,7 @@ def test_a_training_is_that_of_the_script_alone_or_says_what_differs(compare, se
         {"model": "tagger", "masks": True, "accumulate": 1, "batch": 5},
         {"twist": "hard sample", "samples": 150},
         {"precision": "scaled", "failure": "restart", "epochs": 5},
+        *({"loop": loop, "trains_twice": True} for loop in ("trainer", "accelerate", "lightning")),
         {"loop": "accelerate", "twist": "skips"},
         {"loop": "lightning", "order": "stream", "samples": 44},
         {"loop": "lightning", "twist": "scheduled accumulation"},

@@ -191,6 +191,7 @@ class RankData:
             inputs=tuple(self.comparisons.inputs.digests),
             has_all_inputs=self.comparisons.inputs.is_done,
             probes=self.comparisons.probes,
+            has_other_data=self._progress.has_other_data,
             has_several_datasets=sum(source.trains for source in self._sources.all) > 1,
             is_resumed_inside_epoch=self._resumes.is_inside_epoch,
             skipping_sampler=self._resumes.find_skipping_sampler(),

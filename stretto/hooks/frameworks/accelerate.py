@@ -55,6 +55,7 @@ class AccelerateAdapter:
         """Whether the first step was regular, so that the loader now yields only this machine's micro-batches."""
         self._sampler: object = None
         """Identifies the training loader."""
+        self._latest_sampler: object = None
         self._is_in_loop = False
         self._queue: MicroBatchQueue | None = None
         self._lone_calls: set[str] = set()
@@ -99,6 +100,8 @@ class AccelerateAdapter:
         if is_free and batches > 1 and not counts_batches_itself(accelerator):
             self._accelerator = accelerator
             self._context.data.on_recipe(Recipe(framework=_NAME, micro_batches=batches))
+        elif self._is_sharing and not self._is_in_loop:
+            self._sampler = object()  # A later training may use the same loader, which must then feed a whole step.
 
     # The first step
 
@@ -120,9 +123,11 @@ class AccelerateAdapter:
 
     def _accumulate(self, original: Callable[..., None], accelerator: Any, /, *args: Any, **kwargs: Any) -> None:
         original(accelerator, *args, **kwargs)
-        self._note(_ACCUMULATE)
         if self._controller.is_run_by_trainer:
             return
+        if self._is_sharing and accelerator is not self._accelerator:
+            self._begin_later_training(accelerator)
+        self._note(_ACCUMULATE)
         self._controller.set_accumulating(not accelerator.sync_gradients)
         if self._is_sharing and not self._has_batch:
             raise UsageError(
@@ -131,6 +136,20 @@ class AccelerateAdapter:
             )
         self._has_batch = False
         self._watch_rates(accelerator)
+
+    def _begin_later_training(self, accelerator: Any) -> None:
+        """Another accelerator has got its first micro-batch. Its first step is whole, and is judged anew."""
+        if self._controller.plan is not None:
+            raise UsageError(
+                "the script goes on with another Accelerator and the same loader, so its micro-batches cannot be "
+                "shared; keep one Accelerator, or add --divide epochs"
+            )
+        self._accelerator = accelerator
+        self._is_sharing = False
+        self._events = _LOAD
+        self._sampler = self._latest_sampler
+        self._rates = None
+        self._context.data.on_recipe(Recipe(framework=_NAME, micro_batches=accelerator.gradient_accumulation_steps))
 
     def _watch_rates(self, accelerator: Any) -> None:
         """A rate that changes inside a step is set by a count of batches. One that stays 0 is past its schedule."""
@@ -153,7 +172,7 @@ class AccelerateAdapter:
         take_turns = len(optimizers) > 1 and 0 < len(self._stepped) < len(optimizers)
         if _REGULAR_STEP.fullmatch(events) and self._accelerator.gradient_state.sync_gradients and not take_turns:
             self._is_sharing = self._controller.shares_steps
-            if self._is_sharing:
+            if self._is_sharing and not self._controller.has_synced:
                 replace(torch.nn.Module, "state_dict", self._read_weights)
         else:
             self._context.say_once(
@@ -192,6 +211,7 @@ class AccelerateAdapter:
                 trains = sampler is self._sampler
                 self._is_in_loop |= trains
                 self._has_batch = True
+                self._latest_sampler = sampler
                 self._note(_LOAD if trains else _OTHER)
                 yield from self._choose(batch, loader, number) if trains and self._is_sharing else [batch]
         except GeneratorExit:

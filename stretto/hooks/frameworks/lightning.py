@@ -160,7 +160,7 @@ class _Fitting:
             zero_grad()
         if ends_step:
             owner.optim_progress.optimizer.step.increment_ready()
-            self._context.rank.skip_optimizer_step()
+            self._context.rank.skip_optimizer_step(optimizer)
             owner.optim_progress.optimizer.step.increment_completed()
         return {}
 

@@ -208,9 +208,10 @@ class _Training:
 
     def _turn_optimizer_off(self) -> None:
         trainer = self._trainer
+        inner = getattr(trainer.optimizer, "optimizer", trainer.optimizer)
         vars(trainer.optimizer)["_is_overflow"] = False  # (otherwise the scheduler would wait)
         self._optimizer_off.enter_context(
-            replaced(trainer.optimizer, step=lambda *_: self._context.rank.skip_optimizer_step())
+            replaced(trainer.optimizer, step=lambda *_: self._context.rank.skip_optimizer_step(inner))
         )
         clip = replaced(trainer.accelerator, clip_grad_norm_=lambda *_, **__: self._zero(), unscale_gradients=skip)
         self._optimizer_off.enter_context(clip)

@@ -228,9 +228,10 @@ class Rank:
             self.after_step(optimizer)
         return result
 
-    def skip_optimizer_step(self) -> None:
+    def skip_optimizer_step(self, named: Optimizer) -> None:
         """Count a step that a framework fast-forwards through without its optimizer."""
-        if (optimizer := self._latest()) is not None:
+        optimizer = named if named in self._optimizers else self._latest()  # (the hooks do not see every wrapper)
+        if optimizer is not None:
             self.step_with_scaler(optimizer, lambda: None)
 
     def _after_updates(self, updated: Iterable[ParameterSet]) -> None:

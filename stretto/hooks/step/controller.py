@@ -98,7 +98,8 @@ class StepController:
         # The step in progress
         self.plan: StepPlan | None = None
         self._computed: list[int] = []
-        self._recomputed: list[int] = []  # Taken over from a lost machine.
+        self._recomputed: list[int] = []  # Taken over from other machines.
+        self._checked: tuple[int, ...] = ()
         self._loss_scale = 1.0
         self._weight = 1.0
         self._tokens: TokenCount | None = None
@@ -207,6 +208,7 @@ class StepController:
         self.plan = StepPlan(count, own.micro_batches, own.slice_fraction, scales_loss)
         self._computed = []
         self._recomputed = []
+        self._checked = ()
         self.phase = Phase.COMPUTING
         return self.plan
 
@@ -320,6 +322,7 @@ class StepController:
             tokens=None if self._tokens is None else self._tokens.own,
             micro_batches=covered,
             count=self.plan.count,
+            checks=self._checked,
             can_recompute=can_recompute and self.plan.slice_fraction == 1,
         )
 
@@ -332,6 +335,7 @@ class StepController:
         if answer.recompute:
             self.phase = Phase.COMPUTING
             self._recomputed += answer.recompute
+            self._checked += answer.checks
             self._loss_scale = 1.0
             return 1.0
         self.phase = Phase.UPDATING
@@ -369,7 +373,7 @@ class StepController:
 
     def is_new_step(self, parameters: ParameterSet) -> bool:
         """Return whether an update of these parameters is the first of its step. A GAN has two in each."""
-        return self._calls.would_begin_step(parameters)
+        return self.plan is not None or self._calls.would_begin_step(parameters)
 
     @property
     def is_step_complete(self) -> bool:
@@ -377,6 +381,10 @@ class StepController:
 
     def end_step(self, parameters: ParameterSet, epoch: EpochProgress) -> None:
         """An optimizer has updated these parameters, or has skipped that."""
+        if self.plan is not None and not self._calls.would_begin_step(parameters):
+            # The framework has begun a step, so this is no further optimizer of the one before, but their successor.
+            self._calls = OptimizerCalls()
+            self._calls.on_call(parameters)
         self._calls.on_call(parameters)
         if self._calls.begins_step:
             self._count_step(epoch)

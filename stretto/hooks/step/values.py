@@ -41,6 +41,7 @@ class Contribution:
         tokens: how many it covers, if the loss is a mean over tokens of which the rank knows only its own.
         micro_batches, count: the indices of those that it covers, of this many. Empty without an adapter.
         can_recompute: whether it could also compute any other micro-batch.
+        checks: the machines whose doubtful micro-batches it includes.
     """
 
     global_step: int
@@ -51,6 +52,7 @@ class Contribution:
     micro_batches: tuple[int, ...] = ()
     count: int = 0
     can_recompute: bool = False
+    checks: tuple[int, ...] = ()
 
     @property
     def mean_factor(self) -> float:
@@ -67,6 +69,7 @@ class Contribution:
             tokens=self.tokens,
             micro_batches=self.micro_batches,
             count=self.count,
+            checks=self.checks,
             can_recompute=self.can_recompute,
             norm=norm * self.mean_factor if self.mean_factor else 0.0,
             **details,

@@ -84,7 +84,8 @@ class SharedSteps:
             state = self._count_from(state, first)
         sharing = replace(state.sharing, machines=self._config.machines)
         if active:
-            sharing = step_tally.compare_orders(sharing, active)
+            is_synchronous = sync_mode_of(self._config, state).is_synchronous
+            sharing = step_tally.compare_orders(sharing, active, is_synchronous=is_synchronous)
         if data_checks.have_tolerated_differences(state, participants):
             sharing = replace(sharing, had_other_data=True)
         recipe = first.report.data.recipe

@@ -49,12 +49,14 @@ def settle(state: RunState, plan: Plan, survivors: Collection[int | None]) -> Sh
     )
 
 
-def compare_orders(sharing: Sharing, active: Sequence[Participant]) -> Sharing:
+def compare_orders(sharing: Sharing, active: Sequence[Participant], *, is_synchronous: bool) -> Sharing:
     """A script that has resumed without its generators has another order. It gets the run's from its next epoch on."""
     first = min(active, key=lambda one: one.machine in sharing.returned)
     if (leading := first.report.data.reading) is None:
         return sharing
-    is_comparable = leading.is_regular or first.report.data.recipe.counts_steps
+    # Scripts that have made every step together need no regular epochs to be at the same place.
+    are_in_lockstep = is_synchronous and not (sharing.returned or first.report.data.has_other_data)
+    is_comparable = are_in_lockstep or leading.is_regular or first.report.data.recipe.counts_steps
     seeds = {}
     had_other_data = sharing.had_other_data or not is_comparable
     for one in active:

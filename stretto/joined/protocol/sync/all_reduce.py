@@ -77,7 +77,7 @@ class GradientReducer:
         if work := contributions.find_work(offers, state.all_reduce):
             # These scripts compute further micro-batches, and come back. The others keep waiting.
             if script is not None and script.machine in work:
-                script.proceed(Proceed(recompute=work[script.machine]))
+                script.proceed(work[script.machine])
             return state
         verdict = contributions.judge(offers, state.all_reduce)
         if verdict.faulty:

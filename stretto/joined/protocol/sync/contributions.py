@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from statistics import median_low
 from typing import Final, NamedTuple, TypeAlias
 
-from stretto.hooks.gradient_messages import Gradients
+from stretto.hooks.gradient_messages import Gradients, Proceed
 from stretto.joined.protocol.events import GradientsJudged
 from stretto.joined.protocol.sharing import AllReduceState, Suspicion
 
@@ -41,7 +41,7 @@ class Verdict(NamedTuple):
     event: GradientsJudged
 
 
-def find_work(offers: Offers, state: AllReduceState) -> dict[int, tuple[int, ...]]:
+def find_work(offers: Offers, state: AllReduceState) -> dict[int, Proceed]:
     """Return who must first compute which further micro-batches: those of lost machines, then the suspect ones."""
     if not all(offer.can_recompute for offer in offers.values()):
         return {}
@@ -49,13 +49,14 @@ def find_work(offers: Offers, state: AllReduceState) -> dict[int, tuple[int, ...
     covered = {index for offer in offers.values() for index in offer.micro_batches}
     if missing := sorted(set(range(min(offer.count for offer in offers.values()))) - covered):
         takers = fastest_first[: len(missing)]
-        return {machine: tuple(missing[turn :: len(takers)]) for turn, machine in enumerate(takers)}
-    if _find_replaced(offers) or not is_each_once(offers):
+        return {machine: Proceed(recompute=tuple(missing[turn :: len(takers)])) for turn, machine in enumerate(takers)}
+    if any(offer.checks for offer in offers.values()) or not is_each_once(offers):
         return {}
     suspects = _find_suspects(offers, state.usual_norm)
     if not all(_is_left_to_scaler(offers[machine], state.suspects.get(machine, Suspicion())) for machine in suspects):
         checker = next(machine for machine in fastest_first if machine not in suspects)
-        return {checker: tuple(sorted(index for machine in suspects for index in offers[machine].micro_batches))}
+        indices = sorted(index for machine in suspects for index in offers[machine].micro_batches)
+        return {checker: Proceed(recompute=tuple(indices), checks=tuple(suspects))}
     return {}
 
 
@@ -84,10 +85,14 @@ def judge(offers: Offers, state: AllReduceState) -> Verdict:
 
 
 def _find_suspects(offers: Offers, usual_norm: float) -> list[int]:
-    finite = [offer.norm for offer in offers.values() if offer.fraction and math.isfinite(offer.norm)]
-    if not finite:
+    norms = [offer.norm for offer in offers.values() if offer.fraction]
+    finite = [norm for norm in norms if math.isfinite(norm)]
+    if len(norms) == 1 and len(offers) > 1:  # The last step of an epoch may have work for only one machine.
+        limit = _OUT_OF_LINE * usual_norm
+    elif finite:
+        limit = _OUT_OF_LINE * max(usual_norm, median_low(finite))
+    else:
         return []
-    limit = _OUT_OF_LINE * max(usual_norm, median_low(finite))
     return [machine for machine, x in offers.items() if not math.isfinite(x.norm) or 0 < limit < x.norm]
 
 
@@ -100,9 +105,8 @@ def _is_left_to_scaler(offer: Gradients, suspicion: Suspicion) -> bool:
 
 
 def _find_replaced(offers: Offers) -> dict[int, Gradients]:
-    """Return the machines whose micro-batches are also in a larger contribution, each with that one."""
-    whole = {machine: set(x.micro_batches) for machine, x in offers.items() if x.can_recompute and x.micro_batches}
-    return {machine: offers[other] for machine in whole for other in whole if whole[machine] < whole[other]}
+    """Return the machines whose micro-batches another one has recomputed, each with the contribution of that one."""
+    return {machine: offer for offer in offers.values() for machine in offer.checks if machine in offers}
 
 
 def _confirms(recomputed: Gradients, suspect: Gradients) -> bool:
