@@ -49,7 +49,7 @@ class Slices:
         return next(iter(self.find_latest(1)), None)
 
     def find_latest(self, count: int) -> list[float | None]:
-        """Return this machine's part of each of the last batches that the script has got; nothing if none was cut."""
+        """Return this machine's part of each of the last batches that the script has got; None for a whole one."""
         current = self._progress.latest
         end = 0 if current is None else current.discarded + current.drawn
         found = [] if current is None else current.order.slices[end - count : end]
@@ -68,7 +68,7 @@ class Slices:
         step = self._controller.completed_steps + 1 + ahead
         part = self._controller.assignment_for(step, self._controller.recipe.micro_batches)
         if not source.trains:
-            order.slices.append(part.slice_fraction)
+            order.slices.append(None)
             return batch
         own = part.slice(len(batch), size, number) if part.micro_batches else range(0)
         order.slices.append(len(own) / len(batch))

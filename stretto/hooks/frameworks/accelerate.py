@@ -146,6 +146,7 @@ class AccelerateAdapter:
             )
         self._accelerator = accelerator
         self._is_sharing = False
+        self._controller.begin_training()
         self._events = _LOAD
         self._sampler = self._latest_sampler
         self._rates = None

@@ -142,7 +142,7 @@ class StepController:
             self.division = self._division_of_run = self.wanted_division
 
     def begin_training(self, loaded_steps: int | None = None) -> None:
-        """The next optimizer step is the first that can change weights."""
+        """The next optimizer step is the first of a training, and can change weights."""
         self._has_begun = True
         self._calls = OptimizerCalls()
         if loaded_steps is not None:
