@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+from contextlib import suppress
 from pathlib import Path
 
 import torch
@@ -28,6 +29,7 @@ def train(command: list[str], victim: Path | None = None) -> str:
     output = ""
     shown = 0
     with subprocess.Popen(command, env=environ, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+        signal.signal(signal.SIGTERM, lambda *_: process.terminate())
         for line in process.stdout or ():
             output += line
             if (epoch := EPOCH.search(line)) and int(epoch["number"]) > shown:
@@ -37,12 +39,15 @@ def train(command: list[str], victim: Path | None = None) -> str:
                     kill(victim)
     if process.returncode or (result := RESULT.search(output)) is None:
         sys.exit(f"{output}\nthe training has not finished (exit code {process.returncode})")
+    if shown < KILL_AFTER_EPOCH:
+        sys.exit(f"{output}\nthe demo cannot read the log of this version of Transformers")
     return result[0]
 
 
 def kill(folder: Path) -> None:
     pid = int((folder / "pid").read_text())
-    os.kill(pid, signal.SIGKILL)
+    with suppress(ProcessLookupError):  # The training's output then shows why it has ended.
+        os.kill(pid, signal.SIGKILL)
     print(f"$ kill -9 {pid}    # machine {folder.name} is gone, and the others take over its micro-batches", flush=True)
 
 

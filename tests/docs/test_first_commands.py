@@ -63,7 +63,7 @@ def in_new_clone(tmp_path):
     environ |= {"HOME": str(home), "PATH": path, "XDG_STATE_HOME": str(home)}
 
     def run(*lines):
-        command = ["bash", "-ec", "\n".join(["exec 2>&1", *lines])]
+        command = ["timeout", "-k30", "1800", "bash", "-ec", "\n".join(["exec 2>&1", *lines])]
         ended = subprocess.run(command, cwd=clone, env=environ, stdout=subprocess.PIPE, text=True, check=False)
         print(f"$ {lines[-1]}\n{ended.stdout}")
         assert ended.returncode == 0
@@ -88,7 +88,7 @@ def test_in_a_new_clone_the_demo_ends_as_the_readme_shows(in_new_clone):
 def test_in_a_new_clone_the_quick_start_installs_and_joins(in_new_clone, tmp_path):
     """A backend that uv refuses keeps it away from the index of PyTorch."""
     said = in_new_clone("export UV_TORCH_BACKEND=unreachable", *INSTALL)
-    assert "default build" in said and "epoch 10: 45 steps" in said
+    assert "default build" in said and "epoch 10: 45 steps" in said and "all machines have the final model" in said
     assert len({(tmp_path / f"clone/out-{machine}/model.pt").read_bytes() for machine in (0, 1)}) == 1
 
 

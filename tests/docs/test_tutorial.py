@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import torch
 from support.launched_scripts import wait_until
 
 ROOT = Path(__file__).parents[2]
@@ -88,6 +89,8 @@ def follow(page: str, home: Path) -> str:
 def test_a_reader_with_one_machine_can_follow_the_tutorial(tmp_path: Path) -> None:
     losses = re.findall(r"test loss (\S+),", follow(TUTORIAL, tmp_path))
     assert len(losses) >= 3 and list(map(float, losses)) == pytest.approx([float(losses[0])] * len(losses), abs=2e-4)
+    first, killed = (torch.load(tmp_path / f"stretto-tutorial/out-{machine}/model.pt") for machine in (0, 1))
+    torch.testing.assert_close(killed, first, atol=0, rtol=0)
 
 
 @pytest.mark.proof

@@ -274,6 +274,20 @@ def test_a_pass_that_accumulates_gradients_or_that_a_framework_loads_ahead_stays
     assert len(run(accumulate).result) == len(run(load_ahead).result) == 7
 
 
+@pytest.mark.parametrize("has_gradients", [True, False])
+def test_a_batch_that_is_taken_before_the_training_is_equal_on_all_machines_or_is_reported(has_gradients):
+    def script(rank):
+        loader = LOADERS["shuffle"]()
+        with torch.set_grad_enabled(has_gradients):
+            first = next(iter(loader)).tolist()
+        rank.division.on_optimizer()
+        rank.train(loader)
+        return first
+
+    one, other = run_all(script)[:2]
+    assert any("has taken one batch" in line for line in one.said) == (one.result != other.result) == has_gradients
+
+
 def test_a_pass_without_a_step_is_reported_although_it_asks_for_no_batch_after_the_last():
     def script(rank):
         rank.train(loader := LOADERS["shuffle"]())
