@@ -34,6 +34,16 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 MAX_LENGTH = 4096
 MAX_DEPTH = 16
+_TEXTBOOK_STRATEGIES = {
+    "allreduce|sync(hronous)?(sgd)?": "allreduce",
+    "ringallreduce": "allreduce(ring)",
+    "treeallreduce": "allreduce(tree)",
+    "async(hronous)?(sgd)?|hogwild": "asp",
+    "ps|param(eter)?servers?": "bsp (synchronous), ssp(4) (bounded staleness) or asp (asynchronous)",
+    "fedavg|localsgd": "local_sgd(8), which averages the weights every 8 steps",
+    "bandit": "auto(bandit)",
+}
+"""What to write instead, by a pattern for the letters of a name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,6 +160,8 @@ def parse(text: str, kind: str) -> Any:
     """
     if len(text) > MAX_LENGTH:
         raise UsageError(f"a {kind} of {len(text)} characters is too long; the maximum is {MAX_LENGTH}")
+    if kind == "strategy":
+        _refuse_textbook_name(text.partition("(")[0].strip(), kind)
     reader = _Reader(text)
     value = reader.value(kind, 0)
     reader.end()
@@ -170,6 +182,22 @@ def parse_or_check(value: Any, kind: str) -> Any:
     if _kind_of(value) != kind:
         raise UsageError(f"{value} is not a {kind}; {_advice(value, kind)}")
     return value
+
+
+def _refuse_textbook_name(name: str, kind: str) -> None:
+    """Say what to write for a name from the literature. The most similar spelling is often another algorithm."""
+    if kind in _parts.get(name, ()):
+        return
+    letters = re.sub(r"[-_ ]", "", name).lower()
+    for pattern, instead in _TEXTBOOK_STRATEGIES.items():
+        if re.fullmatch(pattern, letters) and name not in _names_and_aliases(kind):
+            error = UnknownName(kind, name, names(kind))
+            error.args = (f"no {kind} is named {name!r}; write {instead}",)
+            raise error
+
+
+def _names_and_aliases(kind: str) -> list[str]:
+    return [*names(kind), *(alias for alias, its_kind in _aliases if its_kind == kind)]
 
 
 def _advice(value: Any, kind: str) -> str:
@@ -336,7 +364,7 @@ def _find(name: str, kind: str, *, is_argument: bool) -> tuple[_Part, dict[str, 
     if (name, kind) in _aliases and not (is_argument and by_kind):  # (an argument may be of any kind)
         return _aliases[name, kind]
     if by_kind is None:
-        known = [*names(kind), *(alias for alias, its_kind in _aliases if its_kind == kind)]
+        known = _names_and_aliases(kind)
         raise UnknownName("part", name, _parts) if is_argument else UnknownName(kind, name, known)
     return by_kind.get(kind) or next(iter(by_kind.values())), {}
 
