@@ -22,6 +22,7 @@ def _without_a_process(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(finished_job, "_WITHDRAWAL_SECONDS", 0)
     monkeypatch.setattr(finished_job, "atexit", SimpleNamespace(register=lambda _: None))
     monkeypatch.setattr(sys, "last_value", None, raising=False)
+    monkeypatch.setattr(sys, "exit", sys.exit)
 
 
 def finish(folder: Path, label: int) -> None:
@@ -62,6 +63,17 @@ def test_a_script_that_fails_after_its_training_has_not_finished(
     monkeypatch.setattr(sys, "last_value", OSError("the disk is full"))
     finish(tmp_path, 0)
     assert joins(tmp_path, 2)
+
+
+@pytest.mark.parametrize("code", [None, 0, 1, "the loss is too high"])
+def test_a_script_that_exits_with_an_error_has_not_finished(tmp_path: Path, code: int | str | None) -> None:
+    record = JobRecord(str(tmp_path), SECRET, 3, 0)
+    record.begin()
+    record.on_finished(True)
+    with pytest.raises(SystemExit):
+        sys.exit(code)
+    record.at_exit()
+    assert joins(tmp_path, 2) == bool(code)
 
 
 def test_a_script_that_is_stopped_in_its_second_training_has_not_finished(tmp_path: Path) -> None:

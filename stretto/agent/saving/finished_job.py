@@ -15,8 +15,9 @@ from __future__ import annotations
 import atexit
 import hmac
 import sys
+import threading
 import time
-from typing import Final
+from typing import Final, NoReturn
 
 from stretto.checkpoint.filesystem import open_file_system
 from stretto.core.logging import logger
@@ -41,6 +42,7 @@ class JobRecord:
         self._label = label
         self._own = f"agent-{label}"
         self._earned: list[str] = []
+        self._exits_with_error = False
         self._key = (location, job, label)
         _newest[self._key] = self
 
@@ -52,6 +54,7 @@ class JobRecord:
         except DataError as e:  # (the agent can still rejoin a running training)
             logger.warning(f"agent {self._label} cannot tell whether its job is finished, and tries to join: {e}")
         atexit.register(self.at_exit)
+        self._watch_exit()
 
     def on_finished(self, is_first: bool) -> None:
         """The agent has finished its training. Its script may still fail, for example while it saves the model."""
@@ -59,8 +62,20 @@ class JobRecord:
 
     def at_exit(self) -> None:
         """Write the files of this agent, unless the script has failed or has joined again."""
-        if getattr(sys, "last_value", None) is None and _newest[self._key] is self:
+        has_failed = self._exits_with_error or getattr(sys, "last_value", None) is not None
+        if not has_failed and _newest[self._key] is self:
             self._write(self._earned)
+
+    def _watch_exit(self) -> None:
+        """Wrap ``sys.exit()``, since Python does not tell the exit code to the functions of ``atexit``."""
+        previous = sys.exit
+
+        def watched(code: str | int | None = None, /) -> NoReturn:
+            if threading.current_thread() is threading.main_thread():
+                self._exits_with_error = code not in (None, 0)
+            previous(code)
+
+        setattr(sys, "exit", watched)  # noqa: B010
 
     def _is_late(self) -> bool:
         files = self._file_system.list_folder(self._folder)
