@@ -11,7 +11,7 @@ from stretto.workloads import text
 from stretto.workloads.readers import conll, texts
 from stretto.workloads.readers.choices import Choices
 from stretto.workloads.readers.files import decode
-from stretto.workloads.readers.words import describe_division
+from stretto.workloads.readers.words import describe_division, divide
 
 TABLES = {
     "gbk": "这个产品的质量很好，我们一家人都在使用,好评\n服务不好，等了一个星期也没有发货,差评\n"
@@ -85,6 +85,7 @@ def test_a_classifier_of_an_earlier_version_resumes_with_its_own_words(tmp_path:
             (row, False)
             for row in ("text,label", "\ufeffText,Label", "review,stars", "Total:,24", "合计,8条", "8,Grand Total")
         ),
+        *((row, False) for row in ("汇总,30", "好评 汇总,15", "集計,30", "요약,30", "合计,共30条", "Total rows,30")),
         *((row, True) for row in ("total,5", "what is my total,total", "a wrong label,label")),
     ],
 )
@@ -103,3 +104,47 @@ def test_the_totals_of_receipts_are_a_class_in_training_and_in_testing(tmp_path:
 def test_a_label_in_full_width_is_the_same_class(tmp_path: Path) -> None:
     (path := tmp_path / "x.csv").write_text("text,label\ngood,5\nfine,5\nbad,1\ngreat,５\n")
     assert set(texts.read(path)[0].labels) == {"1", "5"}
+
+
+@pytest.mark.parametrize("header", ["评论,标签", "Feedback,Mood", "\ufeffFeedback,Mood"])
+def test_a_repeated_header_with_unusual_names_is_no_class(tmp_path: Path, header: str) -> None:
+    (path := tmp_path / "x.csv").write_text(f"{header}\ngood,a\nfine,a\nbad,b\npoor,b\n" * 2)
+    assert texts.read(path)[0].labels == list("aabb" * 2)
+
+
+def test_a_first_row_that_repeats_like_the_others_is_data(tmp_path: Path) -> None:
+    (path := tmp_path / "x.csv").write_text("good,a\nbad,b\n" * 4)
+    assert texts.read(path)[0].labels == list("ab" * 4)
+
+
+def test_a_single_row_beside_large_classes_is_reported(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    (path := tmp_path / "x.csv").write_text("text,label\n" + "good,a\nbad,b\n" * 10 + "Razem,20")
+    texts.read(path)
+    assert "only one row, such as '20' for the text 'Razem'" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("encoding", "label"), [("GB18030", "好评"), ("CP932", "良い"), ("CP949", "긍정"), ("CP932", "ﾔﾏﾀﾞ ﾀﾛｳ")]
+)
+def test_the_advice_for_a_few_east_asian_words_has_their_encoding(encoding: str, label: str) -> None:
+    with pytest.raises(DataError, match=f"{encoding}, which gives '{label}'.*iconv -f (ENCODING|{encoding}) "):
+        decode(f"great product works well,{label}\n".encode(encoding) * 20, "x.csv")
+
+
+def test_escapes_marks_euros_and_tables_of_numbers_are_read() -> None:
+    weather = "2024-01-01,北京,晴,12.5\n2024-01-02,上海,阴,3\n" * 100
+    assert decode(weather.encode("gbk"), "x.csv") == weather
+    assert decode("良い".encode("iso2022_jp"), "x.csv") == "良い"
+    assert decode("\ufeff好评".encode("gb18030"), "x.csv") == "好评"
+    assert decode(TABLES["gbk"].encode("gbk") + b"5\x80", "x.csv") == TABLES["gbk"] + "5€"
+
+
+@pytest.mark.parametrize("other", ["张伟，北京，上海。", "张伟 在 北京 工作"])
+def test_a_line_without_spaces_is_divided_beside_divided_ones(other: str) -> None:
+    words = ["张伟", "在", "北京", "工作", "。"]
+    assert divide([other, "".join(words)], describe_division([*words, "上海"]))[1] == words
+
+
+def test_the_advice_for_a_few_accents_has_the_western_encoding() -> None:
+    with pytest.raises(DataError, match="WINDOWS-1252, which gives 'don\u2019t"):
+        decode(b"don\x92t it\x92s\n" * 30, "x.csv")

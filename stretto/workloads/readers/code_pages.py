@@ -9,7 +9,7 @@ from __future__ import annotations
 import codecs
 import re
 import shlex
-from contextlib import suppress
+import unicodedata
 from pathlib import Path
 from typing import Final
 
@@ -17,7 +17,7 @@ from stretto.core.logging import logger
 from stretto.errors import DataError
 
 _EAST_ASIAN: Final = {
-    "gb18030": ("GB18030",),
+    "gb18030": ("GB18030", "GBK"),
     "big5": ("CP950", "BIG5-HKSCS"),
     "big5hkscs": ("CP950", "BIG5-HKSCS"),
     "shift_jis": ("CP932",),
@@ -27,6 +27,17 @@ _EAST_ASIAN: Final = {
     "cp949": ("CP949",),
 }
 """What to read a detected encoding as: first the superset that Windows writes. Python and iconv know these names."""
+_COMMON: Final = {
+    "GB18030": ("gb2312", b"\xb0", b"\xd8"),
+    "GBK": ("gb2312", b"\xb0", b"\xd8"),
+    "CP949": ("euc_kr", b"\xb0", b"\xc9"),
+    "CP932": ("euc_jp", b"\x8e", b"\xd0"),
+    "CP950": ("big5", b"\xa4", b"\xc7"),
+    "EUC-JP": ("euc_jp", b"\xa1", b"\xd0"),
+}
+"""The national standard behind an encoding, and the range in which that has the letters of everyday use."""
+_GARBLED: Final = re.compile("[\x80-\u024f\u2010-\u25ff]{4}|[\x80-\x9f\ue000-\uf8ff]")
+"""A run of accents and signs, or a character that nobody types."""
 _LEAST_CONFIDENCE: Final = 0.2
 """About what five short lines of Chinese reach."""
 _FEWEST_BYTES: Final = 40
@@ -45,27 +56,83 @@ def decode_code_page(content: bytes, name: str, at: int) -> str:
     if _is_mostly_utf8(sample) or any(map(_is_east_asian_utf8, lines)):
         raise DataError(f"{problem}, unlike other text in the file; correct that line, or save each part as UTF-8")
     encodings, is_certain = _detect(sample)
+    detected = _readings(content, encodings)
+    if not (detected and is_certain):
+        raise DataError(f"{problem}{_advice(name, _plausible_readings(content, detected))}")
+    encoding, text = next(iter(detected.items()))
+    logger.warning("%s is read as %s; if %r is wrong, save the file as UTF-8", name, encoding, _excerpt(text))
+    return text
+
+
+def _readings(content: bytes, encodings: tuple[str, ...]) -> dict[str, str]:
+    """Returns the first of the encodings that fits the whole file, if any, with its text."""
     for encoding in encodings:
-        with suppress(UnicodeDecodeError):
-            text = content.decode(encoding)
-            if not is_certain:
-                raise DataError(f"{problem}; {_advice(name, encoding, text)}")
-            logger.warning("%s is read as %s; if %r is wrong, save the file as UTF-8", name, encoding, _excerpt(text))
-            return text
-    raise DataError(f"{problem}, and no other encoding fits the whole file; save it as UTF-8")
+        try:
+            return {encoding: _decode_gbk(content) if encoding == "GBK" else content.decode(encoding)}
+        except UnicodeError:
+            continue
+    return {}
+
+
+def _decode_gbk(content: bytes) -> str:
+    """Windows and iconv have € at byte 0x80, and Python does not. Other invalid bytes fail in ``encode()``."""
+    return content.decode("gbk", "surrogateescape").replace("\udc80", "€").encode().decode()
+
+
+def _plausible_readings(content: bytes, detected: dict[str, str]) -> dict[str, str]:
+    """Returns encodings by their previews. A few East Asian words are too little for chardet, so all are tried."""
+    common: dict[str, str] = {}
+    for encoding in _COMMON:
+        text = _readings(content, (encoding,)).get(encoding, "")
+        if _has_common_letters(text, encoding):
+            common.setdefault(_excerpt(text), encoding)
+    if not re.search(rb"[\x80-\xff]{3}", content):  # (a few accents are too little, too)
+        detected = detected | _readings(content, ("WINDOWS-1252",))
+    guess = {_excerpt(text): encoding for encoding, text in detected.items() if not _GARBLED.search(_excerpt(text))}
+    return common | guess if _COMMON.keys().isdisjoint(detected) else guess | common
+
+
+def _has_common_letters(text: str, encoding: str) -> bool:
+    """Returns whether nearly all letters are in everyday use. A wrong encoding gives rare ones, or stray marks."""
+    standard, first, end = _COMMON[encoding]
+    others = re.sub(r"[\0-\x7f]+", " ", text)[:2000]
+    if re.search("[\x80-\x9f\u3099\u309a\ue000-\uf8ff]", unicodedata.normalize("NFKC", others)):
+        return False
+    codes = [letter.encode(standard, "ignore") for letter in others if letter.isalpha()]
+    return sum(first <= code < end for code in codes) > 0.8 * len(codes)
 
 
 def _detect(sample: bytes) -> tuple[tuple[str, ...], bool]:
     """Returns the encodings to try, and whether they are certain enough to be used."""
     import chardet  # noqa: PLC0415  few files need its models
 
-    guesses = (chardet.detect(x, prefer_superset=True, no_match_encoding=None) for x in (sample, _plain_big5(sample)))
+    samples = dict.fromkeys((sample, _plain_big5(sample), _plain_gbk(sample)))
+    guesses = (chardet.detect(x, prefer_superset=True, no_match_encoding=None) for x in samples)
     found = max(guesses, key=lambda guess: guess["confidence"])
     if found["encoding"] is None:
         return (), False
     supersets = _EAST_ASIAN.get(codecs.lookup(found["encoding"]).name, ())
-    is_clear = found["confidence"] >= _LEAST_CONFIDENCE and sum(byte > 127 for byte in sample) >= _FEWEST_BYTES
-    return supersets or (found["encoding"].upper(),), bool(supersets) and is_clear
+    if not supersets:
+        return (found["encoding"].upper(),), False
+    is_clear = found["confidence"] >= _LEAST_CONFIDENCE or _is_far_ahead(sample, supersets)
+    return supersets, is_clear and sum(byte > 127 for byte in sample) >= _FEWEST_BYTES
+
+
+def _is_far_ahead(sample: bytes, supersets: tuple[str, ...]) -> bool:
+    """Returns whether no other encoding comes close. A table that repeats a few words never has a high confidence."""
+    import chardet  # noqa: PLC0415
+
+    own, others = [0.0], [0.0]
+    for guess in chardet.detect_all(b" ".join(re.findall(rb"[\x80-\xff][\x40-\xff]*", sample)), ignore_threshold=True):
+        is_own = _EAST_ASIAN.get(codecs.lookup(guess["encoding"] or "ascii").name) == supersets
+        (own if is_own else others).append(guess["confidence"])
+    return max(own) >= max(_LEAST_CONFIDENCE / 2, 5 * max(others))
+
+
+def _plain_gbk(sample: bytes) -> bytes:
+    """Leaves out the € of Windows, with which chardet rules GBK out."""
+    plain = sample.decode("gbk", "surrogateescape").replace("\udc80", "").encode("gbk", "surrogateescape")
+    return plain if _has_common_letters(plain.decode("gbk", "ignore"), "GBK") else sample
 
 
 def _plain_big5(sample: bytes) -> bytes:
@@ -96,9 +163,15 @@ def _describe(content: bytes, name: str, at: int) -> str:
     return f"{name}, line {line}: the character after {before!r} is not UTF-8 (byte {content[at]:02x})"
 
 
-def _advice(name: str, encoding: str, text: str) -> str:
+def _advice(name: str, encodings: dict[str, str]) -> str:
+    """Returns the end of the error, given encodings by their previews. Only the user can choose among several."""
+    if not encodings:
+        return ", and no other encoding fits the whole file; save it as UTF-8"
+    previews = ", or ".join(f"{encoding}, which gives {preview!r}" for preview, encoding in encodings.items())
+    first, *others = encodings.values()
+    condition, encoding = ("with the encoding whose", "ENCODING") if others else ("if that", first)
     return (
-        f"it may be {encoding}, which gives {_excerpt(text)!r}. Save the file as UTF-8, or if that text is right: "
+        f"; it may be {previews}. Save the file as UTF-8, or {condition} text is right: "
         f"iconv -f {encoding} -t UTF-8 {shlex.quote(name)} > utf8{Path(name).suffix}"
     )
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import codecs
 import gzip
+import re
 import zlib
 from pathlib import Path
 from typing import Final
@@ -35,6 +36,7 @@ _BYTE_ORDER_MARKS: Final = (
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
+    (b"\x84\x31\x95\x33", "gb18030"),
 )
 
 
@@ -82,7 +84,7 @@ def decode(content: bytes, name: str) -> str:
     encoding = next((encoding for mark, encoding in _BYTE_ORDER_MARKS if content.startswith(mark)), None)
     encoding = encoding or _encoding_without_mark(content, name)
     try:
-        return content.decode(encoding)
+        return content.decode(encoding).removeprefix("\ufeff")
     except UnicodeDecodeError as e:
         if encoding != "utf-8":
             raise DataError(f"{name} begins like {encoding.upper()} but is not valid: {e}; save it as UTF-8") from e
@@ -90,10 +92,10 @@ def decode(content: bytes, name: str) -> str:
 
 
 def _encoding_without_mark(content: bytes, name: str) -> str:
-    """Returns UTF-8, or UTF-16 if every other byte of the beginning is mostly zero."""
+    """Returns UTF-8, ISO-2022-JP if it has its escapes, or UTF-16 if every other byte is mostly zero."""
     begin = content[:4096]
     if b"\0" not in begin:
-        return "utf-8"
+        return "iso-2022-jp-ext" if content.isascii() and re.search(rb"\x1b(\$[@B]|\(I)", content) else "utf-8"
     even, odd = (begin[i::2].count(0) / max(1, len(begin) // 2) for i in (0, 1))
     if max(even, odd) > 0.5 and min(even, odd) < 0.1:
         return "utf-16-be" if even > odd else "utf-16-le"

@@ -38,10 +38,12 @@ LABEL: Final = Role(
 )
 ROLES: Final = (TEXT.name, LABEL.name, TRAIN, TEST)
 _TOTAL: Final = re.compile(
-    r"(grand |sub ?)?totals?|sum|summe|gesamt(ergebnis)?|total g[eé]n[eé]ral|totale|итого"
-    r"|[合总總総小共] ?[计計]|총?합계|[총소]계"
+    r"(grand |sub ?)?totals?( rows| count)?|sum|summe|gesamt(ergebnis)?|total g[eé]n[eé]ral|totale|итого"
+    r"|[合总總総小共] ?[计計]|計|[总總総][数數和]|(.+ )?(汇总|[彙匯加]總|合計|集計|요약)|총? ?합 ?계|[총소] ?계"
 )
-"""How spreadsheets and people name a row of totals."""
+"""How spreadsheets and people name a row of totals. In a subtotal, Excel puts the name of the group first."""
+_LARGE_CLASS: Final = 10
+"""Beside classes with this many rows, one with a single row is suspect."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +80,7 @@ def read(path: Path, choices: Choices = NONE) -> tuple[LabeledTexts, LabeledText
         log_use(parts.dev[0].name, "not used")
     spelling = _spellings(train.labels + (test.labels if test else []), classes, train.name)
     train = replace(train, labels=[spelling[name] for name in train.labels])
+    _warn_of_single_rows(train, classes)
     return train, test and replace(test, labels=[spelling[name] for name in test.labels]), later
 
 
@@ -158,7 +161,20 @@ def _begins_with_label(table: Table, choices: Choices) -> bool:
         label = _with_fewer_values(table)
     else:
         return False
-    return table.header[label] != "" and table.header[label] in table.column(label)
+    return table.header[label] != "" and _is_first_label_shared(table, label)
+
+
+def _is_first_label_shared(table: Table, label: int) -> bool:
+    """Copies of the first row may be repeated headers. They count only if the other rows repeat about as often."""
+    first = tuple(table.header)
+    rows = Counter(tuple(field.lstrip("\ufeff") for field in row) for row in table.rows)
+    copies = rows.pop(first, 0)
+    if any(row[label] == first[label] for row in rows):
+        return True
+    if not rows:
+        return copies > 0
+    sizes = Counter(row[label] for row in rows.elements())
+    return rows.total() > len(rows) and 2 * copies >= statistics.median(sizes.values())
 
 
 def _with_fewer_values(table: Table) -> int:
@@ -216,8 +232,22 @@ def _classes_of_totals(table: Table, label: int, sizes: Counter[str]) -> list[st
 
 def _is_total(row: list[str]) -> bool:
     """Returns whether a row has a word such as Total, and otherwise only numbers, perhaps with a unit."""
-    words = [field for field in row if not re.fullmatch(r"\W*(\d[\d\W]*\w{0,8})?", field)]
+    words = [field for field in row if not re.fullmatch(r"\W*([共全計총]? ?\d[\d\W]*\w{0,8})?", field)]
     return len(words) == 1 and _TOTAL.fullmatch(simplify(words[0][:40])) is not None
+
+
+def _warn_of_single_rows(train: LabeledTexts, classes: Collection[str]) -> None:
+    """No list has all words for totals and columns, but such a row is usually alone in its class."""
+    sizes = Counter(train.labels)
+    single = [name for name, size in sizes.items() if size == 1 and name not in classes]
+    if single and statistics.median([size for size in sizes.values() if size > 1] or [0]) >= _LARGE_CLASS:
+        logger.warning(
+            "%s has %s with only one row, such as %r for the text %r; remove the row if it is a total or a header",
+            train.name,
+            counted(len(single), "label"),
+            shorten(single[0]),
+            shorten(train.texts[train.labels.index(single[0])]),
+        )
 
 
 def _single_label(field: str, table: Table, column: int) -> str:

@@ -16,6 +16,8 @@ _UNSPACED: Final = (
     "\u3005-\u3007\u3040-\u30ff\u3400-\u9fff\uf900-\ufaff\uff66-\uff9f\U00020000-\U0003ffff"  # Chinese, Japanese
 )
 _HAS_UNSPACED: Final = re.compile(f"[{_UNSPACED}]")
+_HAS_GAP: Final = re.compile(rf"[{_UNSPACED}]\s+(?:[{_UNSPACED}]|[^\w\s])")
+"""A space that ordinary writing lacks, unlike those around Latin words."""
 _MOST_WORDS: Final = 30_000
 _LONGEST: Final = 20
 """Characters of a known word."""
@@ -45,10 +47,22 @@ def divide(lines: Sequence[str], metadata: Mapping[str, Any]) -> list[list[str]]
     division = metadata.get(_DIVISION) or describe_division(metadata.get("words", ()))[_DIVISION]
     known = set(division["words"])
     has_spaces = 2 * sum(len(line.split()) > 1 for line in lines) > len(lines)
-    if known and (_are_divided(spaced, known) or (has_spaces and _are_short(spaced))):
-        return spaced
+    most_are_divided = bool(known) and (_are_divided(spaced, known) or (has_spaces and _are_short(spaced)))
     piece = re.compile(r"\S") if division["by_character"] else _word_pattern(_UNSPACED)
-    return [[word for part in line.split() for word in _longest_matches(piece.findall(part), known)] for line in lines]
+
+    def words_of(line: str, given: list[str]) -> list[str]:
+        if _is_line_divided(line, given, known, most_are_divided=most_are_divided):
+            return given
+        return [word for part in line.split() for word in _longest_matches(piece.findall(part), known)]
+
+    return list(map(words_of, lines, spaced))
+
+
+def _is_line_divided(line: str, words: Sequence[str], known: Collection[str], *, most_are_divided: bool) -> bool:
+    """A file can mix both kinds of lines, so the others decide only about one that could be divided."""
+    if _HAS_GAP.search(line):
+        return most_are_divided or (bool(known) and _are_divided([words], known))
+    return most_are_divided and all(word in known or _are_short([[word]]) for word in words)
 
 
 def at_spaces(line: str) -> list[str]:
