@@ -255,7 +255,7 @@ def accelerate(model):
                     loss = model(**batch)["loss"]
                 if not (T.twist == "skips" and steps and batch["input_ids"][0, 0] < 3):
                     accelerator.backward(loss)
-                if accelerator.sync_gradients and T.optimizers == 1:
+                if (accelerator.sync_gradients and T.optimizers == 1) or T.twist == "clips early":
                     accelerator.clip_grad_norm_(model.parameters(), 0.7)
                 for optimizer in [optimizers[number // T.accumulate % 2]] if T.twist == "turns" else optimizers:
                     optimizer.step()

@@ -89,6 +89,7 @@ def test_a_training_is_that_of_the_script_alone_or_says_what_differs(compare, se
         {"twist": "hard sample", "samples": 150},
         {"precision": "scaled", "failure": "restart", "epochs": 5},
         *({"loop": loop, "trains_twice": True} for loop in ("trainer", "accelerate", "lightning")),
+        {"loop": "accelerate", "trains_twice": True, "order": "stream"},
         {"loop": "accelerate", "twist": "skips"},
         {"loop": "lightning", "order": "stream", "samples": 44},
         {"loop": "lightning", "twist": "scheduled accumulation"},
@@ -139,6 +140,12 @@ def test_a_script_that_returns_with_other_data_is_refused(compare):
 def test_state_that_changes_with_each_micro_batch_withdraws_the_claim(compare, loop, twist, name):
     said = compare(loop=loop, twist=twist).said
     assert f"{WARNING}: {name} changes" in said and CLAIM not in said
+
+
+@pytest.mark.proof
+def test_clipping_between_micro_batches_withdraws_the_claim(compare):
+    said = compare(loop="accelerate", twist="clips early").said
+    assert f"{WARNING}: the script clips" in said and CLAIM not in said
 
 
 @pytest.mark.proof

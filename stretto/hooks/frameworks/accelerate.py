@@ -7,6 +7,7 @@ does.
 
 from __future__ import annotations
 
+import operator
 import re
 import sys
 from collections.abc import Callable, Iterator
@@ -16,10 +17,12 @@ from typing import Any, Final
 
 import torch
 from torch.optim.lr_scheduler import LRScheduler
+from torch.utils.data import IterableDataset
 
 from ..data.digests import length_of
 from ..data.random_streams import is_main_thread
 from ..data.sources import sampler_of
+from ..script.gradients import parameters_of
 from ..shared.errors import UsageError
 from ..shared.reasons import Cause, because
 from ..shared.recipes import Recipe
@@ -36,6 +39,8 @@ _OTHER: Final = "x"
 _REGULAR_STEP: Final = re.compile("(labs)*la(bs?)?")
 _MISSED_STEPS: Final = 4
 _IDLE_STEPS: Final = 8
+_LATER_SAMPLER: Final = object()
+"""Matches no loader. A later training may use the same loader again, which must then feed a whole step."""
 _SAVING: Final = ("save_state", "save_model", "get_state_dict")
 _ENDING: Final = ("wait_for_everyone", "unwrap_model", "save")
 """Some scripts call these in each step, so they exchange weights only after the loop.
@@ -51,6 +56,8 @@ class AccelerateAdapter:
         self._accelerator: Any = None
         self._events: str | None = ""
         """A letter for each thing that the loop has done in its first step; None once that step is judged."""
+        self._versions: list[int] = []
+        self._clips_early = False
         self._is_sharing = False
         """Whether the first step was regular, so that the loader now yields only this machine's micro-batches."""
         self._sampler: object = None
@@ -81,7 +88,7 @@ class AccelerateAdapter:
             return
         replace(kind, "__init__", self._construct)
         replace(kind, "_do_sync", self._accumulate)
-        replace(kind, "backward", partial(self._note_call, _BACKWARD))
+        replace(kind, "backward", self._backward)
         replace(module.AcceleratedOptimizer, "step", self._step)
         replace(kind, "unscale_gradients", self._reduce_first)  # (Accelerate's clipping calls it)
         asks = kind.sync_gradients
@@ -101,7 +108,7 @@ class AccelerateAdapter:
             self._accelerator = accelerator
             self._context.data.on_recipe(Recipe(framework=_NAME, micro_batches=batches))
         elif self._is_sharing and not self._is_in_loop:
-            self._sampler = object()  # A later training may use the same loader, which must then feed a whole step.
+            self._sampler = _LATER_SAMPLER
 
     # The first step
 
@@ -119,6 +126,17 @@ class AccelerateAdapter:
     def _note_call(self, event: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         result = original(*args, **kwargs)
         self._note(event)
+        return result
+
+    def _backward(self, original: Callable[..., Any], accelerator: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """If the script writes all gradients between two micro-batches, it clips a sum that no machine will have."""
+        if self._events is None or self._controller.is_run_by_trainer:
+            return self._note_call(_BACKWARD, original, accelerator, *args, **kwargs)
+        versions = _read_versions(accelerator)
+        if len(versions) == len(self._versions) > 1 and all(map(operator.gt, versions, self._versions)):
+            self._clips_early = True
+        result = self._note_call(_BACKWARD, original, accelerator, *args, **kwargs)
+        self._versions = [] if accelerator.gradient_state.sync_gradients else _read_versions(accelerator)
         return result
 
     def _accumulate(self, original: Callable[..., None], accelerator: Any, /, *args: Any, **kwargs: Any) -> None:
@@ -168,6 +186,8 @@ class AccelerateAdapter:
         self._events = None
         if events is None or self._controller.recipe.framework != _NAME:
             return
+        if self._clips_early and self._controller.shares_steps:
+            self._controller.note_deviation(because(Cause.CLIPS_EARLY))
         # Several optimizers may take turns by the number of the batch, which the loop would count wrongly.
         optimizers = vars(self._accelerator).get("_optimizers", ())
         take_turns = len(optimizers) > 1 and 0 < len(self._stepped) < len(optimizers)
@@ -188,6 +208,8 @@ class AccelerateAdapter:
     def _iterate(self, original: Callable[..., Iterator[Any]], loader: Any) -> Iterator[Any]:
         if self._controller.is_run_by_trainer or not torch.is_grad_enabled():
             return original(loader)
+        if self._sampler is _LATER_SAMPLER and isinstance(loader.dataset, IterableDataset):
+            self._context.data.name_training(loader)  # (otherwise only the script's first stream would train)
         return self._follow_loader(original(loader), loader)
 
     def _begin_epoch(self, sampler: object) -> None:
@@ -323,3 +345,9 @@ class AccelerateAdapter:
                     "exchange. Call it on all ranks to avoid that"
                 )
         return original(*args, **kwargs)
+
+
+def _read_versions(accelerator: Any) -> list[int]:
+    """Return how often each gradient was written in place."""
+    parameters = parameters_of(vars(accelerator).get("_optimizers", ()))
+    return [p.grad._version for p in parameters if p.grad is not None]  # noqa: SLF001

@@ -49,6 +49,7 @@ class Cause(Message, Enum):
     MISMATCHED_MICRO_BATCHES = auto()
     UNREDUCED_STEP = auto()
     DOUBTFUL_GRADIENTS = auto()
+    CLIPS_EARLY = auto()
     UNCOUNTED_TOKENS = auto()
 
     # Why a machine is left out

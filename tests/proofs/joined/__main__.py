@@ -54,7 +54,7 @@ def describe(alone, results):
         return f"is refused after {joined['batches']} of {alone['batches']} batches", "", "", ""
     shortfalls = list(find_shortfalls(alone, joined))
     if joined["verdict"] == "warned":
-        shortfalls.append("evaluates a share, with a warning")
+        shortfalls.append("evaluates a shard, with a warning")
     outcome = "works" if has_recipe(alone) else "runs"
     if shortfalls:
         outcome = f"runs, but {', and '.join(shortfalls)}"

@@ -42,6 +42,7 @@ _SENTENCES: Final = {
     Cause.MISMATCHED_MICRO_BATCHES: "step {:,} did not have each of its micro-batches exactly once",
     Cause.UNREDUCED_STEP: "the optimizer of step {:,} used gradients that were not all-reduced",
     Cause.DOUBTFUL_GRADIENTS: "the gradients of machine {} were far out of line in several steps up to step {:,}",
+    Cause.CLIPS_EARLY: "the script clips or edits its gradients while accelerator.sync_gradients is false",
     Cause.UNCOUNTED_TOKENS: "this Trainer does not tell the tokens of a slice, so slices count by their samples",
     Cause.WRONG_GRADIENTS: "it computes other gradients than another machine from the same samples; check its hardware",
     Cause.SAVED: "{}",
