@@ -26,6 +26,7 @@ from ..script.gradients import parameters_of
 from ..shared.errors import UsageError
 from ..shared.reasons import Cause, because
 from ..shared.recipes import Recipe
+from ..shared.torch_internals import count_writes
 from .context import AdapterContext, MicroBatchQueue, counts_batches_itself
 from .patching import replace
 
@@ -350,4 +351,4 @@ class AccelerateAdapter:
 def _read_versions(accelerator: Any) -> list[int]:
     """Return how often each gradient was written in place."""
     parameters = parameters_of(vars(accelerator).get("_optimizers", ()))
-    return [p.grad._version for p in parameters if p.grad is not None]  # noqa: SLF001
+    return [count_writes(p.grad) for p in parameters if p.grad is not None]
