@@ -82,7 +82,8 @@ def draw(seed):
         evaluates=rng.random() < 0.4,
         trains_twice=rng.random() < 0.2,
         victim=rng.randrange(machines),
-        failure_at=rng.randint(7, 9),
+        # A script that fails in its first two steps ends the run. Under Accelerate, the first one is whole.
+        failure_at=rng.randint(7, 9) + (accumulate if loop == "accelerate" else 0),
     )
     if rng.random() < 0.3 or (loop == "trainer" and training.order == "stream"):
         training = replace(training, last_step=training.steps - 1)
