@@ -12,6 +12,7 @@ from typing import Final, NamedTuple, TypeAlias
 from .data_messages import DataOrder, DataState, Shortfall
 from .encoding import Message
 from .gradient_messages import CopyGradients, Proceed
+from .leader_messages import Briefing, Interrupt
 from .shared.assignments import Assignment
 from .shared.reasons import Reason
 
@@ -22,6 +23,8 @@ STEPS: Final = 0
 HAS_STEPPED: Final = 1
 HEARTBEAT: Final = 2
 """A number that changes while any rank shows signs of life."""
+IS_UNFINISHED: Final = 3
+"""Whether a framework has begun a training that has neither reached its end, nor was stopped by the leader."""
 CHECKSUMS: Final = range(128, HEADER_BYTES // 8)
 """A number for each rank: the checksum of the model with which it has ended, or 0."""
 
@@ -286,4 +289,6 @@ Order: TypeAlias = (
     | Resume
     | Proceed
     | Refuse
+    | Briefing
+    | Interrupt
 )

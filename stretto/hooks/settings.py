@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from .encoding import Message
+from .leader_messages import Briefing
 
 VARIABLE: Final = "STRETTO_JOIN"
 """Holds the :class:`Settings` as JSON. ``script/startup/sitecustomize.py`` has this name too."""
@@ -64,3 +65,4 @@ class Settings(Message):
     all_reduces: bool = False
     store_port: int = 0
     parent_has_optimizer: bool = False
+    briefing: Briefing = field(default_factory=Briefing)

@@ -155,6 +155,14 @@ class SavedReplica(Struct):
     is_stalled: bool = field(default=False, name="is_late")
     was_stalled: bool = field(default=False, name="was_late")
     is_behind: bool = field(default=False, name="is_passing")
+    admitted_at: int = 0
+
+
+class SavedDecision(Struct):
+    action: str
+    training: int
+    global_step: int
+    batch_size: int = 0
 
 
 class SavedCadence(Struct, frozen=True):
@@ -183,6 +191,8 @@ class SavedState(Struct):
     data: SavedLedger = SavedLedger()
     inputs: SavedComparison = SavedComparison()
     last_step: int | None = None
+    decisions: tuple[SavedDecision, ...] = ()
+    values: dict[str, str] = {}
     sharing: SavedSharing = SavedSharing()
     all_reduce: SavedAllReduce = field(default=SavedAllReduce(), name="sums")
 

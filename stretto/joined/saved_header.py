@@ -10,6 +10,7 @@ import msgspec
 from msgspec import Struct
 
 from stretto.hooks.data_messages import Reading
+from stretto.hooks.leader_messages import Decision
 from stretto.hooks.messages import Buffer
 from stretto.hooks.shared.assignments import Assignment
 from stretto.hooks.shared.reasons import Cause, because
@@ -55,6 +56,7 @@ _SAVED_TYPES: Final[dict[type, type]] = {
     RunState: saved.SavedState,
     Cadence: saved.SavedCadence,
     ReplicaProgress: saved.SavedReplica,
+    Decision: saved.SavedDecision,
     Ledger: saved.SavedLedger,
     Shard: saved.SavedShard,
     Reader: saved.SavedReader,

@@ -105,7 +105,7 @@ def test_the_last_run_counts_until_a_machine_has_other_gpus(host, begin):
 @pytest.mark.parametrize("survivor", [0, 1])
 def test_a_resume_keeps_its_shares_if_one_machine_knows_them(host, begin, survivor, monkeypatch):
     monkeypatch.setattr("stretto.joined.machine.host.RunningScript", Mock())
-    host(survivor).start_script(survivor, config(3, 1))  # as a replacement does
+    host(survivor).start_script(survivor, config(3, 1), Mock())  # as a replacement does
     found = [host(machine).find_speed() for machine in (0, 1)]
     assert begin(*found, resumes=True)[0] == [(), (3, 1)]
     assert begin(*reversed(found), resumes=True)[0] == [(), (1, 3)]

@@ -10,6 +10,7 @@ import pytest
 
 from stretto.core.linux import has_exited
 from stretto.errors import UsageError
+from stretto.hooks.leader_messages import Briefing
 from stretto.hooks.settings import VARIABLE, Options
 from stretto.joined.launch import Launch
 from stretto.joined.machine.memory import SharedMemory
@@ -42,7 +43,13 @@ def start(tmp_path, monkeypatch):
         Path("train.py").write_text(code)
         words = tuple(shlex.split(line.replace("python", sys.executable)))
         started.append(
-            RunningScript(Launch(command=words, **options), RunConfig(options=Options(), machines=2), 0, SharedMemory())
+            RunningScript(
+                Launch(command=words, **options),
+                RunConfig(options=Options(), machines=2),
+                0,
+                SharedMemory(),
+                Briefing(),
+            )
         )
         return started[-1]
 

@@ -12,6 +12,7 @@ from .accelerate import AccelerateAdapter
 from .context import AdapterContext
 from .foreign_optimizers import ForeignOptimizers
 from .lightning import LightningAdapter
+from .optuna import OptunaAdapter
 from .transformers import TrainerAdapter
 
 
@@ -21,4 +22,5 @@ def install(rank: Rank, data: RankData, options: Options, say: Callable[[str], N
     when_imported("accelerate.accelerator", fall_back(AccelerateAdapter(context).patch, say))
     for package in ("lightning.pytorch", "pytorch_lightning"):
         when_imported(f"{package}.trainer.trainer", fall_back(LightningAdapter(context).patch, say))
+    when_imported("optuna.trial", fall_back(OptunaAdapter(context).patch, say))
     ForeignOptimizers(rank.step_with_scaler).install(say)

@@ -45,9 +45,19 @@ class AdapterContext:
         try:
             yield
             self.rank.before_save()
+            self.rank.end_training()
+        except Exception:  # (the script may catch it, as that of a pruned trial)
+            self.rank.end_training()
+            raise
         finally:
             self.controller.leave_trainer()
             self.data.on_recipe(Recipe())
+
+    def locate(self, ended_epoch: int | None) -> str:
+        """Name the script's place in its training. Divided epochs may end after other steps on each machine."""
+        if ended_epoch is None or self.controller.shares_steps:
+            return f"after step {self.controller.global_step}"
+        return f"after epoch {ended_epoch}"
 
     def begin_step(self, count: int, *, scales_loss: bool = False) -> StepPlan:
         if not self.controller.completed_steps:

@@ -14,6 +14,8 @@ import torch
 from ..settings import ALLREDUCE
 from ..shared.recipes import Recipe
 from .context import AdapterContext, MicroBatchQueue
+from .lightning_control import SharedControl
+from .lightning_loggers import Loggers
 from .patching import replace, replaced
 
 _NAME: Final = "Lightning"
@@ -37,15 +39,19 @@ class LightningAdapter:
     def __init__(self, context: AdapterContext) -> None:
         self._context = context
         self._calls: Any = None
+        self._loggers: Loggers
 
     def patch(self, module: Any) -> None:
         if self._context.knows(_NAME, (module.Trainer, "_run"), (module, "call")):
             self._calls = module.call
+            self._loggers = Loggers(self._context.rank.leader, _package_of(module.call))
             replace(module.Trainer, "_run", self._run)
 
     def _run(self, original: Callable[..., Any], trainer: Any, model: Any, /, *args: Any, **kwargs: Any) -> Any:
+        self._loggers.patch(map(type, trainer.loggers))
         if trainer.state.fn != "fit" or self._context.controller.is_run_by_trainer or not self._knows(trainer):
             return original(trainer, model, *args, **kwargs)
+        self._context.rank.leader.begin_training()
         with self._context.run_by_trainer(), _Fitting(self._context, trainer, model).follow(self._calls):
             return original(trainer, model, *args, **kwargs)
 
@@ -57,6 +63,10 @@ class LightningAdapter:
             (self._calls, "_call_callback_hooks"),
             (self._calls, "_call_lightning_module_hook"),
         )
+
+
+def _package_of(calls: Any) -> str:
+    return str(calls.__name__).removesuffix(".trainer.call")
 
 
 def _is_one_of(callback: object, names: set[str]) -> bool:
@@ -78,6 +88,7 @@ class _Fitting:
         self._context = context
         self._controller = context.controller
         self._trainer = trainer
+        self._control = SharedControl(context, trainer)
         self._is_automatic = model.automatic_optimization and not trainer.strategy.handles_gradient_accumulation
         self._queue: MicroBatchQueue | None = None
         self._is_first_batch = True
@@ -98,7 +109,8 @@ class _Fitting:
             replaced(type(epochs.val_loop), run=self._sync_first),
             replaced(type(trainer.fit_loop), on_run_end=self._end),
             replaced(type(trainer), save_checkpoint=self._sync_first),
-            replaced(calls, _call_callback_hooks=self._call_hook, _call_lightning_module_hook=self._call_hook),
+            replaced(calls, _call_callback_hooks=self._call_callbacks, _call_lightning_module_hook=self._call_hook),
+            self._control.follow(_package_of(calls)),
         ):
             yield
 
@@ -179,8 +191,23 @@ class _Fitting:
                     p.grad = None if self._trainer.scaler is None else p.grad
         return result
 
+    def _call_callbacks(
+        self, original: Callable[..., Any], trainer: Any, name: str, /, *args: Any, **kwargs: Any
+    ) -> Any:
+        if trainer is self._trainer:
+            self._control.before_callbacks(name, has_monitors=kwargs.get("monitoring_callbacks") is not False)
+        return self._call_hook(original, trainer, name, *args, **kwargs)
+
     def _call_hook(self, original: Callable[..., Any], trainer: Any, name: str, /, *args: Any, **kwargs: Any) -> Any:
-        if trainer is not self._trainer or not self._controller.shares_steps:
+        if trainer is not self._trainer:
+            return original(trainer, name, *args, **kwargs)
+        result = self._call_own_hook(original, name, *args, **kwargs)
+        self._control.after_hook(name)
+        return result
+
+    def _call_own_hook(self, original: Callable[..., Any], name: str, /, *args: Any, **kwargs: Any) -> Any:
+        trainer = self._trainer
+        if not self._controller.shares_steps:
             return original(trainer, name, *args, **kwargs)
         if name == "on_before_zero_grad":  # Each machine calls it once in each step.
             self._context.rank.side_effects.after_micro_batch()
@@ -204,7 +231,7 @@ class _Fitting:
 
     def _should_validate(self, original: Callable[..., bool], /, *args: Any, **kwargs: Any) -> bool:
         """A scheduler that waits for a plateau fails without its metric."""
-        is_due = original(*args, **kwargs)
+        is_due = self._control.should_validate(is_due=original(*args, **kwargs))
         trainer = self._trainer
         if not (is_due and self._is_quiet()):
             return is_due

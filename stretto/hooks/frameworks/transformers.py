@@ -24,6 +24,8 @@ from ..shared.recipes import BATCHES, EPOCHS, Recipe
 from ..step.values import StepPlan, TokenCount
 from .context import AdapterContext, counts_batches_itself
 from .patching import assigned, replace, replaced, skip
+from .transformers_callbacks import TrainerCallbacks
+from .transformers_control import SharedControl
 from .transformers_recipe import read_recipe
 from .transformers_tokens import LoadedTokens
 
@@ -40,6 +42,7 @@ class TrainerAdapter:
         replace(module.Trainer, "train", self._train)
         for name in ("get_eval_dataloader", "get_test_dataloader", "evaluate", "predict", "evaluation_loop"):
             replace(module.Trainer, name, self._evaluate)
+        TrainerCallbacks(self._context).patch(module)
 
     def _evaluate(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """``Trainer`` turns gradients off only inside its loop."""
@@ -49,6 +52,7 @@ class TrainerAdapter:
     def _train(self, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
         if self._context.controller.is_run_by_trainer:
             return original(trainer, *args, **kwargs)
+        self._context.rank.leader.begin_training()
         if not self._context.knows("Trainer", *((trainer, name) for name in _NEEDED)):
             self._context.data.on_recipe(Recipe())  # (in place of that of its accelerator)
             with self._context.run_by_trainer():
@@ -103,7 +107,8 @@ class _Training:
             training_step=self._train_batch,
             _maybe_log_save_evaluate=self._end_step,
         )
-        with self._context.run_by_trainer(), methods, self._optimizer_off:
+        control = SharedControl(self._context, self._trainer, args[0] if args else kwargs.get("batch_size", 0))
+        with self._context.run_by_trainer(), methods, self._optimizer_off, control.follow():
             return original(*args, **kwargs)
 
     def _make_loader(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -310,9 +315,11 @@ class _Training:
         ):
             context.rank.before_save()
         if not self._controller.may_save and not control.should_training_stop:
-            if control.should_evaluate:
+            control.should_save = False
+            # A trial must report the metrics that the run has kept, since they decide whether it is pruned.
+            if control.should_evaluate and not trainer.state.is_hyper_param_search:
                 self._skip_evaluation()
-            control.should_evaluate = control.should_save = False
+                control.should_evaluate = False
         if trainer.state.global_step and self._controller.fast_forwards(self._controller.completed_steps):
             control.should_log = False
             vars(trainer)["_globalstep_last_logged"] = trainer.state.global_step

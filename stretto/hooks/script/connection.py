@@ -15,11 +15,13 @@ from torch import Tensor
 
 from ..encoding import Message, decode, encode
 from ..gradient_messages import Gradients, Proceed
+from ..leader_messages import Answer, Briefing, Interrupt, Question
 from ..messages import (
     CHECKSUMS,
     HAS_STEPPED,
     HEADER_BYTES,
     HEARTBEAT,
+    IS_UNFINISHED,
     STEPS,
     Arrival,
     Order,
@@ -27,7 +29,7 @@ from ..messages import (
     Refuse,
     Resume,
 )
-from ..shared.errors import UsageError
+from ..shared.errors import RetryElsewhere, UsageError
 from ..shared.logging import logger
 from ..shared.torch_internals import has_process_group
 from .lifeline import end_with_pipe
@@ -39,7 +41,8 @@ _GONE: Final = "stretto: this training ends, because its `stretto join` has ende
 class MachineConnection:
     """The rank ends with the machine process. Nothing else would end it: torchrun gives each rank its own session."""
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, address: str, on_briefing: Callable[[Briefing], None]) -> None:
+        self._on_briefing = on_briefing
         try:
             with socket.socket(socket.AF_UNIX) as sock:
                 sock.settimeout(None)
@@ -65,6 +68,10 @@ class MachineConnection:
         """Let the machine process see the steps since the last arrival, also after this process has ended."""
         self._header[STEPS] = steps
         self._header[HAS_STEPPED] = 1
+
+    def publish_unfinished(self, is_unfinished: bool) -> None:
+        if self.rank == 0:
+            self._header[IS_UNFINISHED] = is_unfinished
 
     def publish_heartbeat(self) -> None:
         """A rank that waits shows no life. Otherwise its other threads would renew its patience forever."""
@@ -96,6 +103,8 @@ class MachineConnection:
         self._is_waiting = True
         try:
             return self._follow_orders(arrival, obey)
+        except RetryElsewhere:
+            raise
         except BaseException:
             self._connection.close()
             raise
@@ -104,8 +113,16 @@ class MachineConnection:
 
     def propose(self, proposal: Proposal) -> bool:
         """Return whether all ranks make this proposal. If only some came to a sync point, the others would hang."""
+        return isinstance(self._ask_once(proposal), Proposal)
+
+    def ask(self, question: Question) -> Answer:
+        """A script that is no longer part of the run follows its own wishes."""
+        answer = self._ask_once(question)
+        return answer if isinstance(answer, Answer) else Answer(actions=question.actions)
+
+    def _ask_once(self, message: Message) -> object:
         try:
-            return not self._connection.closed and isinstance(self._ask(encode(proposal)), Proposal)
+            return None if self._connection.closed else self._ask(encode(message))
         except BaseException:
             self._connection.close()
             raise
@@ -126,7 +143,13 @@ class MachineConnection:
                     raise UsageError(order.reason)
                 case Resume() | Proceed():
                     return order
-            answer = obey(order, self._map())
+                case Interrupt():
+                    raise RetryElsewhere
+                case Briefing():
+                    self._on_briefing(order)
+                    answer = None
+                case _:
+                    answer = obey(order, self._map())
             message = b"" if answer is None else encode(answer)
 
     def _map(self) -> Tensor:

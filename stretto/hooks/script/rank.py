@@ -21,6 +21,7 @@ from .backward import BackwardPasses
 from .connection import MachineConnection
 from .gradient_exchange import GradientExchange
 from .heartbeat import Heartbeat
+from .leader import Leader
 from .learning_rates import LearningRates
 from .mirrors import keeping_mirrors
 from .model import RankModel
@@ -55,6 +56,7 @@ class Rank:
         self._step_callbacks: list[Callable[[], None]] = []
         self.clock = WorkClock()
         self._interval = IntervalTimer(self.clock)
+        self.leader = Leader(settings, data.controller, self.clock)
         self.backward = BackwardPasses()
         self.overflows = Overflows(self.backward)
         self.plateaus = WeakKeyDictionary[Any, None]()
@@ -106,12 +108,13 @@ class Rank:
 
     def _connect(self) -> MachineConnection:
         if self._connection is None:
-            self._connection = MachineConnection(self._settings.address)
+            self._connection = MachineConnection(self._settings.address, self.leader.follow)
             Heartbeat(lambda: self._calls + self._data.batches, self._connection.publish_heartbeat).start()
         return self._connection
 
     def after_fork(self) -> None:
         """A child of a rank is no rank, and must not keep its connection open."""
+        self.leader.after_fork()
         if self._connection is not None:
             self._connection.close()
             self._connection = None
@@ -250,6 +253,7 @@ class Rank:
             return
         if self._connection.rank == 0:
             self._connection.publish_steps(controller.steps_since_sync)
+            self._connection.publish_unfinished(controller.is_run_by_trainer or self.leader.is_leaving)
         if controller.is_sync_due:
             self._sync(self._model)
         if controller.is_step_complete:
@@ -272,6 +276,22 @@ class Rank:
     @property
     def _epoch(self) -> EpochProgress:
         return EpochProgress(self._data.steps_per_epoch, self._data.ends_epoch)
+
+    # The end of a framework's training
+
+    def end_training(self) -> None:
+        """From now on, the script may exit without counting as lost."""
+        if self._connection is not None:
+            self._connection.publish_unfinished(self.leader.is_leaving)
+        if (step := self.leader.find_stop()) is not None and not self._controller.may_save:
+            self._controller.count_on_from(step)  # (a spare learns of a stop one step late)
+
+    def abandon_training(self, step: int, *, needs_sync: bool) -> None:
+        """An error has interrupted a step. The other machines give up the training after this one."""
+        self._leave_optimizer()
+        self._controller.count_on_from(step)
+        if needs_sync:
+            self.before_save()
 
     # Sync points between two steps. The last step may have been skipped, or could not know that it was the last.
 

@@ -15,3 +15,10 @@ class UsageError(StrettoError):
     """An argument is invalid, or a combination is not supported. The message says what to change."""
 
     exit_code = 2
+
+
+class RetryElsewhere(RuntimeError):
+    """Makes ``auto_find_batch_size`` begin again. Accelerate knows such an error by its last words."""
+
+    def __init__(self) -> None:
+        super().__init__("stretto: with this batch size, a machine of the run is out of memory.")

@@ -158,6 +158,14 @@ class StepController:
         self._is_accumulating = False
         self._forget_step()
 
+    def count_on_from(self, step: int) -> None:
+        """The run has ended a training after this step, so the next training continues that count."""
+        self._forget_step()
+        self.steps_since_sync = max(0, self.steps_since_sync + step - self.global_step)
+        self._is_fully_synced &= step == self.global_step
+        self.global_step = step
+        self.completed_steps = step
+
     def note_deviation(self, reason: Reason) -> None:
         self.deviation = self.deviation or reason
 

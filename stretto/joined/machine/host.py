@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from stretto.core.event_log import EventLog
 from stretto.core.linux import free_memory
 from stretto.core.logging import logger
+from stretto.hooks.leader_messages import Briefing
 from stretto.hooks.messages import Buffer
 from stretto.joined.launch import Launch
 from stretto.joined.machine import working_folder
@@ -71,14 +72,14 @@ class ThisHost:
     def keep_speed(self, machine: int, config: RunConfig, measured: float) -> None:
         self._speeds.keep(machine, config, measured)
 
-    def start_script(self, machine: int, config: RunConfig) -> RunningScript:
+    def start_script(self, machine: int, config: RunConfig, briefing: Briefing) -> RunningScript:
         if self.speaks_for_all:
             logger.info(f"this is machine {machine} of machines 0 to {config.machines - 1}")
         if not (config.stages or self.mark):
             self.mark = working_folder.put_mark()
         if config.stages:
             self._keep_run(machine, config)
-        script = RunningScript(self._launch, config, machine, self._memory)
+        script = RunningScript(self._launch, config, machine, self._memory, briefing)
         script.buffers = self.buffers
         self.script = script
         return script

@@ -17,6 +17,7 @@ from typing import Final, TypeVar
 from stretto.errors import UsageError
 from stretto.hooks.encoding import decode, encode
 from stretto.hooks.gradient_messages import Gradients, Proceed
+from stretto.hooks.leader_messages import Answer, Interrupt, Question
 from stretto.hooks.messages import Arrival, Order, Proposal, Refuse, Resume
 
 T = TypeVar("T", Arrival, Gradients)
@@ -24,6 +25,8 @@ _PATIENCE: Final = 600.0
 """Seconds that the first rank at a sync point waits for the last one. They have just averaged their gradients."""
 _PROPOSAL_SECONDS: Final = 10.0
 """After this time, the other ranks are taken to have gone on."""
+_QUESTION_SECONDS: Final = 30.0
+"""The same for a question. The ranks that have asked then follow their own wishes."""
 _CREDENTIALS: Final = struct.Struct("3i")
 _SECOND_TRAINING: Final = (
     "a second training has begun in this command, and stretto join links only one; start each training with its own "
@@ -61,6 +64,8 @@ class Ranks:
         self._first_arrived_at = 0.0
         self._proposals: dict[Connection, Proposal] = {}
         self._proposed_at = 0.0
+        self._questions: dict[Connection, Question] = {}
+        self._asked_at = 0.0
         self._accepted = deque[Connection]()
         self._acceptor = threading.Thread(target=self._accept_all, name="stretto ranks", daemon=True)
         self._acceptor.start()
@@ -74,6 +79,20 @@ class Ranks:
     def gradients(self) -> list[Gradients] | None:
         """What each rank has sent, if all ranks wait for an all-reduce."""
         return self._find_all(Gradients)
+
+    @property
+    def question(self) -> Question | None:
+        """That of the first rank, if all ranks that it concerns wait for the answer."""
+        first = min(self._questions.values(), key=lambda question: question.rank, default=None)
+        return first if first is not None and len(self._find_askers(first)) >= first.ranks else None
+
+    def _find_askers(self, question: Question) -> list[Connection]:
+        return [connection for connection, asked in self._questions.items() if asked.topic == question.topic]
+
+    def answer(self, answer: Answer) -> None:
+        for connection in self._find_askers(self.question) if self.question else ():
+            del self._questions[connection]
+            _send(connection, answer)
 
     def _find_all(self, kind: type[T]) -> list[T] | None:
         found = [x for rank in sorted(self._arrivals) if isinstance(x := self._arrivals[rank], kind)]
@@ -91,6 +110,8 @@ class Ranks:
             assert isinstance(ready, Connection)
             self._receive(ready)
         self._answer_proposals()
+        while self._questions and self.question is None and time.monotonic() - self._asked_at > _QUESTION_SECONDS:
+            _send(self._questions.popitem()[0], Refuse("other ranks have not asked"))
         is_complete = self.arrivals or self.gradients
         if self._arrivals and not is_complete and time.monotonic() - self._first_arrived_at > _PATIENCE:
             first = next(iter(self._arrivals.values()))
@@ -129,12 +150,15 @@ class Ranks:
         if connection.closed:
             return
         try:
-            arrival: Arrival | Gradients | Proposal = decode(connection.recv_bytes())
+            arrival: Arrival | Gradients | Proposal | Question = decode(connection.recv_bytes())
         except (OSError, EOFError):
             self._drop(connection)
             return
         if connection in self._former:
             _send(connection, Resume(None))
+        elif isinstance(arrival, Question):
+            self._questions[connection] = arrival
+            self._asked_at = time.monotonic()
         elif isinstance(arrival, Proposal):
             self._proposals[connection] = arrival
             self._proposed_at = time.monotonic()
@@ -159,6 +183,7 @@ class Ranks:
     def _drop(self, connection: Connection) -> None:
         connection.close()
         self._former.discard(connection)
+        self._questions.pop(connection, None)
         if self._connections.pop(connection, None) is None:
             return
         self.have_ended = True
@@ -188,7 +213,7 @@ class Ranks:
             self._drop(connection)
         return True
 
-    def release(self, order: Resume | Proceed | Refuse) -> None:
+    def release(self, order: Resume | Proceed | Interrupt) -> None:
         """End the sync point."""
         for connection, rank in self._connections.items():
             if rank in self._arrivals:
@@ -203,11 +228,12 @@ class Ranks:
             connection.close()
         self._listener.close()
         self._connections.clear()
+        self._questions.clear()
         self._arrivals.clear()
         while self._lifelines:
             os.close(self._lifelines.pop())
 
 
-def _send(connection: Connection, order: Order | Proposal) -> None:
+def _send(connection: Connection, order: Order | Proposal | Answer) -> None:
     with suppress(OSError):  # (the rank has ended, which the next read shows)
         connection.send_bytes(encode(order))

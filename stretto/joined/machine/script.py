@@ -16,6 +16,7 @@ from stretto.core.logging import logger
 from stretto.errors import UsageError
 from stretto.hooks.encoding import decode
 from stretto.hooks.gradient_messages import CopyGradients, Gradients, Proceed
+from stretto.hooks.leader_messages import Answer, Briefing, Interrupt, Question
 from stretto.hooks.messages import (
     Add,
     Arrival,
@@ -56,12 +57,16 @@ class RunningScript:
 
     Attributes:
         config: with which each start of the command begins.
+        briefing: what its ranks are told at their start, or when they next go on.
         report: what its ranks have sent, while they wait in an optimizer step.
         buffers: the latest copies, which each start of the command gets back.
         released_at: when its ranks last went on after a sync point or an all-reduce, by ``time.monotonic``.
     """
 
-    def __init__(self, launch: Launch, config: RunConfig, machine: int, memory: SharedMemory) -> None:
+    def __init__(
+        self, launch: Launch, config: RunConfig, machine: int, memory: SharedMemory, briefing: Briefing
+    ) -> None:
+        self.briefing = briefing
         self.machine = machine
         self._launch = launch
         self.config = config
@@ -78,7 +83,9 @@ class RunningScript:
     def _start(self) -> None:
         self._ranks = Ranks(self._memory.file)
         port = 0 if self._launch.gpus is None else find_free_port()
-        settings = self.config.settings_for(self.machine, self._ranks.address, port)
+        self._told: Briefing | None = None
+        self._memory.pop_unfinished()
+        settings = self.config.settings_for(self.machine, self.briefing, self._ranks.address, port)
         self._memory.reset_steps()
         self._command = Command(self._launch, settings)
         self._life.on_start()
@@ -134,7 +141,7 @@ class RunningScript:
             time.sleep(seconds)
             return
         self._poll(0.0)
-        while self.state == state and not self._ranks.gradients and (left := deadline - time.monotonic()) > 0:
+        while self.state == state and not self._has_request and (left := deadline - time.monotonic()) > 0:
             self._poll(min(left, _POLL_SECONDS))
         self._life.see_steps(self._memory.steps)
         self._life.see_heartbeat(self._memory.heartbeat)
@@ -142,6 +149,10 @@ class RunningScript:
     @property
     def quiet_seconds(self) -> float:
         return self._life.quiet_seconds
+
+    @property
+    def _has_request(self) -> bool:
+        return bool(self._ranks.gradients or self.question)
 
     def _poll(self, seconds: float) -> None:
         self._ranks.poll(seconds)
@@ -152,6 +163,12 @@ class RunningScript:
             self.report = None
             self._memory.reset_steps(has_stepped=True)
         if (code := self._command.exit_code) is not None:
+            if self._memory.pop_unfinished() and not code:
+                logger.warning(
+                    f"the script of machine {self.machine} has left its training in step {self.global_step:,}, as "
+                    "after a preemption notice. The leader has not stopped the training, so that counts as a failure"
+                )
+                code = os.EX_TEMPFAIL
             self._life.on_exit(code)
             self._ranks.close()
             if code:
@@ -278,6 +295,12 @@ class RunningScript:
         self._life.on_release()
         self._memory.reset_steps()
         self.released_at = time.monotonic()
+        self._release(order)
+
+    def _release(self, order: Resume | Proceed | Interrupt) -> None:
+        if self._told != self.briefing:
+            self._told = self.briefing
+            self._order(dict.fromkeys(range(len(self._ranks.arrivals or self._ranks.gradients or ())), self.briefing))
         self._ranks.release(order)
 
     # In an all-reduce
@@ -305,7 +328,23 @@ class RunningScript:
     def proceed(self, order: Proceed) -> None:
         self._life.on_release(self._memory.steps)
         self.released_at = time.monotonic()
-        self._ranks.release(order)
+        self._release(order)
+
+    def interrupt(self) -> None:
+        """Let the ranks drop their gradients, and begin their training again."""
+        self._life.on_release(self._memory.steps)
+        self._release(Interrupt())
+
+    # Questions
+
+    @property
+    def question(self) -> Question | None:
+        return self._ranks.question
+
+    def answer(self, answer: Answer) -> None:
+        self._life.on_release(self._memory.steps)
+        self._told = None  # (only some ranks may have asked)
+        self._ranks.answer(replace(answer, briefing=self.briefing))
 
     # Failures
 

@@ -79,7 +79,7 @@ def find_awaited(statuses: Sequence[Status], state: RunState) -> list[Status]:
     """Return the machines without which no round begins. The first round waits for all, also after a resume."""
     has_begun = state.round > 0 and any(map(_was_in_round, statuses))
     states = ("stepping",) if has_begun else ("stepping", "starting")
-    busy = [status for status in statuses if status.state in states and not status.gradients]
+    busy = [status for status in statuses if status.state in states and not (status.gradients or status.question)]
     awaited = [status for status in busy if not state.of(status.machine).is_stalled]
     if any(is_active(status, state) for status in statuses):
         return [status for status in awaited if not state.of(status.machine).is_behind]
@@ -105,6 +105,9 @@ def find_stalled(statuses: Sequence[Status], state: RunState) -> list[Status]:
 def _find_waits(statuses: Sequence[Status]) -> list[tuple[float, float]]:
     """Return for how long each waiting script has waited, and how long its steps take."""
     waits = [(s.quiet_seconds, s.report.step_seconds) for s in statuses if s.report]
+    for status in statuses:
+        if status.question and (status.quiet_seconds > LONG_PATIENCE_SECONDS or not status.question.is_patient):
+            waits.append((status.quiet_seconds, 0.0))
     return waits + [(s.quiet_seconds, s.gradients.seconds) for s in statuses if s.gradients]
 
 
@@ -142,7 +145,8 @@ def find_final(statuses: Sequence[Status], state: RunState) -> Status | None:
 
     def precedence(status: Status) -> tuple[int, ...]:
         own = state.of(status.machine)
-        return status.machine == state.leader, reach(status, state), -own.missed, own.round, -(status.machine or 0)
+        history = -own.missed, own.round, -own.admitted_at
+        return status.machine == state.leader, reach(status, state), *history, -(status.machine or 0)
 
     finished = [status for status in statuses if status.state == "finished" and state.of(status.machine).round > 0]
     return max(finished, key=precedence, default=None)
@@ -181,7 +185,7 @@ def is_over(statuses: Sequence[Status], state: RunState) -> bool:
 
 def _is_given_up(status: Status, statuses: Sequence[Status], state: RunState) -> bool:
     ended = [other.quiet_seconds for other in statuses if other.state in ("finished", "failed")]
-    if not ended or status.report or status.gradients:
+    if not ended or status.report or status.gradients or status.question:
         return False
     waited = min(status.quiet_seconds, *ended)
     if state.of(status.machine).is_stalled:

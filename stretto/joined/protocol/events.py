@@ -11,6 +11,7 @@ from typing import Final, NamedTuple, TypeAlias
 from msgspec.structs import replace
 
 from stretto.hooks.data_messages import Probe
+from stretto.hooks.leader_messages import RETRY, STOP, Decision
 from stretto.hooks.messages import Rates
 from stretto.hooks.shared.reasons import Cause, Reason, because
 from stretto.joined.protocol.equal_inputs import Comparison
@@ -39,6 +40,19 @@ class ProgressMeasured(NamedTuple):
 
 class LeaderChanged(NamedTuple):
     leader: int | None
+
+
+class Decided(NamedTuple):
+    decision: Decision
+
+
+class ValueKept(NamedTuple):
+    topic: str
+    value: str
+
+
+class CommandsRestarted(NamedTuple):
+    """All commands start again before the first round. They repeat what the leader has decided."""
 
 
 # The rounds
@@ -160,7 +174,7 @@ class LocalStepsBegun(NamedTuple):
     """The steps after the present one have no all-reduce."""
 
 
-_ReplicaChange: TypeAlias = ReplicasChanged | ProgressMeasured | LeaderChanged
+_ReplicaChange: TypeAlias = ReplicasChanged | ProgressMeasured | LeaderChanged | Decided | ValueKept | CommandsRestarted
 _RoundChange: TypeAlias = (
     DelayMeasured
     | FullRoundCalled
@@ -208,6 +222,13 @@ def _change_replicas(state: RunState, event: _ReplicaChange) -> RunState:
             return replace(state, replicas={**state.replicas, **replicas})
         case LeaderChanged(leader):
             return replace(state, leader=leader)
+        case Decided(decision):
+            needed = [x for x in state.decisions if x.action in (STOP, RETRY) or x.global_step >= state.global_step]
+            return replace(state, decisions=tuple(dict.fromkeys([*needed, decision])))
+        case ValueKept(topic, value):
+            return replace(state, values=state.values | {topic: value})
+        case CommandsRestarted():
+            return RunState(delay=state.delay, decisions=state.decisions, values=state.values)
 
 
 def _change_round(state: RunState, event: _RoundChange) -> RunState:

@@ -16,8 +16,9 @@ from typing import Final
 from msgspec.structs import replace
 
 from stretto.errors import Disagreement, NetworkError, ScriptFailed, StrettoError, UsageError
+from stretto.hooks.leader_messages import RETRY
 from stretto.hooks.shared.reasons import Reason
-from stretto.joined.protocol import agreement, attendance, checks, data_checks, equal_inputs, events, shares
+from stretto.joined.protocol import agreement, attendance, checks, data_checks, equal_inputs, events, leadership, shares
 from stretto.joined.protocol.disk import Disk, Extras
 from stretto.joined.protocol.divisions import division_of
 from stretto.joined.protocol.events import apply
@@ -69,6 +70,8 @@ class Machine:
         self._is_awaited = False
         self._has_asked_again = False
         """Whether the machines have repeated a gather since the last round."""
+        self._has_missed_retry = False
+        """Whether a script waits for the first round with a batch size that another one has given up."""
         self.state = RunState()
         self.is_stopping = False
 
@@ -223,13 +226,16 @@ class Machine:
         if self._sync_points is None and machine is not None and not self.is_stopping:
             source = attendance.find_source(machine, statuses, self.state, config)
             if self._disk.has_output(machine, source):
-                self._sync_points = SyncPoints(self._host.start_script(machine, config), self._weights)
+                briefing = leadership.brief(machine, self.state, config)
+                self._sync_points = SyncPoints(self._host.start_script(machine, config, briefing), self._weights)
         return statuses
 
     # The rounds
 
     def _train(self, statuses: Sequence[Status]) -> None:
         """Make an all-reduce or a round, if all scripts that it needs are waiting."""
+        if self._answer(statuses):
+            return
         ended = attendance.find_ended(statuses, self.state)
         waiting = find_participants([status for status in statuses if status not in ended], self.state)
         participants = division_of(self._weights.config).select(self.state, statuses, waiting)
@@ -243,6 +249,22 @@ class Machine:
             self._has_asked_again = not self._has_asked_again and self._may_have_caught_up(statuses)
             if not self._has_asked_again:
                 self._make_round(statuses, participants)
+
+    def _answer(self, statuses: Sequence[Status]) -> bool:
+        """Answer the scripts' questions. Return whether any script goes on, so that the statuses are out of date."""
+        ruling = leadership.rule(statuses, self.state, self._weights.config)
+        for decision in set(ruling.state.decisions) - set(self.state.decisions):
+            self._notices.on_decision(decision, ruling.answers.keys())
+            has_reports = any(status.report for status in statuses)
+            self._has_missed_retry |= decision.action == RETRY and has_reports and not self.state.round
+        self.state = ruling.state
+        if (script := self.script) is not None:
+            script.briefing = leadership.brief(script.machine, self.state, self._weights.config)
+            if script.machine in ruling.answers:
+                script.answer(ruling.answers[script.machine])
+            elif script.machine in ruling.interrupted:
+                script.interrupt()
+        return bool(ruling.answers)
 
     def _must_wait(self, statuses: Sequence[Status], *, has_offers: bool) -> bool:
         """Return whether a needed script is still busy, and note who waits for whom."""
@@ -259,10 +281,11 @@ class Machine:
             if not self.state.datasets:  # The run was resumed.
                 self.state = data_checks.remember_datasets(self.state, participants[:1])
             participants = [one for one in participants if self._fits(one)]
-        elif not self._start.check(statuses, participants, self.script):
-            # The commands start again, with another division.
+        elif self._has_missed_retry or not self._start.check(statuses, participants, self.script):
+            # The commands start again, with another division or batch size.
+            self._has_missed_retry = False
             self._close_script()
-            self.state = apply(RunState(), events.DelayMeasured(self.state.delay))
+            self.state = apply(self.state, events.CommandsRestarted())
             return
         if not participants:
             return
@@ -351,5 +374,5 @@ class Machine:
 def _with_share(status: Status, machine: int | None) -> Status:
     if machine == status.machine:
         return status
-    status = replace(status, report=None, gradients=None, norm=None, is_released=False)
+    status = replace(status, report=None, gradients=None, question=None, norm=None, is_released=False)
     return replace(status, machine=machine, state="spare" if machine is None else "starting")

@@ -222,10 +222,10 @@ def _choose_leader(
         own = replicas[one.machine]
         shard = state.data.shards.get(one.machine, ledger.Shard())
         epoch, position = shard.mark or ledger.Mark()  # (after a power cut, all scripts may lag by the same steps)
-        return own.missed, -own.pace, -epoch, -position, one.machine
+        return own.missed, own.admitted_at, -own.pace, -epoch, -position, one.machine
 
     best = min(participants, key=lag)
-    if state.leader is None:
+    if state.leader is None or not state.round:
         return best.machine
     own = replicas[state.leader]
     return best.machine if own.missed > replicas[best.machine].missed and not own.was_stalled else state.leader

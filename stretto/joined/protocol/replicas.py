@@ -117,6 +117,7 @@ class ReplicaProgress(Struct, frozen=True, kw_only=True):
         follows_rates: whether its script trains with the run's learning rates instead of its own.
         needs_repair: whether its last update was rejected, and its script has yet to get the shared weights.
         was_stalled: whether it has timed out since its script started.
+        admitted_at: the shared step in which it has last caught up; 0 if it never had to.
     """
 
     state: ReplicaState = ReplicaState.JOINING
@@ -131,6 +132,7 @@ class ReplicaProgress(Struct, frozen=True, kw_only=True):
     follows_rates: bool = False
     needs_repair: bool = False
     was_stalled: bool = False
+    admitted_at: int = 0
 
     def after(self, event: ReplicaEvent) -> ReplicaProgress:
         return replace(

@@ -7,6 +7,7 @@ from typing import Final
 from msgspec import Struct
 
 from stretto.hooks.data_messages import Probe
+from stretto.hooks.leader_messages import Briefing, Decision
 from stretto.hooks.messages import Rates
 from stretto.hooks.settings import ALLREDUCE, Options, Settings
 from stretto.hooks.shared.recipes import EPOCHS
@@ -69,7 +70,7 @@ class RunConfig(Struct, kw_only=True):
     def all_shares(self) -> list[int]:
         return [self.share_of(machine) for machine in range(self.machines)]
 
-    def settings_for(self, machine: int, address: str = "", store_port: int = 0) -> Settings:
+    def settings_for(self, machine: int, briefing: Briefing, address: str = "", store_port: int = 0) -> Settings:
         """Return what the script of a machine knows at its start."""
         return Settings(
             machine=machine,
@@ -82,6 +83,7 @@ class RunConfig(Struct, kw_only=True):
             division=self.division,
             fractions=self.first_fractions,
             all_reduces=self.may_all_reduce,
+            briefing=briefing,
         )
 
     def share_of(self, machine: int) -> int:
@@ -131,6 +133,8 @@ class RunState(Struct, frozen=True, kw_only=True):
         has_several_datasets: whether a script has trained on more than one. Then some may lack their samples.
         last_step: the last step of the training, if the leader's framework has named it.
         sharing: the progress in shared steps.
+        decisions: those of the leader that lie ahead, and all stops and retries.
+        values: by topic, those of the leader that a restarted script needs again, such as the values of a trial.
     """
 
     round: int = 0
@@ -155,6 +159,8 @@ class RunState(Struct, frozen=True, kw_only=True):
     datasets: tuple[Probe, ...] = ()
     has_several_datasets: bool = False
     last_step: int | None = None
+    decisions: tuple[Decision, ...] = ()
+    values: dict[str, str] = {}
     sharing: Sharing = Sharing()
     all_reduce: AllReduceState = AllReduceState()
 

@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from stretto.hooks.data_messages import DataState
 from stretto.hooks.gradient_messages import Gradients
+from stretto.hooks.leader_messages import Question
 from stretto.hooks.messages import Rates, Work
 from stretto.hooks.shared.reasons import Reason
 from stretto.joined.protocol.layout import Slot
@@ -89,6 +90,7 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
         quiet_seconds: for how long its script has made no step, or has been ended.
         report: what its script has said, if that is at a sync point.
         gradients: if its script waits for their all-reduce. ``ranks`` is the number of different vectors that it has.
+        question: if its script waits for an answer.
         norm: the norm of its update, if it has taken the fragments that are due from its script.
         is_released: whether its script has gone on since the report.
         lacks_state: whether it has just joined or returned.
@@ -114,6 +116,7 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
     quiet_seconds: float = 0.0
     report: Report | None = None
     gradients: Gradients | None = None
+    question: Question | None = None
     norm: float | None = None
     is_released: bool = False
     lacks_state: bool = False

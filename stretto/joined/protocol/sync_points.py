@@ -15,6 +15,7 @@ from stretto.hooks.messages import Resume
 from stretto.joined.protocol.attendance import is_current
 from stretto.joined.protocol.divisions import division_of
 from stretto.joined.protocol.layout import Slot
+from stretto.joined.protocol.leadership import brief
 from stretto.joined.protocol.ports import Block, Script, Weights
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Report, Status
@@ -93,7 +94,7 @@ class SyncPoints:
         if self.report is not None:
             status = replace(status, report=self.report, norm=self._norm, is_released=self.is_released)
             return replace(status, state="waiting", global_step=self._global_step)
-        status = replace(status, gradients=script.gradients)
+        status = replace(status, gradients=script.gradients, question=script.question)
         if script.state == "finished":
             is_shared = self._has_shared_weights and not script.has_stepped
             status = replace(status, state_of_script=self._state_of_script, has_shared_weights=is_shared)
@@ -181,4 +182,5 @@ class SyncPoints:
         self._has_shared_weights = False
         rates = state.rates if state.of(self.script.machine).follows_rates else {}
         order = Resume(whole, self._global_step, rates, state.has_old_rates, state.factor)
+        self.script.briefing = brief(self.script.machine, state, self._weights.config)
         self.script.resume(division_of(self._weights.config).complete(order, state, self.script.machine))

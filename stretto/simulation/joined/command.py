@@ -11,6 +11,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from stretto.hooks.gradient_messages import Gradients, Proceed
+from stretto.hooks.leader_messages import Answer, Question
 from stretto.hooks.messages import Resume
 from stretto.hooks.settings import Settings
 from stretto.hooks.step.controller import StepController
@@ -43,6 +44,8 @@ class ToyCommand:
         cells: that it has computed, with those of the checkpoint.
         report, offer: while it waits for a round, or for the all-reduce of its ``gradient``.
         answer: the reply to its latest offer.
+        question: while it waits for the leader's metrics.
+        metrics: by step, those that it has adopted. They name the machine that has computed them.
         controller: the one that the hooks of a real script have.
         computes_nan: its next step makes its weights NaN.
         hangs_until: it makes no step before this time.
@@ -75,6 +78,8 @@ class ToyCommand:
         self.rows: dict[Slot, int] = {}
         self.report: Report | None = None
         self.offer: Gradients | None = None
+        self.question: Question | None = None
+        self.metrics: dict[int, str | None] = {}
         self._orders = Resume(None)
         self.answer = Proceed()
         self.exit_code: int | None = None
@@ -112,9 +117,15 @@ class ToyCommand:
         self.offer = None
         self._go_on()
 
+    def take_answer(self, answer: Answer) -> None:
+        self.metrics[self.global_step] = answer.value
+        self.question = None
+        self._go_on()
+
     def end(self, exit_code: int) -> None:
         if self.exit_code is None:
             self.exit_code = exit_code
+            self.question = None
             self.report = None
             self.offer = None
             self._on_change()
@@ -147,6 +158,11 @@ class ToyCommand:
     @property
     def is_checkpoint_due(self) -> bool:
         return bool(self.training.saves_every) and self.global_step % self.training.saves_every == 0
+
+    def evaluate(self) -> Pauses:
+        step = self.global_step
+        self.question = Question(topic=f"metrics {step}", global_step=step, value=str(self.machine))
+        yield None
 
     def save(self, checkpoint: Checkpoint) -> None:
         if np.isfinite(checkpoint.weights).all():

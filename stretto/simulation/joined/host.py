@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
+from stretto.hooks.leader_messages import Briefing
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import RunConfig
@@ -62,14 +63,18 @@ class ToyHost:
     def find_speed(self) -> Speed:
         return Speed(given=self._observer.training.shares[self._process.label])
 
-    def start_script(self, machine: int, config: RunConfig) -> ToyScript:
-        self.script = ToyScript(machine, config, partial(self._start_command, machine), self._memory, self._timer)
+    def start_script(self, machine: int, config: RunConfig, briefing: Briefing) -> ToyScript:
+        self.script = ToyScript(
+            machine, config, briefing, partial(self._start_command, machine), self._memory, self._timer
+        )
         return self.script
 
-    def _start_command(self, machine: int, config: RunConfig) -> ToyCommand:
+    def _start_command(self, machine: int, config: RunConfig, briefing: Briefing) -> ToyCommand:
         training = self._observer.training
         steps = self._observer.steps
-        command = ToyCommand(self._process, training, config.settings_for(machine), self._files, self._timer.notify)
+        command = ToyCommand(
+            self._process, training, config.settings_for(machine, briefing), self._files, self._timer.notify
+        )
         loop = StepLoop(command, steps, training.shared) if training.shared else EpochLoop(command, steps)
         command.run(loop.run())
         self._observer.commands.append(command)

@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from stretto.hooks.gradient_messages import Gradients, Proceed
+from stretto.hooks.leader_messages import Answer, Briefing, Question
 from stretto.hooks.messages import Resume, StateTensor
 from stretto.joined.machine.life_cycle import LifeCycle
 from stretto.joined.machine.memory import SharedMemory
@@ -39,7 +40,8 @@ class ToyScript:
         self,
         machine: int,
         config: RunConfig,
-        start: Callable[[RunConfig], ToyCommand],
+        briefing: Briefing,
+        start: Callable[[RunConfig, Briefing], ToyCommand],
         memory: SharedMemory,
         timer: Timer,
     ) -> None:
@@ -47,6 +49,7 @@ class ToyScript:
         self._memory = memory
         self._timer = timer
         self.config = config
+        self.briefing = briefing
         self._life = LifeCycle(machine, None, lambda: timer.now)
         self.machine = machine
         self.folder = "/"
@@ -54,12 +57,13 @@ class ToyScript:
         self._start()
 
     def _start(self) -> None:
-        self.command = self._start_command(self.config)
+        self.command = self._start_command(self.config, self.briefing)
         self.is_waiting = False
         self._life.on_start()
         self.slots: Collection[Slot] = ()
         self.report: Report | None = None
         self.gradients: Gradients | None = None
+        self.question: Question | None = None
 
     def _start_if_due(self) -> None:
         if self._life.is_start_due:
@@ -108,12 +112,14 @@ class ToyScript:
         self._life.see_steps(command.new_steps)
         self.report = command.report
         self.gradients = command.offer
+        self.question = command.question
         self.slots = command.rows
         self.is_waiting = self.report is not None
 
     def _has_news(self) -> bool:
         command = self.command
-        return command.report is not self.report or command.exit_code != self.exit_code or command.offer is not None
+        has_request = bool(command.offer or command.question)
+        return command.report is not self.report or command.exit_code != self.exit_code or has_request
 
     # In a round
 
@@ -195,6 +201,18 @@ class ToyScript:
         if not self.has_exited:
             self.command.proceed(order)
 
+    # Questions
+
+    def answer(self, answer: Answer) -> None:
+        assert self.question is not None, f"machine {self.machine} answers a script that has not asked"
+        self.question = None
+        self._life.on_release(self.command.new_steps)
+        if not self.has_exited:
+            self.command.take_answer(answer)
+
+    def interrupt(self) -> None:
+        raise AssertionError("no toy runs out of memory")
+
     # Failures
 
     def restart_if_failed(self) -> None:
@@ -205,6 +223,7 @@ class ToyScript:
     def give_up(self, exit_code: int) -> None:
         self.close()
         self.command.exit_code = exit_code
+        self.question = None
         self.report = None
         self.gradients = None
         self._life.give_up()

@@ -79,6 +79,8 @@ class StepLoop:
             yield from self._sync()
         if (ends_epoch or (saves and has_framework)) and controller.before_save():
             yield from self._sync(before_save=True)
+        if ends_epoch and has_framework and controller.may_save:
+            yield from self._command.evaluate()
         if saves and (controller.may_save or not has_framework):
             self._save()
 

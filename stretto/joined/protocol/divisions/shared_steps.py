@@ -26,6 +26,7 @@ from stretto.joined.protocol.divisions import step_tally
 from stretto.joined.protocol.divisions.balancing import Balancer, update_speeds
 from stretto.joined.protocol.divisions.interface import Extent, Pace
 from stretto.joined.protocol.events import apply
+from stretto.joined.protocol.leadership import seniority
 from stretto.joined.protocol.ledger import origin_of
 from stretto.joined.protocol.plan import NewSlots, Plan, commit, plan_round
 from stretto.joined.protocol.replicas import FIRST_STEPS, ReplicaEvent, ReplicaProgress
@@ -128,7 +129,7 @@ class SharedSteps:
         plan = plan.after(
             events.ProgressMeasured(_reset_lags(plan.state, transitions, active)),
             events.ReplicasChanged(transitions),
-            events.LeaderChanged(_choose_leader(plan.state, active, assigned, done)),
+            events.LeaderChanged(_choose_leader(state, self._config, active, assigned, done)),
             events.SharingUpdated(sharing),
         )
         weights = self._weigh(state, plan, sorted(active & plan.weights.keys()))
@@ -306,14 +307,17 @@ def _reset_lags(
     for machine, event in transitions.items():
         own = state.of(machine)
         if event is ReplicaEvent.ADMITTED:
+            own = own if machine in active else replace(own, admitted_at=state.global_step)
             replicas[machine] = replace(own, missed=0, warm_up=0, follows_rates=own.follows_rates and machine in active)
         else:
             replicas[machine] = replace(own, missed=1)
     return replicas
 
 
-def _choose_leader(state: RunState, active: set[int], assigned: set[int], done: set[int | None]) -> int | None:
-    """Keep the leader if it has work or is done. Otherwise prefer a replica that has never had to catch up."""
+def _choose_leader(
+    state: RunState, config: RunConfig, active: set[int], assigned: set[int], done: set[int | None]
+) -> int | None:
+    """Keep the leader if it has work or is done. Otherwise choose the replica with the longest history."""
     if state.leader in assigned | done:
         return state.leader
-    return min(assigned, key=lambda m: (m not in active, m in state.sharing.returned, m), default=None)
+    return min(assigned, key=lambda m: (m not in active, seniority(m, state, config)), default=None)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final
 
+from stretto.hooks.leader_messages import RETRY, Decision
 from stretto.hooks.shared.reasons import Reason
 from stretto.joined.protocol import attendance, rates
 from stretto.joined.protocol.attendance import can_catch_up, is_current
@@ -88,6 +89,13 @@ class Notices:
         if last.quiet_seconds > self._next_notice:
             self._next_notice = 2 * last.quiet_seconds
             self._say(f"the others wait for machine {last.name}, which has been stalled for {last.quiet_seconds:.0f} s")
+
+    def on_decision(self, decision: Decision, callers: Collection[int]) -> None:
+        if decision.action == RETRY:
+            self._say(
+                f"machine {self._name(min(callers))} is out of memory with the batch size {decision.batch_size}, so "
+                "all scripts begin their training again"
+            )
 
     def on_different_weights(self, source: int) -> None:
         self._say(f"the scripts begin with different weights; all get those of machine {self._name(source)}")

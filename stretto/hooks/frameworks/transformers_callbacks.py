@@ -1,0 +1,127 @@
+"""Lets the callbacks of ``Trainer`` see the leader's metrics, and lets only the leader's track and upload."""
+
+from __future__ import annotations
+
+import copy
+import sys
+from collections.abc import Callable
+from numbers import Real
+from typing import Any, Final
+from weakref import WeakKeyDictionary
+
+from .context import AdapterContext
+from .patching import assigned, replace, replaced
+
+_REPORTS: Final = ("on_log", "on_evaluate", "on_predict")
+"""The events in which a script's own callbacks write to trackers, if ``state.is_world_process_zero``."""
+
+
+class TrainerCallbacks:
+    """Each machine saves its own checkpoints, since any may become the leader. So it remains rank 0 for all else."""
+
+    def __init__(self, context: AdapterContext) -> None:
+        self._context = context
+        self._leader = context.rank.leader
+        self._untracked = WeakKeyDictionary[Any, None]()
+        """The handlers whose trackers have not seen the beginning of their training."""
+        self._disabled_run: Any = None
+
+    def patch(self, module: Any) -> None:
+        replace(module.CallbackHandler, "call_event", self._call)
+        replace(module.Trainer, "push_to_hub", self._push)
+        replace(module.Trainer, "_push_from_checkpoint", self._push_if_leading)
+
+    def _call(self, original: Callable[..., Any], handler: Any, event: str, /, *args: Any, **kwargs: Any) -> Any:
+        state = args[1]
+        if event == "on_evaluate" and isinstance(kwargs.get("metrics"), dict):
+            self._adopt_metrics(state, kwargs["metrics"])
+        if self._leader.is_here and self._context.controller.may_save:
+            if handler in self._untracked:
+                self._take_over(original, handler, event, *args)
+            return original(handler, event, *args, **kwargs)
+        if event == "on_train_begin":
+            self._untracked[handler] = None
+            self._disable_wandb(handler)
+        control = args[2]
+        for callback in [one for one in handler.callbacks if not _is_tracker(one)]:
+            is_muted = event in _REPORTS and not type(callback).__module__.startswith("transformers.")
+            with assigned(state, "is_world_process_zero", state.is_world_process_zero and not is_muted):
+                control = original(_with_callbacks(handler, [callback]), event, args[0], state, control, **kwargs)
+        return control
+
+    def _adopt_metrics(self, state: Any, metrics: dict[str, Any]) -> None:
+        """``Trainer`` goes on to use this dict for its best model, its scheduler and its trial."""
+        controller = self._context.controller
+        if not self._leader.training:
+            return
+        own = {name: _to_number(x) for name, x in metrics.items() if isinstance(x, Real)}
+        own.pop("epoch", None)
+        place = f"metrics {locate(self._context, state)}" if controller.is_run_by_trainer else "metrics"
+        is_kept = state.is_hyper_param_search or not controller.is_run_by_trainer
+        shared = self._leader.share(place, own, is_kept=is_kept)
+        for entry in (metrics, *state.log_history[-1:]):
+            entry.update({name: x for name, x in shared.items() if name in entry})
+
+    # Trackers
+
+    def _disable_wandb(self, handler: Any) -> None:
+        """A script may call ``wandb.log()``, and rely on the callback for ``wandb.init()``."""
+        wandb = sys.modules.get("wandb")
+        if wandb and wandb.run is None and any(vars(one).get("_wandb") is wandb for one in handler.callbacks):
+            self._disabled_run = wandb.init(mode="disabled")
+
+    def _take_over(self, call: Callable[..., Any], handler: Any, event: str, *args: Any) -> None:
+        """Start the trackers, and give them all that was logged so far."""
+        arguments, state, control = args
+        del self._untracked[handler]
+        if self._disabled_run is not None:
+            self._disabled_run.finish()
+            self._disabled_run = None
+        if event == "on_train_begin":
+            return
+        trackers = _with_callbacks(handler, list(filter(_is_tracker, handler.callbacks)))
+        call(trackers, "on_train_begin", *args)
+        for entry in state.log_history[: -1 if event == "on_log" else None]:
+            logs = dict(entry)
+            with assigned(state, "global_step", logs.pop("step", state.global_step)):
+                call(trackers, "on_log", arguments, state, control, logs=logs)
+
+    # Uploads
+
+    def _push_if_leading(self, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if self._leader.is_here:
+            return original(trainer, *args, **kwargs)
+        return _push_nothing(original, trainer, *args, **kwargs)
+
+    def _push(self, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """After a training, the others wait for the upload, so that one of them can repeat it."""
+        is_after_training = self._leader.training and not self._context.controller.is_run_by_trainer
+        if not (is_after_training and trainer.is_world_process_zero()):
+            return self._push_if_leading(original, trainer, *args, **kwargs)
+        results: list[Any] = []
+        self._leader.delegate("upload", lambda: results.append(original(trainer, *args, **kwargs)))
+        return results[0] if results else _push_nothing(original, trainer, *args, **kwargs)
+
+
+def locate(context: AdapterContext, state: Any) -> str:
+    return context.locate(round(state.epoch) if state.epoch and state.epoch % 1 == 0 else None)
+
+
+def _push_nothing(push: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """It still saves the model."""
+    with replaced(trainer, is_world_process_zero=lambda _: False):
+        return push(trainer, *args, **kwargs)
+
+
+def _to_number(value: Any) -> float:
+    return value if isinstance(value, int) else float(value)
+
+
+def _is_tracker(callback: object) -> bool:
+    return any(kind.__module__.startswith("transformers.integrations") for kind in type(callback).__mro__)
+
+
+def _with_callbacks(handler: Any, callbacks: list[Any]) -> Any:
+    other = copy.copy(handler)
+    other.callbacks = callbacks
+    return other

@@ -1,0 +1,80 @@
+"""Makes the ``TrainerControl`` of a training that of the leader, and lets all machines retry together."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, Final
+
+from ..leader_messages import STOP
+from ..shared.errors import RetryElsewhere
+from .context import AdapterContext
+from .patching import replaced
+from .transformers_callbacks import locate
+
+_FLAGS: Final = {
+    STOP: "should_training_stop",
+    "end epoch": "should_epoch_stop",
+    "save": "should_save",
+    "evaluate": "should_evaluate",
+}
+
+
+class SharedControl:
+    """One attempt of ``train()``, with this batch size."""
+
+    def __init__(self, context: AdapterContext, trainer: Any, batch_size: int) -> None:
+        self._context = context
+        self._leader = context.rank.leader
+        self._trainer = trainer
+        self._batch_size = batch_size
+        self._module = sys.modules["transformers.trainer_callback"]
+
+    @contextmanager
+    def follow(self) -> Iterator[None]:
+        try:
+            with replaced(self._trainer.callback_handler, call_event=self._call):
+                yield
+        except RuntimeError as e:
+            is_out_of_memory = sys.modules["accelerate.utils.memory"].should_reduce_batch_size(e)
+            if is_out_of_memory and self._trainer.args.auto_find_batch_size:
+                self._join_retry()
+            raise
+
+    def _join_retry(self) -> None:
+        step = self._leader.find_retry(self._batch_size)
+        needs_sync = False
+        if step is None:
+            step, needs_sync = self._leader.call_retry(self._batch_size)
+        self._context.rank.abandon_training(step, needs_sync=needs_sync)
+
+    def _call(self, original: Callable[..., Any], event: str, args: Any, state: Any, control: Any, **more: Any) -> Any:
+        before = _read(control)
+        control = original(event, args, state, control, **more)
+        if event in ("on_step_begin", "on_train_end"):  # (the loader has then drawn what it has drawn elsewhere)
+            self._check_retry()
+        if event == "on_train_begin":
+            self._leader.watch_signals()
+        due = self._leader.find_due() if event == "on_step_end" else frozenset()
+        wished = _read(control) - before - due
+        if wished and (wished := wished - self._find_scheduled(event, args, state)):
+            due |= self._leader.decide(f"{event} {locate(self._context, state)}", wished)
+        for action in wished | due:
+            setattr(control, _FLAGS[action], action in due)
+        return control
+
+    def _check_retry(self) -> None:
+        if self._leader.find_retry(self._batch_size) is not None:
+            raise RetryElsewhere
+
+    def _find_scheduled(self, event: str, args: Any, state: Any) -> set[str]:
+        """Return what follows from the arguments, and so is equal on all machines."""
+        control = self._module.TrainerControl()
+        if event in ("on_step_end", "on_epoch_end"):
+            getattr(self._module.DefaultFlowCallback(), event)(args, state, control)
+        return _read(control)
+
+
+def _read(control: Any) -> set[str]:
+    return {action for action, flag in _FLAGS.items() if getattr(control, flag)}

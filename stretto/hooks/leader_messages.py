@@ -1,0 +1,99 @@
+"""The messages by which the leader's decisions and values reach the other scripts.
+
+A script that needs the others sends a :class:`Question`, and waits for an :class:`Answer`. An ordinary step has none.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Final
+
+from .encoding import Message
+
+# The actions that the protocol must understand. An adapter may name others, such as a save.
+STOP: Final = "stop"
+RETRY: Final = "retry"
+
+
+@dataclass(frozen=True)
+class Decision(Message):
+    """All scripts take this action after this step of their ``training``, which counts from 1.
+
+    Attributes:
+        batch_size: of a retry, the one that was too large.
+    """
+
+    action: str
+    training: int
+    global_step: int
+    batch_size: int = 0
+
+    def at(self, step: int) -> Decision:
+        return replace(self, global_step=step)
+
+
+@dataclass(frozen=True)
+class Briefing(Message):
+    """What a script knows of the run. It gets one at its start, and a new one whenever it waits anyway.
+
+    Attributes:
+        leads: whether its machine is the leader.
+        decisions: those that lie ahead, and the earlier stops and retries, which a restarted script must repeat.
+        has_begun: whether the run has trained.
+    """
+
+    leads: bool = True
+    decisions: tuple[Decision, ...] = ()
+    has_begun: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class Question(Message):
+    """A script wants to take some actions, or else needs the leader's value.
+
+    Attributes:
+        topic: equal in scripts that are at the same place.
+        ranks: how many ranks of the script ask.
+        wishes: what its own callbacks have decided.
+        value: its own, as JSON. None if only the leader is to make one.
+        is_kept: whether the run keeps the value, for scripts that come to this place later.
+        is_patient: whether the leader may take long without a sign of life, as outside a training.
+    """
+
+    topic: str
+    global_step: int
+    rank: int = 0
+    ranks: int = 1
+    wishes: tuple[Decision, ...] = ()
+    value: str | None = None
+    is_kept: bool = False
+    is_patient: bool = False
+
+    @property
+    def actions(self) -> frozenset[str]:
+        return frozenset(wish.action for wish in self.wishes)
+
+    @property
+    def is_task(self) -> bool:
+        return self.value is None and not self.wishes
+
+
+@dataclass(frozen=True, kw_only=True)
+class Answer(Message):
+    """Go on.
+
+    Attributes:
+        actions: take these now.
+        value: the leader's; None if it has none for this topic.
+        needs_sync: before a retry, come to the sync point at which the others wait.
+    """
+
+    actions: frozenset[str] = frozenset()
+    value: str | None = None
+    needs_sync: bool = False
+    briefing: Briefing | None = None
+
+
+@dataclass(frozen=True)
+class Interrupt(Message):
+    """Leave the all-reduce, and begin the training again."""

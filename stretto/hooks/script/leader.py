@@ -1,0 +1,172 @@
+"""Makes one rank follow the leader's script, as it would follow rank 0 under DDP."""
+
+from __future__ import annotations
+
+import json
+import signal
+import threading
+from collections import Counter
+from collections.abc import Callable, Collection
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import torch.distributed as dist
+
+from ..leader_messages import RETRY, STOP, Answer, Briefing, Decision, Question
+from ..settings import Settings
+from ..shared.torch_internals import has_process_group
+from ..step.controller import StepController
+from .connection import MachineConnection
+from .work import WorkClock
+
+
+class Leader:
+    """The leader, as this rank sees it. Its questions have their own connection, since some precede the process group.
+
+    Attributes:
+        training: how many trainings a framework has begun in this process.
+        is_leaving: whether the script stops because of a signal. That concerns only its own machine.
+    """
+
+    def __init__(self, settings: Settings, controller: StepController, clock: WorkClock) -> None:
+        self._address = settings.address
+        self._briefing = settings.briefing
+        self._controller = controller
+        self._clock = clock
+        self._connection: MachineConnection | None = None
+        self._topics = Counter[str]()
+        self._denied: dict[str, int] = {}  # By action, the last step in which this script has wished for it in vain.
+        self._has_notice = False
+        self.training = 0
+        self.is_leaving = False
+
+    @property
+    def is_here(self) -> bool:
+        """Whether this machine is the leader."""
+        return self._briefing.leads and not self.is_leaving
+
+    def follow(self, briefing: Briefing) -> None:
+        self._briefing = briefing
+
+    def begin_training(self) -> None:
+        self.training += 1
+        self._denied = {}
+
+    def after_fork(self) -> None:
+        if self._connection is not None:
+            self._connection.close()
+            self._connection = None
+
+    # Notices of a preemption
+
+    def watch_signals(self) -> None:
+        """Notice the signals with which clouds and schedulers take a machine away, if the script handles them."""
+        if threading.current_thread() is not threading.main_thread():
+            return
+        for number in (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
+            handler = signal.getsignal(number)
+            if callable(handler) and getattr(handler, "func", None) != self._on_signal:
+                signal.signal(number, partial(self._on_signal, handler))
+
+    def _on_signal(self, handler: Callable[..., object], *args: object) -> None:
+        self._has_notice = True
+        handler(*args)
+
+    # Decisions
+
+    def decide(self, place: str, wished: Collection[str]) -> frozenset[str]:
+        """Return the actions to take at this place, where the script's own callbacks have ``wished`` for these.
+
+        If the others have passed the place, the leader's wishes come back later, through :meth:`find_due`.
+        """
+        self.is_leaving |= self._has_notice and STOP in wished
+        if self.is_leaving:
+            return frozenset(wished)
+        step = self._controller.global_step
+        ahead = {one.action for one in self._decisions if one.global_step > step and one.action != STOP}
+        new = sorted(action for action in wished if action not in ahead and not self._is_denied(action))
+        actions = frozenset[str]()
+        if new and self._controller.may_save:
+            wishes = tuple(Decision(action, self.training, step) for action in new)
+            actions = self._ask_together(Question(topic=place, global_step=step, wishes=wishes)).actions
+        self._denied |= {action: step for action in wished if action not in actions and self._controller.may_save}
+        return actions
+
+    def _is_denied(self, action: str) -> bool:
+        """A clock that is ahead of the leader's wishes the same in each step. Asking again would hold up each."""
+        return not self.is_here and self._denied.get(action, -2) >= self._controller.global_step - 1
+
+    @property
+    def _decisions(self) -> list[Decision]:
+        return [one for one in self._briefing.decisions if one.training == self.training]
+
+    def find_due(self) -> frozenset[str]:
+        """Return the actions that the run takes after the step that has just ended."""
+        step = self._controller.global_step
+        due = {one.action for one in self._decisions if one.global_step == step and one.action != RETRY}
+        return frozenset(due if self.find_stop() is None else {*due, STOP})
+
+    def find_stop(self) -> int | None:
+        """Return the step in which the run has stopped this training, if the script has reached it."""
+        return self._find_reached(STOP, 0)
+
+    def find_retry(self, batch_size: int) -> int | None:
+        """Return the step after which the run has given up this batch size, if the script has reached it."""
+        return self._find_reached(RETRY, batch_size)
+
+    def _find_reached(self, action: str, batch_size: int) -> int | None:
+        steps = (one.global_step for one in self._decisions if (one.action, one.batch_size) == (action, batch_size))
+        return next((step for step in steps if step <= self._controller.global_step), None)
+
+    def call_retry(self, batch_size: int) -> tuple[int, bool]:
+        """Let all scripts give up this batch size. Return after which step, and whether they wait at a sync point."""
+        step = self._controller.global_step
+        wish = Decision(RETRY, self.training, step, batch_size)
+        answer = self._ask_together(Question(topic=RETRY, global_step=step, wishes=(wish,)))
+        decided = (one.global_step for one in self._decisions if one.at(step) == wish)
+        return next(decided, step), answer.needs_sync
+
+    # Values
+
+    def share(self, place: str, own: Any, *, is_kept: bool = False) -> Any:
+        """Return the leader's value at this place, or ``own`` if it has none. All ranks must call it."""
+        if self.is_leaving:
+            return own
+        answer = self._ask_together(replace(self._make_question(place, is_kept=is_kept), value=json.dumps(own)))
+        return own if answer.value is None else json.loads(answer.value)
+
+    def delegate(self, task: str, perform: Callable[[], Any]) -> Any:
+        """Let only the leader perform this, or its successor if it is lost meanwhile. One rank calls it.
+
+        Returns:
+            The result, which must suit JSON; None if the leader's script has no such task.
+        """
+        if self.is_leaving:
+            return None
+        question = self._make_question(task, is_kept=True)
+        value = self._ask(question).value
+        if value is None and self.is_here:
+            value = json.dumps(perform())
+            self._ask(replace(question, value=value))
+        return None if value is None else json.loads(value)
+
+    def _make_question(self, topic: str, *, is_kept: bool) -> Question:
+        if is_kept:
+            topic = f"{topic}, training {self.training}"
+            self._topics[topic] += 1
+            topic = f"{topic}, number {self._topics[topic]}"
+        is_patient = not self._controller.is_run_by_trainer
+        return Question(topic=topic, global_step=self._controller.global_step, is_kept=is_kept, is_patient=is_patient)
+
+    def _ask_together(self, question: Question) -> Answer:
+        if has_process_group():
+            question = replace(question, rank=dist.get_rank(), ranks=dist.get_world_size())
+        return self._ask(question)
+
+    def _ask(self, question: Question) -> Answer:
+        self._connection = self._connection or MachineConnection(self._address, self.follow)
+        with self._clock.stopped():
+            answer = self._connection.ask(question)
+        self._briefing = answer.briefing or self._briefing
+        return answer

@@ -1,0 +1,112 @@
+"""The leader's decisions and metrics hold on all machines, and outlive it."""
+
+import sys
+from functools import partial
+from pathlib import Path
+
+import pytest
+import torch
+from support import forked
+from test_joined_runs import join as join
+from test_shared_steps import ALL_REDUCE, SAME_MODEL
+from test_shared_steps import share as share
+
+pytestmark = [pytest.mark.network, pytest.mark.slow]
+SCRIPTS = str(Path(__file__).with_name("history_scripts.py"))
+MODES = {
+    "all-reduce": (ALL_REDUCE,),
+    "local": ("--strategy=diloco(8)", "--divide=steps"),
+    "epochs": ("--divide=epochs",),
+}
+EACH_LOOP = pytest.mark.parametrize("loop", ["trainer", "lightning"])
+EACH_MODE = pytest.mark.parametrize("mode", MODES)
+
+
+@pytest.fixture
+def train(share):
+    return partial(share, file=SCRIPTS)
+
+
+def alone(loop, **arguments):
+    words = [sys.executable, SCRIPTS, loop, "alone", *(f"{k}={v!r}" for k, v in arguments.items())]
+    assert forked.ForkedPopen(words).wait() == 0
+    return torch.load("alone.pt")
+
+
+def notes(name):
+    return {int(path.name[-1]): [*map(int, path.read_text().split())] for path in Path().glob(f"{name}-?")}
+
+
+def assert_same_history(one, other, *numbers):
+    for name in ("steps", "batch", "best", "files"):
+        assert one.get(name) == other.get(name), name
+    for name in ("evaluations", *numbers):
+        torch.testing.assert_close(one.get(name), other.get(name), atol=1e-3, rtol=0)
+
+
+@pytest.mark.sampled(1)
+@EACH_LOOP
+@EACH_MODE
+def test_all_stop_early_by_the_metrics_of_the_leader_and_only_it_tracks_and_uploads(train, loop, mode):
+    ended = train(loop, *MODES[mode], patience=2, bias=(1.0, -1.0))
+    assert ended.code == 0 and ended.saved(0)["steps"] < 20
+    assert_same_history(ended.saved(0), ended.saved(1))
+    assert notes("tracked").keys() == {0} and notes("uploaded") == ({0: [12]} if loop == "trainer" else {})
+
+
+@pytest.mark.sampled(1)
+@EACH_LOOP
+@EACH_MODE
+def test_only_the_leader_can_stop_the_training(train, loop, mode):
+    ended = train(loop, *MODES[mode], stops_at=(13, 7))
+    assert (ended.code == 0 and "all machines have the final model" in ended.said) or mode == "epochs"
+    assert_same_history(ended.saved(0), ended.saved(1))
+    assert 13 < ended.saved(0)["steps"] <= (14 if mode == "all-reduce" else 30)
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_what_all_callbacks_decide_happens_in_the_step_of_the_script_alone(train, ranks):
+    arguments = {"stops_at": 13, "saves_at": 7, "ranks": ranks}
+    ended = train("trainer", ALL_REDUCE, **arguments)
+    assert_same_history(ended.saved(1), alone("trainer", **arguments), "weights")
+
+
+@pytest.mark.sampled(1)
+@EACH_MODE
+@pytest.mark.parametrize("full_at", [(None, 0), (0, 0), (None, 6), (6, 6)], ids=str)
+def test_a_retry_on_one_machine_is_a_retry_on_all(train, mode, full_at):
+    ended = train("trainer", *MODES[mode], full_at=full_at, steps=16)
+    assert ended.code == 0 and ended.saved(0)["batch"] == 3
+    assert_same_history(ended.saved(0), ended.saved(1))
+    if mode == "all-reduce":
+        assert_same_history(ended.saved(0), alone("trainer", full_at=full_at[1], steps=16), "weights")
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("full_at", [0, 6])
+def test_a_restarted_script_repeats_the_retry(train, full_at):
+    ended = train("trainer", ALL_REDUCE, full_at=(full_at, None), dies_at=(None, 14), steps=80)
+    assert ended.code == 0 and SAME_MODEL in ended.said and ended.saved(1)["batch"] == 3
+
+
+@pytest.mark.proof
+@EACH_LOOP
+def test_a_leader_that_leaves_on_a_notice_is_lost_and_the_next_one_tracks(train, loop):
+    ended = train(loop, ALL_REDUCE, "--restarts=0", notice_at=(13, None))
+    assert "has left its training" in ended.said and "result is that of machine 1" in ended.said
+    assert ended.saved(1)["steps"] == notes("tracked")[1][-1] == 40
+    assert loop != "trainer" or (notes("uploaded") == {1: [40]} and notes("tracked")[1] == [*range(4, 41, 4)])
+
+
+@pytest.mark.proof
+def test_the_next_leader_repeats_an_interrupted_upload(train):
+    train("trainer", ALL_REDUCE, machines=3, steps=8, dies_in_upload=(True, False, False))
+    assert notes("uploaded") == {1: [8]}
+
+
+@pytest.mark.proof
+def test_all_trials_have_the_values_and_scores_of_the_leader_also_in_a_restarted_script(train):
+    pytest.importorskip("optuna")
+    ended = train("search", ALL_REDUCE, bias=(0.0, 1.0), dies_at=(None, 70))
+    assert ended.code == 0 and "has caught up" in ended.said and ended.saved(0) == ended.saved(1)
