@@ -97,3 +97,26 @@ class Answer(Message):
 @dataclass(frozen=True)
 class Interrupt(Message):
     """Leave the all-reduce, and begin the training again."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainingHistory(Message):
+    """What a framework remembers at the sync point of a step. A script that catches up gets the leader's.
+
+    Attributes:
+        state: the best checkpoint, the patience of early stopping and the like, as JSON.
+        logs: its entries as JSON, from the index ``first_log`` on.
+        folders: in which it saves checkpoints.
+        checkpoints, removed: those that are there, and those that it has deleted; each with the index of its folder.
+        needed: if it keeps all checkpoints, the names of those that it needs beside the newest one.
+    """
+
+    training: int
+    global_step: int
+    state: str
+    first_log: int = 0
+    logs: tuple[str, ...] = ()
+    folders: tuple[str, ...] = ()
+    checkpoints: frozenset[tuple[int, str]] = frozenset()
+    removed: frozenset[tuple[int, str]] = frozenset()
+    needed: frozenset[str] | None = None

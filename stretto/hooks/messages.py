@@ -12,7 +12,7 @@ from typing import Final, NamedTuple, TypeAlias
 from .data_messages import DataOrder, DataState, Shortfall
 from .encoding import Message
 from .gradient_messages import CopyGradients, Proceed
-from .leader_messages import Briefing, Interrupt
+from .leader_messages import Briefing, Interrupt, TrainingHistory
 from .shared.assignments import Assignment
 from .shared.reasons import Reason
 
@@ -25,6 +25,8 @@ HEARTBEAT: Final = 2
 """A number that changes while any rank shows signs of life."""
 IS_UNFINISHED: Final = 3
 """Whether a framework has begun a training that has neither reached its end, nor was stopped by the leader."""
+IS_FETCHING: Final = 4
+"""Whether the machine process is fetching checkpoints that the script has missed."""
 CHECKSUMS: Final = range(128, HEADER_BYTES // 8)
 """A number for each rank: the checksum of the model with which it has ended, or 0."""
 
@@ -136,6 +138,7 @@ class Arrival(Message):
         work: the times of its shared steps, once enough of them are measured.
         hides_gradients: whether its optimizers use gradients that the machines cannot all-reduce.
         deviation: why it may not train as it does alone, even with the all-reduce.
+        history: from rank 0, while a framework trains.
     """
 
     rank: int
@@ -165,6 +168,7 @@ class Arrival(Message):
     work: Work | None = None
     hides_gradients: bool = False
     deviation: Reason | None = None
+    history: TrainingHistory | None = None
 
 
 @dataclass(frozen=True)
@@ -290,5 +294,6 @@ Order: TypeAlias = (
     | Proceed
     | Refuse
     | Briefing
+    | TrainingHistory
     | Interrupt
 )

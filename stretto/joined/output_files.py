@@ -95,7 +95,9 @@ class Look:
         return False
 
 
-def look_between_checkpoints(folder: Path, wait_for_step: Callable[[], object]) -> list[Look]:
+def look_between_checkpoints(
+    folder: Path, wait_for_step: Callable[[], object], is_wanted: Callable[[bytes], bool]
+) -> list[Look]:
     """Return the entries when they have stayed as they are across a step, apart from logs. A folder precedes its files.
 
     A checkpoint is whole by the next step. So a file that grows a second time is a log, and so is a small file that
@@ -104,12 +106,12 @@ def look_between_checkpoints(folder: Path, wait_for_step: Callable[[], object]) 
     Raises:
         OSError: there is no such moment.
     """
-    before = _look_at_all(folder)
+    before = look_at_all(folder, is_wanted)
     grown_before = set[bytes]()
     changed_before = set[bytes]()
     for _ in range(_MAX_LOOKS):
         wait_for_step()
-        now = _look_at_all(folder)
+        now = look_at_all(folder, is_wanted)
         changed = {name for name, _ in before.items() ^ now.items()}
         grown = {name for name in changed & before.keys() if before[name].has_grown()}
         restless = {name for name in changed & changed_before if name not in now or now[name].is_small}
@@ -121,12 +123,13 @@ def look_between_checkpoints(folder: Path, wait_for_step: Callable[[], object]) 
     raise OSError(f"{folder} gets new files in every step, such as {name_some(unsettled)}")
 
 
-def _look_at_all(folder: Path) -> dict[bytes, Look]:
+def look_at_all(folder: Path, is_wanted: Callable[[bytes], bool]) -> dict[bytes, Look]:
     found = {}
     for path in _walk(folder):
         name = os.fsencode(path.relative_to(folder))
         try:
-            found[name] = _look_at(folder, path, name)
+            if is_wanted(name):
+                found[name] = _look_at(folder, path, name)
         except FileNotFoundError:
             continue
         except OSError as e:

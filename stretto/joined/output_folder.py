@@ -14,7 +14,7 @@ import shutil
 import stat
 import tempfile
 import time
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -79,13 +79,13 @@ def send(
     reader: Stream,
     writer: Stream,
     wait_for_step: Callable[[], object] = lambda: None,
-    without: Container[bytes] = (),
+    is_wanted: Callable[[bytes], bool] = lambda _: True,
 ) -> None:
     """Send the entries of a folder, or the reason why that fails. No link is followed out of the folder.
 
     Args:
         wait_for_step: returns when the script has been in an optimizer step, where it writes no checkpoint.
-        without: the names that are not sent.
+        is_wanted: chooses among the names.
 
     Raises:
         OSError: the connection has broken.
@@ -96,7 +96,7 @@ def send(
             greet(writer, mark)
             if _read_line(reader) != b"list":
                 return
-        looks = [look for look in look_between_checkpoints(folder, wait_for_step) if look.name not in without]
+        looks = look_between_checkpoints(folder, wait_for_step, is_wanted)
         for look in looks:
             _write_line(writer, msgspec.json.encode(_describe(folder, look)))
         _write_line(writer, b"")
@@ -144,11 +144,13 @@ def receive(
     writer: Stream,
     progress: CopyProgress,
     make_room: Callable[[], object] = lambda: None,
+    may_replace: Callable[[bytes], bool] | None = None,
 ) -> Copy:
     """Add the sender's entries to a folder. What is in their way is moved aside.
 
     Args:
         make_room: is called first, unless the sender has the same folder.
+        may_replace: if given, only these entries are put in place, and what was in their way is deleted.
 
     Raises:
         OSError: the copy is not complete. The next attempt keeps the files that have arrived.
@@ -168,11 +170,25 @@ def receive(
         _store(reader, _staged(folder, entries[index]), entries[index], progress)
     aside = folder / REPLACED / f"{time.strftime('%Y%m%d-%H%M%S')}-{os.urandom(3).hex()}"
     for entry in sorted(new.values(), key=lambda entry: entry.kind == "link"):  # (some disks cannot have links)
-        _put_in_place(folder, entry, aside)
+        if may_replace is None or may_replace(entry.path):
+            _put_in_place(folder, entry, aside)
+    date_folders(folder, {entry.path: entry.modified for entry in new.values() if entry.kind == "file"})
+    if may_replace is not None:
+        shutil.rmtree(aside, ignore_errors=True)
+        with suppress(OSError):
+            aside.parent.rmdir()
     shutil.rmtree(incoming)
     if unreadable := {entry.path: entry.reason for entry in entries if entry.kind == "unreadable"}:
         raise OSError(f"the sender cannot read {name_some(unreadable)}; all other files have come")
     return _summarize(folder, entries, aside)
+
+
+def date_folders(folder: Path, files: Mapping[bytes, int]) -> None:
+    """Give each inner folder the time of its latest file. ``Trainer`` deletes its checkpoints in that order."""
+    times = {os.path.dirname(name): files[name] for name in sorted(files, key=files.__getitem__)}
+    for name in filter(None, times):
+        with suppress(OSError):
+            os.utime(folder / os.fsdecode(name), ns=(times[name], times[name]), follow_symlinks=False)
 
 
 def _summarize(folder: Path, entries: list[_Entry], aside: Path) -> Copy:

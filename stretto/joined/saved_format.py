@@ -197,6 +197,23 @@ class SavedState(Struct):
     all_reduce: SavedAllReduce = field(default=SavedAllReduce(), name="sums")
 
 
+class SavedStateTensor(Struct):
+    name: str
+    dtype: str
+    nbytes: int
+
+
+class SavedHistory(Struct):
+    training: int
+    global_step: int
+    state: str
+    logs: tuple[str, ...] = ()
+    folders: tuple[str, ...] = ()
+    checkpoints: frozenset[tuple[int, str]] = frozenset()
+    removed: frozenset[tuple[int, str]] = frozenset()
+    needed: frozenset[str] | None = None
+
+
 class SavedHeader(Struct):
     config: SavedConfig = field(name="record")
     state: SavedState
@@ -207,3 +224,5 @@ class SavedHeader(Struct):
     machine: int | None = None
     names: dict[str, str] = {}
     buffers: dict[str, SavedBuffer] = {}
+    optimizer: list[SavedStateTensor] | None = None
+    history: SavedHistory | None = None

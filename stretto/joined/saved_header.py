@@ -10,8 +10,8 @@ import msgspec
 from msgspec import Struct
 
 from stretto.hooks.data_messages import Reading
-from stretto.hooks.leader_messages import Decision
-from stretto.hooks.messages import Buffer
+from stretto.hooks.leader_messages import Decision, TrainingHistory
+from stretto.hooks.messages import Buffer, StateTensor
 from stretto.hooks.shared.assignments import Assignment
 from stretto.hooks.shared.reasons import Cause, because
 from stretto.joined import saved_format as saved
@@ -22,6 +22,7 @@ from stretto.joined.protocol.replicas import ReplicaProgress, state_after_resume
 from stretto.joined.protocol.reporting.reasons import explain
 from stretto.joined.protocol.run_state import Cadence, RunConfig, RunState
 from stretto.joined.protocol.sharing import AllReduceState, Sharing, Timing
+from stretto.joined.protocol.sync import sync_mode_of
 
 
 class Header(Struct, frozen=True, kw_only=True):
@@ -31,10 +32,12 @@ class Header(Struct, frozen=True, kw_only=True):
         strategy: the present one.
         blocks: for each of the first tensors, the index of its slot. The blocks of a slot are its rows, in order.
         buckets: the blocks that each state of the outer optimizer is about.
-        outer: describes these states, which have the remaining tensors; see :func:`stretto.checkpoint.flatten`.
+        outer: describes these states, which have the next tensors; see :func:`stretto.checkpoint.flatten`.
         machine: the number of the machine that has saved it.
         names: of the parameters, by their places in the optimizers.
         buffers: the small buffers of that machine's script, by name.
+        optimizer: describes the last tensors, which have the bytes of the scripts' optimizer state.
+        history: what their framework remembers.
     """
 
     config: RunConfig
@@ -46,6 +49,20 @@ class Header(Struct, frozen=True, kw_only=True):
     machine: int | None = None
     names: dict[str, str] = {}
     buffers: dict[str, Buffer] = {}
+    optimizer: list[StateTensor] | None = None
+    history: TrainingHistory | None = None
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether it has all that a resume needs of a script. With local steps, that is only the history."""
+        if sync_mode_of(self.config, self.state).is_synchronous:
+            return self.optimizer is not None
+        if not self.config.shares_steps:
+            return True
+        if self.history is not None:
+            return self.history.global_step >= self.state.global_step
+        own = self.state.of(self.machine)
+        return own.round == self.state.round and not own.is_behind
 
 
 _SAVED_TYPES: Final[dict[type, type]] = {
@@ -53,6 +70,8 @@ _SAVED_TYPES: Final[dict[type, type]] = {
     RunConfig: saved.SavedConfig,
     Slot: saved.SavedSlot,
     Buffer: saved.SavedBuffer,
+    StateTensor: saved.SavedStateTensor,
+    TrainingHistory: saved.SavedHistory,
     RunState: saved.SavedState,
     Cadence: saved.SavedCadence,
     ReplicaProgress: saved.SavedReplica,
@@ -95,7 +114,11 @@ def _from_saved(value: Any) -> Any:
         given["deviation"] = because(Cause.SAVED, value.deviation) if value.deviation else None
         given |= {"usual_norm": 0.0, "suspects": {}, "slices_unknown_loss": False}  # A resumed run finds these anew.
     elif isinstance(value, saved.SavedState):
-        given |= {"datasets": (), "has_several_datasets": False}
+        given |= {"datasets": (), "has_several_datasets": False, "restored_round": 0}
+    elif isinstance(value, saved.SavedStateTensor):
+        given |= {"checksum": 0, "is_averaged": False}
+    elif isinstance(value, saved.SavedHistory):
+        given["first_log"] = 0
     elif isinstance(value, saved.SavedReplica):
         given["state"] = state_after_resume(is_stalled=value.is_stalled, is_behind=value.is_behind)
     return _translate(value, _PROTOCOL_TYPES, _from_saved, **given)

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import torch
@@ -18,6 +18,7 @@ from stretto.checkpoint import checksum, flatten, unflatten
 from stretto.checkpoint.safetensors_file import DTYPE_CODES
 from stretto.checkpoint.tensor_file import read_tensors, write_tensors
 from stretto.errors import DataError, UsageError
+from stretto.hooks.messages import StateTensor
 from stretto.hooks.script.buffers import to_tensor
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.saved_header import Header, decode_header, encode_header
@@ -25,6 +26,14 @@ from stretto.joined.saved_header import Header, decode_header, encode_header
 FORMAT: Final = 1
 """Fields with defaults may be added within a format."""
 _SHARD: Final = re.compile(r"S\((\d+)\):(\d+)/\d+")
+
+
+class OptimizerState(NamedTuple):
+    """The state after this step. ``tensors`` have the bytes of the ``entries``."""
+
+    global_step: int
+    entries: list[StateTensor]
+    tensors: list[Tensor]
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,10 +44,26 @@ class SavedRun:
     tensors: list[Tensor]
 
     def outer_state(self) -> Any:
-        return unflatten(self.header.outer.encode(), self.tensors[len(self.header.blocks) :])
+        return unflatten(self.header.outer.encode(), self.tensors[len(self.header.blocks) : self._optimizer_start])
+
+    @property
+    def _optimizer_start(self) -> int:
+        return len(self.tensors) - len(self.header.optimizer or ())
+
+    def optimizer_state(self) -> OptimizerState | None:
+        if self.header.optimizer is None:
+            return None
+        return OptimizerState(
+            self.header.state.global_step, self.header.optimizer, self.tensors[self._optimizer_start :]
+        )
+
+    def with_optimizer_state(self, state: OptimizerState | None) -> SavedRun:
+        if state is None:
+            return self
+        return SavedRun(replace(self.header, optimizer=state.entries), [*self.tensors, *state.tensors])
 
     def without_momentum(self) -> SavedRun:
-        header = replace(self.header, buckets=[], outer=flatten({}).metadata.decode())
+        header = replace(self.header, buckets=[], optimizer=None, history=None, outer=flatten({}).metadata.decode())
         return SavedRun(header, self.tensors[: len(header.blocks)])
 
     def weights(self) -> dict[Slot, Tensor]:

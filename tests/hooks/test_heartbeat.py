@@ -42,7 +42,7 @@ def test_a_rank_that_waits_for_a_hung_one_shows_no_life_although_its_threads_wor
     with ThreadPoolExecutor() as pool, socket.socket(socket.AF_UNIX) as listener, header.open("r+b") as file:
         listener.bind(f"\0{address}")
         listener.listen()
-        connecting, (sock, _) = pool.submit(MachineConnection, address, print), listener.accept()
+        connecting, (sock, _) = pool.submit(MachineConnection, address), listener.accept()
         socket.send_fds(sock, [b"x"], [file.fileno()] * 2)
         with Connection(sock.detach()) as machine:
             rank = connecting.result()

@@ -29,12 +29,13 @@ def note(name, value):
 class Net(nn.Module):
     """``bias`` is added to its evaluations with each step. ``full_at``: the step from which batches of 4 do not fit."""
 
-    def __init__(self, bias=0.0, dies_at=None, full_at=None):
+    def __init__(self, bias=0.0, dies_at=None, full_at=None, ends_at=None):
         super().__init__()
         torch.manual_seed(0)
         self.x = torch.randn(280, 16)
         self.y = self.x @ torch.randn(16, 4) / 4 + 0.7 * torch.randn(280, 4)
         self.body = nn.Sequential(nn.Linear(16, 64), nn.GELU(), nn.Linear(64, 4))
+        self.ends_at = ends_at
         self.bias, self.dies_at, self.full_at, self.steps = bias, dies_at, full_at, []
 
     def forward(self, index):
@@ -48,6 +49,8 @@ class Net(nn.Module):
 
     def _meet_fate(self):
         """A script dies only while all others train. They slow down until it has computed three steps in a row."""
+        if self.step() == self.ends_at:
+            os._exit(1)
         self.steps = sorted({*self.steps, self.step()})
         if self.step() - 2 in self.steps:
             Path(f"away-{MACHINE}").unlink(missing_ok=True)

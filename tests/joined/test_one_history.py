@@ -1,5 +1,6 @@
 """The leader's decisions and metrics hold on all machines, and outlive it."""
 
+import re
 import sys
 from functools import partial
 from pathlib import Path
@@ -10,6 +11,8 @@ from support import forked
 from test_joined_runs import join as join
 from test_shared_steps import ALL_REDUCE, SAME_MODEL
 from test_shared_steps import share as share
+
+from stretto.launch.hosts.run_folder import RUN_VARIABLE, RunFolder
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]
 SCRIPTS = str(Path(__file__).with_name("history_scripts.py"))
@@ -110,3 +113,50 @@ def test_all_trials_have_the_values_and_scores_of_the_leader_also_in_a_restarted
     pytest.importorskip("optuna")
     ended = train("search", ALL_REDUCE, bias=(0.0, 1.0), dies_at=(None, 70))
     assert ended.code == 0 and "has caught up" in ended.said and ended.saved(0) == ended.saved(1)
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("mode", ["all-reduce", "local"])
+@pytest.mark.parametrize(("loop", "resumes"), [("trainer", False), ("trainer", True), ("lightning", False)])
+def test_the_history_outlives_each_script(train, loop, resumes, mode):
+    arguments = {"steps": 300, "patience": 30} | ({"resumes": True} if resumes else {})
+    ended = train(
+        loop, *MODES[mode], "--share=1,1", *["--output=out-{machine}"] * resumes, dies_at=(5, 40), **arguments
+    )
+    assert ended.code == 0 and ended.said.count("has caught up, and") == 2 and "skipped eval" not in ended.said
+    assert_same_history(result := ended.saved(0), ended.saved(1), "weights")
+    assert result["steps"] == int(re.findall(r"\d+", result["best"])[0]) + 30 * (4 if loop == "trainer" else 5)
+    if loop == "trainer":
+        assert [*result["evaluations"]] == [*range(4, result["steps"] + 1, 4)]
+    if (loop, mode) == ("trainer", "all-reduce"):
+        assert_same_history(result, alone(loop, **arguments), "weights", "losses")
+
+
+@pytest.fixture
+def saved_runs(monkeypatch, tmp_path):
+    """The machines save their run, with the optimizer state of each round."""
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setenv(RUN_VARIABLE, "run")
+    monkeypatch.setattr("stretto.joined.machine.saving.Saver.is_due", True)
+    for index in range(3):
+        RunFolder("run", index).create()
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize(
+    ("loop", "arguments", "is_damaged", "source"),
+    [
+        ("trainer", {}, False, "saved state, after step 28"),
+        ("trainer", {"resumes": True}, False, "checkpoint of step 28"),
+        ("trainer", {"resumes": True}, True, "saved state, after step 28"),
+        ("lightning", {}, False, "saved state, after step 25"),
+    ],
+)
+def test_a_resume_is_exact_under_all_reduce(train, saved_runs, loop, arguments, is_damaged, source):
+    arguments = {"steps": 80, "patience": 6, **arguments}
+    assert train(loop, ALL_REDUCE, "--restarts=0", ends_at=29, **arguments).code == 1
+    for path in Path().glob("out-?/checkpoint-28/trainer_state.json") if is_damaged else ():
+        path.write_text("{")
+    ended = train(loop, ALL_REDUCE, **arguments)
+    assert ended.code == 0 and source in ended.said and SAME_MODEL in ended.said
+    assert_same_history(ended.saved(0), alone(loop, **arguments), "weights")

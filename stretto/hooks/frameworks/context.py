@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import inspect
+import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 from ..data import RankData
 from ..script.rank import Rank
 from ..settings import Options
+from ..shared.checkpoints import is_checkpoint_name, is_whole, list_whole
+from ..shared.errors import UsageError
 from ..shared.recipes import Recipe
 from ..step.values import StepPlan
 from .patching import has
@@ -26,6 +30,7 @@ class AdapterContext:
         self.options = options
         self._say = say
         self._said: set[str] = set()
+        self._skipped_step = 0  # That of the latest evaluation whose result the framework lacks.
 
     def say_once(self, text: str) -> None:
         if text not in self._said:
@@ -70,11 +75,48 @@ class AdapterContext:
         self.rank.clock.begin_micro_batch()
         self.controller.begin_micro_batch(sliced)
 
-    def warn_of_best_model(self) -> None:
-        self.say_once(
-            "this script skips the evaluations that the run has made. If it supplies the result, its best checkpoint "
-            "and its early stopping consider only its own evaluations"
-        )
+    # The history
+
+    def note_skipped_evaluation(self) -> None:
+        self._skipped_step = self.controller.global_step
+
+    def adopt_history(self) -> bool:
+        """Return whether the framework has now got the leader's state of this very step."""
+        step = self.rank.history.adopt_if_due()
+        if step is not None and step > self._skipped_step:
+            self._skipped_step = 0
+        if self._skipped_step and self.controller.may_save:
+            self.say_once(
+                "this script has skipped evaluations, and no machine has their results. Its best checkpoint and its "
+                "early stopping do not consider them"
+            )
+        return step == self.controller.global_step
+
+    def check_best(self, path: str | None) -> None:
+        """At the end of a training, the framework or the script may load its best checkpoint.
+
+        Raises:
+            UsageError: it was lost with other machines.
+        """
+        self.rank.wait_for_checkpoints()
+        leader = self.rank.leader
+        has_caught_up = leader.is_restarted and self.controller.may_save and not leader.is_leaving
+        if path and has_caught_up and not os.path.exists(path):
+            raise UsageError(
+                f"the best checkpoint, {path}, was saved while this script was away, and no machine could supply it. "
+                "If no other machine finishes, copy it there and resume, or take the latest checkpoint"
+            )
+
+    def choose_checkpoint(self, named: Any) -> Any:
+        """In a restarted script, replace a half-written checkpoint by an earlier one, or by None."""
+        if not (self.rank.leader.is_restarted and isinstance(named, (str, os.PathLike))):
+            return named
+        path = Path(named)
+        if not is_checkpoint_name(path.name) or not path.exists() or is_whole(path):
+            return named
+        whole = next(map(str, reversed(list_whole(path.parent))), None)
+        self.say_once(f"{path} was not written to its end, so this script starts from {whole or 'its first step'}")
+        return whole
 
 
 class MicroBatchQueue:

@@ -16,6 +16,7 @@ from ..shared.recipes import Recipe
 from .context import AdapterContext, MicroBatchQueue
 from .lightning_control import SharedControl
 from .lightning_loggers import Loggers
+from .lightning_state import MONITORS, LightningState, is_one_of
 from .patching import replace, replaced
 
 _NAME: Final = "Lightning"
@@ -31,8 +32,6 @@ _NEEDED: Final = (
     "on_run_end",
 )
 """What the fit loop must have, with the parameters of each method whose arguments the adapter reads or supplies."""
-_MONITORS: Final = {"Checkpoint", "EarlyStopping"}
-"""The callbacks that must not see a step that the run has made without this script."""
 
 
 class LightningAdapter:
@@ -52,6 +51,8 @@ class LightningAdapter:
         if trainer.state.fn != "fit" or self._context.controller.is_run_by_trainer or not self._knows(trainer):
             return original(trainer, model, *args, **kwargs)
         self._context.rank.leader.begin_training()
+        if "ckpt_path" in kwargs:
+            kwargs["ckpt_path"] = self._context.choose_checkpoint(kwargs["ckpt_path"])
         with self._context.run_by_trainer(), _Fitting(self._context, trainer, model).follow(self._calls):
             return original(trainer, model, *args, **kwargs)
 
@@ -69,14 +70,10 @@ def _package_of(calls: Any) -> str:
     return str(calls.__name__).removesuffix(".trainer.call")
 
 
-def _is_one_of(callback: object, names: set[str]) -> bool:
-    return any(kind.__name__ in names for kind in type(callback).__mro__)
-
-
 def _list_accumulations(trainer: Any) -> list[int]:
     """Return each number of micro-batches that the steps of some epoch have."""
     for callback in trainer.callbacks:
-        if _is_one_of(callback, {"GradientAccumulationScheduler"}):
+        if is_one_of(callback, {"GradientAccumulationScheduler"}):
             return list(callback.scheduling.values())
     return [trainer.accumulate_grad_batches]
 
@@ -89,6 +86,7 @@ class _Fitting:
         self._controller = context.controller
         self._trainer = trainer
         self._control = SharedControl(context, trainer)
+        self._state = LightningState(trainer)
         self._is_automatic = model.automatic_optimization and not trainer.strategy.handles_gradient_accumulation
         self._queue: MicroBatchQueue | None = None
         self._is_first_batch = True
@@ -111,6 +109,7 @@ class _Fitting:
             replaced(type(trainer), save_checkpoint=self._sync_first),
             replaced(calls, _call_callback_hooks=self._call_callbacks, _call_lightning_module_hook=self._call_hook),
             self._control.follow(_package_of(calls)),
+            self._context.rank.history.following(self._state),
         ):
             yield
 
@@ -195,6 +194,7 @@ class _Fitting:
         self, original: Callable[..., Any], trainer: Any, name: str, /, *args: Any, **kwargs: Any
     ) -> Any:
         if trainer is self._trainer:
+            self._context.adopt_history()
             self._control.before_callbacks(name, has_monitors=kwargs.get("monitoring_callbacks") is not False)
         return self._call_hook(original, trainer, name, *args, **kwargs)
 
@@ -218,7 +218,7 @@ class _Fitting:
         if not self._is_quiet():
             return original(trainer, name, *args, **kwargs)
         callbacks = trainer.callbacks
-        trainer.callbacks = [one for one in callbacks if not _is_one_of(one, _MONITORS)]
+        trainer.callbacks = [one for one in callbacks if not is_one_of(one, MONITORS)]
         try:
             return original(trainer, name, *args, **kwargs)
         finally:
@@ -236,7 +236,7 @@ class _Fitting:
         if not (is_due and self._is_quiet()):
             return is_due
         if any(getattr(callback, "monitor", None) for callback in trainer.callbacks):
-            self._context.warn_of_best_model()
+            self._context.note_skipped_evaluation()
         if any(config.reduce_on_plateau for config in trainer.lr_scheduler_configs):
             return True
         if self._context.options.strategy == ALLREDUCE:  # (the next order follows from what these iterators draw)
@@ -254,4 +254,7 @@ class _Fitting:
 
     def _end(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         self._context.rank.before_save()
+        self._context.adopt_history()
+        for saver in self._state.savers:
+            self._context.check_best(saver.best_model_path if saver.monitor and self._trainer.is_global_zero else None)
         return original(*args, **kwargs)

@@ -7,6 +7,7 @@ list is planned ahead. Other micro-batches wait until ``Trainer`` says that thei
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -27,9 +28,17 @@ from .patching import assigned, replace, replaced, skip
 from .transformers_callbacks import TrainerCallbacks
 from .transformers_control import SharedControl
 from .transformers_recipe import read_recipe
+from .transformers_state import TrainerState
 from .transformers_tokens import LoadedTokens
 
-_NEEDED: Final = ("_inner_training_loop", "get_batch_samples", "_maybe_log_save_evaluate")
+_NEEDED: Final = (
+    "_inner_training_loop",
+    "get_batch_samples",
+    "_maybe_log_save_evaluate",
+    "_load_callback_state",
+    "_load_best_model",
+    "_get_output_dir",
+)
 _CHECKED_STEPS: Final = 2
 _DIVISOR: Final = "current_gradient_accumulation_steps"
 
@@ -58,11 +67,17 @@ class TrainerAdapter:
             with self._context.run_by_trainer():
                 return original(trainer, *args, **kwargs)
         with replaced(trainer, _inner_training_loop=partial(self._attempt, trainer)):
-            return original(trainer, *args, **kwargs)
+            named = args[0] if args else kwargs.pop("resume_from_checkpoint", None)
+            return original(trainer, self._choose_checkpoint(trainer, named), *args[1:], **kwargs)
+
+    def _choose_checkpoint(self, trainer: Any, named: Any) -> Any:
+        if named is True and self._context.rank.leader.is_restarted:
+            named = sys.modules["transformers.trainer_utils"].get_last_checkpoint(trainer.args.output_dir) or True
+        return self._context.choose_checkpoint(named)
 
     def _attempt(self, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
         """With ``auto_find_batch_size``, a training may begin again."""
-        return _Training(self._context, trainer).run(*args, **kwargs)
+        return _Training(self._context, trainer, kwargs.get("trial")).run(*args, **kwargs)
 
 
 @dataclass(frozen=True)
@@ -77,7 +92,9 @@ class _MicroBatch:
 class _Training:
     """One attempt of ``train()``."""
 
-    def __init__(self, context: AdapterContext, trainer: Any) -> None:
+    def __init__(self, context: AdapterContext, trainer: Any, trial: Any) -> None:
+        self._state = TrainerState(trainer, trial)
+        self._adopted_step = 0
         self._context = context
         self._controller = context.controller
         self._trainer = trainer
@@ -106,10 +123,23 @@ class _Training:
             get_batch_samples=self._load_batches,
             training_step=self._train_batch,
             _maybe_log_save_evaluate=self._end_step,
+            _load_callback_state=self._load_callbacks,
+            _load_best_model=self._load_best,
         )
         control = SharedControl(self._context, self._trainer, args[0] if args else kwargs.get("batch_size", 0))
-        with self._context.run_by_trainer(), methods, self._optimizer_off, control.follow():
+        history = self._context.rank.history.following(self._state)
+        with history, self._context.run_by_trainer(), methods, self._optimizer_off, control.follow():
             return original(*args, **kwargs)
+
+    def _load_callbacks(self, original: Callable[[], None]) -> None:
+        """By default, a resume forgets the patience of early stopping. The script alone would not have restarted."""
+        original()
+        if self._context.rank.leader.is_restarted:
+            self._state.load_callbacks(self._trainer.state.stateful_callbacks)
+
+    def _load_best(self, original: Callable[[], None]) -> None:
+        self._context.check_best(self._trainer.state.best_model_checkpoint)
+        original()
 
     def _make_loader(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         loader = original(*args, **kwargs)
@@ -240,6 +270,7 @@ class _Training:
             self._compute_due(ends_step=ends_step)
             if ends_step:
                 loss = loss + self._complete_step()
+                self._state.unlogged_loss = self._state.unlogged_loss + loss.nan_to_num(0.0, 0.0, 0.0)
         if ends_step:
             self._micro_batches = []
             self._count = None
@@ -294,7 +325,7 @@ class _Training:
     def _skip_evaluation(self) -> None:
         trainer = self._trainer
         if trainer.args.metric_for_best_model:
-            self._context.warn_of_best_model()
+            self._context.note_skipped_evaluation()
         if not self._context.data.keeps_orders or trainer.eval_dataset is None:
             return
         # Each iterator draws a seed, and the order of the next epoch may follow from the same generator.
@@ -314,17 +345,24 @@ class _Training:
             self._controller.shares_steps and (control.should_save or control.should_evaluate)
         ):
             context.rank.before_save()
+        if context.adopt_history():
+            self._adopted_step = trainer.state.global_step
+            args = (args[0].fill_(self._state.unlogged_loss), None, *args[2:])  # (it has no norm of the gradients)
         if not self._controller.may_save and not control.should_training_stop:
             control.should_save = False
             # A trial must report the metrics that the run has kept, since they decide whether it is pruned.
             if control.should_evaluate and not trainer.state.is_hyper_param_search:
                 self._skip_evaluation()
                 control.should_evaluate = False
-        if trainer.state.global_step and self._controller.fast_forwards(self._controller.completed_steps):
+        if trainer.state.global_step > self._adopted_step and self._controller.fast_forwards(
+            self._controller.completed_steps
+        ):
             control.should_log = False
             vars(trainer)["_globalstep_last_logged"] = trainer.state.global_step
             args[0].zero_()  # (the sum of the losses since that step)
-        return original(*args, **kwargs)
+        result = original(*args, **kwargs)
+        self._state.unlogged_loss = args[0].clone()
+        return result
 
 
 def _are_equal(one: object, other: object) -> bool:

@@ -62,6 +62,8 @@ class SharedControl:
             due |= self._leader.decide(f"{event} {locate(self._context, state)}", wished)
         for action in wished | due:
             setattr(control, _FLAGS[action], action in due)
+        if control.should_training_stop:  # (the last save deletes old checkpoints)
+            self._context.rank.wait_for_checkpoints()
         return control
 
     def _check_retry(self) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import mmap
 import os
 import socket
+import time
 from collections.abc import Callable
 from multiprocessing.connection import Connection
 from typing import Any, Final, TypeAlias
@@ -15,12 +16,13 @@ from torch import Tensor
 
 from ..encoding import Message, decode, encode
 from ..gradient_messages import Gradients, Proceed
-from ..leader_messages import Answer, Briefing, Interrupt, Question
+from ..leader_messages import Answer, Briefing, Interrupt, Question, TrainingHistory
 from ..messages import (
     CHECKSUMS,
     HAS_STEPPED,
     HEADER_BYTES,
     HEARTBEAT,
+    IS_FETCHING,
     IS_UNFINISHED,
     STEPS,
     Arrival,
@@ -41,8 +43,8 @@ _GONE: Final = "stretto: this training ends, because its `stretto join` has ende
 class MachineConnection:
     """The rank ends with the machine process. Nothing else would end it: torchrun gives each rank its own session."""
 
-    def __init__(self, address: str, on_briefing: Callable[[Briefing], None]) -> None:
-        self._on_briefing = on_briefing
+    def __init__(self, address: str, on_news: Callable[[Briefing | TrainingHistory], None] = lambda _: None) -> None:
+        self._on_news = on_news
         try:
             with socket.socket(socket.AF_UNIX) as sock:
                 sock.settimeout(None)
@@ -77,6 +79,11 @@ class MachineConnection:
         """A rank that waits shows no life. Otherwise its other threads would renew its patience forever."""
         if not self._is_waiting:
             self._header[HEARTBEAT] += 1
+
+    def wait_for_checkpoints(self) -> None:
+        while self._header[IS_FETCHING]:
+            self.publish_heartbeat()
+            time.sleep(0.05)
 
     def sync(self, arrival: Arrival, obey: _Obey) -> Resume:
         """Follow the orders of the machine process. All ranks wait here, so none waits in a collective that times out.
@@ -145,8 +152,8 @@ class MachineConnection:
                     return order
                 case Interrupt():
                     raise RetryElsewhere
-                case Briefing():
-                    self._on_briefing(order)
+                case Briefing() | TrainingHistory():
+                    self._on_news(order)
                     answer = None
                 case _:
                     answer = obey(order, self._map())

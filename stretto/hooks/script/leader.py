@@ -26,12 +26,14 @@ class Leader:
 
     Attributes:
         training: how many trainings a framework has begun in this process.
+        is_restarted: whether the run had trained before this script started.
         is_leaving: whether the script stops because of a signal. That concerns only its own machine.
     """
 
     def __init__(self, settings: Settings, controller: StepController, clock: WorkClock) -> None:
         self._address = settings.address
         self._briefing = settings.briefing
+        self.is_restarted = settings.briefing.has_begun
         self._controller = controller
         self._clock = clock
         self._connection: MachineConnection | None = None
@@ -165,7 +167,7 @@ class Leader:
         return self._ask(question)
 
     def _ask(self, question: Question) -> Answer:
-        self._connection = self._connection or MachineConnection(self._address, self.follow)
+        self._connection = self._connection or MachineConnection(self._address)
         with self._clock.stopped():
             answer = self._connection.ask(question)
         self._briefing = answer.briefing or self._briefing

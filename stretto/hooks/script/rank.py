@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 from torch.utils.data import get_worker_info
 
 from ..data import RankData
+from ..leader_messages import Briefing, TrainingHistory
 from ..messages import Arrival, Proposal
 from ..settings import Settings
 from ..shared.devices import check_not_captured
@@ -21,6 +22,7 @@ from .backward import BackwardPasses
 from .connection import MachineConnection
 from .gradient_exchange import GradientExchange
 from .heartbeat import Heartbeat
+from .history import RankHistory
 from .leader import Leader
 from .learning_rates import LearningRates
 from .mirrors import keeping_mirrors
@@ -57,6 +59,7 @@ class Rank:
         self.clock = WorkClock()
         self._interval = IntervalTimer(self.clock)
         self.leader = Leader(settings, data.controller, self.clock)
+        self.history = RankHistory(data.controller, self.leader)
         self.backward = BackwardPasses()
         self.overflows = Overflows(self.backward)
         self.plateaus = WeakKeyDictionary[Any, None]()
@@ -108,9 +111,15 @@ class Rank:
 
     def _connect(self) -> MachineConnection:
         if self._connection is None:
-            self._connection = MachineConnection(self._settings.address, self.leader.follow)
+            self._connection = MachineConnection(self._settings.address, self._on_news)
             Heartbeat(lambda: self._calls + self._data.batches, self._connection.publish_heartbeat).start()
         return self._connection
+
+    def _on_news(self, news: Briefing | TrainingHistory) -> None:
+        if isinstance(news, Briefing):
+            self.leader.follow(news)
+        else:
+            self.history.receive(news)
 
     def after_fork(self) -> None:
         """A child of a rank is no rank, and must not keep its connection open."""
@@ -279,6 +288,12 @@ class Rank:
 
     # The end of a framework's training
 
+    def wait_for_checkpoints(self) -> None:
+        """Wait for those that were saved while this script was away."""
+        if self._connection is not None and not self.leader.is_leaving:
+            with self.clock.stopped():
+                self._connection.wait_for_checkpoints()
+
     def end_training(self) -> None:
         """From now on, the script may exit without counting as lost."""
         if self._connection is not None:
@@ -310,6 +325,8 @@ class Rank:
         return True
 
     def _needs_sync_before_save(self) -> bool:
+        if self.leader.is_leaving and self._controller.all_reduces:
+            return False  # It has the weights, and the others have gone on.
         return self._is_linked and self._outermost is None and self._controller.before_save()
 
     def _are_all_ranks_here(self) -> bool:
@@ -364,6 +381,7 @@ class Rank:
             work=self.clock.describe(),
             deviation=controller.deviation,
             hides_gradients=controller.hides_gradients,
+            history=self.history.describe() if self._connect().rank == 0 else None,
             rates=rates,
             data=self._data.describe(),
             has_loaded_state=self._has_loaded_state,

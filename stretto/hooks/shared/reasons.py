@@ -51,6 +51,7 @@ class Cause(Message, Enum):
     DOUBTFUL_GRADIENTS = auto()
     CLIPS_EARLY = auto()
     UNCOUNTED_TOKENS = auto()
+    EARLIER_LOCAL_STEPS = auto()
 
     # Why a machine is left out
     WRONG_GRADIENTS = auto()

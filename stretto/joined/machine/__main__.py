@@ -46,6 +46,8 @@ class _Stop:
         if self.rounds is None:
             sys.exit(self.exit_code)
         self.rounds.is_stopping = True
+        if self.disk is not None:
+            self.disk.is_stopping = True
         self._is_requested.set()
 
     def _watch(self) -> None:

@@ -4,40 +4,57 @@ from __future__ import annotations
 
 import math
 import os
+import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Final
 
 from msgspec.structs import replace
 
 from stretto.core.logging import logger
 from stretto.errors import DataError, UsageError
+from stretto.hooks.leader_messages import TrainingHistory
+from stretto.hooks.shared.checkpoints import list_whole, step_of
 from stretto.joined.launch import Launch
 from stretto.joined.machine.host import ThisHost
+from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.model import Model
 from stretto.joined.machine.result import MachineResult
 from stretto.joined.machine.saving import Saver
+from stretto.joined.machine.script_state import ScriptState, without_present
 from stretto.joined.protocol.attendance import reach
-from stretto.joined.protocol.disk import Disk, Extras
+from stretto.joined.protocol.disk import Disk, Extras, Saved
 from stretto.joined.protocol.gathering import gather
-from stretto.joined.protocol.ports import Group
+from stretto.joined.protocol.leadership import seniority
+from stretto.joined.protocol.ports import Group, Script
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Status
+from stretto.joined.protocol.sync import sync_mode_of
 from stretto.joined.saved_run import SavedRun, read_run, write_run
 from stretto.launch.hosts.launcher import new_name
 from stretto.launch.hosts.run import Job
 from stretto.launch.hosts.run_folder import RUN_VARIABLE, RunFolder, host_folders, remove_old_weights
 
+_KEEP_SECONDS: Final = 600.0
+"""While its script is away, a machine keeps its last complete state this long. Then it saves the weights alone."""
+
 
 class ThisDisk(Disk):
     """A machine of ``--local`` has no folder of a run, and saves only final weights that its script has not."""
 
-    def __init__(self, launch: Launch, host: ThisHost, group: Group, model: Model) -> None:
+    def __init__(self, launch: Launch, host: ThisHost, group: Group, model: Model, memory: SharedMemory) -> None:
         self._launch = launch
         self._host = host
         self._group = group
         self._model = model
         self._folder = RunFolder(name, group.label) if (name := os.environ.get(RUN_VARIABLE)) else None
-        self._saver = Saver(self._folder.saved_state, self._snapshot) if self._folder else None
+        self._kept = ScriptState(group.label, memory)
+        self._kept_at = -math.inf
+        self._found: SavedRun | None = None
+        self._resume_source: Status | None = None
+        """The machine whose files this one needs before the first start of a resumed command."""
+        self.is_stopping = False
+        self._saver = Saver(self._folder.saved_state, self._snapshot_if_better) if self._folder else None
         self._result = MachineResult(launch, host, group, self._folder, self._say)
         self._names: dict[str, str] = {}
         self._machine: int | None = None
@@ -47,6 +64,7 @@ class ThisDisk(Disk):
     def close(self) -> None:
         """Save the run, unless its final weights are saved. Any thread may call it."""
         self._result.close()
+        self._kept.close()
         if self._saver is not None:
             self._saver.close(saves=not self._kept_as)
 
@@ -74,14 +92,49 @@ class ThisDisk(Disk):
             return None
         saved = self._model.snapshot(state)
         (names, buffers) = self.extras
-        header = replace(saved.header, machine=self._machine, names=names, buffers=buffers)
-        return SavedRun(header, saved.tensors)
+        header = replace(saved.header, machine=self._machine, names=names, buffers=buffers, history=self.history)
+        return SavedRun(header, saved.tensors).with_optimizer_state(self._kept.optimizer_at(state.global_step))
 
-    def restore(self) -> tuple[RunState, int | None] | None:
-        paths = self._find_saved()
+    def _snapshot_if_better(self, state: RunState) -> SavedRun | None:
+        """A slightly older state that is complete is worth more."""
+        saved = self._snapshot(state)
+        if saved is None or saved.header.is_complete:
+            return saved
+        is_training = self._kept.has_skipped and not state.of(self._machine).is_behind
+        is_recent = is_training or time.monotonic() - self._kept_at < _KEEP_SECONDS
+        return None if is_recent and self._folder is not None and self._folder.has_saved_state else saved
+
+    def on_statuses(self, statuses: Sequence[Status], state: RunState) -> None:
+        others = {s.machine: s.label for s in statuses if s.machine is not None and s.label != self._group.label}
+        order = sorted(others, key=lambda machine: seniority(machine, state, self._model.config))
+        if self._host.script is not None:
+            self._kept.follow(self._host.script, [others[machine] for machine in order])
+
+    def keep(self, script: Script, state: RunState) -> None:
+        if state.of(script.machine).is_behind or self._host.script is None:
+            return
+        self._kept.keep_history(self._host.script)
+        self._kept_at = time.monotonic()
+        if self._saver is not None and script.is_waiting and sync_mode_of(self._model.config, state).is_synchronous:
+            self._kept.keep_optimizer(script, state.global_step, is_needed=self._saver.is_due or self.is_stopping)
+
+    @property
+    def history(self) -> TrainingHistory | None:
+        return self._kept.history
+
+    def restore_history(self, script: Script, history: TrainingHistory) -> None:
+        script.adopt_history(without_present(history, script))
+
+    def restore_optimizer(self, script: Script, global_step: int) -> bool:
+        return self._kept.restore_optimizer(script, global_step)
+
+    # A resume
+
+    def find_saved(self) -> Saved | None:
+        paths = self._find_files()
         own = self._read_first(paths)
-        header = self._model.restore(self._group, own)
-        if header is None:
+        self._found = self._model.fetch_saved(self._group, own)
+        if self._found is None:
             if any(gather(self._group, bool(paths), bool).values()):
                 raise DataError(
                     "no machine can read its saved state of this run. If an absent machine has one, start all machines "
@@ -91,17 +144,40 @@ class ThisDisk(Disk):
                 raise UsageError(f"no machine has a saved state of {self._launch.resumes[0]}; leave --resume out")
             self._result.begin()
             return None
+        header = self._found.header
         if header.config.machines != self._launch.machines and not header.config.shares_steps:
             raise UsageError(
                 f"the saved run has divided its epochs among {header.config.machines} machines, and continues only "
                 "with that number. With --min-machines, fewer of them may begin"
             )
         self._machine = own.header.machine if own is not None else None
-        self.adopt(Extras(header.names, header.buffers))
-        self._say(f"the run continues from its saved state, after step {header.state.global_step:,}")
-        return self.advance(lambda: header.state), self._machine
+        source = self._find_newest_files(own)
+        if source.label != self._group.label and (own is None or header.config.shares_steps):
+            self._resume_source = source
+        return Saved(header.config, header.state, self._machine, header.is_complete)
 
-    def _find_saved(self) -> list[Path]:
+    def _find_newest_files(self, own: SavedRun | None) -> Status:
+        """The scripts must all load the same checkpoint."""
+        reached = (0, 0)
+        if own is not None:
+            folders = own.header.history.folders if own.header.history else ()
+            steps = [step_of(path.name) for folder in folders for path in list_whole(Path(folder))]
+            reached = (max(steps, default=0), own.header.state.steps)
+        status = Status(label=self._group.label, machine=self._machine, state="starting", host=self._host.name)
+        found = gather(self._group, (reached, status), tuple[tuple[int, int], Status])
+        return max(found.values(), key=lambda one: one[0])[1]
+
+    def settle_saved(self, *, loads: bool) -> None:
+        saved = self._found
+        self._found = None
+        if saved is not None and loads:
+            self._model.load(saved)
+            self.adopt(Extras(saved.header.names, saved.header.buffers))
+            self._kept.history = saved.header.history
+            self._kept.optimizer = saved.optimizer_state()
+            self._kept_at = time.monotonic()
+
+    def _find_files(self) -> list[Path]:
         if self._folder is None:
             return []
         folders = [self._folder]
@@ -126,7 +202,9 @@ class ThisDisk(Disk):
         self._machine = machine
         if self._folder is not None:
             self._folder.forget_result()  # (all machines may have failed at the very end)
-        return self._result.is_ready(machine, leader, self._model.config)
+        source = self._resume_source or leader
+        self._resume_source = None
+        return self._result.is_ready(machine, source, self._model.config)
 
     def deliver(self, holders: Sequence[Status], machine: int | None, state: RunState) -> bool:
         if self._folder is not None:

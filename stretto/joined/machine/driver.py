@@ -22,7 +22,7 @@ def make_machine(agent: Agent, launch: Launch) -> tuple[Machine, ThisDisk]:
     host.show(Overview())  # (so the page never takes the agent for the training)
     model = Model(agent, memory, host, config, has_gpu=launch.exchange_gpu is not None)
     group = AgentGroup(agent)
-    disk = ThisDisk(launch, host, group, model)
+    disk = ThisDisk(launch, host, group, model, memory)
     machine = Machine(host, group, model, disk)
     machine.enter()
     return machine, disk

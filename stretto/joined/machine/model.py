@@ -196,16 +196,12 @@ class Model:
         buckets = [[blocks[id(p)] for p in bucket.parameters] for bucket in self._agent.loop.local_steps.buckets]
         return [slots[block.slot] for block in self._blocks.values()], buckets
 
-    def restore(self, group: Group, own: SavedRun | None) -> Header | None:
-        """Adopt the latest run that any machine has saved, and return its header. All machines call it together."""
-        reached = (own.header.state.steps, own.header.state.round) if own is not None else (0, 0)
-        found = gather(group, reached, tuple[int, int])
+    def fetch_saved(self, group: Group, own: SavedRun | None) -> SavedRun | None:
+        """Return the latest run that any machine has saved, a complete one first. All machines call it together."""
+        reached = (own.header.is_complete, own.header.state.steps, own.header.state.round) if own is not None else ()
+        found = gather(group, tuple(map(int, reached)), tuple[int, ...])
         source = max(found, key=found.__getitem__)
-        if found[source] == (0, 0):
-            return None
-        saved = self._receive(group, own if source == group.label else None, source)
-        self._load(saved)
-        return saved.header
+        return self._receive(group, own if source == group.label else None, source) if found[source] else None
 
     def _receive(self, group: Group, own: SavedRun | None, source: int) -> SavedRun:
         offer = [(own.header, [(tuple(x.shape), str(x.dtype)) for x in own.tensors])] if own is not None else []
@@ -220,7 +216,7 @@ class Model:
             raise NetworkError(_LOST_WITH_RUN)
         return saved
 
-    def _load(self, saved: SavedRun) -> None:
+    def load(self, saved: SavedRun) -> None:
         """Go through the stages as the run did, so that the agent is like that of a machine which joins later."""
         header = saved.header
         weights = saved.weights()

@@ -1,4 +1,4 @@
-"""Serves and fetches the folder of ``--output``, through the gateways of the run. No round waits for that."""
+"""Serves and fetches folders through the gateways of the run. No round waits for that."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -16,7 +17,7 @@ from stretto.core.logging import logger
 from stretto.errors import NetworkError
 from stretto.joined import output_folder
 from stretto.joined.copy_progress import CopyProgress
-from stretto.joined.output_folder import Copy
+from stretto.joined.output_folder import Copy, Stream
 from stretto.membership.standing import load_gateways
 from stretto.transport.addresses import split
 from stretto.transport.dialing import call
@@ -30,20 +31,15 @@ _SILENT_SECONDS: Final = 900.0
 """The sender waits for a step of its script, which may be evaluating."""
 
 
-class OutputService:
-    """The folder of the machine with this label.
+class FileService:
+    """One kind of files of the machine with this label. ``send`` answers a call of another machine."""
 
-    Args:
-        folder: returns it; None while the machine has no share.
-        wait_for_step: see :func:`stretto.joined.output_folder.send`.
-    """
-
-    def __init__(self, label: int, folder: Callable[[], Path | None], wait_for_step: Callable[[], None]) -> None:
+    def __init__(self, kind: str, label: int, send: Callable[[Stream], None]) -> None:
+        self._kind = kind.encode()
         self._secret = os.environ["STRETTO_SECRET"]
         self._certificate = make_certificate()
         self._uid = self._uid_of(label)
-        self._folder = folder
-        self._wait_for_step = wait_for_step
+        self._send = send
         self._lines = GatewayLines(self._uid, self._secret, _gateways, self._on_call)
         self._lines.start()
 
@@ -52,43 +48,53 @@ class OutputService:
 
     def _uid_of(self, label: int) -> int:
         """It is negative, so that gateways do not take this service for a member of the run."""
-        return -(1 << 30) - int.from_bytes(hmac.digest(self._secret.encode(), b"output", "sha256")[:3]) * 32 - label
+        return -(1 << 30) - int.from_bytes(hmac.digest(self._secret.encode(), self._kind, "sha256")[:3]) * 32 - label
 
     def _on_call(self, _: Purpose, sock: socket.socket) -> None:
         threading.Thread(target=self._serve, args=(sock,), name="stretto output", daemon=True).start()
 
     def _serve(self, plain: socket.socket) -> None:
         plain.settimeout(TIMEOUT)
-        with suppress(OSError, NetworkError), plain, self._certificate.wrap_server(plain) as sock:
+        with suppress(OSError, ValueError, NetworkError), plain, self._certificate.wrap_server(plain) as sock:
             claim = Claim(Purpose.LINK, 0, self._uid, ANYONE)
             binding = self._certificate.binding(sock)
             authenticate(sock, Handshake(self._secret, claim, is_dialer=False, binding=binding))
             sock.settimeout(_SILENT_SECONDS)
-            if (folder := self._folder()) is not None:
-                with sock.makefile("rwb") as stream:
-                    output_folder.send(folder, stream, stream, self._wait_for_step)
+            with sock.makefile("rwb") as stream:
+                self._send(stream)
 
-    def fetch(self, source: Callable[[], int], folder: Path, make_room: Callable[[], object] = lambda: None) -> Copy:
+    def fetch(
+        self,
+        source: Callable[[], int],
+        folder: Path,
+        make_room: Callable[[], object] = lambda: None,
+        *,
+        request: bytes = b"",
+        may_replace: Callable[[bytes], bool] | None = None,
+    ) -> Copy:
         """Copy the folder of the machine whose label ``source`` returns. See :func:`output_folder.receive`.
 
         Raises:
             OSError: several attempts have failed.
         """
+        receive = partial(output_folder.receive, make_room=make_room, may_replace=may_replace)
         causes = []
         for attempt in range(_ATTEMPTS):
             time.sleep(attempt / 2)
             try:
-                return self._fetch_once(source(), folder, make_room)
+                return self._fetch_once(source(), folder, request, receive)
             except OSError as e:
                 causes.append(str(e))
         raise OSError("; ".join(dict.fromkeys(causes)))
 
-    def _fetch_once(self, label: int, folder: Path, make_room: Callable[[], object]) -> Copy:
+    def _fetch_once(self, label: int, folder: Path, request: bytes, receive: Callable[..., Copy]) -> Copy:
         progress = CopyProgress(f"fetching {folder}", logger.info)
         with self._connect(label) as sock, sock.makefile("rwb") as stream, progress:
             configure(sock)
             sock.settimeout(_SILENT_SECONDS)
-            return output_folder.receive(folder, stream, stream, progress, make_room)
+            stream.write(request)
+            stream.flush()
+            return receive(folder, stream, stream, progress)
 
     def _connect(self, label: int) -> socket.socket:
         claim = Claim(Purpose.LINK, 0, self._uid, self._uid_of(label))

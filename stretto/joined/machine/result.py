@@ -18,11 +18,12 @@ from msgspec.structs import replace
 
 from stretto.core.logging import logger
 from stretto.errors import DataError, StrettoError
+from stretto.joined import output_folder
 from stretto.joined.launch import Launch
 from stretto.joined.machine.host import ThisHost
-from stretto.joined.machine.output import OutputService
+from stretto.joined.machine.output import FileService
 from stretto.joined.output_files import OWN, Listing, list_files, name_some
-from stretto.joined.output_folder import Copy
+from stretto.joined.output_folder import Copy, Stream
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.ports import Group
 from stretto.joined.protocol.run_state import RunConfig
@@ -71,7 +72,7 @@ class MachineResult:
         self._group = group
         self._place = place
         self._say = say
-        self._service = OutputService(group.label, self._served_folder, self._wait_for_step) if launch.output else None
+        self._service = FileService("output", group.label, self._send) if launch.output else None
         self._is_home = launch.is_home or (launch.gpus is not None and group.label == 0)
         self._fetching: threading.Thread | None = None
         self._source = 0
@@ -84,6 +85,10 @@ class MachineResult:
 
     def _served_folder(self) -> Path | None:
         return None if self._host.script is None else folder_of(self._launch, self._host.script.machine)
+
+    def _send(self, stream: Stream) -> None:
+        if (folder := self._served_folder()) is not None:
+            output_folder.send(folder, stream, stream, self._wait_for_step)
 
     def _wait_for_step(self) -> None:
         if (script := self._host.script) is not None:
@@ -142,7 +147,7 @@ class MachineResult:
             with _explaining(folder):
                 _tell(handover.take_back(folder, (self._place.name, *self._launch.resumes)))
 
-    def _catch_up(self, service: OutputService, machine: int) -> None:
+    def _catch_up(self, service: FileService, machine: int) -> None:
         folder = folder_of(self._launch, machine)
         try:
             copy = service.fetch(lambda: self._source, folder, lambda: self._take_back(folder))
@@ -242,7 +247,7 @@ class MachineResult:
                 f"the first machine is gone, so it gets no copy. Fetch the files, as with: scp -r {remote} ."
             )
 
-    def _bring_home(self, service: OutputService, sources: Sequence[Status], folder: Path, holding: Holding) -> bool:
+    def _bring_home(self, service: FileService, sources: Sequence[Status], folder: Path, holding: Holding) -> bool:
         """Return whether nothing is missing."""
         copy = Copy(frozenset(holding.files), {}, "")
         if sources[0].label != self._group.label:

@@ -47,7 +47,7 @@ class Saver:
     """Writes one file again and again, in a thread of its own.
 
     Args:
-        snapshot: returns the run with this state, on the memory of the agent; None while a round adds tensors.
+        snapshot: returns the run with this state, on the memory of the agent; None if it is not to be saved.
 
     Attributes:
         former: a file that is removed once this one is written.
@@ -79,6 +79,11 @@ class Saver:
         self._blocked_at = now + max(_BLOCKED_SECONDS, _BLOCKED_ROUNDS * (now - self._changed_at))
         self._changed_at = now
         return state
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the state after the present round is likely to be saved."""
+        return time.monotonic() + _POLL_SECONDS >= self._due_at
 
     def close(self, *, saves: bool) -> None:
         """Any thread may call it."""

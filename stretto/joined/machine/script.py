@@ -16,7 +16,7 @@ from stretto.core.logging import logger
 from stretto.errors import UsageError
 from stretto.hooks.encoding import decode
 from stretto.hooks.gradient_messages import CopyGradients, Gradients, Proceed
-from stretto.hooks.leader_messages import Answer, Briefing, Interrupt, Question
+from stretto.hooks.leader_messages import Answer, Briefing, Interrupt, Question, TrainingHistory
 from stretto.hooks.messages import (
     Add,
     Arrival,
@@ -59,6 +59,7 @@ class RunningScript:
         config: with which each start of the command begins.
         briefing: what its ranks are told at their start, or when they next go on.
         report: what its ranks have sent, while they wait in an optimizer step.
+        history: what its framework remembered at the last sync point.
         buffers: the latest copies, which each start of the command gets back.
         released_at: when its ranks last went on after a sync point or an all-reduce, by ``time.monotonic``.
     """
@@ -78,9 +79,9 @@ class RunningScript:
         self.names: dict[str, str] = {}
         self.buffers: dict[str, Buffer] = {}
         self._step_seconds = deque[float](maxlen=_MEASURED_ROUNDS)
-        self._start()
+        self.start()
 
-    def _start(self) -> None:
+    def start(self) -> None:
         self._ranks = Ranks(self._memory.file)
         port = 0 if self._launch.gpus is None else find_free_port()
         self._told: Briefing | None = None
@@ -92,6 +93,8 @@ class RunningScript:
         self._search_at = time.monotonic()
         self._holders: dict[Slot, list[int]] = {}
         self._global_step = 0
+        self.history: TrainingHistory | None = None
+        self._adopted: TrainingHistory | None = None
         self._effort = Effort()
         self.report: Report | None = None
 
@@ -134,7 +137,6 @@ class RunningScript:
 
     def wait(self, seconds: float) -> None:
         """Wait until the ranks have arrived or the command has ended, but at most this long."""
-        self._start_if_due()
         deadline = time.monotonic() + seconds
         state = self.state
         if self.exit_code is not None:
@@ -193,6 +195,8 @@ class RunningScript:
         self._global_step = max(arrival.global_step for arrival in arrivals)
         self.names = self.names | {place: name for arrival in arrivals for place, name in arrival.names.items()}
         self.buffers = self.buffers | first.buffers
+        earlier = self.history.logs[: first.history.first_log] if self.history and first.history else ()
+        self.history = first.history and replace(first.history, first_log=0, logs=earlier + first.history.logs)
         trained = {name for arrival in arrivals for name in arrival.trained}
         if first.pause_seconds and first.steps > 1:  # (a script evaluates and saves between two epochs)
             self._step_seconds.append((first.seconds - first.pause_seconds) / (first.steps - 1))
@@ -266,6 +270,18 @@ class RunningScript:
     def copy_state(self, offsets: Mapping[str, int], *, writes: bool) -> None:
         """Let the ranks write these tensors into the shared memory, or read them."""
         self._order(self._state_holders.orders(offsets, writes=writes))
+
+    def adopt_history(self, history: TrainingHistory) -> None:
+        """The framework takes this history when it has fast-forwarded to its step."""
+        self._order(dict.fromkeys(range(len(self._ranks.arrivals or ())), history))
+        own = self.history
+        self._adopted = replace(history, folders=own.folders if own and own.training == history.training else ())
+
+    def pop_adopted(self) -> TrainingHistory | None:
+        """Return the history that it has got in this round, with its own folders."""
+        adopted = self._adopted
+        self._adopted = None
+        return adopted
 
     def list_optimizer_state(self) -> list[StateTensor]:
         """Return the state of the optimizers. From now on, :meth:`copy_state` copies that."""
@@ -360,11 +376,10 @@ class RunningScript:
         """Other scripts are training, so this one can rejoin them. If all scripts fail, none is restarted."""
         if warning := self._life.plan_restart(self.global_step):
             logger.warning(warning)
-            self._start_if_due()
 
-    def _start_if_due(self) -> None:
-        if self._life.is_start_due:
-            self._start()
+    @property
+    def is_start_due(self) -> bool:
+        return self._life.is_start_due
 
     def give_up(self, exit_code: int) -> None:
         """End the command for good."""

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from stretto.hooks.leader_messages import TrainingHistory
 from stretto.hooks.messages import Buffer
-from stretto.joined.protocol.run_state import RunState
+from stretto.joined.protocol.ports import Script
+from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Status
 
 
@@ -17,15 +19,50 @@ class Extras(NamedTuple):
     buffers: dict[str, Buffer]
 
 
+class Saved(NamedTuple):
+    """A saved run.
+
+    Attributes:
+        machine: the number that this machine had in it.
+        is_complete: false if it lacks the history, or the optimizer state of an all-reduce.
+    """
+
+    config: RunConfig
+    state: RunState
+    machine: int | None
+    is_complete: bool
+
+
 class Disk:
     """This one keeps nothing. See :class:`stretto.joined.machine.disk.ThisDisk`."""
 
-    def restore(self) -> tuple[RunState, int | None] | None:
-        """Give all machines the latest saved weights. Return their state, and the shard that this machine had.
+    def find_saved(self) -> Saved | None:
+        """Give all machines the latest saved run. :meth:`settle_saved` follows.
 
         All machines that begin together call it. Returns None if none has saved anything.
         """
         return None
+
+    def settle_saved(self, *, loads: bool) -> None:
+        """Make its weights those of the run, or forget it. All machines call it."""
+
+    def on_statuses(self, statuses: Sequence[Status], state: RunState) -> None:
+        """Note which machines lead and train."""
+
+    def keep(self, script: Script, state: RunState) -> None:
+        """A round ends with this state. Keep what the saved run needs of the script, which has taken part."""
+
+    @property
+    def history(self) -> TrainingHistory | None:
+        """The latest one that was kept or saved."""
+        return None
+
+    def restore_history(self, script: Script, history: TrainingHistory) -> None:
+        script.adopt_history(history)
+
+    def restore_optimizer(self, script: Script, global_step: int) -> bool:
+        """Return whether the waiting script has got the optimizer state of this step."""
+        return False
 
     @property
     def extras(self) -> Extras:

@@ -18,7 +18,7 @@ from stretto.joined.protocol.equal_inputs import Comparison
 from stretto.joined.protocol.ledger import Ledger
 from stretto.joined.protocol.replicas import ReplicaEvent, ReplicaProgress
 from stretto.joined.protocol.run_state import Cadence, RunState
-from stretto.joined.protocol.sharing import Sharing, Suspicion, Timing
+from stretto.joined.protocol.sharing import AllReduceState, Sharing, Suspicion, Timing
 
 KEPT_TIMINGS: Final = 15
 
@@ -51,8 +51,14 @@ class ValueKept(NamedTuple):
     value: str
 
 
+class OptimizerStateRestored(NamedTuple):
+    """The scripts of this coming round have got the saved optimizer state. 0 if they have not."""
+
+    round: int
+
+
 class CommandsRestarted(NamedTuple):
-    """All commands start again before the first round. They repeat what the leader has decided."""
+    """All commands start again, and the next round is a first one. They repeat what the leader has decided."""
 
 
 # The rounds
@@ -174,7 +180,15 @@ class LocalStepsBegun(NamedTuple):
     """The steps after the present one have no all-reduce."""
 
 
-_ReplicaChange: TypeAlias = ReplicasChanged | ProgressMeasured | LeaderChanged | Decided | ValueKept | CommandsRestarted
+_ReplicaChange: TypeAlias = (
+    ReplicasChanged
+    | ProgressMeasured
+    | LeaderChanged
+    | Decided
+    | ValueKept
+    | OptimizerStateRestored
+    | CommandsRestarted
+)
 _RoundChange: TypeAlias = (
     DelayMeasured
     | FullRoundCalled
@@ -228,7 +242,17 @@ def _change_replicas(state: RunState, event: _ReplicaChange) -> RunState:
         case ValueKept(topic, value):
             return replace(state, values=state.values | {topic: value})
         case CommandsRestarted():
-            return RunState(delay=state.delay, decisions=state.decisions, values=state.values)
+            return _begin_again(state)
+        case OptimizerStateRestored(number):
+            return replace(state, restored_round=number)
+
+
+def _begin_again(state: RunState) -> RunState:
+    fresh = RunState(delay=state.delay, decisions=state.decisions, values=state.values)
+    if not state.has_begun:
+        return fresh
+    all_reduce = AllReduceState(deviation=state.all_reduce.deviation)
+    return replace(fresh, steps=state.steps, sharing=Sharing(missed=state.sharing.missed), all_reduce=all_reduce)
 
 
 def _change_round(state: RunState, event: _RoundChange) -> RunState:

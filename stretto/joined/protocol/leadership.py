@@ -35,11 +35,11 @@ def seniority(machine: int, state: RunState, config: RunConfig) -> tuple[int, ..
 def brief(machine: int, state: RunState, config: RunConfig) -> Briefing:
     """Return what the script of this machine must know."""
     leader = state.leader
-    if leader is None and not state.round:
+    if leader is None and not state.has_begun:
         leader = min(range(config.machines), key=lambda one: seniority(one, state, config))
     pace = state.of(machine).pace
     decisions = tuple(one.at(round(one.global_step * pace)) for one in state.decisions)
-    return Briefing(machine == leader, decisions, has_begun=state.round > 0)
+    return Briefing(machine == leader, decisions, has_begun=state.has_begun)
 
 
 def rule(statuses: Sequence[Status], state: RunState, config: RunConfig) -> Ruling:

@@ -18,8 +18,18 @@ from msgspec.structs import replace
 from stretto.errors import Disagreement, NetworkError, ScriptFailed, StrettoError, UsageError
 from stretto.hooks.leader_messages import RETRY
 from stretto.hooks.shared.reasons import Reason
-from stretto.joined.protocol import agreement, attendance, checks, data_checks, equal_inputs, events, leadership, shares
-from stretto.joined.protocol.disk import Disk, Extras
+from stretto.joined.protocol import (
+    agreement,
+    attendance,
+    checks,
+    data_checks,
+    equal_inputs,
+    events,
+    leadership,
+    resuming,
+    shares,
+)
+from stretto.joined.protocol.disk import Disk, Extras, Saved
 from stretto.joined.protocol.divisions import division_of
 from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.gathering import CutOff, gather
@@ -70,6 +80,8 @@ class Machine:
         self._is_awaited = False
         self._has_asked_again = False
         """Whether the machines have repeated a gather since the last round."""
+        self._saved: Saved | None = None
+        """A saved run, until the scripts have shown whether they have a better checkpoint."""
         self._has_missed_retry = False
         """Whether a script waits for the first round with a batch size that another one has given up."""
         self.state = RunState()
@@ -86,9 +98,34 @@ class Machine:
         try:
             if not self._group.is_member:
                 raise CutOff
-            self.state, self._share = self._disk.restore() or (self._start.agree(), None)
+            if (saved := self._disk.find_saved()) is None:
+                self.state = self._start.agree()
+            else:
+                self._resume(saved)
         except CutOff:
             self._join()
+
+    def _resume(self, saved: Saved) -> None:
+        self._saved = saved
+        self._share = saved.machine
+        if division_of(saved.config).has_shards:
+            self._settle_saved(loads=True)
+            return
+        new = self._weights.config
+        if (saved.machine or 0) >= new.machines:
+            self._share = None
+        self._weights.publish(replace(saved.config, machines=new.machines, strategy=new.strategy, stages=[]))
+        self.state = resuming.begin_again(saved)
+
+    def _settle_saved(self, *, loads: bool) -> None:
+        if (saved := self._saved) is None:
+            return
+        self._saved = None
+        self._disk.settle_saved(loads=loads)
+        if loads:
+            self._host.remove_mark()
+            self._say(f"the run continues from its saved state, after step {saved.state.global_step:,}")
+            self.state = self._disk.advance(lambda: saved.state)
 
     def run(self) -> int | None:
         """Train until the run ends, and return the exit code; None if a signal has stopped the command.
@@ -121,6 +158,7 @@ class Machine:
             self._host.say(text)
 
     def _join(self) -> None:
+        self._settle_saved(loads=False)
         if self._sync_points is not None:
             self._sync_points.forget_weights()
         self._disk.advance(RunState)  # (the weights that come belong to no state that this machine knows)
@@ -178,6 +216,8 @@ class Machine:
         while any(status.lacks_state for status in statuses):
             statuses = self._share_state(statuses)
         self._informed = {status.label for status in statuses}
+        if any(status.state in ("finished", "failed") for status in statuses):
+            self._settle_saved(loads=True)
         statuses = self._follow_assignment(statuses)
         self.state = attendance.observe(statuses, self.state)
         statuses = [self._reducer.decline_stray(self.state, status, self.script) for status in statuses]
@@ -192,6 +232,7 @@ class Machine:
         stalled = attendance.find_stalled(statuses, self.state)
         self.state = attendance.check_leader(statuses, attendance.time_out(self.state, stalled), self._weights.config)
         self._notices.on_statuses(statuses, stalled, self.state, self._weights.config)
+        self._disk.on_statuses(statuses, self.state)
         self._progress.on_statuses(statuses, self.state, self._weights.config)
         return statuses
 
@@ -227,8 +268,19 @@ class Machine:
             source = attendance.find_source(machine, statuses, self.state, config)
             if self._disk.has_output(machine, source):
                 briefing = leadership.brief(machine, self.state, config)
-                self._sync_points = SyncPoints(self._host.start_script(machine, config, briefing), self._weights)
+                self._sync_points = SyncPoints(
+                    self._host.start_script(machine, config, briefing), self._weights, self._disk
+                )
+        self._restart_if_due(statuses)
         return statuses
+
+    def _restart_if_due(self, statuses: Sequence[Status]) -> None:
+        """The command first gets the leader's files, unless their checkpoints count other data."""
+        config = self._weights.config
+        if (script := self.script) is not None and script.is_start_due:
+            source = attendance.find_source(script.machine, statuses, self.state, config)
+            if self._disk.has_output(script.machine, None if config.options.data == "own" else source):
+                script.start()
 
     # The rounds
 
@@ -277,6 +329,14 @@ class Machine:
         return bool(awaited)
 
     def _make_round(self, statuses: Sequence[Status], participants: Sequence[Participant]) -> None:
+        if self._saved is not None:
+            first = participants[0]
+            self._settle_saved(loads=not resuming.prefers_checkpoint(self._saved, participants))
+            if self.state.round:
+                return  # The statuses now mean something else.
+            self._say(
+                f"the run continues from the script's checkpoint of step {first.global_step - first.report.steps:,}"
+            )
         if self._weights.slots:
             if not self.state.datasets:  # The run was resumed.
                 self.state = data_checks.remember_datasets(self.state, participants[:1])
@@ -291,6 +351,10 @@ class Machine:
             return
         if self.script is not None:
             self.script.restart_if_failed()
+            self._restart_if_due(statuses)
+        if self.state.sharing.assignments and not any(attendance.is_active(s, self.state) for s in statuses):
+            script = self.script if any(one.machine == self._share for one in participants) else None
+            self.state = resuming.restore_scripts(self.state, self._group, self._disk, script)
         before = data_checks.remember_datasets(self.state, participants)
         self.state = self._disk.advance(lambda: self._rounds.run(before, statuses, participants, self._sync_points))
         self._notices.on_state(self.state)

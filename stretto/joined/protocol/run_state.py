@@ -133,6 +133,7 @@ class RunState(Struct, frozen=True, kw_only=True):
         has_several_datasets: whether a script has trained on more than one. Then some may lack their samples.
         last_step: the last step of the training, if the leader's framework has named it.
         sharing: the progress in shared steps.
+        restored_round: the round before which all waiting scripts have got the saved optimizer state.
         decisions: those of the leader that lie ahead, and all stops and retries.
         values: by topic, those of the leader that a restarted script needs again, such as the values of a trial.
     """
@@ -159,10 +160,16 @@ class RunState(Struct, frozen=True, kw_only=True):
     datasets: tuple[Probe, ...] = ()
     has_several_datasets: bool = False
     last_step: int | None = None
+    restored_round: int = 0
     decisions: tuple[Decision, ...] = ()
     values: dict[str, str] = {}
     sharing: Sharing = Sharing()
     all_reduce: AllReduceState = AllReduceState()
+
+    @property
+    def has_begun(self) -> bool:
+        """Also true before the first round of a run that may continue from its scripts' checkpoints."""
+        return self.round > 0 or self.steps > 0
 
     def of(self, machine: int | None) -> ReplicaProgress:
         return ReplicaProgress() if machine is None else self.replicas.get(machine, ReplicaProgress())

@@ -1,4 +1,4 @@
-"""Copies what a replica needs beside the weights: optimizer state, buffers and moving averages.
+"""Copies what a replica needs beside the weights: optimizer state, history, buffers and moving averages.
 
 All machines do that together, at the end of a full round.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 
+from stretto.hooks.leader_messages import TrainingHistory
 from stretto.hooks.messages import StateTensor
 from stretto.hooks.shared.reasons import Cause, because
 from stretto.joined.protocol import events
@@ -63,6 +64,19 @@ class StateTransfer:
         own = _list_optimizer_state(script)
         matches = [set(own) == set(offered)] if script is not None and script.is_waiting else []
         return {label: found[0] for label, found in gather(self._group, matches, list[bool]).items() if found}
+
+    def copy_history(self) -> None:
+        """Give the admitted scripts what the leader's framework remembers, or else that of another active script."""
+        plan = self._plan
+        if not (plan.admitted and any(one.report.data.recipe.counts_steps for one in plan.participants)):
+            return
+        for sender in sorted(plan.weights, key=lambda machine: machine != plan.state.leader):
+            own = self._script_among([sender])
+            offered = [own.history] if own is not None and own.history is not None else []
+            if found := gather(self._group, offered, list[TrainingHistory]).get(self._labels[sender]):
+                if (script := self._script_among(plan.admitted)) is not None:
+                    script.adopt_history(found[0])
+                return
 
     def sync_buffers(self) -> None:
         """Give the same buffers to the scripts that may save next. Only those whose updates count offer theirs."""

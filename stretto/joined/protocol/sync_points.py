@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from stretto.hooks.messages import Resume
 from stretto.joined.protocol.attendance import is_current
+from stretto.joined.protocol.disk import Disk
 from stretto.joined.protocol.divisions import division_of
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.leadership import brief
@@ -29,7 +30,8 @@ class SyncPoints:
         is_released: whether the script has gone on since the offer.
     """
 
-    def __init__(self, script: Script, weights: Weights) -> None:
+    def __init__(self, script: Script, weights: Weights, disk: Disk) -> None:
+        self._disk = disk
         self.script = script
         self._weights = weights
         self.report: Report | None = None
@@ -167,6 +169,7 @@ class SyncPoints:
 
     def end_round(self, state: RunState, steps: int, *, has_shared_weights: bool) -> None:
         """The round has taken the offer. A script that still waits is released for this number of steps."""
+        self._disk.keep(self.script, state)
         if not self.is_released:
             self.release(state, steps)
         self._has_shared_weights = has_shared_weights

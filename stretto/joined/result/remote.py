@@ -109,7 +109,8 @@ def serve(reader: Stream, writer: Stream) -> None:
             case Ask():
                 answer(_make_offer(request.run, RunFolder(request.run, request.index)))
             case SendFolder():
-                output_folder.send(Path(request.folder), reader, writer, without=request.without)
+                without = request.without
+                output_folder.send(Path(request.folder), reader, writer, is_wanted=lambda name: name not in without)
             case SendFile():
                 with open(request.path, "rb") as file:  # (it stays as it is when a later save replaces it)
                     answer(size := os.fstat(file.fileno()).st_size)

@@ -11,13 +11,16 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
+from stretto.joined.machine import optimizer_state
+from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.model import Model
-from stretto.joined.protocol.disk import Disk
-from stretto.joined.protocol.ports import Group
+from stretto.joined.protocol.disk import Disk, Saved
+from stretto.joined.protocol.ports import Group, Script
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Status
+from stretto.joined.protocol.sync import sync_mode_of
 from stretto.joined.saved_header import decode_header, encode_header
-from stretto.joined.saved_run import SavedRun
+from stretto.joined.saved_run import OptimizerState, SavedRun
 
 _SAVED_ROUNDS: Final = 0.3
 
@@ -42,24 +45,62 @@ class Files:
 
 
 class ToyDisk(Disk):
-    """Saves the run after some rounds, and copies checkpoints as ``--output`` does. ``files`` are by label."""
+    """Saves the run after some rounds, and copies checkpoints as ``--output`` does.
 
-    def __init__(self, files: Mapping[int, Files], group: Group, model: Model, rng: random.Random) -> None:
+    ``files`` are by label. ``on_dropped`` is called if the run continues without its saved state.
+    """
+
+    def __init__(
+        self,
+        files: Mapping[int, Files],
+        group: Group,
+        model: Model,
+        memory: SharedMemory,
+        rng: random.Random,
+        on_dropped: Callable[[], None],
+    ) -> None:
+        self._memory = memory
+        self._on_dropped = on_dropped
+        self._found: SavedRun | None = None
+        self._optimizer: OptimizerState | None = None
         self._files = files
         self._group = group
         self._model = model
         self._random = rng
         self._machine: int | None = None
 
-    def restore(self) -> tuple[RunState, int | None] | None:
+    def find_saved(self) -> Saved | None:
         own = self._files[self._group.label].run
-        header = self._model.restore(self._group, None if own is None else self._copy(own))
-        return None if header is None else (header.state, None if own is None else own.header.machine)
+        self._found = self._model.fetch_saved(self._group, None if own is None else self._copy(own))
+        if self._found is None:
+            return None
+        header = self._found.header
+        return Saved(header.config, header.state, None if own is None else own.header.machine, header.is_complete)
+
+    def settle_saved(self, *, loads: bool) -> None:
+        if self._found is not None and loads:
+            self._model.load(self._found)
+            self._optimizer = self._found.optimizer_state()
+        else:
+            self._on_dropped()
+
+    def keep(self, script: Script, state: RunState) -> None:
+        is_active = script.is_waiting and not state.of(script.machine).is_behind
+        if is_active and sync_mode_of(self._model.config, state).is_synchronous:
+            self._optimizer = optimizer_state.copy_from(script, self._memory, state.global_step)
+
+    def _optimizer_at(self, global_step: int) -> OptimizerState | None:
+        return self._optimizer if self._optimizer and self._optimizer.global_step == global_step else None
+
+    def restore_optimizer(self, script: Script, global_step: int) -> bool:
+        state = self._optimizer_at(global_step)
+        return state is not None and optimizer_state.copy_to(script, self._memory, state)
 
     def advance(self, change: Callable[[], RunState]) -> RunState:
         state = change()
         if self._is_due(state):
-            self._files[self._group.label].run = self._copy(self._model.snapshot(state))
+            saved = self._model.snapshot(state).with_optimizer_state(self._optimizer_at(state.global_step))
+            self._files[self._group.label].run = self._copy(saved)
         return state
 
     def _is_due(self, state: RunState) -> bool:

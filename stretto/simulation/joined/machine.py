@@ -156,7 +156,8 @@ class SimulatedMachine:
             return Snapshot(host.name, host.now(), machine.state, model.copy_shared())
 
         group = _WatchedGroup(agent, observer, take_snapshot)
-        machine: Machine = Machine(host, group, model, ToyDisk(self._files, group, model, self._process.cluster.random))
+        disk = ToyDisk(self._files, group, model, memory, self._process.cluster.random, observer.on_dropped_run)
+        machine: Machine = Machine(host, group, model, disk)
         self._machine = machine
         try:
             machine.enter()

@@ -36,6 +36,7 @@ class Observer:
         snapshots: of all machines, by their numbers.
         last_met: by the name of a machine, those in its latest gather.
         has_begun_anew: whether a power cut has left only checkpoints, before which the new run counts nothing.
+        has_dropped_run: whether the run has preferred checkpoints to its saved state. It counts its steps from there.
     """
 
     def __init__(self, training: ToyTraining) -> None:
@@ -45,8 +46,12 @@ class Observer:
         self.snapshots: list[Snapshot] = []
         self.last_met: dict[str, set[str]] = {}
         self.has_begun_anew = False
+        self.has_dropped_run = False
         self._by_machine: dict[str, list[Snapshot]] = {}
         self._sent = np.zeros((COUNTING, training.cells), bool)
+
+    def on_dropped_run(self) -> None:
+        self.has_dropped_run = True
 
     def before_gather(self, snapshot: Snapshot) -> int:
         """Return the number of this snapshot."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import zlib
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -11,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from stretto.hooks.gradient_messages import Gradients, Proceed
-from stretto.hooks.leader_messages import Answer, Briefing, Question
+from stretto.hooks.leader_messages import Answer, Briefing, Question, TrainingHistory
 from stretto.hooks.messages import Resume, StateTensor
 from stretto.joined.machine.life_cycle import LifeCycle
 from stretto.joined.machine.memory import SharedMemory
@@ -54,9 +55,9 @@ class ToyScript:
         self.machine = machine
         self.folder = "/"
         self.orders_left = 0
-        self._start()
+        self.start()
 
-    def _start(self) -> None:
+    def start(self) -> None:
         self.command = self._start_command(self.config, self.briefing)
         self.is_waiting = False
         self._life.on_start()
@@ -65,9 +66,9 @@ class ToyScript:
         self.gradients: Gradients | None = None
         self.question: Question | None = None
 
-    def _start_if_due(self) -> None:
-        if self._life.is_start_due:
-            self._start()
+    @property
+    def is_start_due(self) -> bool:
+        return self._life.is_start_due
 
     @property
     def state(self) -> State:
@@ -104,7 +105,6 @@ class ToyScript:
         return [StateTensor("buffer", "torch.float32", len(raw), zlib.crc32(raw), is_averaged=True)]
 
     def wait(self, seconds: float) -> None:
-        self._start_if_due()
         command = self.command
         self._timer.sleep(seconds, self._has_news)
         if command.exit_code is not None and self.exit_code is None:
@@ -137,6 +137,15 @@ class ToyScript:
         kept = [(self._row(b.slot), at) for b, at in offsets.items() if b.slot.tensor not in self.report.written]
         for row, offset in self._order(kept):
             row[:] += self._load(row, offset)
+
+    @property
+    def history(self) -> TrainingHistory:
+        return TrainingHistory(
+            training=1, global_step=self.global_step, state=json.dumps([*self.command.metrics.items()])
+        )
+
+    def adopt_history(self, history: TrainingHistory) -> None:
+        self.command.metrics = dict(json.loads(history.state))
 
     def list_optimizer_state(self) -> list[StateTensor]:
         optimizer_state = self.command.optimizer_state
@@ -218,7 +227,6 @@ class ToyScript:
     def restart_if_failed(self) -> None:
         if warning := self._life.plan_restart(self.global_step):
             self.command.process.log_message(warning)
-            self._start_if_due()
 
     def give_up(self, exit_code: int) -> None:
         self.close()

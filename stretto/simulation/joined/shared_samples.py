@@ -29,7 +29,7 @@ def check_shared_steps(text: str, observer: Observer, final: ToyCommand, toy: To
         _check_model_of_one_machine(observer, final, toy)
     if _ROUGH in text and toy.saves_only_weights:
         return
-    if observer.training.is_exact and not observer.has_begun_anew:
+    if observer.training.is_exact and not (observer.has_begun_anew or observer.has_dropped_run):
         if int(line[1]) != final.global_step:
             raise InvariantError(f"the machines {line[0]}, but the script has made {final.global_step}")
         _check_tally(float(line[2] or 0) / 100 * final.global_step, observer, final, toy, faults)

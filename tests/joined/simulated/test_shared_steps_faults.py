@@ -10,6 +10,7 @@ from joined_clusters import FAR, run
 from stretto.hooks.shared.recipes import Recipe
 from stretto.hooks.step.controller import StepController
 from stretto.joined.protocol.divisions import StepTally
+from stretto.joined.protocol.state_transfer import StateTransfer
 from stretto.simulation import Fault, InvariantError
 from stretto.simulation.joined.script import ToyScript
 from stretto.simulation.joined.shared_samples import ONE_MACHINE, count_samples
@@ -118,8 +119,12 @@ def test_nan_that_cannot_be_recomputed_stops_the_run():
 def test_a_script_that_dies_while_optimizer_states_are_copied_does_no_harm(monkeypatch, machine):
     list_optimizer_state, struck = ToyScript.list_optimizer_state, []
 
+    copies = []
+    broadcast = StateTransfer._broadcast
+    monkeypatch.setattr(StateTransfer, "_broadcast", lambda *args: copies.append(1) or broadcast(*args))
+
     def die_in_copy(script):
-        if script.machine == machine and not struck:
+        if script.machine == machine and copies and not struck:
             script.orders_left = 2
             struck.append(script)
         return list_optimizer_state(script)
@@ -141,11 +146,24 @@ def test_steps_that_are_lost_with_the_only_script_that_has_them_end_the_claim_of
 
 
 @pytest.mark.parametrize("training", [sharing(2), local(2, steps=24)], ids=["all-reduce", "local steps"])
-def test_after_a_power_cut_the_steps_between_the_saved_run_and_a_newer_checkpoint_are_in_the_tally(
-    monkeypatch, training
-):
+def test_after_a_power_cut_a_checkpoint_that_is_newer_than_the_saved_run_counts(monkeypatch, training):
     monkeypatch.setattr("stretto.simulation.joined.disk.ToyDisk._is_due", lambda _, state: state.round == 1)
-    assert "50.00% of the work" in said(run(training, Fault(5.5, "blackout", (0,)), saves_every=12))
+    cluster = run(training, Fault(5.5, "blackout", (0,)), saves_every=12)
+    assert "checkpoint of step 12" in said(cluster) and not missed_steps(cluster)
+    assert (ONE_MACHINE in said(cluster)) == (training.strategy == "allreduce")
+
+
+@pytest.mark.parametrize("saves_every", [0, 12])
+def test_after_a_power_cut_the_all_reduce_goes_on_with_the_saved_optimizer_state(monkeypatch, saves_every):
+    monkeypatch.setattr("stretto.simulation.joined.disk.ToyDisk._is_due", lambda _, state: state.round > 0)
+    text = said(run(sharing(2, steps=15), Fault(6.5, "blackout", (0,)), epochs=2, saves_every=saves_every))
+    assert "from its saved state, after step 15" in text and ONE_MACHINE in text
+
+
+def test_the_longest_history_leads_and_a_restarted_script_gets_it():
+    cluster = run(sharing(3, steps=4), Fault(2.5, "crash", (0,)), Fault(6.5, "crash", (1,)), epochs=8)
+    first, *others = (command.metrics for command in cluster.observer.commands if command.exit_code == 0)
+    assert others == [first] * 2 and [*first] == [*range(4, 33, 4)] and [*dict.fromkeys(first.values())] == [*"012"]
 
 
 @pytest.mark.sampled(2)

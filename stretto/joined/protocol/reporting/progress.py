@@ -115,7 +115,7 @@ class Progress:
         earlier = division.measure_extent(before).trained or 0
         work = sum(one.steps for one in current) if trained is None else trained - earlier
         if self._history.measured_at is None:
-            self._history.is_resumed = before.round > 0
+            self._history.is_resumed = before.has_begun
         for number, report in reports.items():
             if _is_timed(report) and (speed := division.measure_pace(state, report).alone):
                 self._speeds_alone[number] = speed
@@ -187,7 +187,7 @@ class Progress:
             leader=state.leader,
             is_imitated=not any(status.host for status in statuses),
             is_resumed=self._history.is_resumed,
-            follows_saved_state=state.round > 0 and not self._history.overviews,
+            follows_saved_state=state.has_begun and not self._history.overviews,
             round=state.round,
             step=state.global_step if last_step or config.shares_steps else _count_steps(state),
             last_step=last_step,

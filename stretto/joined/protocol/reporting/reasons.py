@@ -35,6 +35,7 @@ _SENTENCES: Final = {
     Cause.INCOMPLETE_STEP: "step {:,} had {:.0%} of its samples",
     Cause.LOST_UPDATES: "the updates of some steps were lost or not finite",
     Cause.WEIGHTS_DRIFTED: "the machines' weights had drifted apart by step {:,}, and were averaged",
+    Cause.EARLIER_LOCAL_STEPS: "the run made local steps before it was resumed",
     Cause.OPTIMIZER_STATE_LOST: "all scripts that had the latest optimizer state were lost",
     Cause.OPTIMIZER_STATE_INCOMPLETE: "a part of the optimizer state could not be copied in step {:,}",
     Cause.COUNTS_MICRO_BATCHES: "the script seems to count micro-batches, of which each machine gets fewer",

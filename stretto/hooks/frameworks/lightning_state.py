@@ -1,0 +1,81 @@
+"""What Lightning remembers of its earlier validations, and would lack after it has fast-forwarded past them."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Mapping
+from typing import Any, Final
+
+import torch
+
+MONITORS: Final = {"Checkpoint", "EarlyStopping"}
+"""The callbacks that must not see a step that the run has made without this script."""
+_FOLDER: Final = "<dirpath>"
+"""Stands for a callback's folder, which may differ by machine."""
+_TENSOR: Final = "<tensor>"
+
+
+def is_one_of(callback: object, names: set[str]) -> bool:
+    return any(kind.__name__ in names for kind in type(callback).__mro__)
+
+
+class LightningState:
+    """Implements :class:`~stretto.hooks.script.history.FrameworkState`."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self.logs: list[Any] = []
+
+    @property
+    def savers(self) -> list[Any]:
+        """The callbacks that save checkpoints on this machine's disk."""
+        found = (one for one in self._trainer.callbacks if is_one_of(one, {"ModelCheckpoint"}))
+        return [one for one in found if one.dirpath and "://" not in str(one.dirpath)]
+
+    @property
+    def folders(self) -> list[str]:
+        return list(dict.fromkeys(os.path.abspath(one.dirpath) for one in self.savers))
+
+    def find_needed(self) -> Collection[str] | None:
+        if all(one.save_top_k != -1 for one in self.savers):
+            return None
+        paths = [path for one in self.savers if one.save_top_k != -1 for path in one.best_k_models]
+        paths += [path for one in self.savers for path in (one.best_model_path, one.last_model_path)]
+        return list(map(os.path.basename, paths))
+
+    @property
+    def _stateful(self) -> list[Any]:
+        return [one for one in self._trainer.callbacks if is_one_of(one, {*MONITORS, "Timer"})]
+
+    def state_dict(self) -> Any:
+        return {
+            "callbacks": {one.state_key: _encode(one.state_dict(), _folder_of(one)) for one in self._stateful},
+            "metrics": _encode(self._trainer._logger_connector._callback_metrics, _FOLDER),
+        }
+
+    def load_state_dict(self, state: Any, logs: list[Any]) -> None:
+        self._trainer._logger_connector._callback_metrics.update(_decode(state["metrics"], _FOLDER))
+        for callback in (one for one in self._stateful if one.state_key in state["callbacks"]):
+            callback.load_state_dict(_decode(state["callbacks"][callback.state_key], _folder_of(callback)))
+            if is_one_of(callback, {"Timer"}):  # (it would add the time of this start)
+                callback.on_train_start(self._trainer, self._trainer.lightning_module)
+
+
+def _folder_of(callback: Any) -> str:
+    return str(getattr(callback, "dirpath", None) or _FOLDER)
+
+
+def _encode(value: Any, folder: str) -> Any:
+    if isinstance(value, Mapping):
+        return {_encode(key, folder): _encode(item, folder) for key, item in value.items()}
+    if isinstance(value, torch.Tensor):
+        return {_TENSOR: value.tolist(), "dtype": str(value.dtype).removeprefix("torch.")}
+    return str(value).replace(folder, _FOLDER, 1) if isinstance(value, (str, os.PathLike)) else value
+
+
+def _decode(value: Any, folder: str) -> Any:
+    if isinstance(value, dict) and _TENSOR in value:
+        return torch.tensor(value[_TENSOR], dtype=getattr(torch, value["dtype"]), device="cpu")
+    if isinstance(value, dict):
+        return {_decode(key, folder): _decode(item, folder) for key, item in value.items()}
+    return value.replace(_FOLDER, folder, 1) if isinstance(value, str) else value

@@ -1,0 +1,78 @@
+"""What ``Trainer`` remembers of its earlier steps, and would lack after it has fast-forwarded through them."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections import defaultdict
+from collections.abc import Collection
+from typing import Any, Final
+
+from torch import Tensor
+
+_OF_STATE: Final = ("best_metric", "best_global_step")
+_OF_TRAINER: Final = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step")
+
+
+class TrainerState:
+    """Implements :class:`~stretto.hooks.script.history.FrameworkState`.
+
+    Attributes:
+        unlogged_loss: the sum of the losses since the last log. ``Trainer`` may keep its own in a local variable.
+    """
+
+    def __init__(self, trainer: Any, trial: Any) -> None:
+        self._trainer = trainer
+        self._folder: str = trainer._get_output_dir(trial)
+        self.folders = [os.path.abspath(self._folder)]
+        self.unlogged_loss: Tensor | float = 0.0
+
+    @property
+    def logs(self) -> list[Any]:
+        logs: list[Any] = self._trainer.state.log_history
+        return logs
+
+    @property
+    def _best(self) -> str:
+        return os.path.basename(self._trainer.state.best_model_checkpoint or "")
+
+    def find_needed(self) -> Collection[str] | None:
+        return None if self._trainer.args.save_total_limit else [self._best]
+
+    def state_dict(self) -> Any:
+        return {
+            "state": _pick(self._trainer.state, _OF_STATE),
+            "trainer": _pick(self._trainer, _OF_TRAINER),
+            "best": self._best,
+            "loss": float(self.unlogged_loss),
+            "callbacks": {name: [one.state() for one in alike] for name, alike in self._find_stateful().items()},
+        }
+
+    def load_state_dict(self, state: Any, logs: list[Any]) -> None:
+        trainer = self._trainer
+        vars(trainer).update(state["trainer"])
+        vars(trainer.state).update(state["state"], log_history=logs)
+        trainer.state.best_model_checkpoint = os.path.join(self._folder, state["best"]) if state["best"] else None
+        self.unlogged_loss = state["loss"]
+        self.load_callbacks(state["callbacks"])
+
+    def load_callbacks(self, states: dict[str, Any]) -> None:
+        """``states`` has the form of ``TrainerState.stateful_callbacks``, to whose lists each checkpoint appends."""
+        for name, alike in self._find_stateful().items():
+            found = states.get(name, [])
+            for callback, state in zip(
+                alike, found[-len(alike) :] if isinstance(found, list) else [found], strict=False
+            ):
+                for attribute, value in state.get("attributes", {}).items():
+                    setattr(callback, attribute, value)
+
+    def _find_stateful(self) -> dict[str, list[Any]]:
+        found = defaultdict(list)
+        for callback in self._trainer.callback_handler.callbacks:
+            if isinstance(callback, sys.modules["transformers.trainer_callback"].ExportableState):
+                found[type(callback).__name__].append(callback)
+        return found
+
+
+def _pick(owner: object, names: Collection[str]) -> dict[str, Any]:
+    return {name: value for name, value in vars(owner).items() if name in names}

@@ -1,0 +1,99 @@
+"""Describes what a framework remembers of its training, and replaces that with the leader's."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, Protocol
+
+from ..leader_messages import TrainingHistory
+from ..shared.checkpoints import list_checkpoints
+from ..step.controller import StepController
+from .leader import Leader
+
+
+class FrameworkState(Protocol):
+    """What an adapter reads from its framework.
+
+    Attributes:
+        folders: in which it saves checkpoints.
+        logs: a list to which it only appends.
+    """
+
+    @property
+    def folders(self) -> Sequence[str]: ...
+
+    @property
+    def logs(self) -> list[Any]: ...
+
+    def find_needed(self) -> Collection[str] | None:
+        """If it never deletes a checkpoint, return the names of those that it needs beside the newest one."""
+
+    def state_dict(self) -> Any: ...
+
+    def load_state_dict(self, state: Any, logs: list[Any]) -> None: ...
+
+
+class RankHistory:
+    def __init__(self, controller: StepController, leader: Leader) -> None:
+        self._controller = controller
+        self._leader = leader
+        self._framework: FrameworkState | None = None
+        self._received: TrainingHistory | None = None
+        self._logs: list[Any] = []
+        self._sent_logs = 0
+        self._seen: set[tuple[int, str]] = set()
+
+    @contextmanager
+    def following(self, framework: FrameworkState) -> Iterator[None]:
+        self._framework = framework
+        self._seen = set()
+        try:
+            yield
+        finally:
+            self._framework = None
+
+    def describe(self) -> TrainingHistory | None:
+        """Each entry of the logs is described only once."""
+        if (framework := self._framework) is None:
+            return None
+        logs = framework.logs
+        first = self._sent_logs if logs is self._logs and self._sent_logs <= len(logs) else 0
+        self._logs = logs
+        self._sent_logs = len(logs)
+        folders = tuple(framework.folders)
+        present = frozenset((index, name) for index, folder in enumerate(folders) for name in list_checkpoints(folder))
+        self._seen |= present
+        needed = framework.find_needed()
+        return TrainingHistory(
+            training=self._leader.training,
+            global_step=self._controller.global_step,
+            state=_to_json(framework.state_dict()),
+            first_log=first,
+            logs=tuple(map(_to_json, logs[first:])),
+            folders=folders,
+            checkpoints=present,
+            removed=frozenset(self._seen - present),
+            needed=None if needed is None else frozenset(needed),
+        )
+
+    def receive(self, history: TrainingHistory) -> None:
+        self._received = history
+
+    def adopt_if_due(self) -> int | None:
+        """Give the framework the history that has come, once the script has reached its step. Return that step."""
+        history = self._received
+        if history is None or self._framework is None or self._controller.global_step < history.global_step:
+            return None
+        self._received = None
+        if history.training != self._leader.training:
+            return None
+        self._seen = {*history.removed}  # (a checkpoint that has yet to arrive must not pass for a removed one)
+        self._framework.load_state_dict(json.loads(history.state), [json.loads(entry) for entry in history.logs])
+        return history.global_step
+
+
+def _to_json(value: Any) -> str:
+    """Scripts also log arrays, tensors and images."""
+    return json.dumps(value, skipkeys=True, default=lambda x: x.tolist() if hasattr(x, "tolist") else None)

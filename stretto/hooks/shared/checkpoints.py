@@ -1,0 +1,52 @@
+"""Finds the checkpoints of ``Trainer`` and Lightning in their folder, and tells whether one is whole."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import zipfile
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+_NAME: Final = re.compile(r"checkpoint-(\d+)|.+\.ckpt")
+
+
+def is_checkpoint_name(name: str) -> bool:
+    return _NAME.fullmatch(name) is not None
+
+
+def list_checkpoints(folder: str | Path) -> list[str]:
+    """Return their names, whether or not they are whole."""
+    with suppress(OSError):
+        return sorted(filter(is_checkpoint_name, os.listdir(folder)))
+    return []
+
+
+def step_of(name: str) -> int:
+    """Return the step of a checkpoint of ``Trainer``; 0 for any other name."""
+    found = _NAME.fullmatch(name)
+    return int(found[1] or 0) if found else 0
+
+
+def is_whole(path: Path) -> bool:
+    """Look for what the framework writes last."""
+    if step_of(path.name):
+        with suppress(OSError, ValueError):
+            json.loads((path / "trainer_state.json").read_bytes())
+            return not (path / "checkpoint-is-incomplete.txt").exists()
+        return False
+    if path.is_dir():  # (the shards of FSDP or DeepSpeed)
+        return (path / "meta.pt").exists() or (path / "latest").exists()
+    return zipfile.is_zipfile(path)
+
+
+def list_whole(folder: Path) -> list[Path]:
+    """Return the whole checkpoints, the newest one last."""
+    found = []
+    for path in (folder / name for name in list_checkpoints(folder)):
+        with suppress(OSError):  # (the script may delete it meanwhile)
+            if is_whole(path):
+                found.append((step_of(path.name), path.stat().st_mtime_ns, path))
+    return [path for _, _, path in sorted(found)]

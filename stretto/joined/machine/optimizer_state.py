@@ -1,0 +1,45 @@
+"""A copy of a script's optimizer state, for the saved run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import torch
+from torch import Tensor
+
+from stretto.hooks.messages import StateTensor
+from stretto.joined.machine.memory import SharedMemory
+from stretto.joined.protocol.ports import Script
+from stretto.joined.protocol.state_transfer import pack_buckets
+from stretto.joined.saved_run import OptimizerState
+
+
+def copy_from(script: Script, memory: SharedMemory, global_step: int) -> OptimizerState | None:
+    """Return the state of a script that waits at a sync point; None if it ends meanwhile."""
+    entries = script.list_optimizer_state()
+    copies: dict[str, Tensor] = {}
+    for offsets, views in _lay_out(entries, memory):
+        script.copy_state(offsets, writes=True)
+        copies |= {name: view.clone() for name, view in views.items()}
+    return OptimizerState(global_step, entries, [copies[x.name] for x in entries]) if script.is_waiting else None
+
+
+def copy_to(script: Script, memory: SharedMemory, state: OptimizerState) -> bool:
+    """Return whether the waiting script has exactly this state afterward."""
+    script.list_optimizer_state()
+    tensors = {x.name: tensor for x, tensor in zip(state.entries, state.tensors, strict=True)}
+    for offsets, views in _lay_out(state.entries, memory):
+        for name, view in views.items():
+            view.copy_(tensors[name])
+        script.copy_state(offsets, writes=False)
+    return set(script.list_optimizer_state()) == set(state.entries) and script.is_waiting
+
+
+def _lay_out(
+    entries: Sequence[StateTensor], memory: SharedMemory
+) -> Iterator[tuple[dict[str, int], dict[str, Tensor]]]:
+    """Yield the places of a few tensors at a time, so that the shared memory stays small."""
+    for bucket in pack_buckets(((), x) for x in entries):
+        likes = [torch.empty(x.nbytes, dtype=torch.uint8, device="meta") for x in bucket.tensors]
+        places = dict(zip((x.name for x in bucket.tensors), memory.scratch(likes), strict=True))
+        yield {name: offset for name, (offset, _) in places.items()}, {name: x for name, (_, x) in places.items()}

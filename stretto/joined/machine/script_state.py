@@ -1,0 +1,85 @@
+"""What a machine keeps of its script after each round: the framework's history, and the optimizer state."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+from stretto.hooks.leader_messages import TrainingHistory
+from stretto.hooks.shared.checkpoints import list_whole
+from stretto.joined.machine import optimizer_state
+from stretto.joined.machine.checkpoints import Checkpoints
+from stretto.joined.machine.memory import SharedMemory
+from stretto.joined.machine.script import RunningScript
+from stretto.joined.protocol.ports import Script
+from stretto.joined.saved_run import OptimizerState
+
+_BUSY: Final = 0.01
+"""The optimizer state is copied in each round if that takes at most this part of the time."""
+
+
+class ScriptState:
+    """Outlives the script.
+
+    Attributes:
+        history, optimizer: each names its step.
+        has_skipped: whether the optimizer state of the last round was not worth a copy.
+    """
+
+    def __init__(self, label: int, memory: SharedMemory) -> None:
+        self._label = label
+        self._memory = memory
+        self._checkpoints: Checkpoints | None = None
+        self._round_at = time.monotonic()
+        self._copy_seconds = 0.0
+        self.history: TrainingHistory | None = None
+        self.optimizer: OptimizerState | None = None
+        self.has_skipped = False
+
+    def close(self) -> None:
+        if self._checkpoints is not None:
+            self._checkpoints.close()
+
+    def follow(self, script: RunningScript, sources: Sequence[int]) -> None:
+        """Serve the script's checkpoints, and note which machines could supply those that it lacks."""
+        if script.history is not None and script.history.folders:
+            self._checkpoints = self._checkpoints or Checkpoints(self._label, self._memory)
+            self._checkpoints.folders = script.history.folders
+            self._checkpoints.sources = sources
+
+    def keep_history(self, script: RunningScript) -> None:
+        """The script is at the run's step, or has just been admitted with the history of that step."""
+        adopted = script.pop_adopted()
+        self.history = adopted or script.history
+        if adopted is not None and self._checkpoints is not None:
+            self._checkpoints.catch_up(adopted)
+
+    def keep_optimizer(self, script: Script, global_step: int, *, is_needed: bool) -> None:
+        begun = time.monotonic()
+        self.has_skipped = not is_needed and self._copy_seconds > _BUSY * (begun - self._round_at)
+        self._round_at = begun
+        self.optimizer = None
+        if not self.has_skipped:
+            self.optimizer = optimizer_state.copy_from(script, self._memory, global_step)
+            self._copy_seconds = time.monotonic() - begun
+
+    def optimizer_at(self, global_step: int) -> OptimizerState | None:
+        state = self.optimizer
+        return state if state is not None and state.global_step == global_step else None
+
+    def restore_optimizer(self, script: Script, global_step: int) -> bool:
+        """The weights go first, since new weights also shift the copies of them that some optimizers keep."""
+        if (state := self.optimizer_at(global_step)) is None:
+            return False
+        script.read([slot for slot in script.slots if slot in self._memory.offsets])
+        return optimizer_state.copy_to(script, self._memory, state)
+
+
+def without_present(history: TrainingHistory, script: Script) -> TrainingHistory:
+    """Return the history with only the checkpoints that this script lacks. No other machine has better ones."""
+    folders = script.history.folders if script.history is not None else ()
+    present = {(index, path.name) for index, folder in enumerate(folders) for path in list_whole(Path(folder))}
+    return replace(history, checkpoints=history.checkpoints - present)

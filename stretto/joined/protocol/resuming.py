@@ -1,0 +1,61 @@
+"""Continues a run from one consistent step, when no script has its state any more.
+
+There are two candidates: the saved run, and the checkpoint that the scripts load by themselves. Only their first steps
+show which one that is. So with shared steps, they begin as in a new run, and the choice precedes the first round.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from stretto.hooks.leader_messages import TrainingHistory
+from stretto.hooks.shared.reasons import Cause, because
+from stretto.joined.protocol import checks, events
+from stretto.joined.protocol.disk import Disk, Saved
+from stretto.joined.protocol.events import apply
+from stretto.joined.protocol.gathering import gather
+from stretto.joined.protocol.ports import Group, Script
+from stretto.joined.protocol.run_state import RunState
+from stretto.joined.protocol.status import Participant
+from stretto.joined.protocol.sync import sync_mode_of
+
+
+def begin_again(saved: Saved) -> RunState:
+    """Return the state of a new run that remembers the decisions and the flaws of the saved one."""
+    state = apply(saved.state, events.CommandsRestarted())
+    if sync_mode_of(saved.config, saved.state).is_synchronous:
+        return state
+    return apply(state, events.DeviationFound(because(Cause.EARLIER_LOCAL_STEPS)))
+
+
+def prefers_checkpoint(saved: Saved, participants: Sequence[Participant]) -> bool:
+    """Return whether a script's checkpoint is later than the saved run, or has the optimizer state that this lacks."""
+    furthest = participants[0]
+    if not (furthest.report.data.recipe.counts_steps or _have_shared_weights(saved, participants)):
+        return False
+    slots = [slot for stage in saved.config.stages for slot in stage]
+    loaded = furthest.global_step - furthest.report.steps
+    has_checkpoint = furthest.report.has_loaded_state or (furthest.report.data.recipe.checkpoint == "whole")
+    if not has_checkpoint or loaded <= saved.state.sharing.first or checks.find_misfit(furthest, slots, b""):
+        return False
+    return furthest.global_step > saved.state.global_step or not saved.is_complete
+
+
+def _have_shared_weights(saved: Saved, participants: Sequence[Participant]) -> bool:
+    """Without a framework, a script also saves between local steps, and while it fast-forwards."""
+    starts = {tuple(one.report.initial_checksums) for one in participants}
+    return len(starts) == 1 and sync_mode_of(saved.config, saved.state).is_synchronous
+
+
+def restore_scripts(state: RunState, group: Group, disk: Disk, script: Script | None) -> RunState:
+    """Give the waiting scripts what the machines have kept of the last round. Fast-forwarding changes none of it.
+
+    All machines call it. ``script`` is this machine's, if it takes part in the coming round.
+    """
+    has_state = script is None or disk.restore_optimizer(script, state.global_step)
+    found = gather(group, (has_state, disk.history), tuple[bool, TrainingHistory | None]).values()
+    histories = [history for _, history in found if history is not None]
+    if script is not None and histories:
+        disk.restore_history(script, max(histories, key=lambda history: history.global_step))
+    is_restored = all(has_state for has_state, _ in found)
+    return apply(state, events.OptimizerStateRestored(state.round + 1 if is_restored else 0))
