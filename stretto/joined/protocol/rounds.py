@@ -138,6 +138,7 @@ class Rounds:
             transfer = StateTransfer(self._group, self._weights, plan, statuses, None if own is None else own.script)
             if plan.needs_full_sync:
                 transfer.sync_buffers()
+            transfer.copy_history()
             receivers = mode.find_receivers(after, plan, statuses)
             after = transfer.copy_optimizer_state(after, receivers)
             self._notices.on_missing_optimizer_state(plan.admitted.difference(receivers))

@@ -296,7 +296,7 @@ class AllReduce:
 
 
 def _find_deviations(plan: Plan) -> Iterable[events.DeviationFound]:
-    if plan.admitted and not plan.weights:
+    if plan.admitted and not plan.weights and plan.state.restored_round != plan.state.round:
         yield events.DeviationFound(because(Cause.OPTIMIZER_STATE_LOST), optimizers_differ=True)
     for one in plan.participants:
         if one.machine not in plan.weights:
