@@ -10,6 +10,7 @@ from stretto.codecs.integers import Int2, Int4, Int8, Ternary
 from stretto.codecs.lowrank import LowRank
 from stretto.codecs.per_layer import PerLayer
 from stretto.codecs.randomk import RandomK
+from stretto.codecs.scaled import ScaledInt4, ScaledInt8
 from stretto.codecs.sign import Sign
 from stretto.codecs.topk import Threshold, TopK
 
@@ -28,6 +29,8 @@ __all__ = [
     "Natural",
     "PerLayer",
     "RandomK",
+    "ScaledInt4",
+    "ScaledInt8",
     "Sign",
     "Ternary",
     "Threshold",

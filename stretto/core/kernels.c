@@ -5,6 +5,7 @@
  */
 
 #include <stdint.h>
+#include <stdlib.h>
 #include <string.h>
 
 #if defined(__x86_64__)
@@ -212,4 +213,188 @@ VECTORIZED void dequantize(const uint8_t *codes, const float *scales, float *out
             }
         }
     }
+}
+
+/* Tiles, in the format of stretto/hooks/shared/rounding.py. Each function returns 0 if memory is short.
+ * Encoding sums in another order than PyTorch does, so a scale is rarely the next one. Decoding gives the same bits. */
+
+enum { BLOCK = 64, LANES = 8, DROPPED_BITS = 21, SMALLEST_SCALE = (127 - 48) << 2 };
+enum { STRIP = 16 * BLOCK }; /* A strip stays in the first-level cache between two loops. */
+
+typedef struct {
+    uint8_t *codes, *magnitudes, *rows, *columns, *padding, *end;
+} Tile;
+
+INLINE Tile find_tile(uint8_t *raw, int64_t rows, int64_t columns, int64_t bits) {
+    int64_t blocks = (rows * columns + BLOCK - 1) / BLOCK;
+    Tile tile = {.codes = raw, .magnitudes = raw + blocks * BLOCK * bits / 8};
+    tile.rows = tile.magnitudes + 2 * blocks;
+    tile.columns = tile.rows + rows;
+    tile.padding = tile.columns + columns;
+    tile.end = raw + (tile.padding - raw + 7) / 8 * 8;
+    return tile;
+}
+
+INLINE float from_bits(uint32_t bits) {
+    float x;
+    memcpy(&x, &bits, sizeof x);
+    return x;
+}
+
+INLINE uint32_t to_bits(float x) {
+    uint32_t bits;
+    memcpy(&bits, &x, sizeof bits);
+    return bits;
+}
+
+INLINE float to_scale(uint8_t raw) { return from_bits((uint32_t)(raw + SMALLEST_SCALE) << DROPPED_BITS); }
+
+INLINE uint8_t from_mean_square(float x) {
+    int32_t kept = (larger_magnitude(0, __builtin_sqrtf(x)) >> DROPPED_BITS) - SMALLEST_SCALE;
+    return kept < 0 ? 0 : kept > 255 ? 255 : kept;
+}
+
+INLINE float square(float x) { return x * x; }
+
+/* The processor does not load across the edge of a page by itself. Any address is allowed. */
+INLINE void prefetch_block(const float *x) {
+    for (int i = 0; i < BLOCK; i += 16) __builtin_prefetch(x + i);
+}
+
+/* The compiler does not reorder a sum by itself. */
+INLINE float sum_of_squares(const float *x, int64_t n, float factor) {
+    typedef float Lanes __attribute__((vector_size(LANES * sizeof(float))));
+    Lanes sums = {0}, next;
+    int64_t i = 0;
+    for (; i + LANES <= n; i += LANES) {
+        __builtin_prefetch(x + i + STRIP);
+        memcpy(&next, x + i, sizeof next);
+        sums += (next * factor) * (next * factor);
+    }
+    float sum = ((sums[0] + sums[4]) + (sums[1] + sums[5])) + ((sums[2] + sums[6]) + (sums[3] + sums[7]));
+    for (; i < n; i++) sum += square(x[i] * factor);
+    return sum;
+}
+
+/* Writes the scales, and leaves their inverses in `of_rows` and `of_columns`. */
+INLINE void measure_tile(const float *restrict x, Tile tile, int64_t rows, int64_t columns, float factor,
+                         float *restrict of_rows, float *restrict of_columns) {
+    for (int64_t row = 0; row < rows; row++) of_rows[row] = sum_of_squares(x + row * columns, columns, factor);
+    for (int64_t row = 0; row < rows; row++) {
+        tile.rows[row] = from_mean_square(of_rows[row] / columns);
+        of_rows[row] = 1 / to_scale(tile.rows[row]);
+    }
+    memset(of_columns, 0, columns * sizeof *of_columns);
+    for (int64_t row = 0; row < rows; row++, x += columns)
+        for (int64_t i = 0; i < columns; i++) of_columns[i] += square(x[i] * factor * of_rows[row]);
+    for (int64_t i = 0; i < columns; i++) {
+        tile.columns[i] = from_mean_square(of_columns[i] / rows);
+        of_columns[i] = 1 / to_scale(tile.columns[i]);
+    }
+}
+
+INLINE void round_strip(const float *restrict x, int64_t blocks, uint8_t *restrict codes, uint8_t *restrict magnitudes,
+                        int64_t bits) {
+    int32_t center = 1 << (bits - 1), largest[STRIP / BLOCK];
+    for (int64_t block = 0; block < blocks; block++) {
+        int32_t found = to_bits(0x1p-60f);
+        for (int i = 0; i < BLOCK; i++) found = larger_magnitude(found, x[block * BLOCK + i]);
+        largest[block] = found;
+    }
+    float shift = 0x1p23f + center; /* Adding it rounds a number, and leaves its code in the lowest bits. */
+    for (int64_t block = 0; block < blocks; block++, x += BLOCK, codes += BLOCK * bits / 8) {
+        float factor = 1 / from_bits(largest[block]) * (center - 1);
+        uint16_t magnitude = largest[block] < INFINITE ? to_bits(to_bfloat16(from_bits(largest[block]))) >> 16 : 0x7fc0;
+        memcpy(magnitudes + 2 * block, &magnitude, 2);
+        if (largest[block] >= INFINITE)
+            memset(codes, bits == 8 ? 0x80 : 0x88, BLOCK * bits / 8);
+        else if (bits == 8)
+            for (int i = 0; i < BLOCK; i++) codes[i] = to_bits(x[i] * factor + shift);
+        else
+            for (int i = 0; i < BLOCK / 2; i++)
+                codes[i] = to_bits(x[i] * factor + shift) | to_bits(x[BLOCK / 2 + i] * factor + shift) << 4;
+    }
+}
+
+/* Encodes `count` tiles of x * factor. */
+VECTORIZED int round_tiles(const float *x, uint8_t *raw, int64_t count, int64_t rows, int64_t columns, int64_t bits,
+                           float factor) {
+    float *inverses = malloc((columns + rows) * sizeof *inverses);
+    if (!inverses) return 0;
+    for (; count; count--) {
+        Tile tile = find_tile(raw, rows, columns, bits);
+        measure_tile(x, tile, rows, columns, factor, inverses + columns, inverses);
+        for (int64_t start = 0, row = 0, column = 0; start < rows * columns; start += STRIP) {
+            _Alignas(64) float strip[STRIP];
+            int64_t size = smaller(STRIP, rows * columns - start), blocks = (size + BLOCK - 1) / BLOCK;
+            for (int64_t at = 0, n; at < size; at += n, x += n) {
+                float inverse = inverses[columns + row];
+                n = smaller(size - at, columns - column);
+                for (int64_t i = 0; i < n; i++) strip[at + i] = x[i] * factor * inverse * inverses[column + i];
+                if ((column += n) == columns) column = 0, row++;
+            }
+            memset(strip + size, 0, (blocks * BLOCK - size) * sizeof *strip);
+            round_strip(strip, blocks, tile.codes + start * bits / 8, tile.magnitudes + start / BLOCK * 2, bits);
+        }
+        memset(tile.padding, 0, tile.end - tile.padding);
+        raw = tile.end;
+    }
+    free(inverses);
+    return 1;
+}
+
+INLINE void restore_strip(float *restrict out, int64_t blocks, const uint8_t *restrict codes,
+                          const uint8_t *restrict magnitudes, int64_t bits, const float *next) {
+    for (int64_t block = 0; block < blocks; block++, out += BLOCK, codes += BLOCK * bits / 8) {
+        prefetch_block(next + block * BLOCK);
+        uint16_t magnitude;
+        memcpy(&magnitude, magnitudes + 2 * block, 2);
+        float unit = from_bits((uint32_t)magnitude << 16) * (bits == 8 ? 1.0f / 127 : 1.0f / 7);
+        if (bits == 8)
+            for (int i = 0; i < BLOCK; i++) out[i] = (codes[i] - 128) * unit;
+        else
+            for (int i = 0; i < BLOCK / 2; i++) {
+                out[i] = ((codes[i] & 15) - 8) * unit;
+                out[BLOCK / 2 + i] = ((codes[i] >> 4) - 8) * unit;
+            }
+    }
+}
+
+INLINE int decode_tiles(float *restrict out, uint8_t *raw, int64_t count, int64_t rows, int64_t columns, int64_t bits,
+                        float factor, int adds) {
+    float *scales = malloc(columns * sizeof *scales);
+    if (!scales) return 0;
+    for (; count; count--) {
+        Tile tile = find_tile(raw, rows, columns, bits);
+        for (int64_t i = 0; i < columns; i++) scales[i] = to_scale(tile.columns[i]);
+        for (int64_t start = 0, row = 0, column = 0; start < rows * columns; start += STRIP) {
+            _Alignas(64) float strip[STRIP];
+            int64_t size = smaller(STRIP, rows * columns - start), blocks = (size + BLOCK - 1) / BLOCK;
+            restore_strip(strip, blocks, tile.codes + start * bits / 8, tile.magnitudes + start / BLOCK * 2, bits, out);
+            for (int64_t at = 0, n; at < size; at += n, out += n) {
+                float scale = to_scale(tile.rows[row]);
+                n = smaller(size - at, columns - column);
+                for (int64_t i = 0; i < n; i++) {
+                    float x = strip[at + i] * scales[column + i] * scale * factor;
+                    out[i] = adds ? out[i] + x : x;
+                }
+                if ((column += n) == columns) column = 0, row++;
+            }
+        }
+        raw = tile.end;
+    }
+    free(scales);
+    return 1;
+}
+
+/* Writes the values of `count` tiles, times factor. */
+VECTORIZED int restore_tiles(float *out, uint8_t *raw, int64_t count, int64_t rows, int64_t columns, int64_t bits,
+                             float factor) {
+    return decode_tiles(out, raw, count, rows, columns, bits, factor, 0);
+}
+
+/* Adds them to `out`. */
+VECTORIZED int add_tiles(float *out, uint8_t *raw, int64_t count, int64_t rows, int64_t columns, int64_t bits,
+                         float factor) {
+    return decode_tiles(out, raw, count, rows, columns, bits, factor, 1);
 }

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final
 
 _SOURCE: Final = Path(__file__).with_name("kernels.c")
-_FLAGS: Final = ("-O3", "-std=c11", "-ffp-contract=off", "-fPIC", "-shared")
+_FLAGS: Final = ("-O3", "-std=c11", "-ffp-contract=off", "-fno-math-errno", "-fPIC", "-shared")
 _ARGUMENTS: Final[dict[str, list[type]]] = {
     "subtract": [c_void_p] * 3 + [c_int64],
     "outer_step": [c_void_p] * 4 + [c_int64, c_float, c_float],
@@ -83,6 +83,11 @@ def library() -> ctypes.CDLL | None:
     """Return the library, or None if it is not in use."""
     found = _library_or_reason()
     return None if isinstance(found, str) else found
+
+
+def loaded_path() -> str:
+    """Return the file of the library, for other processes; "" if it is not in use."""
+    return "" if library() is None else str(library_path())
 
 
 def why_unused() -> str:

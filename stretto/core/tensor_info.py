@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
@@ -48,6 +49,7 @@ class TensorInfo:
     parameters: tuple[ParameterInfo, ...] = ()
     seed: int = 0
     local_seed: int = 0
+    _shapes: tuple[tuple[int, ...], ...] = field(default=(), compare=False, repr=False)
 
     def __post_init__(self) -> None:
         parameters = self.parameters or (ParameterInfo("", self.shape),)
@@ -65,6 +67,11 @@ class TensorInfo:
     def numel(self) -> int:
         return math.prod(self.shape)
 
+    @property
+    def shapes(self) -> tuple[tuple[int, ...], ...]:
+        """Those of the parameters. But where :meth:`part` has cut a matrix, its whole rows are still a matrix."""
+        return self._shapes or tuple(p.shape for p in self.parameters)
+
     def part(self, start: int, stop: int, number: int) -> TensorInfo:
         """Describe the elements from ``start`` to ``stop`` (flat). ``number`` gives each part its own random seeds."""
         parameters, at = [], 0
@@ -74,4 +81,18 @@ class TensorInfo:
                 parameters.append(p if last - first == p.numel else replace(p, shape=(last - first,)))
             at += p.numel
         seed, local_seed = derive_seed(self.seed, number), derive_seed(self.local_seed, number)
-        return TensorInfo((stop - start,), self.dtype, tuple(parameters), seed, local_seed)
+        shapes = tuple(_cut_shapes(self.shapes, start, stop))
+        return TensorInfo((stop - start,), self.dtype, tuple(parameters), seed, local_seed, shapes)
+
+
+def _cut_shapes(shapes: Iterable[tuple[int, ...]], start: int, stop: int) -> Iterator[tuple[int, ...]]:
+    at = 0
+    for shape in shapes:
+        first = max(0, start - at)
+        last = min(math.prod(shape), stop - at)
+        at += math.prod(shape)
+        if first < last:
+            width = math.prod(shape[1:])
+            head = min(last - first, -first % width)
+            rows, tail = divmod(last - first - head, width)
+            yield from (part for part in ((head,), (rows, *shape[1:]), (tail,)) if part[0])

@@ -1,0 +1,103 @@
+"""Integer codes for matrices that were divided by the sizes of their rows and columns.
+
+The format is that of :mod:`stretto.hooks.shared.rounding`, with the tiles in the order of the elements.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import ClassVar
+
+import torch
+from torch import Tensor
+
+from stretto.codecs.base import (
+    BaseCodec,
+    NonFiniteRule,
+    expect_one_tensor,
+    flat_float32,
+    non_finite_error,
+    view_bytes_as,
+)
+from stretto.core import CodecState, Payload, TensorInfo, native
+from stretto.core.kernels import is_finite
+from stretto.core.registry import register
+from stretto.errors import UsageError
+from stretto.hooks.shared.rounding import TileCodec
+from stretto.hooks.shared.tiles import Precision, Tiles, cut
+
+
+@dataclass(frozen=True)
+class _Scaled(BaseCodec):
+    nonfinite: NonFiniteRule = field(default="raise", kw_only=True)
+    bits: ClassVar[int]
+
+    def __post_init__(self) -> None:
+        if self.nonfinite not in ("raise", "pass"):
+            raise UsageError(f"nonfinite={self.nonfinite!r} must be 'raise' or 'pass'")
+
+    def encode(self, x: Tensor, like: TensorInfo, state: CodecState) -> tuple[Payload, CodecState]:
+        flat = flat_float32(x)
+        if self.nonfinite == "raise" and not is_finite(flat):
+            raise non_finite_error(flat, like, self)
+        out = flat.new_empty(self.size(like), dtype=torch.uint8)
+        codec = TileCodec(Precision(self.bits), native.library())
+        for tiles, values, raw in self._split(like, flat, out):
+            codec.encode(values, tiles, raw)
+        return (out,), state
+
+    def decode(self, payload: Payload, like: TensorInfo, state: CodecState) -> tuple[Tensor, CodecState]:
+        received = expect_one_tensor(payload, self.size(like), self)
+        out = received.new_empty(like.numel, dtype=like.dtype)
+        codec = TileCodec(Precision(self.bits), native.library())
+        for tiles, values, raw in self._split(like, out, received):
+            codec.decode(view_bytes_as(raw, torch.float32).view(torch.uint8), tiles, values)
+        return out.view(like.shape), state
+
+    def size(self, like: TensorInfo) -> int:
+        return Precision(self.bits).count_bytes(*_find_tiles(like))
+
+    def bound(self, x: Tensor) -> float:
+        """An element may become 0, and the unit of its block has eight bits. Usual errors are far smaller."""
+        return 1.01 * float(torch.linalg.vector_norm(x, dtype=torch.float64))
+
+    def _split(self, like: TensorInfo, values: Tensor, raw: Tensor) -> Iterator[tuple[Tiles, Tensor, Tensor]]:
+        all_tiles = _find_tiles(like)
+        sizes = [*map(Precision(self.bits).count_bytes, all_tiles)]
+        return zip(all_tiles, values.split([tiles.numel for tiles in all_tiles]), raw.split(sizes), strict=True)
+
+
+def _find_tiles(like: TensorInfo) -> list[Tiles]:
+    return [tiles for shape in like.shapes for tiles in cut(shape)]
+
+
+@register("scaled_int4", kind="codec")
+@dataclass(frozen=True)
+class ScaledInt4(_Scaled):
+    """Divides each matrix by the sizes of its rows and columns, and rounds it to 4 bits. Vectors stay float32.
+
+    A small row keeps its precision beside a large one, which matters to Adam. So the codec needs no error feedback, and
+    has no state that an agent could lose.
+
+    Args:
+        nonfinite: "raise" raises an error for NaN and infinity. "pass" sends them on, for a gradient scaler.
+    """
+
+    bits: ClassVar[int] = 4
+    paper: ClassVar[str] = "Li, Chen and Zhu, NeurIPS 2023, scale optimizer states by rows and columns"
+    when: ClassVar[str] = "gradients are exchanged in every step, and the model should stay close to the exact one"
+
+
+@register("scaled_int8", kind="codec")
+@dataclass(frozen=True)
+class ScaledInt8(_Scaled):
+    """The same as ``scaled_int4``, with 8 bits.
+
+    Args:
+        nonfinite: "raise" raises an error for NaN and infinity. "pass" sends them on, for a gradient scaler.
+    """
+
+    bits: ClassVar[int] = 8
+    paper: ClassVar[str] = ScaledInt4.paper
+    when: ClassVar[str] = "a quarter of the bytes is enough, and the model should hardly differ from the exact one"

@@ -1,0 +1,93 @@
+"""Codecs that divide matrices by the sizes of their rows and columns."""
+
+import math
+
+import pytest
+import torch
+
+from stretto.codecs import Int4, ScaledInt4, ScaledInt8
+from stretto.core import ParameterInfo, TensorInfo, native
+from stretto.errors import DamagedPayload, NonFinite
+from stretto.hooks.shared.rounding import TileCodec
+from stretto.hooks.shared.tiles import Precision, Tiles
+
+BOTH = pytest.mark.parametrize(("codec", "error"), [(ScaledInt4(), 0.25), (ScaledInt8(), 0.02)], ids=str)
+
+
+def draw(*shape):
+    return torch.randn(shape, generator=torch.Generator().manual_seed(0))
+
+
+def send(codec, x, like=None):
+    like = like or TensorInfo.of(x)
+    payload, state = codec.encode(x, like, codec.init(like))
+    assert payload[0].nbytes == codec.size(like)
+    return codec.decode(payload, like, state)[0]
+
+
+@BOTH
+@pytest.mark.parametrize("dim", [0, 1])
+def test_small_rows_and_columns_keep_their_precision_beside_large_ones(codec, error, dim):
+    x = draw(96, 96) * torch.logspace(-4, 4, 96).unsqueeze(dim)
+
+    def worst(codec):
+        return ((send(codec, x) - x).norm(dim=dim) / x.norm(dim=dim)).max()
+
+    assert worst(codec) < min(error, worst(Int4()))
+
+
+@BOTH
+@pytest.mark.parametrize("shape", [(13, 11), (1, 50, 7), (20, 6, 3, 3), (9000, 16), (70, 5000)])
+@pytest.mark.parametrize("size", [1e-20, 1e30])
+def test_the_error_is_small_for_any_shape_and_size(codec, error, shape, size):
+    x = draw(*shape) * size
+    assert 0 < (send(codec, x) - x).double().norm() <= min(codec.bound(x), error * x.double().norm())
+
+
+@pytest.mark.parametrize("shape", [(), (0,), (0, 5), (500,), (1, 500), (3, 4)])
+def test_vectors_and_tiny_matrices_stay_exact(shape):
+    assert send(ScaledInt4(), draw(*shape)).equal(draw(*shape))
+
+
+def test_exactly_the_used_rows_of_a_table_keep_a_gradient():
+    x = draw(300, 4) * torch.logspace(-13, 4, 300)[:, None] * (draw(300, 1) > 1)
+    assert send(ScaledInt4(), x).any(1).equal(x.any(1))
+
+
+@pytest.mark.parametrize("value", [math.inf, -math.inf, math.nan])
+def test_an_overflow_stays_an_overflow(value):
+    x = draw(30, 30)
+    x[7, 9] = value
+    assert send(ScaledInt4(nonfinite="pass"), x)[7, 9].isnan()
+    with pytest.raises(NonFinite):
+        send(ScaledInt4(), x)
+
+
+def test_a_shard_that_begins_and_ends_inside_matrices_is_still_compressed():
+    shapes = [(512, 100), (), (512, 100)]
+    whole = TensorInfo((102_401,), torch.float32, tuple(ParameterInfo("", shape) for shape in shapes))
+    shard = whole.part(10_050, 90_021, 0)
+    assert shard.shapes == ((50,), (411, 100), (1,), (388, 100), (20,))
+    assert ScaledInt4().size(shard) < shard.numel * 4.5 / 8
+    assert (send(ScaledInt4(), x := draw(shard.numel), shard) - x).norm() < 0.15 * x.norm()
+
+
+def test_a_payload_of_another_length_is_refused():
+    with pytest.raises(DamagedPayload):
+        ScaledInt4().decode((torch.zeros(9, dtype=torch.uint8),), TensorInfo.of(draw(30, 30)), None)
+
+
+@pytest.mark.skipif(native.library() is None, reason="the loops in C are not compiled")
+@pytest.mark.parametrize("bits", [4, 8])
+@pytest.mark.parametrize("tiles", [Tiles(13, 11, 3), Tiles(301, 8, 2), Tiles(70, 16), Tiles(3, 1500)], ids=str)
+def test_c_and_pytorch_compute_the_same_bits(tiles, bits):
+    x = draw(tiles.numel) * torch.logspace(-44, 37, tiles.numel)
+    x[[70, 200, 300]] = torch.tensor([math.inf, math.nan, 0.0])
+    results = []
+    for kernels in (native.library(), None):
+        codec = TileCodec(Precision(bits), kernels)
+        codec.encode(x, tiles, raw := torch.empty(Precision(bits).count_bytes(tiles), dtype=torch.uint8), 0.3)
+        codec.decode(raw, tiles, total := torch.empty_like(x), 1.7)
+        codec.add(raw, tiles, total)
+        results.append([raw, total])
+    torch.testing.assert_close(*results, rtol=0, atol=0, equal_nan=True)
