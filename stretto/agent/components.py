@@ -91,6 +91,7 @@ class AgentComponents:
         *,
         is_explicit: bool = False,
     ) -> None:
+        self.known_network: Network | None = None
         self.is_explicit = is_explicit
         self.needs_same_build = True
         self.guesses: Guesses = explicit if is_explicit else implicit
@@ -197,7 +198,10 @@ class AgentComponents:
         return place if is_outside else None
 
     def measure_network(self) -> Network:
-        return self.peers.measure_network()
+        if self.known_network is None:
+            return self.peers.measure_network()
+        self.peers.set_network(self.known_network)
+        return self.known_network
 
     def peers_for(self, call: str) -> Peers:
         """Return the peers for a call that the script makes between two steps, such as ``agent.mean()``.

@@ -17,7 +17,7 @@ from torch.optim.swa_utils import AveragedModel
 from stretto.agent.components import AgentComponents
 from stretto.agent.logged_values import flatten, is_name, is_number
 from stretto.checkpoint.state_dict import Stateful
-from stretto.core import Strategy
+from stretto.core import Network, Strategy
 from stretto.hooks.shared.manual_edits import ManualEdits
 from stretto.training.clock import Clock
 from stretto.training.local.synchronizer import ExchangeOrder, LocalTrainingSynchronizer
@@ -173,6 +173,10 @@ class Loop:
     def allow_idle_agents(self) -> None:
         """Let the outer step count only agents with an update. All agents call it before ``prepare()``."""
         self._components.synchronizers.has_idle_agents = True
+
+    def assume_network(self, network: Network) -> None:
+        """Let ``prepare()`` use this in place of a measurement. All agents call it with the same values."""
+        self._components.known_network = network
 
     def compute_exchanges_on(self, device: torch.device) -> None:
         """Use this GPU for the exchanges of parameters that are in CPU memory. Call it before ``prepare()``."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property, partial
 from typing import Any, Final, TypeVar
 
@@ -20,6 +20,7 @@ from stretto.core.devices import to_cpu
 from stretto.core.round import RoundResult
 from stretto.core.storages import byte_view
 from stretto.errors import NonFinite, UsageError
+from stretto.hooks.shared.tiles import TileBucket
 from stretto.training.buckets.bucket import Bucket
 from stretto.training.interface import BucketExchange
 from stretto.training.peers import FIRST_BYTES, MAX_BYTES, Peers
@@ -189,6 +190,18 @@ class Connected(Peers):
         while (parts := self.gather_bytes(packed, call)) is None:
             continue
         return [packing.unpack(part) for part in parts]
+
+    # Gradients that another process encodes
+
+    def map_memory(self, fd: int, nbytes: int) -> Tensor:
+        return self._communicator.map_memory(fd, nbytes)
+
+    def sum_tiles(
+        self, buckets: Iterable[tuple[TileBucket, Tensor]], count: int, is_whole: Callable[[], bool], call: str
+    ) -> int:
+        votes = self._scratch[: self._position.size]
+        result = self._communicator.sum_tiles(buckets, count, lambda: votes.fill_(is_whole()), call)
+        return 0 if result is None or result.not_in_world else int(votes.sum())
 
     # The buckets of a strategy
 

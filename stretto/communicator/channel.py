@@ -51,6 +51,10 @@ class Channel(Protocol):
         """Return zeroed memory that the communicator knows by this number. It may replace an earlier one."""
         ...
 
+    def share_memory(self, memory: SharedMemory, number: int) -> SharedMemory:
+        """Do the same with memory that exists."""
+        ...
+
     def open_memory(self, fd: int, nbytes: int) -> SharedMemory:
         """Return the memory of the communicator that a response has named."""
         ...
@@ -110,7 +114,9 @@ class ProcessChannel:
         return response
 
     def create_memory(self, nbytes: int, number: int) -> SharedMemory:
-        memory = SharedMemory.create(nbytes)
+        return self.share_memory(SharedMemory.create(nbytes), number)
+
+    def share_memory(self, memory: SharedMemory, number: int) -> SharedMemory:
         self.send(MapMemory(memory.fd, memory.nbytes, number))  # (if that fails, so does the next request)
         return memory
 

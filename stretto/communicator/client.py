@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from hashlib import blake2b
 from typing import Any, Final
 from zlib import crc32
@@ -55,6 +55,7 @@ from stretto.communicator.shared_memory_path import SharedMemoryRound
 from stretto.core import Network, Payload, World
 from stretto.core.round import BACKWARD, BucketLayout, RoundResult
 from stretto.errors import StrettoError
+from stretto.hooks.shared.tiles import TileBucket
 from stretto.transport.report import Report
 from stretto.transport.shared_memory import SharedMemory, SharedMemoryAllReduce
 
@@ -148,6 +149,10 @@ class Communicator:
     def allocate_local(self, nbytes: int) -> Tensor:
         """Allocate such memory on this agent only, in any size and at any time."""
         return self._connection.allocate(nbytes).bytes[:nbytes]
+
+    def map_memory(self, fd: int, nbytes: int) -> Tensor:
+        """Return the bytes of an open file, which the communicator maps too."""
+        return self._connection.share(SharedMemory(fd, nbytes)).bytes
 
     @property
     def needs_separate_output(self) -> bool:
@@ -415,6 +420,20 @@ class Communicator:
         """Average ``x`` over all agents into ``mean``. Both are in memory that the communicator shares."""
         before, result = self.waiting_seconds, self.all_reduce(NUMBERS, x, mean, call=call)()
         self.waiting_for_numbers += self.waiting_seconds - before
+        return self._report_changes(result)
+
+    def sum_tiles(
+        self, buckets: Iterable[tuple[TileBucket, Tensor]], count: int, vote: Callable[[], Tensor], call: str
+    ) -> RoundResult | None:
+        """Sum ``count`` buckets in place. The same round gathers the first byte of ``vote()`` into that tensor."""
+        report = self._report_step(call, request_hash=count)
+        numbers = []
+        for index, (tiles, x) in enumerate(buckets):
+            numbers.append(self._request("sum_tiles", x, tiles=tiles, index=index, count=count + 1, step_report=report))
+            report = b""
+        numbers.append(self._request("gather", vote(), part=1, index=count, count=count + 1))
+        *_, result = map(self._wait_for, numbers)
+        self.after_round()
         return self._report_changes(result)
 
     def measure_network(self) -> Network:

@@ -146,6 +146,11 @@ class Connection:
         self._memory.append(memory := self._channel.create_memory(nbytes, len(self._memory)))
         return memory
 
+    def share(self, memory: SharedMemory) -> SharedMemory:
+        """Let the communicator access this memory."""
+        self._memory.append(self._channel.share_memory(memory, len(self._memory)))
+        return memory
+
     def locate(self, x: Tensor) -> TensorLocation:
         """Return where a tensor is in shared memory.
 

@@ -77,7 +77,9 @@ class SimulatedChannel:
         return self._responses.popleft()
 
     def create_memory(self, nbytes: int, number: int) -> SharedMemory:
-        memory = _private_memory(nbytes)
+        return self.share_memory(_private_memory(nbytes), number)
+
+    def share_memory(self, memory: SharedMemory, number: int) -> SharedMemory:
         self._process.schedule(TO_SESSION, partial(self._requests.map_memory, number, memory))
         return memory
 

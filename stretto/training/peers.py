@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import mmap
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 import torch
@@ -10,6 +11,7 @@ from torch import Tensor
 
 from stretto.core import Network, Payload
 from stretto.core.round import RoundResult
+from stretto.hooks.shared.tiles import TileBucket
 from stretto.training.buckets.bucket import Bucket
 from stretto.training.interface import BucketExchange
 from stretto.training.position import Position
@@ -130,6 +132,22 @@ class Peers:
     def gather(self, value: Any, call: str) -> list[Any]:
         """Return each agent's value, by rank: plain values and tensors, as in :mod:`stretto.checkpoint.packing`."""
         return [value]
+
+    # Gradients that another process encodes
+
+    def map_memory(self, fd: int, nbytes: int) -> Tensor:
+        """Return the bytes of an open file, as memory for :meth:`sum_tiles`."""
+        return torch.frombuffer(mmap.mmap(fd, nbytes), dtype=torch.uint8)
+
+    def sum_tiles(
+        self, buckets: Iterable[tuple[TileBucket, Tensor]], count: int, is_whole: Callable[[], bool], call: str
+    ) -> int:
+        """Sum ``count`` buckets in place, each as soon as it is yielded.
+
+        Returns:
+            How many agents are in the sums and have answered ``is_whole()`` with True after their last bucket.
+        """
+        return int(len(list(buckets)) == count and is_whole())
 
     # The buckets of a strategy. ``group`` is the index of the ``prepare()`` call. Each exchange is started at once, and
     # the function that is returned waits for its end.

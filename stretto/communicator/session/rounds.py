@@ -15,6 +15,7 @@ from torch import Tensor
 
 from stretto.communicator.session.bucket_codecs import BucketMean
 from stretto.errors import Disagreement
+from stretto.hooks.shared.tiles import TileBucket
 
 Operation: TypeAlias = Literal[
     "all_reduce",
@@ -22,6 +23,7 @@ Operation: TypeAlias = Literal[
     "check_equal",
     "choose_first",
     "gather",
+    "sum_tiles",
     "measure_network",
     "set_network",
     "average_with_peers",
@@ -69,6 +71,7 @@ class ExchangeRequest(msgspec.Struct, Generic[T], tag=True, frozen=True):
             after all rounds before ``round``.
         step_report: what this agent does in the round (:mod:`stretto.communicator.session.step_comparison`), sent with
             the first bucket. Either all agents send one or none does.
+        tiles: for ``sum_tiles``, what the tensor holds.
     """
 
     number: int
@@ -86,6 +89,7 @@ class ExchangeRequest(msgspec.Struct, Generic[T], tag=True, frozen=True):
     bucket: int = 0
     clock: int = 0
     step_report: bytes = b""
+    tiles: TileBucket | None = None
 
     def with_tensors(self, open_tensor: Callable[[T], Tensor]) -> ExchangeRequest[Tensor]:
         """Return the same request for the tensors at its locations."""
