@@ -20,6 +20,7 @@ _SAMPLES: Final = 8
 _GOLDEN_RATIO: Final = (5**0.5 - 1) / 2
 """Its multiples spread the samples over the rows and the columns of any matrix."""
 _CHUNK: Final = 1 << 20
+_CACHED_CHUNK: Final = 1 << 16
 _COLUMNS: Final = 4091
 """A prime, modulo which all cubes differ."""
 
@@ -69,14 +70,19 @@ def _describe(name: str, x: Tensor) -> FrozenTensor:
     if x.dtype not in (*_HALF_TYPES, torch.float32):
         return exact
     flat = x.reshape(-1)
-    chunks = flat.split(_CHUNK)
+    chunks = flat.split(_CACHED_CHUNK if x.is_cpu else _CHUNK)
     samples = torch.stack([flat[int((i + 1) * _GOLDEN_RATIO % 1 * len(flat))] for i in range(_SAMPLES)]).tolist()
     squares = sum(torch.stack([chunk.float().square().sum() for chunk in chunks]).tolist())
     if not math.isfinite(squares):
         return exact
-    halves = [half for half in _HALF_TYPES if half != x.dtype and all(c.to(half).to(x.dtype).equal(c) for c in chunks)]
+    halves = [half for half in _HALF_TYPES if half != x.dtype and all(_fits(chunk, half) for chunk in chunks)]
     values = tuple(float(f"{value:.5g}") for value in (*samples, math.sqrt(squares / len(flat))))
     return exact._replace(rounding=str([x.dtype, *halves]), values=values, sketch=_sketch(flat, math.sqrt(squares)))
+
+
+def _fits(x: Tensor, dtype: torch.dtype) -> bool:
+    """On a CPU, that is several times as fast as ``torch.equal``."""
+    return not x.to(dtype).to(x.dtype).sub_(x).abs_().sum()
 
 
 def _sketch(flat: Tensor, norm: float) -> tuple[float, ...]:

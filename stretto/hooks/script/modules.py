@@ -111,11 +111,11 @@ def _follow_parameters(module: nn.Module) -> Callable[[], Mapping[str, Tensor | 
     return lambda: {} if (found := living()) is None else own_parameters(found)
 
 
-def fingerprint(x: Tensor) -> list[int]:
+def fingerprint(x: Tensor, numel: int = _SAMPLE_NUMEL) -> list[int]:
     """Return checksums of evenly spaced elements, so that a large frozen model costs little; none if unreadable."""
     try:
         parts = [part.reshape(-1) for _, part in plain_parts("", local_part(x))]
-        return [checksum(part[:: len(part) // _SAMPLE_NUMEL | 1]) for part in parts]
+        return [checksum(part[:: len(part) // numel | 1]) for part in parts]
     except Exception:  # (a subclass of Tensor may raise anything)
         return []
 

@@ -13,6 +13,8 @@ from .gradients import parameters_of
 from .modules import Modules, fingerprint
 
 _LONGEST_PAUSE: Final = 64
+_FROZEN_SAMPLE: Final = 1 << 12
+"""The elements of each frozen parameter that are compared. A pretrained model has hundreds of large ones."""
 
 
 class SideEffects:
@@ -65,7 +67,7 @@ class SideEffects:
             frozen = {name: p for name, p in module.parameters.items() if id(p) not in trained}
             for name, x in (frozen if module.is_norm else frozen | module.buffers).items():
                 # FSDP and offloading swap tensors. Only those are compared that have the same form both times.
-                if found := fingerprint(x):
+                if found := fingerprint(x, _FROZEN_SAMPLE) if name in frozen else fingerprint(x):
                     yield (f"{module.kind}.{name}", (id(module), type(x), x.shape, x.dtype)), found
 
 
