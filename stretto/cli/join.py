@@ -21,7 +21,7 @@ from stretto.cli._runs_on_hosts import say
 from stretto.core.linux import usable_cores
 from stretto.errors import UsageError
 from stretto.hooks.data import check_choice
-from stretto.hooks.settings import ALLREDUCE, Options
+from stretto.hooks.settings import ALLREDUCE, ALLREDUCE_BY_BITS, Options
 from stretto.joined import invitation as invitations
 from stretto.joined import invited, on_hosts
 from stretto.joined.invitation import read_invitation
@@ -97,11 +97,12 @@ class _CommandAfterDashes(click.Command):
 @click.option(
     "--strategy",
     metavar="TEXT",
-    help="allreduce shares steps, sums their gradients on any link, and keeps the script's shuffle. A strategy with "
+    help="allreduce shares steps, sums their gradients on any link, and keeps the script's shuffle. With "
+    "allreduce(codec=scaled_int4) or scaled_int8, they are rounded. A strategy with "
     "local steps, such as diloco, fixes the interval and makes --divide default to epochs; a slow machine then makes "
     "all its steps, and each script that does not lag keeps its own learning rates. Both turn off the default "
-    "--lr-factor and the guessing of shares. [default: DiLoCo with 4 bits, and an interval that suits the link. "
-    "Shared steps keep allreduce until DiLoCo would be a tenth faster, which happens on fast links too]",
+    "--lr-factor and the guessing of shares. [default: shared steps all-reduce, with the least rounding that costs "
+    "little time. Divided epochs, and links that are far too slow, get DiLoCo with an interval that suits the link]",
 )
 @click.option(
     "--data",
@@ -135,7 +136,8 @@ class _CommandAfterDashes(click.Command):
     type=float,
     metavar="X",
     help="Multiply all learning rates by X inside optimizer steps; 1 keeps the script's rates. [default: for Adam and "
-    "its relatives, the square root of the number of machines that divide an epoch; 1 with --strategy or --steps]",
+    "its relatives, the square root of the number of machines that divide an epoch; 1 with --strategy or --steps. "
+    "Shared steps get up to that factor while they average their weights every 4 steps]",
 )
 @click.option(
     "--share",
@@ -276,9 +278,10 @@ def _make_launch(command: tuple[str, ...], given: dict[str, Any]) -> Launch:
 def _choose_divide(given: dict[str, Any], strategy: str | None) -> str:
     """A command that was written for divided epochs keeps them."""
     rival = "--data own" if given["data"] == "own" else "--divide-schedule" if given["divide_schedule"] else ""
-    if strategy == ALLREDUCE or given["divide"] == "steps":
+    all_reduces = strategy in ALLREDUCE_BY_BITS.values()
+    if all_reduces or given["divide"] == "steps":
         if rival or given["divide"] == "epochs":
-            option = f"--strategy {ALLREDUCE}" if strategy == ALLREDUCE else "--divide steps"
+            option = f"--strategy {ALLREDUCE}" if all_reduces else "--divide steps"
             raise UsageError(f"{option} shares steps, which {rival or '--divide epochs'} rules out; leave one out")
         return "steps"
     is_for_epochs = strategy is not None or given["steps"] is not None or given["lr_factor"] is not None

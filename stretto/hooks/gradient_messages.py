@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 from .encoding import Message
 from .shared.reasons import Reason
+from .shared.tiles import Precision, TileLayout
 
 
 @dataclass(frozen=True)
@@ -20,14 +21,22 @@ class ScalerState(Message):
     scheduler_steps: tuple[int, ...] = ()
 
 
+@dataclass(frozen=True)
+class Overlap(Message):
+    """The seconds of an all-reduce that a backward pass has hidden at most, and those that the rank has waited."""
+
+    hidden: float
+    waited: float
+
+
 @dataclass(frozen=True, kw_only=True)
 class Gradients(Message):
     """A rank has computed its machine's part of a step.
 
     Attributes:
         global_step, turn: the number of the step, and of the all-reduce within that step.
-        numel, is_double: the length and the precision of the vector that the rank would write.
-        origin: in its first all-reduce, a checksum of its weights and of the shape of its steps.
+        tiles, is_double: what the rank would write. A machine has tiles for each of its ranks, unless they are equal.
+        origin: in its first all-reduce, a checksum of the shape of its steps, and ``sketch_weights()``.
         content: a checksum of its gradients, if the machine has several ranks.
         fraction, tokens, micro_batches, count, can_recompute, checks: see ``Contribution`` in ``step/values.py``.
         norm: that of its unscaled gradients, as a mean over its own samples or tokens.
@@ -35,15 +44,18 @@ class Gradients(Message):
         loss: its summand of the step's loss.
         seconds: how long it has computed since the last exchange.
         deviation: why it does not train as it does alone.
+        is_early: whether the last backward pass has only begun. The rank writes each bucket once it is finished, reads
+            nothing, and makes another offer afterward.
+        overlap: in that second offer, if its gradients are still those that it has written.
     """
 
     rank: int = 0
     ranks: int = 1
     global_step: int
     turn: int = 0
-    numel: int
+    tiles: tuple[TileLayout, ...]
     is_double: bool = False
-    origin: int = 0
+    origin: tuple[float, ...] = ()
     content: int = 0
     fraction: float
     tokens: float | None = None
@@ -56,14 +68,26 @@ class Gradients(Message):
     loss: float = 0.0
     seconds: float = 0.0
     deviation: Reason | None = None
+    is_early: bool = False
+    overlap: Overlap | None = None
 
 
 @dataclass(frozen=True)
-class CopyGradients(Message):
-    """Write the gradients to this offset of the shared memory, or overwrite them with what is there."""
+class WriteGradients(Message):
+    """Encode one bucket. The first bucket begins at this offset of the shared memory."""
 
     offset: int
-    writes: bool
+    precision: Precision
+    bucket: int
+
+
+@dataclass(frozen=True)
+class ReadGradients(Message):
+    """Overwrite the gradients with the buckets at this offset, times a factor."""
+
+    offset: int
+    precision: Precision
+    factor: float
 
 
 @dataclass(frozen=True, kw_only=True)

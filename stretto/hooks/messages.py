@@ -11,7 +11,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from .data_messages import DataOrder, DataState, Shortfall
 from .encoding import Message
-from .gradient_messages import CopyGradients, Proceed
+from .gradient_messages import Proceed, ReadGradients, WriteGradients
 from .leader_messages import Briefing, Interrupt, TrainingHistory
 from .shared.assignments import Assignment
 from .shared.reasons import Reason
@@ -132,6 +132,7 @@ class Arrival(Message):
         rates: the script's own, whatever :class:`Resume` has put in their place.
         used_rate: the learning rate of the first parameter group that was trained since the last arrival, inside its
             latest step.
+        ignores_factor: whether an optimizer is of a kind that gets no default factor on its learning rate.
         frozen: in the first arrival, a JSON list with a ``FrozenTensor`` for each tensor that is not trained.
         has_loaded_state: whether the first optimizer had a state before its first step.
         is_elastic_restart: whether torchrun has restarted the ranks.
@@ -154,6 +155,7 @@ class Arrival(Message):
     buffers: dict[str, Buffer] = field(default_factory=dict)
     loss: float | None = None
     used_rate: float | None = None
+    ignores_factor: bool = False
     pause_seconds: float = 0.0
     waited_seconds: float = 0.0
     hook_seconds: float = 0.0
@@ -289,7 +291,8 @@ Order: TypeAlias = (
     | ReadState
     | RestoreStatistics
     | ListOptimizerState
-    | CopyGradients
+    | WriteGradients
+    | ReadGradients
     | Resume
     | Proceed
     | Refuse

@@ -7,11 +7,13 @@ from typing import Final
 
 from .encoding import Message
 from .leader_messages import Briefing
+from .shared.tiles import EXACT
 
 VARIABLE: Final = "STRETTO_JOIN"
 """Holds the :class:`Settings` as JSON. ``script/startup/sitecustomize.py`` has this name too."""
 ALLREDUCE: Final = "allreduce"
 """The strategy that all-reduces the gradients of each shared step."""
+ALLREDUCE_BY_BITS: Final = {EXACT: ALLREDUCE} | {bits: f"{ALLREDUCE}(codec=scaled_int{bits})" for bits in (8, 4)}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,6 +40,11 @@ class Options(Message):
     divide: str = "epochs"
     seed: int = 0
 
+    @property
+    def gradient_bits(self) -> int | None:
+        """None unless the user has asked for an all-reduce."""
+        return next((bits for bits, text in ALLREDUCE_BY_BITS.items() if text == self.strategy), None)
+
 
 @dataclass(frozen=True, kw_only=True)
 class Settings(Message):
@@ -52,6 +59,7 @@ class Settings(Message):
         all_reduces: whether shared steps begin by all-reducing their gradients.
         store_port: on a machine of ``--local``, the port that replaces those of ``torch.distributed``; else 0.
         parent_has_optimizer: whether the process that has started this one had created an optimizer.
+        kernels: the file of Stretto's compiled loops, if it has one.
     """
 
     machine: int
@@ -66,3 +74,4 @@ class Settings(Message):
     store_port: int = 0
     parent_has_optimizer: bool = False
     briefing: Briefing = field(default_factory=Briefing)
+    kernels: str = ""

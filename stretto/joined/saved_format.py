@@ -136,6 +136,11 @@ class SavedAllReduce(Struct, frozen=True):
     optimizers_differ: bool = field(default=False, name="are_apart")
     step: int = 0
     short_step: int = 0
+    sizes: dict[int, int] = {}
+    rounded_steps: dict[int, int] = {}
+    probe_step: int | None = None
+    local_steps: int = 0
+    returns: int = 0
 
 
 # The whole run

@@ -112,7 +112,15 @@ def _from_saved(value: Any) -> Any:
     if isinstance(value, saved.SavedAllReduce):
         given["obstacle"] = because(Cause.SAVED, value.obstacle) if value.obstacle else None
         given["deviation"] = because(Cause.SAVED, value.deviation) if value.deviation else None
-        given |= {"usual_norm": 0.0, "suspects": {}, "slices_unknown_loss": False}  # A resumed run finds these anew.
+        # A resumed run finds these anew.
+        given |= {
+            "bits": 0,
+            "seconds": {},
+            "timings": (),
+            "usual_norm": 0.0,
+            "suspects": {},
+            "slices_unknown_loss": False,
+        }
     elif isinstance(value, saved.SavedState):
         given |= {"datasets": (), "has_several_datasets": False, "restored_round": 0}
     elif isinstance(value, saved.SavedStateTensor):

@@ -8,7 +8,7 @@ from stretto.autotune import parse_strategy_or_auto
 from stretto.collectives import AllReduce
 from stretto.core import Strategy
 from stretto.errors import UsageError
-from stretto.hooks.settings import ALLREDUCE
+from stretto.hooks.settings import ALLREDUCE_BY_BITS
 from stretto.joined.protocol.run_state import MIN_INTERVAL
 from stretto.joined.protocol.sync.cadence import FRAGMENTS
 from stretto.strategies import streaming_diloco
@@ -27,9 +27,10 @@ def check_strategy(text: str) -> str | None:
     advice = "leave --strategy out, or use allreduce, diloco or local_sgd"
     if not isinstance(strategy, Strategy):
         raise UsageError(f"--strategy {text}: stretto join chooses only the interval by itself; {advice}")
-    if strategy.signal != "pseudo_gradient" and str(strategy) != ALLREDUCE:
+    if strategy.signal != "pseudo_gradient" and str(strategy) not in ALLREDUCE_BY_BITS.values():
         raise UsageError(
-            f"--strategy {text} exchanges gradients in every step, which stretto join does only exactly; {advice}"
+            f"--strategy {text} exchanges gradients in every step, which stretto join does only as "
+            f"{' or '.join(ALLREDUCE_BY_BITS.values())}; {advice}"
         )
     if not isinstance(strategy.exchange, AllReduce) or strategy.beside is not None:
         raise UsageError(

@@ -10,7 +10,9 @@ from stretto.core import FIRST_SERVER
 from stretto.errors import UnknownName
 from stretto.membership.messages import COORDINATOR_LABEL
 
-_JoinedKind: TypeAlias = Literal["crash", "trip", "hang", "nan", "replace", "add", "blackout", "late", "split", "slow"]
+_JoinedKind: TypeAlias = Literal[
+    "crash", "trip", "hang", "nan", "replace", "add", "blackout", "late", "split", "slow", "jam"
+]
 Kind: TypeAlias = Literal[
     "kill", "fall", "power", "restart", "leave", "cut", "stop", "snap", "sever", "suspect", _JoinedKind
 ]
@@ -47,6 +49,7 @@ DESCRIPTIONS: Final[dict[Kind, str]] = {
     "hang": "its script makes no step",
     "nan": "its script computes NaN",
     "slow": "its script takes this many times as long as at first",
+    "jam": "all messages take this many times as long",
     "replace": "an empty machine takes its place",
     "add": "a further machine joins",
     "blackout": "all machines die, and begin again from their disks",
@@ -131,7 +134,7 @@ def draw_joined_faults(rng: random.Random, mix: str, machines: int) -> tuple[Fau
 
 
 def draw_changes(rng: random.Random, machines: int) -> list[Fault]:
-    """Draw what makes joined machines deal their shared steps anew, although nothing fails."""
+    """Draw what makes joined machines divide or synchronize their shared steps anew, although nothing fails."""
     changes = []
     for _ in range(rng.randint(0, 2)):
         at, labels = rng.uniform(1, 0.75 * JOINED_SECONDS), (rng.randrange(machines),)
@@ -141,6 +144,8 @@ def draw_changes(rng: random.Random, machines: int) -> list[Fault]:
         changes.append(Fault(at, "slow", labels, pieces=rng.choice((2, 3, 8))))
         if rng.random() < 0.5:
             changes.append(Fault(at + rng.uniform(3, JOINED_SECONDS), "slow", labels, pieces=1))
+    if rng.random() < 0.5:
+        changes.append(Fault(rng.uniform(1, 4), "jam", (0,), rng.uniform(6, 12), pieces=rng.choice((8, 40))))
     return changes
 
 

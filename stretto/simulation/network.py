@@ -63,11 +63,17 @@ class Network:
         self._delays = tuple(scale * delay for delay in (0.02, 0.2, 1.0))
         self._groups: dict[int, int] = {}
         self._cuts = 0
+        self._slowdown = 1.0
         self.connections: list[Connection] = []
 
     def delay(self) -> float:
         draw = self._rng.random
-        return self._delays[int(3 * draw())] * (1 + draw())
+        return self._delays[int(3 * draw())] * (1 + draw()) * self._slowdown
+
+    def jam(self, factor: float, seconds: float) -> None:
+        """Multiply the delays for some seconds, but keep them far below a silence."""
+        self._slowdown = min(factor, SILENCE / 10 / self._delays[-1])
+        self.clock.after(seconds, None, partial(setattr, self, "_slowdown", 1.0))
 
     def can_reach(self, a: int, b: int) -> bool:
         return self._groups.get(a, 0) == self._groups.get(b, 0)

@@ -33,7 +33,7 @@ from typing import Final, Literal
 
 from stretto.errors import PeerLost, Refused, UsageError
 
-VERSION: Final = 7
+VERSION: Final = 8
 MAGIC: Final = b"STRETTO\n"
 ANYONE: Final = -1
 COORDINATOR: Final = -2

@@ -6,13 +6,14 @@ from unittest.mock import Mock
 import pytest
 import torch
 from support.devices import CPU, DEVICE, in_fork, standin_only
+from support.tiled_gradients import Payload
 from torch import nn
 
 from stretto.hooks.messages import Add, Arrival, Read, Resume, Write
 from stretto.hooks.script import copies
-from stretto.hooks.script.gradients import FlatGradients
 from stretto.hooks.script.model import RankModel
 from stretto.hooks.script.modules import Modules
+from stretto.hooks.shared import tiles
 
 
 class Rank:
@@ -101,10 +102,48 @@ def test_a_sum_of_gradients_waits_once():
     weights = [nn.Parameter(torch.ones(rows, 2).to(DEVICE, torch.bfloat16)) for rows in range(20)]
     for p in weights:
         p.grad = p.detach() * len(p)
-    flat, before = FlatGradients([torch.optim.SGD(weights)]), flatten(p.grad for p in weights)
-    memory = torch.zeros(flat.numel).view(torch.uint8)
+    before = flatten(p.grad for p in weights)
+    payload = Payload(weights, 32)
     with standin.count() as counts:
-        flat.write(memory, 0, 0.5)
-        flat.read(memory, 0)
+        payload.write(0.5)
+        payload.read()
     assert (counts.calls["wait"], counts.calls["pageable"]) == (1, 0)
     assert flatten(p.grad for p in weights).equal(before / 2)
+
+
+def with_gradients(shapes, device):
+    torch.manual_seed(0)
+    weights = [nn.Parameter(torch.randn(shape).to(device)) for shape in shapes]
+    for p in weights:
+        p.grad = p.detach() * 2
+    return weights
+
+
+@pytest.mark.parametrize("bits", [4, 8])
+@in_fork
+def test_a_device_rounds_gradients_to_the_bits_of_a_cpu_and_keeps_an_overflow(bits):
+    results = []
+    for device in (DEVICE, "cpu"):
+        weights = with_gradients([(8, 50), (50,), (50, 8)] * 3, device)
+        weights[0].grad[3, 3] = torch.inf
+        payload = Payload(weights, bits)
+        raw = payload.write(0.3)
+        payload.read(1.7)
+        results.append([raw, flatten(p.grad for p in weights)])
+    torch.testing.assert_close(*results, rtol=0, atol=0, equal_nan=True)
+    assert weights[0].grad[3, 3].isnan()
+
+
+@standin_only
+@in_fork
+def test_rounding_waits_once_for_each_bucket_and_needs_the_memory_of_a_few():
+    from support import standin
+
+    tiles._MAX_BUCKET_NUMEL = 1 << 15
+    payload = Payload(with_gradients([(8, 256), (256, 8)] * 224, DEVICE), 4)
+    with standin.count() as counts:
+        payload.write()
+    assert (counts.calls["wait"], counts.calls["pageable"]) == (payload.buckets, 0)
+    with standin.count() as reading:
+        payload.read()
+    assert 0 < max(counts.peak, reading.peak) <= 20 * tiles._MAX_BUCKET_NUMEL

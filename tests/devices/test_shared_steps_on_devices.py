@@ -22,7 +22,7 @@ def train(kind, machine):
 
     rank = start_rank()
     torch.manual_seed(0)
-    model, x = nn.Sequential(nn.Linear(5, 7), nn.Tanh(), nn.Linear(7, 3)).to(DEVICE), torch.randn(400, 5)
+    model, x = nn.Sequential(nn.Linear(5, 35), nn.Tanh(), nn.Linear(35, 3)).to(DEVICE), torch.randn(400, 5)
     if kind == "fsdp":
         model = fully_shard(model, mesh=DeviceMesh.from_group(dist.group.WORLD, DEVICE))
     else:
@@ -43,12 +43,14 @@ def train(kind, machine):
     dist.destroy_process_group()
 
 
-def run(folder, kind, *options):
+def run(folder, kind, *options, stretto=("-m", "stretto")):
     environ = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1]), "GLOO_SOCKET_IFNAME": "lo"}
-    join = ["-m", "stretto", "join", "--local=2", *options, "--", sys.executable] if options else []
+    join = [*stretto, "join", "--local=2", *options, "--", sys.executable] if options else []
     ranks = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2", __file__]
     words = [sys.executable, *join, *ranks, kind, "{machine}" if options else "alone"]
-    subprocess.run(words, cwd=folder, env=environ, check=True)
+    done = subprocess.run(words, cwd=folder, env=environ, stderr=subprocess.PIPE, text=True, check=False)
+    assert done.returncode == 0 and "will not be" not in done.stderr, done.stderr
+    (folder / "said").write_text(done.stderr)
     return [[torch.load(folder / f"{m}-{rank}.pt") for rank in (0, 1)] for m in ((0, 1) if options else ["alone"])]
 
 
@@ -69,6 +71,23 @@ def test_summed_gradients_train_the_model_of_one_machine(tmp_path, kind):
 @pytest.mark.parametrize("kind", ["ddp", "fsdp"])
 def test_local_steps_end_with_one_model(tmp_path, kind):
     torch.testing.assert_close(*run(tmp_path, kind, "--divide=steps", "--strategy=diloco(8)"), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("kind", ["ddp", "fsdp", "amp"])
+def test_rounded_gradients_give_all_machines_one_model_and_keep_the_overflow(tmp_path, kind):
+    [alone] = run(tmp_path, kind)
+    first, second = run(tmp_path, kind, "--strategy=allreduce(codec=scaled_int8)")
+    torch.testing.assert_close(first, second, rtol=0, atol=0)
+    torch.testing.assert_close(first, alone, rtol=0, atol=0.03)
+    assert "rounded to 8 bits in 20 of the steps" in (tmp_path / "said").read_text()
+
+
+@pytest.mark.parametrize("kind", ["fsdp", "amp"])
+def test_after_local_steps_the_machines_all_reduce_one_model_again(tmp_path, kind):
+    torch.testing.assert_close(
+        *run(tmp_path, kind, "--divide=steps", stretto=("-m", "support.changing_link")), rtol=0, atol=0
+    )
+    assert "of the steps were local steps" in (tmp_path / "said").read_text()
 
 
 if __name__ == "__main__":

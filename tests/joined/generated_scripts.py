@@ -281,7 +281,10 @@ def trainer(model):
 
         def training_step(self, *args):
             self.calls += T.twist in ("counts", "repeats")
-            return super().training_step(*args)
+            loss = super().training_step(*args)
+            if T.twist == "edits gradients":
+                model[2].weight.grad.data[:4] = 0
+            return loss
 
     strategy = "steps" if T.evaluates else "no"
     arguments = transformers.TrainingArguments(

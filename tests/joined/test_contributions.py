@@ -15,7 +15,7 @@ SCALER = ScalerState(1024.0, 0)
 
 
 def offer(*indices, step=1, **details):
-    return Gradients(global_step=step, numel=1, fraction=len(indices) / 2, micro_batches=indices, count=2, **details)
+    return Gradients(global_step=step, tiles=(), fraction=len(indices) / 2, micro_batches=indices, count=2, **details)
 
 
 def verdicts(norm_of, steps, **details):

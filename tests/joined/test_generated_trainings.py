@@ -12,8 +12,10 @@ from dataclasses import replace
 import generated_scripts
 import pytest
 import torch
-from support import forked
+from support import changing_link, forked
 from test_joined_runs import join as join
+
+from stretto.joined.protocol.sync.reducer import GradientReducer
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]
 SEEDS = range(*map(int, os.environ.get("STRETTO_TEST_SEEDS", "1:201").split(":")))
@@ -39,15 +41,17 @@ class Comparison:
         assert self.ended.code == 0
         return self.ended.saved(re.search(r"the result is that of machine (\d)", self.said)[1])
 
-    def assert_equal(self):
-        tolerance = 0.05 if self.training.precision == "bfloat16" else 2e-4
+    def assert_equal(self, rounding=0.0):
+        tolerance = rounding + (0.05 if self.training.precision == "bfloat16" else 2e-4)
         assert (self.joined["update"] - self.alone["update"]).norm() <= tolerance * self.alone["update"].norm()
         assert self.joined["logged"] == pytest.approx(self.alone["logged"], rel=tolerance)
         assert WARNING not in self.said and "missed no sample" in self.said
 
 
 @pytest.fixture
-def compare(join):
+def compare(join, monkeypatch):
+    """The tiny models get several buckets, which travel during the backward pass."""
+    monkeypatch.setattr("stretto.hooks.shared.tiles._MIN_BUCKET_NUMEL", 64)
     transformers = pytest.importorskip("transformers")
     assert transformers.Trainer and transformers.LlamaForCausalLM  # (forks then need not import these)
     pytest.importorskip("lightning")
@@ -80,6 +84,27 @@ def test_a_training_is_that_of_the_script_alone_or_says_what_differs(compare, se
 
 
 @pytest.mark.sampled(1)
+@pytest.mark.parametrize("seed", SEEDS[:40])
+def test_rounded_gradients_stay_close_to_the_script_alone(compare, seed):
+    bits, rounding = (4, 0.2) if seed % 2 else (8, 0.02)
+    both = compare(f"--strategy=allreduce(codec=scaled_int{bits})", seed=seed)
+    assert CLAIM not in both.said and "drifted" not in both.said
+    if not find_excuse(both.training, both.said):
+        both.assert_equal(rounding)
+        assert f"rounded to {bits} bits in" in both.said
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("seed", SEEDS[:40])
+def test_after_local_steps_the_machines_all_reduce_one_model_again(compare, seed, monkeypatch):
+    changing_link.fail_and_recover(monkeypatch.setattr)
+    both = compare("--divide=steps", seed=seed, failure="", epochs=6, last_step=30)
+    assert re.search("they make local steps.*on, they all-reduce.*were local steps", both.said, re.DOTALL)
+    assert WARNING not in both.said and CLAIM not in both.said and "missed no sample" in both.said
+    assert both.ended.has_one_model(both.training.machines)
+
+
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "changes",
     [
@@ -100,6 +125,23 @@ def test_a_run_rightly_claims_the_model_of_one_machine(compare, changes):
     both = compare(**changes)
     both.assert_equal()
     assert CLAIM in both.said and "left out" not in both.said
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize(
+    ("loop", "twist"),
+    [("trainer", "edits gradients"), *((loop, "") for loop in ("trainer", "accelerate", "lightning", "plain"))],
+)
+def test_an_early_sum_counts_unless_the_script_changes_its_gradients_afterward(compare, loop, twist, monkeypatch):
+    def note(reducer, state, machines, offers, script, sum_=GradientReducer._sum):
+        print(f"sum, early: {offers[0].is_early}", file=sys.stderr)
+        return sum_(reducer, state, machines, offers, script)
+
+    monkeypatch.setattr(GradientReducer, "_sum", note)
+    both = compare(loop=loop, twist=twist)
+    both.assert_equal()
+    early, late = (both.said.count(f"0| sum, early: {value}") for value in (True, False))
+    assert (early, late) == (2, 12) if twist else early > late == 2
 
 
 @pytest.mark.proof

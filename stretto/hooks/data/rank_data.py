@@ -11,7 +11,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from ..data_messages import DataOrder, DataState, Shortfall
-from ..settings import ALLREDUCE, Options, Settings
+from ..settings import Options, Settings
 from ..shared.recipes import Recipe
 from ..shared.seeds import derive_seed
 from ..shared.torch_internals import has_process_group
@@ -96,7 +96,7 @@ class RankData:
             is_trusted=options.trusts_data,
             shares=settings.shares,
             controller=StepController(settings),
-            keeps_orders=options.strategy == ALLREDUCE,
+            keeps_orders=options.gradient_bits is not None,
             fills_shares=settings.fills_shares,
         )
 

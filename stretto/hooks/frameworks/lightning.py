@@ -11,7 +11,6 @@ from typing import Any, Final
 
 import torch
 
-from ..settings import ALLREDUCE
 from ..shared.recipes import Recipe
 from .context import AdapterContext, MicroBatchQueue
 from .lightning_control import SharedControl
@@ -239,7 +238,7 @@ class _Fitting:
             self._context.note_skipped_evaluation()
         if any(config.reduce_on_plateau for config in trainer.lr_scheduler_configs):
             return True
-        if self._context.options.strategy == ALLREDUCE:  # (the next order follows from what these iterators draw)
+        if self._context.options.gradient_bits:  # (the next order follows from what these iterators draw)
             validation = trainer.fit_loop.epoch_loop.val_loop
             validation.setup_data()
             with torch.no_grad():

@@ -166,6 +166,10 @@ class MachineConnection:
             self._memory = torch.frombuffer(mmap.mmap(self._memory_file, size), dtype=torch.uint8)
         return self._memory
 
+    def hang_up(self) -> None:
+        """End the connection for good, while another thread follows orders."""
+        self._connection.close()
+
     def close(self) -> None:
         self._connection.close()
         os.close(self._memory_file)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from ctypes import CDLL
 from typing import Final
 from zlib import crc32
 
@@ -11,17 +12,32 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from ..data import RankData
-from ..gradient_messages import CopyGradients, Proceed
+from ..gradient_messages import Overlap, Proceed, ReadGradients, ScalerState, WriteGradients
 from ..messages import Order
-from ..shared.torch_internals import has_process_group, local_tensor, multiply_all
+from ..shared.torch_internals import has_addresses, has_process_group, local_tensor, multiply_all
 from ..step.values import Contribution
 from .connection import MachineConnection
-from .gradients import FlatGradients, parameters_of
+from .early_send import EarlySend
+from .gradients import TiledGradients, parameters_of
 from .overflows import Overflows
 from .work import WorkClock
 
+_FIRST_PAUSE: Final = 2
+"""So many all-reduces are not overlapped: the first steps may compile, and they show what the link takes."""
 _SMALLEST_SCALE: Final = 2.0**-100
 """The scale of a training that keeps overflowing sinks to 0."""
+
+
+def _find_scale(scaler: ScalerState | None) -> float:
+    return 1.0 if scaler is None else max(scaler.scale, _SMALLEST_SCALE)
+
+
+def _load(kernels: str) -> CDLL | None:
+    """The script's Python may have another C library. PyTorch then computes the same bits, more slowly."""
+    try:
+        return CDLL(kernels) if kernels else None
+    except OSError:
+        return None
 
 
 class GradientExchange:
@@ -32,7 +48,9 @@ class GradientExchange:
         overflows: Overflows,
         clock: WorkClock,
         connect: Callable[[], MachineConnection],
+        kernels: str,
     ) -> None:
+        self._kernels = _load(kernels)
         self._data = data
         self._controller = data.controller
         self._optimizers = optimizers
@@ -41,12 +59,44 @@ class GradientExchange:
         self._connect = connect
         self._reduced: set[int] | None = None
         """The ``id`` of each parameter whose gradient was in an all-reduce; None before the first one."""
+        self._early: EarlySend | None = None
+        self._is_sending = False
+        self._pause = self._pause_left = _FIRST_PAUSE
         self._withheld: list[tuple[Tensor, Tensor | None]] = []
 
     @property
     def has_gradients(self) -> bool:
         """Equal on all ranks, although a rank may have no shard with a gradient."""
         return any(p.grad is not None or has_process_group() for p in parameters_of(self._optimizers))
+
+    def begin_backward(self) -> None:
+        """Send early, if this pass is likely the last. Several ranks would yet average their gradients among them."""
+        if self._pause_left or self._early is not None or has_process_group():
+            return
+        if (contribution := self._controller.foresee_contribution()) is None:
+            return
+        tiled = TiledGradients(self._optimizers, self._kernels)
+        if len(tiled.tiles) > 1 and all(p.is_leaf and has_addresses(p.device) for p in tiled.parameters):
+            offer = contribution.to_message(norm=0.0, tiles=(tiled.tiles,), is_double=tiled.is_double, is_early=True)
+            weight = contribution.weight / _find_scale(self._overflows.describe())
+            self._early = EarlySend(self._connect(), tiled, offer, weight)
+            self._is_sending = True
+
+    def end_backward(self) -> None:
+        if self._early is not None and self._is_sending:
+            self._is_sending = False
+            self._early.join(self._clock)
+
+    def _confirm_early(self, tiled: TiledGradients, weight: float) -> Overlap | None:
+        """A script that changes its gradients later makes them travel twice, so it is tried ever more rarely."""
+        early = self._early
+        self._early = None
+        self._pause_left = max(0, self._pause_left - 1) if len(tiled.tiles) > 1 else self._pause
+        if early is None or not early.was_ordered:
+            return None
+        if (overlap := early.confirm(tiled, weight)) is None:
+            self._pause = self._pause_left = 4 * self._pause
+        return overlap
 
     def complete(
         self, loss: Tensor | float = 0.0, compute: Callable[[Sequence[int]], Tensor] | None = None
@@ -73,40 +123,41 @@ class GradientExchange:
 
     def _all_reduce(self, contribution: Contribution, loss: float) -> Proceed:
         connection = self._connect()
-        flat = FlatGradients(self._optimizers)
+        tiled = TiledGradients(self._optimizers, self._kernels)
         scaler = self._overflows.describe()
-        scale = 1.0 if scaler is None else max(scaler.scale, _SMALLEST_SCALE)
+        scale = _find_scale(scaler)
 
         def obey(order: Order, memory: Tensor) -> None:
-            assert isinstance(order, CopyGradients)
-            if order.writes:
-                flat.write(memory, order.offset, contribution.weight / scale, has_samples=contribution.fraction > 0)
+            if isinstance(order, WriteGradients):
+                tiled.write(memory, order, contribution.weight / scale, has_samples=contribution.fraction > 0)
             else:
-                flat.read(memory, order.offset)
+                assert isinstance(order, ReadGradients)
+                tiled.read(memory, order)
 
         with torch.no_grad(), self._clock.stopped():
             offer = contribution.to_message(
                 rank=connection.rank,
                 ranks=connection.ranks,
-                numel=flat.numel,
-                is_double=flat.is_double,
-                norm=flat.measure_norm() / scale,
+                tiles=(tiled.tiles,),
+                is_double=tiled.is_double,
+                norm=tiled.measure_norm() / scale,
                 scaler=scaler,
+                overlap=self._confirm_early(tiled, contribution.weight / scale),
                 loss=loss * contribution.weight if contribution.weight else 0.0,
                 deviation=self._controller.deviation,
                 seconds=self._clock.lap(),
-                origin=self._find_origin(flat),
-                content=flat.digest_gradients() if connection.ranks > 1 else 0,
+                origin=self._find_origin(tiled),
+                content=tiled.digest_gradients() if connection.ranks > 1 else 0,
             )
             answer = connection.offer(offer, obey)
         if answer.scaler is not None and answer.scaler != scaler:
             self._overflows.adopt(answer.scaler)
         if not answer.recompute:
-            self._reduced = (self._reduced or set()) | {id(p) for p in flat.parameters if p.grad is not None}
+            self._reduced = (self._reduced or set()) | {id(p) for p in tiled.parameters if p.grad is not None}
         return answer
 
-    def _find_origin(self, flat: FlatGradients) -> int:
-        return crc32(self._data.recipe.shape.encode(), flat.digest_weights()) if self._reduced is None else 0
+    def _find_origin(self, tiled: TiledGradients) -> tuple[float, ...]:
+        return (crc32(self._data.recipe.shape.encode()), *tiled.sketch_weights()) if self._reduced is None else ()
 
     @torch.no_grad()
     def _multiply(self, factor: float) -> None:

@@ -1,20 +1,31 @@
-"""The gradients of one rank as one flat vector, which machines can all-reduce."""
+"""The gradients of one rank as buckets of tiles, which machines can all-reduce."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from array import array
+from collections.abc import Iterable, Sequence
+from ctypes import CDLL
 from functools import cached_property
+from typing import Final
 from zlib import crc32
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from ..gradient_messages import ReadGradients, WriteGradients
 from ..shared.checksum import checksum
-from . import copies
-from .copies import Piece
+from ..shared.devices import wait_for
+from ..shared.rounding import TileCodec
+from ..shared.tiles import TileBucket, Tiles
+from ..shared.torch_internals import has_addresses, norm_all
+from .gradient_layout import TensorTiles, find_layout
 from .parts import local_part
+
+_CPU: Final = torch.device("cpu")
+_BUCKETS_UNDER_WAY: Final = 8
+"""PyTorch reuses pinned memory only after its copy has ended."""
 
 
 def parameters_of(optimizers: Iterable[Optimizer]) -> list[Tensor]:
@@ -22,81 +33,148 @@ def parameters_of(optimizers: Iterable[Optimizer]) -> list[Tensor]:
     return list({id(p): p for group in groups for p in group["params"]}.values())
 
 
-class FlatGradients:
-    """The vector ends with two flags for each parameter: whether it has a dense gradient, and a sparse one."""
+class TiledGradients:
+    """The payload begins with two flags for each parameter: whether it has a dense gradient, and a sparse one.
 
-    def __init__(self, optimizers: Iterable[Optimizer]) -> None:
+    A GPU encodes and decodes all tiles of one shape in a bucket at once, and only their bytes cross the bus. A CPU
+    takes the tensors one by one, which saves a copy.
+    """
+
+    def __init__(self, optimizers: Iterable[Optimizer], kernels: CDLL | None = None) -> None:
         self.parameters = [p for p in parameters_of(optimizers) if p.requires_grad]
+        self._kernels = kernels
+        self._dense: dict[int, Tensor] = {}  # The latest sparse gradient, which may fill many buckets.
         self._weights = [local_part(p) for p in self.parameters]
-        self._sizes = [*(x.numel() for x in self._weights), 2 * len(self.parameters)]
-        self.numel = sum(self._sizes)
+        self._layout = find_layout(((2 * len(self.parameters),), *(x.shape for x in self._weights)))
+        self.tiles = self._layout.tiles
         self.is_double = any(x.dtype == torch.float64 for x in self._weights)
 
-    @property
-    def gradients(self) -> list[Tensor]:
-        return [p.grad for p in self.parameters if p.grad is not None]
+    def sketch_weights(self) -> tuple[float, ...]:
+        """Return their checksum, their sum and their norm. The last two tell whether they differ only slightly."""
+        weights = [x for x in self._weights if type(x) is Tensor]
+        total = math.fsum(_to_cpu([x.sum(dtype=torch.float32) for x in weights]).tolist())
+        checksums = torch.tensor([checksum(x) for x in self._weights], device=_CPU)
+        return float(checksum(checksums)), total, math.hypot(*self._measure(weights).tolist())
 
-    def digest_weights(self) -> int:
-        return crc32(str([checksum(x) for x in self._weights]).encode())
+    def parameters_in(self, bucket: int) -> list[Tensor]:
+        numbers = {piece.tensor for alike in self._layout.pieces[bucket] for piece in alike}
+        return [self.parameters[number - 1] for number in sorted(numbers) if number]
 
     @cached_property
-    def _norms(self) -> Tensor:
-        """The norm of each gradient. That waits for the device only once."""
-        dtype = torch.float64 if self.is_double else torch.float32
-        norms = [torch.linalg.vector_norm(_values(x), dtype=dtype) for x in self.gradients]
-        return torch.stack([x.to(norms[0].device) for x in norms]).cpu() if norms else torch.zeros(1, device="cpu")
+    def norms(self) -> dict[int, float]:
+        return self.measure_norms(self.parameters)
+
+    def measure_norms(self, parameters: Iterable[Tensor]) -> dict[int, float]:
+        """Return the norm of each gradient, by the ``id`` of its parameter."""
+        gradients = {id(p): p.grad for p in parameters if p.grad is not None}
+        norms = self._measure([local_part(x.coalesce().values() if x.is_sparse else x) for x in gradients.values()])
+        return dict(zip(gradients, norms.tolist(), strict=False))
+
+    def _measure(self, tensors: list[Tensor]) -> Tensor:
+        return _to_cpu(norm_all(tensors, torch.float64 if self.is_double else torch.float32))
 
     def digest_gradients(self) -> int:
         """The ranks of DDP get the same number, and shards do not."""
-        return checksum(self._norms)
+        return crc32(array("d", self.norms.values()))
 
     def measure_norm(self) -> float:
-        return math.hypot(*self._norms.tolist())
+        return math.hypot(*self.norms.values())
 
-    def write(self, memory: Tensor, offset: int, weight: float, *, has_samples: bool = True) -> None:
+    # Writing
+
+    def write(self, memory: Tensor, order: WriteGradients, weight: float, *, has_samples: bool = True) -> None:
         """Samples without a token have the weight 0, but still give the parameters a gradient, of zeros."""
-        flat = self._view(memory, offset)
-        *pieces, flags = flat.split(self._sizes)
-        kinds = list[int]()
-        dense = list[Piece]()
-        for p, x, piece in zip(self.parameters, self._weights, pieces, strict=True):
-            if p.grad is None:
-                piece.zero_()
-            elif p.grad.is_sparse:
-                piece.view(x.shape).copy_(_dense(p.grad))
-            else:
-                dense.append(Piece(p, (), local_part(p.grad), piece.view(x.shape)))
-            kinds += [0, 0] if p.grad is None else [not p.grad.is_sparse, p.grad.is_sparse]
-        copies.write(dense, keeps_precision=False)
+        bucket = self._layout.buckets(order.precision)[order.bucket]
+        raw = memory[order.offset + bucket.start : order.offset + bucket.stop]
+        pieces = self._layout.pieces[order.bucket]
+        codec = TileCodec(order.precision, self._kernels)
         if not weight:  # (a product would keep NaN)
-            flat.zero_()
-        elif weight != 1:
-            flat.mul_(weight)
-        flags.copy_(torch.tensor(kinds, dtype=flat.dtype, device="cpu") * has_samples)
+            raw.zero_()
+        elif (device := self._find_device(pieces)) == _CPU:
+            for piece, out in _split(raw, bucket, pieces):
+                codec.encode(self._fetch(piece, device), piece.tiles, out, weight)
+        else:
+            staged = torch.empty_like(raw, device=device)
+            for tiles, alike, out in zip(bucket.tiles, pieces, staged.split(bucket.sizes), strict=True):
+                codec.encode(torch.cat([self._fetch(piece, device) for piece in alike]), tiles, out, weight)
+            raw.copy_(torch.empty_like(raw, device=_CPU, pin_memory=True).copy_(staged))
+        if order.bucket == 0 and has_samples:
+            kinds = [(0, 0) if p.grad is None else (not p.grad.is_sparse, p.grad.is_sparse) for p in self.parameters]
+            self._view_flags(raw, codec).copy_(torch.tensor(kinds, dtype=codec.dtype, device=_CPU))
 
-    def read(self, memory: Tensor, offset: int) -> None:
+    def _fetch(self, piece: TensorTiles, device: torch.device) -> Tensor:
+        """The flags are written apart."""
+        gradient = self.parameters[piece.tensor - 1].grad if piece.tensor else None
+        if gradient is None:
+            return torch.zeros(piece.tiles.numel, dtype=torch.float32, device=device)
+        if gradient.is_sparse and piece.tensor not in self._dense:
+            self._dense = {piece.tensor: gradient.cpu().to_dense()}
+        return piece.of(local_part(self._dense.get(piece.tensor, gradient))).to(device)
+
+    # Reading
+
+    def read(self, memory: Tensor, order: ReadGradients) -> None:
         """A parameter that no machine has used keeps no gradient, so that the optimizer leaves it alone."""
-        *pieces, flags = self._view(memory, offset).split(self._sizes)
-        dense = []
-        for p, piece, (is_dense, is_sparse) in zip(self.parameters, pieces, flags.view(-1, 2).tolist(), strict=True):
-            if is_dense:
-                if p.grad is None or p.grad.is_sparse:
-                    p.grad = torch.zeros_like(p)
-                own = local_part(p.grad)
-                dense.append(Piece(p, (), own, piece.view(own.shape)))
-            else:
-                p.grad = piece.view(p.shape).to_sparse(1).to(p.device, p.dtype) if is_sparse else None
-        for part, values in copies.read(dense):
-            part.own.copy_(values)
+        payload = memory[order.offset :]
+        codec = TileCodec(order.precision, self._kernels)
+        flags = self._view_flags(payload, codec).tolist()
+        targets = [None, *(_make_room(p, *kinds) for p, kinds in zip(self.parameters, flags, strict=True))]
+        for number, bucket in enumerate(self._layout.buckets(order.precision)):
+            pieces = self._layout.pieces[number]
+            raw = payload[bucket.start : bucket.stop]
+            if (device := self._find_device(pieces)) == _CPU:
+                for piece, encoded in _split(raw, bucket, pieces):
+                    _decode(codec, encoded, piece.tiles, [piece], targets, order.factor)
+                continue
+            if number and not number % _BUCKETS_UNDER_WAY:
+                wait_for(device)
+            staged = torch.empty_like(raw, device=_CPU, pin_memory=True).copy_(raw).to(device, non_blocking=True)
+            for tiles, alike, encoded in zip(bucket.tiles, pieces, staged.split(bucket.sizes), strict=True):
+                _decode(codec, encoded, tiles, alike, targets, order.factor)
+        for p, target in zip(self.parameters, targets[1:], strict=True):
+            if p.grad is None and target is not None:
+                p.grad = target.to_sparse(1).to(p.device)
 
-    def _view(self, memory: Tensor, offset: int) -> Tensor:
-        dtype = torch.float64 if self.is_double else torch.float32
-        return memory[offset : offset + self.numel * dtype.itemsize].view(dtype)
+    def _view_flags(self, payload: Tensor, codec: TileCodec) -> Tensor:
+        return payload[: 2 * len(self.parameters) * codec.dtype.itemsize].view(codec.dtype).view(-1, 2)
+
+    def _find_device(self, pieces: list[list[TensorTiles]]) -> torch.device:
+        """Return where a bucket is encoded."""
+        device = self._weights[pieces[-1][-1].tensor - 1].device
+        return device if has_addresses(device) else _CPU
 
 
-def _values(gradient: Tensor) -> Tensor:
-    return local_part(gradient.coalesce().values() if gradient.is_sparse else gradient)
+def _split(raw: Tensor, bucket: TileBucket, pieces: list[list[TensorTiles]]) -> Iterable[tuple[TensorTiles, Tensor]]:
+    flat = [piece for alike in pieces for piece in alike]
+    return zip(flat, raw.split([bucket.precision.count_bytes(piece.tiles) for piece in flat]), strict=True)
 
 
-def _dense(gradient: Tensor) -> Tensor:
-    return local_part(gradient.to_dense() if gradient.is_sparse else gradient)
+def _make_room(p: Tensor, is_dense: float, is_sparse: float) -> Tensor | None:
+    """Return the tensor that takes the sum for this parameter."""
+    if not is_dense:
+        p.grad = None
+        return torch.empty_like(p, device=_CPU) if is_sparse else None
+    if p.grad is None or p.grad.is_sparse:
+        p.grad = torch.zeros_like(p)
+    return local_part(p.grad)
+
+
+def _decode(
+    codec: TileCodec, raw: Tensor, tiles: Tiles, pieces: list[TensorTiles], targets: list[Tensor | None], factor: float
+) -> None:
+    first = targets[pieces[0].tensor]
+    if len(pieces) == 1 and type(first) is Tensor and first.is_contiguous() and first.device == raw.device:
+        codec.decode(raw, tiles, pieces[0].of(first), factor)
+        return
+    codec.decode(raw, tiles, values := raw.new_empty(tiles.numel, dtype=codec.dtype), factor)
+    for piece, part in zip(pieces, values.split([piece.tiles.numel for piece in pieces]), strict=True):
+        if (target := targets[piece.tensor]) is not None:
+            contiguous = target.contiguous()
+            piece.of(contiguous).copy_(part)
+            if contiguous is not target:
+                target.copy_(contiguous)
+
+
+def _to_cpu(numbers: Sequence[Tensor]) -> Tensor:
+    """That waits for the device only once."""
+    return torch.stack([x.to(numbers[0].device) for x in numbers]).cpu() if numbers else torch.zeros(1, device=_CPU)

@@ -51,6 +51,7 @@ class LearningRates:
         self._sets_rate = WeakKeyDictionary[Optimizer, dict[int, bool]]()
         """By the ``id`` of each group that has made a step. A factor would compound in a rate that the step sets."""
         self._has_warned = False
+        self.ignores_factor = False
         self._used: dict[str, Any] = {}
 
     def apply(self, optimizer: Optimizer, name: str, resume: Resume, limits: Sequence[float] = ()) -> list[Any]:
@@ -84,6 +85,8 @@ class LearningRates:
         sets_rate = self._sets_rate.setdefault(optimizer, {}).get(id(group))
         if given is not None and not sets_rate:
             rate = _replace(rate, given, is_limit=resume.rates_are_limits)
+        if sets_rate is not None and optimizer not in self._wrappers:
+            self.ignores_factor |= sets_rate or not _takes_factor(optimizer, group)
         factor = self._factor or (resume.factor if _takes_factor(optimizer, group) else 1)
         return rate * factor if factor != 1 and sets_rate is False and optimizer not in self._wrappers else rate
 

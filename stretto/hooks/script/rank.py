@@ -81,7 +81,9 @@ class Rank:
         self._by_hand = UpdatesByHand()
         self._inner_optimizers = InnerOptimizers()
         self.side_effects = SideEffects(modules, self._optimizers, data.controller)
-        self.gradients = GradientExchange(data, self._optimizers, self.overflows, self.clock, self._connect)
+        self.gradients = GradientExchange(
+            data, self._optimizers, self.overflows, self.clock, self._connect, settings.kernels
+        )
 
         # The call of step() in progress
         self._outermost: Optimizer | None = None  # It may call the steps of other optimizers.
@@ -139,6 +141,8 @@ class Rank:
         elif not self.backward.depth:  # (in the closure of a step, as in Lightning)
             self.backward.keep_loss(output)
         self._data.on_backward()
+        if self._is_linked and not self.backward.depth:
+            self.gradients.begin_backward()
         self.backward.depth += 1
 
     @property
@@ -148,6 +152,8 @@ class Rank:
 
     def after_backward(self, *, has_failed: bool) -> None:
         self.backward.depth -= 1
+        if not self.backward.depth:
+            self.gradients.end_backward()
         if self.backward.depth or has_failed:
             return
         if updated := self._updated_in_backward:
@@ -265,7 +271,8 @@ class Rank:
             self._connection.publish_unfinished(controller.is_run_by_trainer or self.leader.is_leaving)
         if controller.is_sync_due:
             self._sync(self._model)
-        if controller.is_step_complete:
+        # Between all-reduces, a round compares all weights, and has no outer step that an edit could mislead.
+        if controller.is_step_complete and not controller.all_reduces:
             self._model.edits.record()
 
     def _tell_observers(self) -> None:
@@ -376,6 +383,7 @@ class Rank:
             needs_full_sync=controller.needs_full_sync,
             loss=loss and loss * controller.recipe.micro_batches,  # (a framework has divided it by their number)
             used_rate=self._learning_rates.take_used(),
+            ignores_factor=self._learning_rates.ignores_factor,
             pause_seconds=self._interval.pause_seconds,
             waited_seconds=self._interval.waited_seconds,
             work=self.clock.describe(),

@@ -82,6 +82,11 @@ def never_compiled(function: Callable[..., Any]) -> Callable[..., Any]:
     return _disable_dynamo(lambda *args, **kwargs: function(*args, **kwargs))  # noqa: PLW0108  (it takes no method)
 
 
+def norm_all(tensors: list[Tensor], dtype: torch.dtype) -> list[Tensor]:
+    """Return the norm of each tensor, with few kernels."""
+    return list(torch._foreach_norm(tensors, 2, dtype=dtype)) if tensors else []
+
+
 def multiply_all(tensors: list[Tensor], factor: float) -> None:
     """Multiply in place, with few kernels."""
     if tensors:

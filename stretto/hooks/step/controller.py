@@ -315,6 +315,15 @@ class StepController:
     def contribute(self, *, can_recompute: bool = False) -> Contribution:
         """Describe the gradients for the all-reduce. ``can_recompute``: whether the script has all micro-batches."""
         self.phase = Phase.REDUCING
+        return self._describe_contribution(can_recompute=can_recompute)
+
+    def foresee_contribution(self) -> Contribution | None:
+        """Return the contribution that is expected after the backward pass that begins now, if any is."""
+        is_last = not self._is_accumulating if self.plan is None else len(self._computed) == len(self.plan.computed)
+        is_due = self.needs_all_reduce and is_last and not (self.plan and self._recomputed)
+        return self._describe_contribution(can_recompute=False) if is_due else None
+
+    def _describe_contribution(self, *, can_recompute: bool) -> Contribution:
         step = self.completed_steps + 1
         last_step, last_turn = self._last_reduced
         turn = last_turn + 1 if last_step == step else 0
@@ -364,7 +373,7 @@ class StepController:
         Raises:
             UsageError: the user has asked for the all-reduce.
         """
-        if self._settings.options.strategy == ALLREDUCE:
+        if self._settings.options.gradient_bits:
             raise UsageError(
                 f"--strategy {ALLREDUCE} cannot reach the gradients, because {holder} uses others than those that "
                 "backward() leaves in the parameters; leave the option out"

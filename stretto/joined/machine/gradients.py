@@ -1,17 +1,32 @@
-"""The gradients of a step, in the memory that a machine process shares with the ranks of its script."""
+"""Sums the gradients of a step in memory that the ranks of a script share with the communicator."""
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Iterator, Sequence
+from itertools import accumulate
+from typing import Final, NamedTuple
 
 import torch
+from torch import Tensor
 
 from stretto.agent.agent import Agent
-from stretto.hooks.gradient_messages import Gradients
+from stretto.collectives.measure_network import round_network
+from stretto.core import Network
+from stretto.hooks.gradient_messages import WriteGradients
+from stretto.hooks.shared.tiles import Precision, TileBucket, TileLayout, lay_out
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.protocol.ports import Script
 
 _CALL: Final = "the gradients of stretto join"
+_ROUND_BYTES: Final = 128 << 20
+"""The communicator keeps the results of a round until the next one, so this bounds its memory."""
+
+
+class _Stage(NamedTuple):
+    """One bucket of each rank, which the ranks write side by side."""
+
+    orders: dict[int, WriteGradients]
+    buckets: list[tuple[TileBucket, Tensor]]
 
 
 class GradientBuffer:
@@ -20,19 +35,62 @@ class GradientBuffer:
     def __init__(self, agent: Agent, memory: SharedMemory) -> None:
         self._agent = agent
         self._memory = memory
+        self._start = 0
+        self._mapped = torch.empty(0, dtype=torch.uint8)
 
-    def all_reduce(self, script: Script | None, layout: Gradients, factor: float) -> list[int]:
-        """Compute the mean over all machines times this factor, and return where it is for each rank.
+    def all_reduce(
+        self, script: Script | None, tiles: Sequence[TileLayout], precision: Precision, machines: int
+    ) -> list[int] | None:
+        """Sum the ``tiles`` of each rank, and return where the sums are. A machine without a script adds zeros.
 
-        A machine without a script adds zeros. The result is right only if no machine is lost meanwhile.
+        Returns None on all machines if the sum lacks any of them, because it or its script has failed meanwhile.
         """
-        like = torch.empty(layout.numel, dtype=torch.float64 if layout.is_double else torch.float32, device="meta")
-        vectors = dict(self._memory.scratch([like] * layout.ranks))
-        for x in vectors.values() if script is None or layout.ranks > 1 else ():  # (shards differ in length)
-            x.zero_()
-        if script is not None:
-            script.copy_gradients(list(vectors), writes=True)
-        self._agent.loop.peers_for(_CALL).average_tensors(list(vectors.values()))
-        for x in vectors.values():
-            x.mul_(factor)
-        return list(vectors)
+        buckets = [list(lay_out(own, precision)) for own in tiles]
+        offsets = self._reserve([own[-1].stop if own else 0 for own in buckets])
+        peers = self._agent.loop.peers_for(_CALL)
+        for stages in _group(self._plan(buckets, offsets)):
+            count = sum(len(stage.buckets) for stage in stages)
+            whole = peers.sum_tiles(_write(script, stages), count, lambda: not script or bool(script.gradients), _CALL)
+            if whole != machines:
+                return None
+        return offsets
+
+    def note_link(self, delay: float, rate: float) -> None:
+        """A probe has found these values, so the agents need not fill the link again to measure it."""
+        self._agent.loop.assume_network(round_network(Network(delay, min(rate, Network().rate))))
+
+    def _reserve(self, sizes: Sequence[int]) -> list[int]:
+        if self._start + sum(sizes) > len(self._mapped):
+            self._start, _ = self._memory.grow(8 * sum(sizes))  # (only the pages that are written take memory)
+            self._mapped = self._agent.loop.peers_for(_CALL).map_memory(self._memory.file, self._memory.size)
+        return list(accumulate(sizes[:-1], initial=self._start))
+
+    def _plan(self, buckets: Sequence[Sequence[TileBucket]], offsets: Sequence[int]) -> list[_Stage]:
+        """The last buckets go first, since a backward pass finishes them first."""
+        stages: dict[int, _Stage] = {}
+        for rank, offset in enumerate(offsets):
+            for number, bucket in enumerate(buckets[rank]):
+                stage = stages.setdefault(number, _Stage({}, []))
+                stage.orders[rank] = WriteGradients(offset, bucket.precision, number)
+                stage.buckets.append((bucket, self._mapped[offset + bucket.start : offset + bucket.stop]))
+        return list(reversed(stages.values()))
+
+
+def _group(stages: Sequence[_Stage]) -> list[list[_Stage]]:
+    """Return the stages of each round."""
+    rounds: dict[int, list[_Stage]] = {}
+    start = 0
+    for stage in stages:
+        rounds.setdefault(start // _ROUND_BYTES, []).append(stage)
+        start += sum(len(raw) for _, raw in stage.buckets)
+    return list(rounds.values())
+
+
+def _write(script: Script | None, stages: Sequence[_Stage]) -> Iterator[tuple[TileBucket, Tensor]]:
+    """Yield each bucket as soon as it is written, so that it travels while the ranks encode the next one."""
+    for stage in stages:
+        if script is None:
+            yield from ((bucket, raw.zero_()) for bucket, raw in stage.buckets)
+        else:
+            script.write_gradients(stage.orders)
+            yield from stage.buckets

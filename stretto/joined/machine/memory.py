@@ -71,7 +71,7 @@ class SharedMemory:
     def add(self, slots: Sequence[Slot]) -> list[Tensor]:
         """Make room for these slots, and return their tensors, which are zeros."""
         starts = _lay_out(map(_count_bytes, slots))
-        offset, memory = self._grow(starts[-1])
+        offset, memory = self.grow(starts[-1])
         self.offsets |= {slot: offset + start for slot, start in zip(slots, starts, strict=False)}
         pieces = [memory[start:][: _count_bytes(slot)] for slot, start in zip(slots, starts, strict=False)]
         return [own_storage(x).view(_dtype(slot)).view(slot.shape) for slot, x in zip(slots, pieces, strict=True)]
@@ -80,12 +80,13 @@ class SharedMemory:
         """Return tensors like these, each with its offset. They are valid until the next call."""
         starts = _lay_out(x.nbytes for x in likes)
         if starts[-1] > len(self._scratch[1]):
-            self._scratch = self._grow(4 * starts[-1])  # (only the pages that are written take memory)
+            self._scratch = self.grow(4 * starts[-1])  # (only the pages that are written take memory)
         offset, memory = self._scratch
         pairs = zip(likes, starts, strict=False)
         return [(offset + start, memory[start:][: x.nbytes].view(x.dtype).view(x.shape)) for x, start in pairs]
 
-    def _grow(self, nbytes: int) -> tuple[int, Tensor]:
+    def grow(self, nbytes: int) -> tuple[int, Tensor]:
+        """Return the offset of further zeroed bytes, and these bytes."""
         offset = _round_up(self.size, mmap.ALLOCATIONGRANULARITY)
         self.size = offset + nbytes
         os.ftruncate(self.file, self.size)

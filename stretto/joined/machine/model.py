@@ -18,6 +18,7 @@ from stretto.core.devices import accelerator_in_use
 from stretto.core.storages import byte_view, own_storage
 from stretto.errors import NetworkError, TurnedAway
 from stretto.joined.machine.gradients import GradientBuffer
+from stretto.joined.machine.group import AgentGroup
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.updates import Updates, divide
 from stretto.joined.protocol.gathering import CutOff, gather
@@ -53,6 +54,7 @@ class Model:
 
     def __init__(self, agent: Agent, memory: SharedMemory, host: Host, config: RunConfig, *, has_gpu: bool) -> None:
         self._agent = agent
+        self._group = AgentGroup(agent)
         self._memory = memory
         self._host = host
         self.config = config
@@ -322,10 +324,18 @@ class Model:
         if script is not None and complete is not None and round(float(complete)) == len(bucket.sources):
             script.copy_state(offsets, writes=False)
 
+    def _find_unequal(self, exchange: Exchange) -> list[Slot]:
+        """Return the slots that may have to travel. After all-reduces, usually all machines have written the same."""
+        if not (exchange.written and exchange.is_exact):
+            return list(self.slots) if exchange.written else []
+        own = [zlib.crc32(byte_view(x).numpy().data) for x in self.slots.values()]
+        digests = zip(*gather(self._group, own, list[int]).values(), strict=True)
+        return [slot for slot, found in zip(self.slots, digests, strict=True) if len(set(found)) > 1]
+
     def _unite_written(self, exchange: Exchange) -> list[Tensor]:
         """Give all machines the mean of what scripts have written, and return these parameters."""
         by_sources: dict[tuple[int, ...], list[Slot]] = {}
-        for slot in self.slots if exchange.written else ():
+        for slot in self._find_unequal(exchange):
             if sources := tuple(label for label, tensors in exchange.written.items() if slot.tensor in tensors):
                 by_sources.setdefault(sources, []).append(slot)
         for sources, slots in by_sources.items():

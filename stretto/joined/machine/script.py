@@ -12,10 +12,11 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
+from stretto.core import native
 from stretto.core.logging import logger
 from stretto.errors import UsageError
 from stretto.hooks.encoding import decode
-from stretto.hooks.gradient_messages import CopyGradients, Gradients, Proceed
+from stretto.hooks.gradient_messages import Gradients, Proceed, ReadGradients, WriteGradients
 from stretto.hooks.leader_messages import Answer, Briefing, Interrupt, Question, TrainingHistory
 from stretto.hooks.messages import (
     Add,
@@ -29,6 +30,7 @@ from stretto.hooks.messages import (
     StateTensor,
     Write,
 )
+from stretto.hooks.shared.tiles import Precision
 from stretto.joined.launch import Launch
 from stretto.joined.machine import working_folder
 from stretto.joined.machine.command import Command, find_free_port, names_machine
@@ -88,7 +90,7 @@ class RunningScript:
         self._memory.pop_unfinished()
         settings = self.config.settings_for(self.machine, self.briefing, self._ranks.address, port)
         self._memory.reset_steps()
-        self._command = Command(self._launch, settings)
+        self._command = Command(self._launch, replace(settings, kernels=native.loaded_path()))
         self._life.on_start()
         self._search_at = time.monotonic()
         self._holders: dict[Slot, list[int]] = {}
@@ -217,6 +219,7 @@ class RunningScript:
             overhead=Overhead(first.hook_seconds, first.sync_seconds, first.copy_seconds),
             loss=sum(losses) / len(losses) if losses else None,
             used_rate=first.used_rate,
+            ignores_factor=first.ignores_factor,
             is_first=is_first,
             needs_full_sync=first.needs_full_sync,
             written=frozenset(name for arrival in arrivals for name in arrival.written),
@@ -326,20 +329,23 @@ class RunningScript:
         """What the ranks have sent, in one, while they wait for an all-reduce."""
         if (sent := self._ranks.gradients) is None:
             return None
-        are_equal = len({(x.numel, x.content) for x in sent}) == 1
+        are_equal = len({(x.tiles, x.content) for x in sent}) == 1
         return replace(
             sent[0],
-            ranks=1 if are_equal else len(sent),
-            numel=max(x.numel for x in sent),
+            tiles=sent[0].tiles if are_equal else tuple(x.tiles[0] for x in sent),
             norm=sent[0].norm if are_equal else math.hypot(*(x.norm for x in sent)),
-            origin=sum(x.origin for x in sent),
+            origin=tuple(map(sum, zip(*(x.origin for x in sent), strict=False))),
             loss=sum(x.loss for x in sent) / len(sent),
         )
 
-    def copy_gradients(self, offsets: Sequence[int], *, writes: bool) -> None:
-        """If there is only one offset, the first rank writes, and all ranks read."""
-        ranks = range(len(self._ranks.gradients or ()))[: len(offsets) if writes else None]
-        self._order({rank: CopyGradients(offsets[rank % len(offsets)], writes) for rank in ranks})
+    def write_gradients(self, orders: Mapping[int, WriteGradients]) -> None:
+        if self._ranks.gradients:
+            self._order(orders)
+
+    def read_gradients(self, offsets: Sequence[int], precision: Precision, factor: float) -> None:
+        """If there is only one offset, all ranks read from there."""
+        ranks = range(len(self._ranks.gradients or ()))
+        self._order({rank: ReadGradients(offsets[rank % len(offsets)], precision, factor) for rank in ranks})
 
     def proceed(self, order: Proceed) -> None:
         self._life.on_release(self._memory.steps)

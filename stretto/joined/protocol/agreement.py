@@ -23,7 +23,7 @@ _WORTH_SAYING: Final = 2.7
 
 def is_sketched(state: RunState) -> bool:
     """Return whether the machines compare their updates of the present interval: the 1st, 2nd, 4th, 8th and so on."""
-    return (state.intervals + 1).bit_count() == 1
+    return state.cadence.is_short or (state.intervals + 1).bit_count() == 1
 
 
 def measure(state: RunState, statuses: Sequence[Status]) -> RunState:
@@ -38,4 +38,4 @@ def measure(state: RunState, statuses: Sequence[Status]) -> RunState:
 def has_too_many_machines(state: RunState, config: RunConfig) -> bool:
     """Return whether the machines have divided their epochs, and have mostly repeated each other."""
     repeated = 1 + (config.machines - 1) * max(0.0, state.agreement)
-    return state.factor != 1 and repeated >= _WORTH_SAYING
+    return state.factor != 1 and not state.cadence.is_short and repeated >= _WORTH_SAYING

@@ -17,7 +17,7 @@ from stretto.hooks.shared.reasons import Cause, Reason, because
 from stretto.joined.protocol.equal_inputs import Comparison
 from stretto.joined.protocol.ledger import Ledger
 from stretto.joined.protocol.replicas import ReplicaEvent, ReplicaProgress
-from stretto.joined.protocol.run_state import Cadence, RunState
+from stretto.joined.protocol.run_state import MIN_INTERVAL, Cadence, RunState
 from stretto.joined.protocol.sharing import AllReduceState, Sharing, Suspicion, Timing
 
 KEPT_TIMINGS: Final = 15
@@ -147,7 +147,6 @@ class StepReduced(NamedTuple):
 
     step: int
     fraction: float
-    timing: Timing
 
 
 class GradientsJudged(NamedTuple):
@@ -170,6 +169,19 @@ class OptimizerStateCopied(NamedTuple):
     """The active replicas have the optimizer state of one of them."""
 
 
+# The changes of mode
+
+
+class AllReduceTimed(NamedTuple):
+    timing: Timing
+
+
+class BitsChosen(NamedTuple):
+    bits: int
+    sizes: dict[int, int]
+    seconds: dict[int, float]
+
+
 class ObstacleFound(NamedTuple):
     """The next round must change to local steps."""
 
@@ -178,6 +190,18 @@ class ObstacleFound(NamedTuple):
 
 class LocalStepsBegun(NamedTuple):
     """The steps after the present one have no all-reduce."""
+
+
+class ProbePostponed(NamedTuple):
+    step: int
+
+
+class LinkRecovered(NamedTuple):
+    """The next full round must end the local steps."""
+
+
+class LocalStepsEnded(NamedTuple):
+    """The active replicas have equal weights and optimizer states, and all-reduce again."""
 
 
 _ReplicaChange: TypeAlias = (
@@ -200,16 +224,11 @@ _RoundChange: TypeAlias = (
     | RatesScaled
 )
 _DataChange: TypeAlias = LastStepNamed | InputsCompared | DatasetsSeen | LedgerUpdated | SharingUpdated | CountRestarted
-_AllReduceChange: TypeAlias = (
-    StepReduced
-    | GradientsJudged
-    | UnknownLossSliced
-    | DeviationFound
-    | OptimizerStateCopied
-    | ObstacleFound
-    | LocalStepsBegun
+_AllReduceChange: TypeAlias = StepReduced | GradientsJudged | UnknownLossSliced | DeviationFound | OptimizerStateCopied
+_ModeChange: TypeAlias = (
+    AllReduceTimed | BitsChosen | ObstacleFound | LocalStepsBegun | ProbePostponed | LinkRecovered | LocalStepsEnded
 )
-Event: TypeAlias = _ReplicaChange | _RoundChange | _DataChange | _AllReduceChange
+Event: TypeAlias = _ReplicaChange | _RoundChange | _DataChange | _AllReduceChange | _ModeChange
 
 
 def apply(state: RunState, *events: Event) -> RunState:
@@ -221,6 +240,8 @@ def apply(state: RunState, *events: Event) -> RunState:
             state = _change_round(state, event)
         elif isinstance(event, _DataChange):
             state = _change_data(state, event)
+        elif isinstance(event, _ModeChange):
+            state = _change_mode(state, event)
         else:
             state = _change_all_reduce(state, event)
     return state
@@ -317,16 +338,40 @@ def _change_all_reduce(state: RunState, event: _AllReduceChange) -> RunState:
             own = replace(own, slices_unknown_loss=True)
         case OptimizerStateCopied():
             own = replace(own, optimizers_differ=False)
+    return replace(state, all_reduce=own)
+
+
+def _change_mode(state: RunState, event: _ModeChange) -> RunState:
+    own = state.all_reduce
+    match event:
+        case AllReduceTimed(timing):
+            comparable = [x for x in own.timings if x.computing.keys() == timing.computing.keys()]
+            own = replace(own, timings=(*comparable, timing)[-KEPT_TIMINGS:])
+        case BitsChosen(bits, sizes, seconds):
+            own = replace(own, bits=bits, sizes=sizes, seconds=seconds, timings=own.timings if bits == own.bits else ())
         case ObstacleFound(reason):
             own = replace(own, obstacle=own.obstacle or reason)
         case LocalStepsBegun():
-            own = replace(own, until=state.global_step if own.timings else 0)
+            # Each return costs a copy of the optimizer state, so a link that keeps failing is probed ever later.
+            may_recover = own.obstacle is not None and own.obstacle.cause is Cause.SLOW_LINK
+            probe_step = state.global_step + MIN_INTERVAL * 4 ** min(own.returns, 4) if may_recover else None
+            own = replace(own, until=state.global_step if own.step else 0, probe_step=probe_step, timings=())
+        case ProbePostponed(step):
+            own = replace(own, probe_step=step)
+        case LinkRecovered():
+            own = replace(own, obstacle=None, probe_step=None)
+        case LocalStepsEnded():
+            made = max(1, state.global_step - (own.until or state.sharing.first))
+            own = replace(own, until=None, local_steps=own.local_steps + made, returns=own.returns + 1)
+            return replace(state, all_reduce=own, cadence=Cadence())
     return replace(state, all_reduce=own)
 
 
 def _count_all_reduce(state: RunState, event: StepReduced) -> RunState:
-    comparable = [x for x in state.all_reduce.timings if x.computing.keys() == event.timing.computing.keys()]
-    own = replace(state.all_reduce, step=event.step, timings=(*comparable, event.timing)[-KEPT_TIMINGS:])
+    own = state.all_reduce
+    if event.step != own.step and own.rounds:
+        own = replace(own, rounded_steps=own.rounded_steps | {own.bits: own.rounded_steps.get(own.bits, 0) + 1})
+    own = replace(own, step=event.step)
     # A step with several backward passes has several all-reduces, but lacks its samples only once.
     if event.fraction == 1 or event.step == own.short_step:
         return replace(state, all_reduce=own)

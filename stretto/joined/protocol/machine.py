@@ -4,7 +4,7 @@
 2. All machines gather their statuses, and see whether the run goes on, and with whom
    (:mod:`~stretto.joined.protocol.attendance`).
 3. A round takes what the machines offer (:mod:`~stretto.joined.protocol.rounds`), or the machines all-reduce the
-   gradients of a step (:mod:`~stretto.joined.protocol.sync.all_reduce`).
+   gradients of a step (:mod:`~stretto.joined.protocol.sync.reducer`).
 """
 
 from __future__ import annotations
@@ -43,7 +43,8 @@ from stretto.joined.protocol.rounds import Rounds
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.start import Start, ended_early
 from stretto.joined.protocol.status import RUNNING, Participant, Status, find_participants
-from stretto.joined.protocol.sync.all_reduce import GradientReducer
+from stretto.joined.protocol.sync.link_monitor import LinkMonitor
+from stretto.joined.protocol.sync.reducer import GradientReducer
 from stretto.joined.protocol.sync_points import SyncPoints
 
 _STEPPING_SECONDS: Final = 10.0
@@ -70,7 +71,8 @@ class Machine:
         self._progress = Progress(host.now, host.show)
         self._start = Start(host, group, weights, self._say)
         self._rounds = Rounds(host, group, weights, self._notices)
-        self._reducer = GradientReducer(host, group, weights, self._dismiss)
+        self._link = LinkMonitor(host, group, weights)
+        self._reducer = GradientReducer(host, group, weights, self._link, self._dismiss)
         self._sync_points: SyncPoints | None = None
         self._lacks_state = False
         self._informed: set[int] = set()
@@ -193,6 +195,7 @@ class Machine:
             sees_newcomer=self._group.sees_newcomer,
             error=error,
             exchange_seconds=self._rounds.exchange_seconds,
+            all_reduce_seconds=self._reducer.seconds,
             sent=self._group.sent_bytes,
             cores=self._weights.cores,
             mark=self._host.mark,
@@ -296,7 +299,7 @@ class Machine:
             return
         if has_gradients:
             self.state = self._reducer.run(self.state, statuses, self.script)
-            self._notices.on_state(self.state)
+            self._notices.on_state(self.state, self._weights.config)
         elif participants:
             self._has_asked_again = not self._has_asked_again and self._may_have_caught_up(statuses)
             if not self._has_asked_again:
@@ -304,6 +307,8 @@ class Machine:
 
     def _answer(self, statuses: Sequence[Status]) -> bool:
         """Answer the scripts' questions. Return whether any script goes on, so that the statuses are out of date."""
+        if any(status.gradients and status.gradients.is_early for status in statuses):
+            return False  # Such a script still computes, and cannot follow a ruling before its final offer.
         ruling = leadership.rule(statuses, self.state, self._weights.config)
         for decision in set(ruling.state.decisions) - set(self.state.decisions):
             self._notices.on_decision(decision, ruling.answers.keys())
@@ -356,8 +361,9 @@ class Machine:
             script = self.script if any(one.machine == self._share for one in participants) else None
             self.state = resuming.restore_scripts(self.state, self._group, self._disk, script)
         before = data_checks.remember_datasets(self.state, participants)
+        before = self._link.look_for_recovery(before, participants)
         self.state = self._disk.advance(lambda: self._rounds.run(before, statuses, participants, self._sync_points))
-        self._notices.on_state(self.state)
+        self._notices.on_state(self.state, self._weights.config)
         self._progress.on_round(statuses, before, self.state, self._weights.config)
 
     def _may_have_caught_up(self, statuses: Sequence[Status]) -> bool:

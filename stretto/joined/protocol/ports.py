@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
-from stretto.hooks.gradient_messages import Gradients, Proceed
+from stretto.hooks.gradient_messages import Gradients, Proceed, WriteGradients
 from stretto.hooks.leader_messages import Answer, Briefing, Question, TrainingHistory
 from stretto.hooks.messages import Resume, StateTensor
+from stretto.hooks.shared.tiles import Precision, TileLayout
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.shares import Speed
@@ -87,7 +88,8 @@ class Script(Protocol):
     def changed_buffers(self) -> list[StateTensor]: ...
     @property
     def gradients(self) -> Gradients | None: ...
-    def copy_gradients(self, offsets: Sequence[int], *, writes: bool) -> None: ...
+    def write_gradients(self, orders: Mapping[int, WriteGradients]) -> None: ...
+    def read_gradients(self, offsets: Sequence[int], precision: Precision, factor: float) -> None: ...
     def proceed(self, order: Proceed) -> None: ...
     @property
     def question(self) -> Question | None: ...
@@ -132,7 +134,10 @@ class Updates(Protocol):
 class GradientBuffer(Protocol):
     """See :class:`stretto.joined.machine.gradients.GradientBuffer`."""
 
-    def all_reduce(self, script: Script | None, layout: Gradients, factor: float) -> list[int]: ...
+    def all_reduce(
+        self, script: Script | None, tiles: Sequence[TileLayout], precision: Precision, machines: int
+    ) -> list[int] | None: ...
+    def note_link(self, delay: float, rate: float) -> None: ...
 
 
 class Weights(Protocol):

@@ -1,6 +1,7 @@
 """The learning rates of the run: the leader's, times a factor.
 
-N machines make 1/N of the steps, so each step must go further.
+N machines make 1/N of the steps, so each step must go further. Shared steps keep their rates, except in short
+intervals of local steps.
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ from stretto.joined.protocol.status import Participant
 _RAMP_STEPS: Final = 32
 _MAX_MACHINES: Final = 8
 """More machines were not measured, and get the factor of this number."""
+_USUAL_COSINE: Final = 0.3
+"""Between the updates of two machines, until it is measured."""
 _TOLERANCE: Final = 0.05
 """A schedule gives slightly different rates to machines whose epochs differ by a step."""
 
@@ -50,6 +53,18 @@ def default_factor(state: RunState, shares: Collection[int], max_shortening: int
     """Return the factor for the next steps. ``shares``: those of the machines that contribute."""
     ramp = min(1.0, (state.steps + state.cadence.stride / 2) / _RAMP_STEPS)
     return full_factor(shares, max_shortening, ramp)
+
+
+def factor_for_mean(machines: int, cosine: float) -> float:
+    """Return the factor that makes the mean of local updates as long as each of them.
+
+    Adam's steps are about as long for a part of a batch as for the whole. But the parts disagree, and cancel out.
+
+    >>> [round(factor_for_mean(4, cosine), 2) for cosine in (-0.1, 0.2, 1.0)]
+    [2.0, 1.58, 1.0]
+    """
+    count = min(max(1, machines), _MAX_MACHINES)
+    return math.sqrt(count / (1 + (count - 1) * max(0.0, cosine or _USUAL_COSINE)))
 
 
 def full_factor(shares: Collection[int], max_shortening: int = 0, ramp: float = 1.0) -> float:

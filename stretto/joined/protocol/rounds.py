@@ -25,6 +25,7 @@ from stretto.joined.protocol.run_state import MIN_INTERVAL, RunState
 from stretto.joined.protocol.state_transfer import StateTransfer
 from stretto.joined.protocol.status import Participant, Status, furthest_first, has_newcomer
 from stretto.joined.protocol.sync import SyncMode, cadence, sync_mode_of
+from stretto.joined.protocol.sync.all_reduce import give_up_early
 from stretto.joined.protocol.sync_points import SyncPoints
 
 _MEASURED_ROUNDS: Final = 7
@@ -73,6 +74,8 @@ class Rounds:
             if own.is_released:
                 own.withdraw()
             own = None
+        if self._mode(state).is_synchronous:
+            state = give_up_early(state, participants)
         state = self._division.prepare(state, statuses, participants)
         participants = furthest_first(participants, state)
         new = find_new_slots(participants, self._weights.slots)
@@ -189,7 +192,7 @@ class Rounds:
         if plan.weights or exchange.admits:
             begun = self._host.now()
             is_together = self._weights.exchange(exchange)
-            is_typical = len(exchange.outer) == len(fragments) and not plan.written
+            is_typical = (state.cadence.is_short or len(exchange.outer) == len(fragments)) and not plan.written
             if fragments and is_typical:
                 seconds = max(1e-6, self._host.now() - begun + state.delay - cadence.delays_of_round(state))
                 self._exchange_seconds.append(seconds * total / len(fragments))

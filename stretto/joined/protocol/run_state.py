@@ -9,7 +9,7 @@ from msgspec import Struct
 from stretto.hooks.data_messages import Probe
 from stretto.hooks.leader_messages import Briefing, Decision
 from stretto.hooks.messages import Rates
-from stretto.hooks.settings import ALLREDUCE, Options, Settings
+from stretto.hooks.settings import Options, Settings
 from stretto.hooks.shared.recipes import EPOCHS
 from stretto.joined.protocol.equal_inputs import Comparison
 from stretto.joined.protocol.layout import Slot
@@ -18,7 +18,7 @@ from stretto.joined.protocol.replicas import ReplicaProgress
 from stretto.joined.protocol.sharing import AllReduceState, Sharing
 
 MIN_INTERVAL: Final = 16
-"""The fewest steps between two exchanges of a weight with the default strategy; see ``Steady``."""
+"""The fewest steps between two outer steps of the default strategy; see ``Steady``."""
 
 
 class RunConfig(Struct, kw_only=True):
@@ -50,7 +50,7 @@ class RunConfig(Struct, kw_only=True):
     @property
     def is_default(self) -> bool:
         """Whether the user has named no strategy for the weights."""
-        return self.options.strategy in (None, ALLREDUCE)
+        return self.options.strategy is None or self.options.gradient_bits is not None
 
     @property
     def shares_steps(self) -> bool:
@@ -103,6 +103,11 @@ class Cadence(Struct, frozen=True):
     def stride(self) -> int:
         """The steps between two rounds."""
         return self.interval // self.parts
+
+    @property
+    def is_short(self) -> bool:
+        """Whether the interval is too short for an outer step, so that the rounds take the plain mean."""
+        return self.interval < MIN_INTERVAL
 
 
 class RunState(Struct, frozen=True, kw_only=True):

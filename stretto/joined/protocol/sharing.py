@@ -6,6 +6,7 @@ from msgspec import Struct
 
 from stretto.hooks.shared.assignments import Assignment
 from stretto.hooks.shared.reasons import Reason
+from stretto.hooks.shared.tiles import EXACT
 
 
 class Sharing(Struct, frozen=True, kw_only=True):
@@ -52,10 +53,14 @@ class Sharing(Struct, frozen=True, kw_only=True):
 
 
 class Timing(Struct, frozen=True):
-    """The seconds of one all-reduce, and those that each machine has computed for it."""
+    """The seconds of one all-reduce, and those that each machine has computed for it.
+
+    A backward pass has ``hidden`` up to so many further seconds of it.
+    """
 
     exchange: float
     computing: dict[int, float]
+    hidden: float = 0.0
 
 
 class Suspicion(Struct, frozen=True):
@@ -73,9 +78,14 @@ class AllReduceState(Struct, frozen=True, kw_only=True):
     """What the run remembers of its all-reduces.
 
     Attributes:
-        timings: the latest measurements with the present machines.
-        obstacle: why the next round changes to local steps, or why an earlier one has.
-        until: after that change, the last step that had an all-reduce.
+        bits: to which gradients are rounded; 0 until that is chosen.
+        sizes, seconds: by bits, the bytes of the gradients, and the time of an all-reduce if that is estimated.
+        timings: the latest measurements with the present machines and bits.
+        rounded_steps: how many steps were rounded, by bits.
+        obstacle: why the next round changes to local steps, or why an earlier one has. None again once it is gone.
+        until: during local steps, the last step that had an all-reduce.
+        probe_step: during local steps on a slow link, when it is probed next.
+        local_steps, returns: the local steps before the latest return to the all-reduce, and the number of returns.
         deviation: the first reason why the model is not the one that the script trains alone.
         optimizers_differ: whether the replicas may have different optimizer states.
         step: the latest step with an all-reduce.
@@ -85,9 +95,16 @@ class AllReduceState(Struct, frozen=True, kw_only=True):
         slices_unknown_loss: whether a loss was sliced that is not known to be a mean.
     """
 
+    bits: int = 0
+    sizes: dict[int, int] = {}
+    seconds: dict[int, float] = {}
     timings: tuple[Timing, ...] = ()
+    rounded_steps: dict[int, int] = {}
     obstacle: Reason | None = None
     until: int | None = None
+    probe_step: int | None = None
+    local_steps: int = 0
+    returns: int = 0
     deviation: Reason | None = None
     optimizers_differ: bool = False
     step: int = 0
@@ -95,3 +112,8 @@ class AllReduceState(Struct, frozen=True, kw_only=True):
     usual_norm: float = 0.0
     suspects: dict[int, Suspicion] = {}
     slices_unknown_loss: bool = False
+
+    @property
+    def rounds(self) -> bool:
+        """Whether the next all-reduce does. A model without matrices has nothing to round."""
+        return self.bits > 0 and self.sizes[self.bits] != self.sizes[EXACT]

@@ -9,7 +9,7 @@ from typing import Literal, TypeAlias
 from msgspec import Struct
 
 from stretto.hooks.data_messages import DataState
-from stretto.hooks.gradient_messages import Gradients
+from stretto.hooks.gradient_messages import Gradients, Overlap
 from stretto.hooks.leader_messages import Question
 from stretto.hooks.messages import Rates, Work
 from stretto.hooks.shared.reasons import Reason
@@ -58,6 +58,7 @@ class Report(Struct, frozen=True, kw_only=True, omit_defaults=True):
     overhead: Overhead = Overhead()
     loss: float | None = None
     used_rate: float | None = None
+    ignores_factor: bool = False
     is_first: bool = False
     needs_full_sync: bool = False
     written: frozenset[str] = frozenset()
@@ -89,8 +90,8 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
         global_step: the steps of its script.
         quiet_seconds: for how long its script has made no step, or has been ended.
         report: what its script has said, if that is at a sync point.
-        gradients: if its script waits for their all-reduce. ``ranks`` is the number of different vectors that it has.
         question: if its script waits for an answer.
+        gradients: if its script waits for their all-reduce.
         norm: the norm of its update, if it has taken the fragments that are due from its script.
         is_released: whether its script has gone on since the report.
         lacks_state: whether it has just joined or returned.
@@ -102,6 +103,7 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
         error: why the run cannot go on.
         sketch: a random projection of its update, in the first intervals.
         exchange_seconds: how long it takes to exchange all weights, apart from delays; 0 until that is measured.
+        all_reduce_seconds: those of its last all-reduce, unless the machines have judged them.
         sent: the bytes that it has sent to other machines since its start.
         cores: the threads with which it computes an exchange; 0 if a GPU does that.
         mark: before the training, the name of a file that it has put into its working folder.
@@ -128,6 +130,7 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
     error: str = ""
     sketch: list[float] = []
     exchange_seconds: float = 0.0
+    all_reduce_seconds: Overlap | None = None
     sent: int = 0
     cores: int = 1
     mark: str = ""

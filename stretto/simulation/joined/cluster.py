@@ -84,6 +84,8 @@ class JoinedCluster(SimulatedCluster):
             self.clock.after(fault.seconds, None, partial(self._restart, process.label))
         elif fault.kind == "split":
             super()._inject(replace(fault, kind="cut"))
+        elif fault.kind == "jam":
+            self.network.jam(fault.pieces, fault.seconds)
         elif fault.kind == "add":
             self.control_network.try_to_join(self._create_process(max(self._by_label) + 1, None))
         elif process.alive and process in self.machines:
@@ -131,7 +133,7 @@ class JoinedCluster(SimulatedCluster):
             if not (self.faults and _EXPECTED_ERRORS.search(str(error))):
                 raise InvariantError(f"{process} has ended with {type(error).__name__}: {error}") from error
         ended = [machine for machine in machines.values() if machine.exit_code is not None]
-        harmful = sum(fault.kind != "slow" for fault in self.faults)
+        harmful = sum(fault.kind not in ("slow", "jam") for fault in self.faults)
         finals = {check_last_lines(machine.lines, self.observer, harmful) for machine in ended}
         models = {final.checksum for final in finals if final is not None}
         if len(models) > 1 + sum("without a majority" in text for agent in self.agents for text in agent.notices):

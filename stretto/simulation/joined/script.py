@@ -9,11 +9,15 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Final, TypeAlias
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 
-from stretto.hooks.gradient_messages import Gradients, Proceed
+from stretto.core import native
+from stretto.hooks.gradient_messages import Gradients, Proceed, WriteGradients
 from stretto.hooks.leader_messages import Answer, Briefing, Question, TrainingHistory
 from stretto.hooks.messages import Resume, StateTensor
+from stretto.hooks.shared.rounding import TileCodec
+from stretto.hooks.shared.tiles import Precision
 from stretto.joined.machine.life_cycle import LifeCycle
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.protocol.layout import Slot
@@ -24,6 +28,7 @@ from stretto.simulation.joined.command import ToyCommand
 from stretto.simulation.joined.timer import Timer
 
 _Row: TypeAlias = NDArray[np.float32]
+_CODEC_ERROR: Final = 0.01
 KILLED: Final = 137
 """The exit code after SIGKILL, which ``signal`` lacks on Windows."""
 
@@ -198,8 +203,24 @@ class ToyScript:
 
     # In an all-reduce
 
-    def copy_gradients(self, offsets: Sequence[int], *, writes: bool) -> None:
-        self._copy([(self.command.gradient, offsets[0])], writes=writes)
+    def write_gradients(self, orders: Mapping[int, WriteGradients]) -> None:
+        [order] = orders.values()
+        tiles = self.command.training.tiles
+        gradient = torch.from_numpy(self.command.gradient).repeat_interleave(tiles.columns)
+        raw = torch.empty(order.precision.count_bytes(tiles), dtype=torch.uint8)
+        TileCodec(order.precision, native.library()).encode(gradient, tiles, raw)
+        self._copy([(raw.numpy(), order.offset)], writes=True)
+
+    def read_gradients(self, offsets: Sequence[int], precision: Precision, factor: float) -> None:
+        tiles = self.command.training.tiles
+        for row, offset in self._order([(self.command.gradient, offsets[0])]):
+            raw = bytearray(os.pread(self._memory.file, precision.count_bytes(tiles), offset))
+            codec = TileCodec(precision, native.library())
+            codec.decode(torch.frombuffer(raw, dtype=torch.uint8), tiles, total := torch.empty(tiles.numel))
+            row[:] = total[:: tiles.columns].numpy()
+            if precision.rounds(tiles):  # A right cell has 1. Without the codec's error, the weights show any other.
+                row[abs(row - 1) < _CODEC_ERROR] = 1
+            row[:] *= factor
 
     def proceed(self, order: Proceed) -> None:
         assert self.gradients or self.has_exited, (

@@ -15,6 +15,7 @@ from stretto.simulation.joined.observer import Observer
 from stretto.simulation.joined.training import COUNTING, ROUNDING, ToySteps
 
 ONE_MACHINE: Final = "so the model is that of one machine"
+ROUNDED: Final = "so the training is that of one machine with rounded gradients"
 _ROUGH: Final = "some samples replaced others"
 
 
@@ -25,8 +26,10 @@ def check_shared_steps(text: str, observer: Observer, final: ToyCommand, toy: To
         raise InvariantError("the last lines have no tally")
     if not faults and (line[2] or _ROUGH in text or "not quite" in text):
         raise InvariantError(f"nothing has failed, but the machines {line[0]}")
-    if ONE_MACHINE in text and not observer.has_begun_anew:
+    if (ONE_MACHINE in text or ROUNDED in text) and not observer.has_begun_anew:
         _check_model_of_one_machine(observer, final, toy)
+    if not faults and (deviation := observer.snapshots[-1].state.all_reduce.deviation):
+        raise InvariantError(f"nothing has failed, but the run has found {deviation.cause.name}")
     if _ROUGH in text and toy.saves_only_weights:
         return
     if observer.training.is_exact and not (observer.has_begun_anew or observer.has_dropped_run):

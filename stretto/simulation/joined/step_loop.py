@@ -16,6 +16,7 @@ from typing import Final
 import numpy as np
 
 from stretto.hooks.data_messages import DataState, Reading
+from stretto.hooks.gradient_messages import Overlap
 from stretto.hooks.messages import Work
 from stretto.hooks.shared.assignments import StepAssignment
 from stretto.hooks.shared.recipes import SLICES
@@ -25,6 +26,7 @@ from stretto.simulation.joined.command import PARAMETERS, START_SECONDS, Pauses,
 from stretto.simulation.joined.disk import Checkpoint
 from stretto.simulation.joined.training import COUNTING, ROUNDING, Step, ToySteps
 
+_CHANGES_EVERY: Final = 11
 _MEASURED_STEPS: Final = 8
 
 
@@ -49,7 +51,8 @@ class StepLoop:
         self._sizes: dict[int, float] = {}
         """By cell, the sizes of the gradients that this step has accumulated."""
         self._work = deque[Work](maxlen=_MEASURED_STEPS)
-        self._origin = zlib.crc32(command.weights[:-1].tobytes())
+        weights = command.weights[:-1]
+        self._origin: tuple[float, ...] = 0, zlib.crc32(weights.tobytes()), float(weights.sum()), 1.0
 
     def run(self) -> Pauses:
         yield START_SECONDS
@@ -161,21 +164,32 @@ class StepLoop:
         command = self._command
         controller = self._controller
         seconds = self._work[-1].seconds
+        tiles = (((self._training.tiles,),),)
+        overlap = None
+        if self._toy.sends_early and not self._origin and (foreseen := controller.foresee_contribution()):
+            # Now and then, a gradient changes after it was sent.
+            is_final = (step + command.machine) % _CHANGES_EVERY > 0
+            self._fill_gradient(foreseen.weight * is_final, is_summand=True)
+            command.offer = foreseen.to_message(norm=0.0, tiles=tiles, is_early=True)
+            begun = command.process.cluster.clock.now
+            yield None
+            overlap = Overlap(0.0, command.process.cluster.clock.now - begun) if is_final else None
         while True:
             offered = controller.contribute(can_recompute=self._toy.recomputes and not self._is_sliced)
             self._fill_gradient(offered.weight, is_summand=True)
             command.offer = offered.to_message(
-                norm=sum(self._sizes.values()), numel=len(command.gradient), origin=self._origin, seconds=seconds
+                norm=sum(self._sizes.values()), tiles=tiles, overlap=overlap, origin=self._origin, seconds=seconds
             )
             yield None
             factor = controller.on_reduced(offered, command.answer)
             if not (indices := command.answer.recompute):
                 break
+            overlap = None
             fraction = len(indices) / self._recipe.micro_batches
             seconds = fraction * self._seconds_alone
             yield seconds
             self._add_cell(step, indices, fraction * controller.loss_scale())
-        self._origin = 0
+        self._origin = ()
         if not command.answer.is_reduced:
             self._fill_gradient(factor * offered.fraction, is_summand=True)
 

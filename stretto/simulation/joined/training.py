@@ -11,8 +11,9 @@ import random
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from stretto.hooks.settings import ALLREDUCE, Options
+from stretto.hooks.settings import ALLREDUCE, ALLREDUCE_BY_BITS, Options
 from stretto.hooks.shared.recipes import Recipe
+from stretto.hooks.shared.tiles import Tiles
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import MIN_INTERVAL, RunConfig
 from stretto.joined.protocol.sync.cadence import FRAGMENTS
@@ -22,6 +23,7 @@ COUNTING: Final = FRAGMENTS
 ROUNDING: Final = 1e-4
 """A cell with less than this is empty."""
 _EXACT: Final = f"streaming_diloco({MIN_INTERVAL}, {FRAGMENTS}, 0, outer=mean, codec=identity)"
+_COLUMNS: Final = 8
 _SPARE_SCRIPTS: Final = 8
 
 
@@ -46,6 +48,7 @@ class ToySteps:
 
     Attributes:
         recomputes: whether it can compute the micro-batches of a lost machine, as ``Trainer`` can.
+        sends_early: whether it offers its gradients before they are final.
         read_ahead: the steps whose slices its loader cuts in advance.
         fast_forward_seconds: for a step that the run has made.
         saves_only_weights: whether it begins with its first step again when it resumes.
@@ -53,6 +56,7 @@ class ToySteps:
 
     recipe: Recipe
     recomputes: bool = False
+    sends_early: bool = False
     read_ahead: int = 0
     fast_forward_seconds: float = 0.005
     hides_gradients: bool = False
@@ -103,6 +107,11 @@ class ToyTraining:
         return self.epochs * (3 * sum(self.batches) + _SPARE_SCRIPTS * max(self.batches))
 
     @property
+    def tiles(self) -> Tiles:
+        """The gradient as a matrix. Each cell fills a row."""
+        return Tiles(self.cells, _COLUMNS)
+
+    @property
     def slots(self) -> list[Slot]:
         return [Slot(f"0.0.0.{index}", "", (self.cells,), "torch.float32") for index in range(COUNTING + 1)]
 
@@ -114,7 +123,7 @@ class ToyTraining:
             last_step=None if self.is_divided else self.steps_of(0),
             divide="steps" if self.shared else "epochs",
         )
-        strategy = _EXACT if self.is_exact and self.strategy in (None, ALLREDUCE) else ""
+        strategy = _EXACT if self.is_exact and (self.strategy is None or options.gradient_bits) else ""
         return RunConfig(options=options, machines=len(self.shares), strategy=strategy)
 
 
@@ -155,7 +164,7 @@ def draw_shared_training(rng: random.Random, machines: int, seconds: float) -> T
         step_seconds=tuple(seconds / steps * total / speed for speed in speeds),
         epochs=epochs,
         is_exact=strategy is not None or rng.random() < 0.85,
-        strategy=strategy,
+        strategy=[*ALLREDUCE_BY_BITS.values()][steps % 3] if strategy == ALLREDUCE else strategy,
         has_buffer=rng.random() < 0.15,
         is_large=rng.random() < 0.05,
         saves_every=rng.choice((0, 0, 0, 7, 12)),
@@ -172,6 +181,7 @@ def _draw_steps(rng: random.Random, machines: int, step_seconds: float, *, may_h
             framework=framework, micro_batches=batches, batch_size=size, slices=size, counts_steps=bool(framework)
         ),
         recomputes=framework == "Trainer",
+        sends_early=(batches + size) % 2 == 1,
         read_ahead=rng.choice((0, 1, 4)),
         fast_forward_seconds=step_seconds * rng.choice((0.02, 0.02, 0.5, 1.5)),
         hides_gradients=may_hide and rng.random() < 0.35,

@@ -13,7 +13,7 @@ from stretto.joined.protocol.divisions import StepTally
 from stretto.joined.protocol.state_transfer import StateTransfer
 from stretto.simulation import Fault, InvariantError
 from stretto.simulation.joined.script import ToyScript
-from stretto.simulation.joined.shared_samples import ONE_MACHINE, count_samples
+from stretto.simulation.joined.shared_samples import ONE_MACHINE, ROUNDED, count_samples
 from stretto.simulation.joined.training import ROUNDING, ToySteps, ToyTraining
 
 pytestmark = pytest.mark.slow
@@ -94,7 +94,28 @@ def test_a_script_that_restarts_far_behind_the_run_catches_up():
 
 
 def test_a_slow_link_ends_the_all_reduce():
-    assert "they made local steps after step 3" in said(run(sharing(2, steps=8, strategy=None), seed=FAR))
+    assert "they made local steps after step 4" in said(run(sharing(2, steps=8, strategy=None), seed=FAR))
+
+
+@pytest.mark.parametrize("fault", [Fault(2.0, "fall", (1,), pieces=9), Fault(2.0, "trip", (1,), pieces=1)], ids=str)
+def test_a_failure_inside_a_rounded_all_reduce_changes_nothing(fault):
+    assert ROUNDED in said(
+        run(sharing(3, replace(TRAINER, sends_early=True), steps=8, strategy="allreduce(codec=scaled_int4)"), fault)
+    )
+
+
+JAM = Fault(2.0, "jam", (0,), 8.0, pieces=40)
+
+
+def test_the_all_reduce_returns_when_the_link_recovers():
+    text = said(run(sharing(2, steps=64, strategy=None), JAM))
+    assert text.index("on, they make local steps") < text.rindex("on, they all-reduce their exact")
+    assert "of the steps were local steps" in text and "missed no sample" in text
+
+
+def test_equal_weights_do_not_travel(monkeypatch):
+    monkeypatch.delattr("stretto.joined.machine.model.Model._unite")
+    assert ONE_MACHINE in said(run(sharing(2, steps=20)))
 
 
 def test_a_spare_that_ends_last_does_not_spoil_the_result():
@@ -172,7 +193,7 @@ def test_the_longest_history_leads_and_a_restarted_script_gets_it():
     [
         ("sync.AllReduce.find_receivers", lambda *_: (), sharing(2), "crash", "wrong optimizer state"),
         (
-            "reporting.outcome._describe_model",
+            "reporting.outcome.describe_model",
             lambda *_: ONE_MACHINE,
             sharing(2, PLAIN),
             "kill",

@@ -20,7 +20,7 @@ from stretto.hooks.data_messages import DataOrder
 from stretto.hooks.messages import Resume
 from stretto.hooks.shared.assignments import Assignment, assignment_at
 from stretto.hooks.shared.recipes import BATCHES, SLICES
-from stretto.joined.protocol import data_checks, events
+from stretto.joined.protocol import data_checks, events, rates
 from stretto.joined.protocol.attendance import can_catch_up, find_done, find_final, is_active
 from stretto.joined.protocol.divisions import step_tally
 from stretto.joined.protocol.divisions.balancing import Balancer, update_speeds
@@ -198,7 +198,7 @@ class SharedSteps:
         return apply(state, events.SharingUpdated(step_tally.settle(state, plan, survivors)))
 
     def find_factor(self, state: RunState, plan: Plan) -> float:
-        return 1.0
+        return rates.factor_for_mean(len(plan.weights), state.agreement) if state.cadence.is_short else 1.0
 
     def measure_speeds(self, participants: Sequence[Participant]) -> Mapping[int, float]:
         return {}

@@ -8,9 +8,8 @@ from stretto.hooks.data_messages import DataState
 from stretto.hooks.shared.recipes import BATCHES, EPOCHS, Choice
 from stretto.joined.protocol.rates import full_factor, has_default_factor
 from stretto.joined.protocol.reporting.reasons import since
-from stretto.joined.protocol.run_state import RunConfig, RunState
+from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.status import Participant
-from stretto.joined.protocol.sync import sync_mode_of
 
 _LONG_WARM_UP: Final = 0.2
 
@@ -68,15 +67,6 @@ def _describe_harm(data: DataState, config: RunConfig) -> str:
         )
     harm = "Schedules and means that use len(dataset) or fixed steps do not follow"
     return f"{harm}; {remedy}" if config.options.divide == "auto" else harm
-
-
-def describe_sync_mode(state: RunState, config: RunConfig) -> str:
-    if not sync_mode_of(config, state).is_synchronous:
-        why = since(state.all_reduce.obstacle)
-        return f"they make local steps between exchanges, so the model will differ from that of one machine{why}"
-    limit = "" if config.options.strategy else ", as long as the link is fast enough"
-    slices = " apart from that" if state.all_reduce.slices_unknown_loss else ""
-    return f"they all-reduce their gradients in each step, which{slices} trains the model of one machine{limit}"
 
 
 def describe_factor(config: RunConfig, *, makes_fewer_steps: bool, max_shortening: int = 0) -> str:

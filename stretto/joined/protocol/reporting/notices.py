@@ -11,11 +11,11 @@ from stretto.joined.protocol import attendance, rates
 from stretto.joined.protocol.attendance import can_catch_up, is_current
 from stretto.joined.protocol.plan import Plan
 from stretto.joined.protocol.reporting.advice import advise_shares
-from stretto.joined.protocol.reporting.first_lines import describe_factor, describe_sync_mode
+from stretto.joined.protocol.reporting.first_lines import describe_factor
 from stretto.joined.protocol.reporting.reasons import explain
+from stretto.joined.protocol.reporting.sync_modes import describe_sync_mode
 from stretto.joined.protocol.run_state import MIN_INTERVAL, RunConfig, RunState
 from stretto.joined.protocol.status import Participant, Status
-from stretto.joined.protocol.sync import sync_mode_of
 
 _FIRST_NOTICE_SECONDS: Final = 120.0
 # A machine is slow if it takes this many times as long as another one, for this number of steps in a row.
@@ -36,6 +36,7 @@ class Notices:
         self._next_notice = _FIRST_NOTICE_SECONDS
         self._slow_steps: dict[int, int] = {}
         self._said: set[object] = set()
+        self._modes: set[tuple[int, int | None]] = set()
         self._has_peaked = False
         self._present: dict[int, Status] | None = None
 
@@ -129,10 +130,25 @@ class Notices:
                 f"machine {self._name(machine)} keeps its own optimizer state, since a copy would take too long"
             )
 
-    def on_state(self, state: RunState) -> None:
+    def on_state(self, state: RunState, config: RunConfig) -> None:
         """Before the first round, the scripts may yet start again with another division."""
         if state.round and state.all_reduce.until is None:
             self._name_deviation(state.all_reduce.deviation)
+        if state.round and config.shares_steps and state.all_reduce.bits:
+            self._name_mode(state, config)
+        if state.cadence.is_short and config.options.lr_factor is None:
+            self._say_once(
+                f"while they average their weights every {state.cadence.interval} steps, Adam and its relatives get a "
+                "higher learning rate, since a mean is shorter than its parts (--divide steps --lr-factor 1 keeps it)"
+            )
+
+    def _name_mode(self, state: RunState, config: RunConfig) -> None:
+        """Each number of bits is named once between two phases of local steps. The last lines count them all."""
+        own = state.all_reduce
+        mode = own.returns, own.bits if own.until is None else None
+        if self._modes and mode not in self._modes:
+            self._say(f"from step {max(own.step, state.global_step + 1):,} on, {describe_sync_mode(state, config)}")
+        self._modes.add(mode)
 
     def _name_deviation(self, reason: Reason | None) -> None:
         if reason is not None:
@@ -155,7 +171,7 @@ class Notices:
                 self._describe_rates(one, before, plan)
         self._name_rejected(plan)
         if config.shares_steps:
-            self._describe_changes(before, state, config)
+            self._describe_changes(before, state)
         else:
             self._find_slow_machines(plan, speeds)
             self._find_long_warm_up(before, plan)
@@ -191,13 +207,7 @@ class Notices:
                 f"finished steps, and gets no work until it has caught up{how}"
             )
 
-    def _describe_changes(self, before: RunState, state: RunState, config: RunConfig) -> None:
-        if (
-            before.round
-            and sync_mode_of(config, before).is_synchronous
-            and not sync_mode_of(config, state).is_synchronous
-        ):
-            self._say(f"from step {state.global_step + 1:,} on, {describe_sync_mode(state, config)}")
+    def _describe_changes(self, before: RunState, state: RunState) -> None:
         old = before.sharing.assignments[-1]
         new = state.sharing.assignments[-1]
         if new != old:

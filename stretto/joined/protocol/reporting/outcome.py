@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from stretto.hooks.shared.reasons import Cause, because
 from stretto.joined.protocol.agreement import has_too_many_machines
 from stretto.joined.protocol.divisions import EpochTally, StepTally
-from stretto.joined.protocol.reporting.reasons import explain
+from stretto.joined.protocol.reporting.sync_modes import describe_model
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Status
-from stretto.joined.protocol.sync import sync_mode_of
 
 _HARMFUL: Final = 0.03
 """A larger fraction of untrained data gets a warning."""
@@ -22,7 +20,7 @@ def describe_tally(tally: EpochTally | StepTally, final: Status | None, state: R
         line = _describe_epochs(tally, config)
         return f"{line}; at first, the machines trained the same batches" if state.inputs.was_equal else line
     line = _describe_steps(tally, state)
-    return line if final is None else f"{line}; {_describe_model(state, config)}"
+    return line if final is None else f"{line}; {describe_model(state, config)}"
 
 
 def _describe_epochs(tally: EpochTally, config: RunConfig) -> str:
@@ -45,26 +43,6 @@ def _describe_steps(tally: StepTally, state: RunState) -> str:
     if state.sharing.had_other_data:
         return f"{line}. Their scripts were not always at the same place in the data, so some samples replaced others"
     return line if tally.missed else f"{line}, and have missed no sample"
-
-
-def _describe_model(state: RunState, config: RunConfig) -> str:
-    if not sync_mode_of(config, state).is_synchronous:
-        after = f" after step {state.all_reduce.until:,}" if state.all_reduce.until else ""
-        return f"they made local steps{after}, so the model differs from that of one machine"
-    deviation = state.all_reduce.deviation
-    if deviation is None and state.sharing.missed:
-        deviation = because(Cause.LOST_UPDATES)
-    if deviation is not None:
-        return f"they all-reduced their gradients, but the model is not quite that of one machine: {explain(deviation)}"
-    if state.all_reduce.slices_unknown_loss:
-        return (
-            "they all-reduced the gradients of slices in each step. That trains the script's own model only if its "
-            "loss is a mean over independent samples, which was not checked"
-        )
-    return (
-        "they all-reduced their gradients in each step, so the model is that of one machine, apart from rounding, "
-        "running statistics and random numbers"
-    )
 
 
 def warn_of_harm(tally: EpochTally | StepTally, final: Status, state: RunState, config: RunConfig) -> str | None:

@@ -25,7 +25,7 @@ _SENTENCES: Final = {
     Cause.FORMER_SHARES: "the last run in this folder",
     Cause.GPU_SPEEDS: "the speeds of the GPUs",
     Cause.GPU_COUNTS: "the numbers of GPUs",
-    Cause.SLOW_LINK: "an all-reduce would make a step take {:.3g} times as long",
+    Cause.SLOW_LINK: "even a rounded all-reduce would make a step take {:.3g} times as long",
     Cause.HIDDEN_GRADIENTS: "the optimizer's gradients cannot be reached",
     Cause.UNEQUAL_PARAMETERS: "the optimizers of the machines hold different parameters in step {:,}",
     Cause.UNEQUAL_PRECISION: "machine {} trains in float16 with a GradScaler, and machine {} has none",

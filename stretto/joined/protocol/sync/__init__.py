@@ -15,4 +15,4 @@ def sync_mode_of(config: RunConfig, state: RunState) -> SyncMode:
         return NamedStrategy()
     if config.may_all_reduce and state.all_reduce.until is None:
         return AllReduce()
-    return DiLoCo()
+    return DiLoCo(allows_short=config.shares_steps)

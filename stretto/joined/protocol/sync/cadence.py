@@ -5,6 +5,9 @@ Long intervals and late results both harm the model. So the cadence is the most 
 A result lands an eighth or a quarter of an interval late. Every round is a full one if waiting costs less than 5% more
 time, or if the model has fewer than four small tensors.
 
+Shared steps exchange every four steps if the link allows that, and accept more lost time for it. Intervals in between
+gain nothing: ``steady`` diverges in them, and the plain mean falls behind.
+
 ``steady(false)`` replaces ``steady`` if that would take the CPU longer than both eight training steps and one second. A
 machine with ``--exchange-gpu`` is considered only if its GPU lacks room.
 """
@@ -32,6 +35,8 @@ _LATE_HARM: Final = 3
 """A result that lands one step later harms about as much as an interval that is this many steps longer."""
 _TOLERATED: Final = 1.05
 """The time of a more harmless cadence, relative to the quickest one."""
+_SHORT_INTERVAL: Final = 4
+_TOLERATED_FOR_SHORT: Final = 1.25
 _JITTER: Final = 1.15
 _GATHERS_IN_ROUND: Final = 3
 _ROUND_SECONDS: Final = 0.004
@@ -75,13 +80,20 @@ def delays_of_round(state: RunState) -> float:
 def measure(state: RunState, statuses: Sequence[Status], participants: Sequence[Participant], weights: int) -> Costs:
     """The slowest script and the slowest exchange set the pace."""
     step = max(one.report.step_seconds * state.of(one.machine).steps_per_step for one in participants)
-    exchange = max(status.exchange_seconds for status in statuses) or weights * _SECONDS_PER_WEIGHT
+    exchange = max(status.exchange_seconds for status in statuses) or _guess_exchange(state, weights)
     sync_point = max(one.report.overhead.sync_point for one in participants)
     copies = max(one.report.overhead.copies for one in participants)
     return Costs(max(step, 1e-6), exchange, delays_of_round(state), sync_point, copies)
 
 
-def choose(costs: Costs, *, steps: int, fragments: int = FRAGMENTS, slowest: float = 1.0) -> Cadence:
+def _guess_exchange(state: RunState, weights: int) -> float:
+    """The quickest all-reduce sends about as much."""
+    return min(state.all_reduce.seconds.values(), default=weights * _SECONDS_PER_WEIGHT)
+
+
+def choose(
+    costs: Costs, *, steps: int, fragments: int = FRAGMENTS, slowest: float = 1.0, allows_short: bool = False
+) -> Cadence:
     """Return the cadence after this number of steps. ``slowest``: the fewest steps of a script for one of the run.
 
     >>> [choose(Costs(1.0, exchange, 0.1), steps=0) for exchange in (0.5, 10.0, 19.0)]
@@ -90,9 +102,14 @@ def choose(costs: Costs, *, steps: int, fragments: int = FRAGMENTS, slowest: flo
     Cadence(interval=48, parts=4)
     >>> choose(Costs(1.0, 10.0, 0.1, copies=4.0), steps=1000)
     Cadence(interval=48, parts=8)
+    >>> [choose(Costs(1.0, exchange, 0.1), steps=0, allows_short=True) for exchange in (0.7, 3.0, 10.0)]
+    [Cadence(interval=4, parts=1), Cadence(interval=4, parts=4), Cadence(interval=16, parts=8)]
     """
     longest = min(_MAX_INTERVAL, max(2 * MIN_INTERVAL, steps // _MIN_EXCHANGES))
     times = {cadence: costs.of_step(cadence) for cadence in _candidates(longest, fragments, slowest)}
+    for short in (Cadence(_SHORT_INTERVAL, parts) for parts in (1, _MIN_PARTS) if fragments % parts == 0):
+        if allows_short and costs.of_step(short) <= _TOLERATED_FOR_SHORT * min(times.values()):
+            return short
     limit = _TOLERATED * min(times.values())
     return min((cadence for cadence, seconds in times.items() if seconds <= limit), key=_harm)
 

@@ -26,8 +26,15 @@ class DiLoCo:
     is_synchronous = False
     is_managed = True
 
+    def __init__(self, *, allows_short: bool) -> None:
+        self._allows_short = allows_short
+
     def amend(self, before: RunState, plan: Plan, statuses: Sequence[Status], slots: Iterable[Slot]) -> Plan:
         """The first round follows only two steps, which are too few for an outer step."""
+        if _is_ending(before):
+            plan = dataclasses.replace(plan, is_full=True)
+        if before.cadence.is_short:
+            plan = dataclasses.replace(plan, has_outer_step=False)
         must_exchange = plan.needs_full_sync or plan.is_full or has_newcomer(statuses)
         return dataclasses.replace(plan, only_compares=not before.round and not must_exchange)
 
@@ -38,22 +45,45 @@ class DiLoCo:
         return plan
 
     def find_receivers(self, state: RunState, plan: Plan, statuses: Sequence[Status]) -> Collection[int]:
+        if _ends_now(state, plan):
+            return [one.machine for one in plan.participants if not state.of(one.machine).is_behind]
         return plan.admitted if cadence.can_copy_optimizer_state(statuses) else ()
 
     def adapt(
         self, state: RunState, plan: Plan, statuses: Sequence[Status], weights: Weights, *, may_switch: bool
     ) -> RunState:
+        if may_switch and _ends_now(state, plan):
+            return apply(state, events.LocalStepsEnded())
         costs = cadence.measure(state, statuses, plan.participants, count_weights(weights.slots))
         if may_switch and weights.equalizes and not cadence.can_equalize(weights.slots, statuses, 2 * costs.step):
             weights.stop_equalizing()
         slowest = min(state.of(one.machine).steps_per_step for one in plan.participants)
-        chosen = cadence.choose(costs, steps=state.steps, fragments=weights.fragments, slowest=min(1.0, slowest))
+        # Without the factor on its rate, Muon learned less from plain means than from rarer outer steps.
+        allows_short = self._allows_short and not any(one.report.ignores_factor for one in plan.participants)
+        chosen = cadence.choose(
+            costs,
+            steps=state.steps,
+            fragments=weights.fragments,
+            slowest=min(1.0, slowest),
+            allows_short=allows_short,
+        )
         if chosen.parts != state.cadence.parts and state.next_fragment:
             return state  # The fragments can be grouped anew only between two intervals.
         logger.debug("%s, because of %s", chosen, costs)
         return apply(state, events.CadenceChosen(chosen))
 
     def steps_to_next_round(self, state: RunState, plan: Plan, weights: Weights) -> int:
+        if state.cadence.is_short:
+            return state.cadence.interval
         if plan.only_compares:
             return MIN_INTERVAL - plan.steps
         return max(cadence.MIN_OUTER_STEPS, state.cadence.stride)
+
+
+def _is_ending(state: RunState) -> bool:
+    return state.all_reduce.until is not None and state.all_reduce.obstacle is None
+
+
+def _ends_now(state: RunState, plan: Plan) -> bool:
+    """The all-reduce needs replicas that are at the same step."""
+    return _is_ending(state) and len({one.global_step for one in plan.participants if one.machine in plan.weights}) == 1

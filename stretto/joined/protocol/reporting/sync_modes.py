@@ -1,0 +1,91 @@
+"""Says whether shared steps are exact, rounded or local, and what the other choice would cost."""
+
+from __future__ import annotations
+
+import shlex
+from typing import Final
+
+from stretto.hooks.settings import ALLREDUCE_BY_BITS
+from stretto.hooks.shared.reasons import Cause, because
+from stretto.hooks.shared.tiles import EXACT
+from stretto.joined.protocol.reporting.reasons import explain, since
+from stretto.joined.protocol.run_state import RunConfig, RunState
+from stretto.joined.protocol.sharing import AllReduceState
+from stretto.joined.protocol.sync import sync_mode_of
+from stretto.joined.protocol.sync.choosing import LEAST_BITS
+
+_WORTH_SAYING_SECONDS: Final = 0.05
+
+
+def describe_sync_mode(state: RunState, config: RunConfig) -> str:
+    """Describe the next steps."""
+    own = state.all_reduce
+    if not sync_mode_of(config, state).is_synchronous:
+        line = "they make local steps between exchanges, so the model will differ from that of one machine"
+        return line + since(own.obstacle) + _offer_all_reduce(own)
+    how = (
+        f"their gradients in each step, rounded to {own.bits} bits"
+        if own.rounds
+        else "their exact gradients in each step"
+    )
+    slices = " apart from that" if own.slices_unknown_loss else ""
+    if own.local_steps or own.deviation or (own.rounded_steps and not own.rounds):
+        return f"they all-reduce {how}"
+    if own.rounds:
+        return f"they all-reduce {how}, which{slices} stays close to the model of one machine{_offer_exact(own)}"
+    limit = "" if config.options.strategy else ", as long as the link is fast enough"
+    return f"they all-reduce {how}, which{slices} trains the model of one machine{limit}{_offer_rounding(own)}"
+
+
+def describe_model(state: RunState, config: RunConfig) -> str:
+    """Describe all steps of the run."""
+    own = state.all_reduce
+    differs = f"so the model differs from that of one machine{_offer_all_reduce(own)}"
+    if own.local_steps:
+        count = own.local_steps + (0 if own.until is None else state.global_step - own.until)
+        return f"{count:,} of the steps were local steps, {differs}"
+    if not sync_mode_of(config, state).is_synchronous:
+        after = f" after step {own.until:,}" if own.until else ""
+        return f"they made local steps{after}, {differs}"
+    counts = [f"to {bits} bits in {count:,}" for bits, count in sorted(own.rounded_steps.items())]
+    how = f"gradients, rounded {' and '.join(counts)} of the steps" if counts else "exact gradients in each step"
+    if deviation := own.deviation or (state.sharing.missed and because(Cause.LOST_UPDATES)):
+        return f"they all-reduced their {how}, but the model is not quite that of one machine: {explain(deviation)}"
+    offer = _offer_exact(own) if counts else _offer_rounding(own)
+    if own.slices_unknown_loss:
+        return (
+            f"they all-reduced their {how}. Slices train the script's own model only if its loss is a mean over "
+            f"independent samples, which was not checked{offer}"
+        )
+    if counts:
+        return f"they all-reduced their {how}, so the training is that of one machine with rounded gradients{offer}"
+    return (
+        f"they all-reduced their {how}, so the model is that of one machine, apart from rounding, running statistics "
+        f"and random numbers{offer}"
+    )
+
+
+def _name_option(bits: int) -> str:
+    return f"--strategy {shlex.quote(ALLREDUCE_BY_BITS[bits])}"
+
+
+def _describe_seconds(seconds: float) -> str:
+    return f"about {float(f'{seconds:.2g}'):g} s in each step"
+
+
+def _offer_all_reduce(own: AllReduceState) -> str:
+    if not own.seconds or (own.obstacle and own.probe_step is None):
+        return ""
+    return f". {_name_option(LEAST_BITS)} avoids local steps, and costs {_describe_seconds(own.seconds[LEAST_BITS])}"
+
+
+def _offer_exact(own: AllReduceState) -> str:
+    more = own.seconds[EXACT] - own.seconds[own.bits] if own.seconds else 0.0
+    return f". {_name_option(EXACT)} is exact" + (f", and adds {_describe_seconds(more)}" if more >= 0.001 else "")
+
+
+def _offer_rounding(own: AllReduceState) -> str:
+    less = own.seconds[EXACT] - own.seconds[LEAST_BITS] if own.seconds else 0.0
+    if less < _WORTH_SAYING_SECONDS:
+        return ""
+    return f". {_name_option(LEAST_BITS)} rounds them, and saves up to {_describe_seconds(less)}"

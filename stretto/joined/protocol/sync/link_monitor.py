@@ -1,0 +1,116 @@
+"""Measures the link, and turns that into the default's changes of rounding and of mode. All machines do so together."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Final
+
+from stretto.hooks.shared.reasons import Cause, because
+from stretto.hooks.shared.tiles import EXACT, Precision, Tiles
+from stretto.joined.protocol import events
+from stretto.joined.protocol.events import apply
+from stretto.joined.protocol.gathering import gather
+from stretto.joined.protocol.ports import Group, Host, Weights
+from stretto.joined.protocol.run_state import MIN_INTERVAL, RunState
+from stretto.joined.protocol.sharing import Timing
+from stretto.joined.protocol.status import Participant, Status
+from stretto.joined.protocol.sync import choosing
+from stretto.joined.protocol.sync.choosing import LEAST_BITS, LOCAL_STEPS, Costs
+from stretto.joined.protocol.sync.contributions import Offers
+
+_UNPROBED_BYTES: Final = 1 << 20
+# A probe grows by this factor between these sizes, until it takes this long beyond many times the delays.
+_GROWTH: Final = 4
+_MIN_BYTES: Final = 1 << 16
+_MAX_BYTES: Final = 16 << 20
+_PROBE_SECONDS: Final = 0.25
+_PROBE_DELAYS: Final = 10
+_TILE_NUMEL: Final = 64
+_PROBING: Final = 0.01
+"""The part of the time of local steps that probes may take."""
+_CODEC_RATE: Final = 150e6
+"""The bytes of 4-bit tiles that a slow processor encodes, sums and decodes in a second. A probe has none."""
+_HOPELESS_SECONDS: Final = 10.0
+"""A longer all-reduce is not tried if even the first step, which is the slowest, is too short for it."""
+
+
+class LinkMonitor:
+    def __init__(self, host: Host, group: Group, weights: Weights) -> None:
+        self._host = host
+        self._group = group
+        self._weights = weights
+
+    def begin(self, state: RunState, offers: Offers) -> RunState:
+        """Choose the bits of the first all-reduce of a run, or of a resumed run."""
+        sizes = _count_bytes(offers)
+        bits = self._weights.config.options.gradient_bits
+        if bits is not None or sizes[EXACT] <= _UNPROBED_BYTES:
+            return apply(state, events.BitsChosen(bits or EXACT, sizes, {}))
+        costs, _ = self._probe(sizes, state.delay)
+        self._weights.gradients.note_link(state.delay, costs.rate)
+        state = apply(state, _choose(choosing.choose_first(costs), costs))
+        computing = max(offer.seconds for offer in offers.values())
+        if costs.seconds(LEAST_BITS) > _HOPELESS_SECONDS and choosing.choose(costs, computing) == LOCAL_STEPS:
+            return apply(state, _blame_link(costs, computing))
+        return state
+
+    def review(self, state: RunState, statuses: Sequence[Status], offers: Offers) -> RunState:
+        """Before an all-reduce, judge the last one beside the time that the machines have computed since."""
+        measured = [status.all_reduce_seconds for status in statuses if status.all_reduce_seconds]
+        if not measured or len(offers) < 2:
+            return state
+        last = min(measured, key=lambda x: x.waited)  # The others have also waited for this machine.
+        timing = Timing(last.waited + state.delay, {machine: x.seconds for machine, x in offers.items()}, last.hidden)
+        state = apply(state, events.AllReduceTimed(timing))
+        own = state.all_reduce
+        sizes = _count_bytes(offers)
+        costs, computing = choosing.estimate(own.timings[-choosing.FEW_TIMINGS :], own.bits, sizes, state.delay)
+        bits = self._weights.config.options.gradient_bits or choosing.review(own.timings, own.bits, sizes, state.delay)
+        if bits == LOCAL_STEPS:
+            return apply(state, _choose(own.bits, costs), _blame_link(costs, computing))
+        return apply(state, _choose(bits, costs))
+
+    def look_for_recovery(self, state: RunState, participants: Sequence[Participant]) -> RunState:
+        """Before a round of local steps, probe the link if that is due."""
+        own = state.all_reduce
+        active = [one for one in participants if not state.of(one.machine).is_behind]
+        if own.probe_step is None or len(active) < 2 or len({one.global_step for one in active}) > 1:
+            return state
+        step = active[0].global_step
+        if step < own.probe_step or 0 <= (state.last_step or 0) - step < MIN_INTERVAL:
+            return state
+        costs, seconds = self._probe(own.sizes, state.delay)
+        computing = max(1e-6, *(one.report.step_seconds for one in active))
+        if choosing.can_return(replace(costs, rate=1 / (1 / costs.rate + 1 / _CODEC_RATE)), computing):
+            return apply(state, events.LinkRecovered(), _choose(choosing.choose_first(costs), costs))
+        pause = min(64 * MIN_INTERVAL, max(MIN_INTERVAL, round(seconds / _PROBING / computing)))
+        return apply(state, events.ProbePostponed(step + pause))
+
+    def _probe(self, sizes: Mapping[int, int], delay: float) -> tuple[Costs, float]:
+        """Return the costs, and the seconds of the probe. It grows, since both TCP and the memory must warm up."""
+        probes = [min(sizes[LEAST_BITS], _MAX_BYTES)]
+        while probes[-1] >= _GROWTH * _MIN_BYTES:
+            probes.append(probes[-1] // _GROWTH)
+        total = 0.0
+        for nbytes in reversed(probes):
+            begun = self._host.now()
+            tiles = Tiles(_TILE_NUMEL, 1, max(1, nbytes // (4 * _TILE_NUMEL)))
+            self._weights.gradients.all_reduce(None, [((tiles,),)], Precision(), len(self._group.labels))
+            seconds = min(gather(self._group, self._host.now() - begun, float).values()) + delay
+            total += seconds
+            if seconds > _PROBE_SECONDS + _PROBE_DELAYS * delay:
+                break
+        return Costs.from_timing(sizes, nbytes, seconds, delay), total
+
+
+def _count_bytes(offers: Offers) -> dict[int, int]:
+    return choosing.count_bytes(max(offers.values(), key=lambda offer: len(offer.tiles)))
+
+
+def _choose(bits: int, costs: Costs) -> events.BitsChosen:
+    return events.BitsChosen(bits, dict(costs.sizes), {other: costs.seconds(other) for other in costs.sizes})
+
+
+def _blame_link(costs: Costs, computing: float) -> events.ObstacleFound:
+    return events.ObstacleFound(because(Cause.SLOW_LINK, costs.slowdown(LEAST_BITS, computing)))

@@ -1,0 +1,278 @@
+"""The all-reduce of one step: whose gradients count, their sum, and what the run learns from it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Sequence
+from typing import Final
+
+from msgspec import structs
+
+from stretto.errors import Disagreement
+from stretto.hooks.gradient_messages import Gradients, Overlap, Proceed
+from stretto.hooks.shared.reasons import Cause, Reason, because
+from stretto.hooks.shared.tiles import Precision
+from stretto.joined.protocol import events
+from stretto.joined.protocol.attendance import can_catch_up, find_done, is_active
+from stretto.joined.protocol.events import apply
+from stretto.joined.protocol.ports import Group, Host, Script, Weights
+from stretto.joined.protocol.replicas import ReplicaEvent
+from stretto.joined.protocol.run_state import RunState
+from stretto.joined.protocol.status import Status
+from stretto.joined.protocol.sync import contributions
+from stretto.joined.protocol.sync.contributions import Offers
+from stretto.joined.protocol.sync.link_monitor import LinkMonitor
+
+_NEARLY_EQUAL: Final = 0.001
+"""The sums of such weights differ by at most this fraction of their norm."""
+_DECLINED: Final = Proceed(is_reduced=False, needs_sync=True)
+
+
+class GradientReducer:
+    """The scripts keep their own gradients until all machines have the result. So a failed all-reduce is repeated.
+
+    ``dismiss`` ends the script of a machine for good.
+
+    Attributes:
+        seconds: of the last all-reduce, until the machines have judged them.
+    """
+
+    def __init__(
+        self, host: Host, group: Group, weights: Weights, link: LinkMonitor, dismiss: Callable[[int, Reason], None]
+    ) -> None:
+        self.seconds: Overlap | None = None
+        self._early: dict[object, list[int] | None] = {}
+        """Where the latest early sum is, by what it is a sum of."""
+        self._link = link
+        self._dismiss = dismiss
+        self._host = host
+        self._group = group
+        self._weights = weights
+
+    def decline_stray(self, state: RunState, status: Status, script: Script | None) -> Status:
+        """Return the status without gradients that belong to no step of the run.
+
+        A script that starts or lags keeps its own gradients, until a round has told it where the run is.
+        """
+        if status.gradients is None:
+            return status
+        is_expected = is_active(status, state) if state.round else not state.of(status.machine).is_stalled
+        if is_expected and state.all_reduce.until is None:
+            return status
+        if status.label == self._group.label:
+            _answer(script, _DECLINED)
+        return structs.replace(status, gradients=None)
+
+    def run(self, state: RunState, statuses: Sequence[Status], script: Script | None) -> RunState:
+        """All-reduce the gradients of the waiting scripts, and return the new state. All machines call it together."""
+        waiting = {s.machine: s.gradients for s in statuses if s.machine is not None and s.gradients}
+        if any(offer.is_early for offer in waiting.values()):
+            self._sum_early(state, len(statuses), waiting, _if_among(script, waiting))
+            return state
+        if state.round and self._is_required and self._dismiss_other_precision(state, waiting):
+            return state
+        if not state.all_reduce.bits:
+            state = self._link.begin(state, waiting)
+        if objections := self._find_objections(state, statuses, waiting):
+            _answer(_if_among(script, waiting), _DECLINED)
+            return apply(state, *objections)
+
+        offers = _find_earliest(waiting)
+        script = _if_among(script, offers)
+        if work := contributions.find_work(offers, state.all_reduce):
+            # These scripts compute further micro-batches, and come back. The others keep waiting.
+            if script is not None and script.machine in work:
+                script.proceed(work[script.machine])
+            return state
+        verdict = contributions.judge(offers, state.all_reduce)
+        if verdict.faulty:
+            self._leave_out(verdict)
+            return state
+
+        if not state.round and len({offer.origin[:2] for offer in offers.values()}) > 1:
+            state = apply(state, events.DeviationFound(because(Cause.UNEQUAL_START)))
+        state = self._link.review(state, statuses, offers)
+        counted = verdict.counted
+        denominator = contributions.find_denominator(counted)
+        scaler = offers[_find_senior(state, offers)].scaler
+        if not self._reduce(state, len(statuses), counted, script, (scaler.scale if scaler else 1.0) / denominator):
+            return state
+
+        absent = state.replicas.keys() - waiting.keys() - find_done(statuses)
+        after = apply(state, verdict.event, events.ReplicasChanged(dict.fromkeys(absent, ReplicaEvent.MISSED_STEP)))
+        after = _count(after, verdict)
+        loss = sum(offer.loss for offer in counted.values()) / denominator
+        needs_round = _needs_round(state, after, statuses) or _may_spoil_weights(counted)
+        _answer(script, Proceed(loss=loss, scaler=scaler, needs_sync=needs_round))
+        return after
+
+    def _leave_out(self, verdict: contributions.Verdict) -> None:
+        for machine in verdict.faulty:
+            if machine in verdict.counted:
+                raise unchecked_suspect(machine, "far larger than the others, or not finite, in most recent steps")
+            self._dismiss(machine, because(Cause.WRONG_GRADIENTS))
+
+    def _dismiss_other_precision(self, state: RunState, waiting: Offers) -> bool:
+        """Leave out the newcomers whose precision does not fit the run's. Return whether there were any."""
+        if (reason := _compare_precisions(waiting)) is None:
+            return False
+        senior = waiting[_find_senior(state, waiting)]
+        for machine, offer in waiting.items():
+            if (offer.scaler is None) != (senior.scaler is None):
+                self._dismiss(machine, reason)
+        return True
+
+    @property
+    def _is_required(self) -> bool:
+        """Whether the user has asked for the all-reduce, so that the run must not change to DiLoCo."""
+        return self._weights.config.options.strategy is not None
+
+    def _find_objections(self, state: RunState, statuses: Sequence[Status], waiting: Offers) -> list[events.Event]:
+        """Return why the scripts must keep their own gradients until the next round; nothing if they need not."""
+        if not (state.round or state.all_reduce.step) and state.all_reduce.obstacle:
+            return [events.LocalStepsBegun()]
+        if not state.round and (not _start_alike(waiting) or any(status.report for status in statuses)):
+            return [events.DeviationFound(because(Cause.UNEQUAL_START), optimizers_differ=True)]
+        if not _have_same_tiles(waiting):
+            step = next(iter(waiting.values())).global_step
+            if self._is_required:
+                raise Disagreement(
+                    f"the optimizers of the machines hold different parameters in step {step:,}, so their gradients "
+                    "cannot be all-reduced; leave --strategy out"
+                )
+            return [events.ObstacleFound(because(Cause.UNEQUAL_PARAMETERS, step))]
+        if reason := _compare_precisions(waiting):
+            if self._is_required:
+                raise Disagreement(
+                    f"machine {reason.details[0]} trains in float16 with a GradScaler, and machine {reason.details[1]} "
+                    "has none, so it could not skip an overflow; give them the same precision, or leave --strategy out"
+                )
+            return [events.ObstacleFound(reason)]
+        return []
+
+    def _reduce(self, state: RunState, machines: int, offers: Offers, script: Script | None, factor: float) -> bool:
+        """Give the script the sum times ``factor``. Return False if a machine or a script has failed meanwhile."""
+        begun = self._host.now()
+        self.seconds = None
+        early = self._early.get(_identify(state, offers)) if all(x.overlap for x in offers.values()) else None
+        self._early = {}
+        if (offsets := early or self._sum(state, machines, offers, script)) is None:
+            return False
+        if script is not None:
+            script.read_gradients(offsets, _find_precision(state, offers), factor)
+        if script is not None and not state.all_reduce.obstacle:
+            own = offers.get(script.machine) if early else None
+            before = (own and own.overlap) or Overlap(0.0, 0.0)
+            self.seconds = Overlap(before.hidden, before.waited + self._host.now() - begun)
+        return True
+
+    def _sum_early(self, state: RunState, machines: int, waiting: Offers, script: Script | None) -> None:
+        """Sum during the backward passes, if the step looks ordinary. The final offers decide whether that counts."""
+        are_alike = len({(x.global_step, x.turn, x.is_early) for x in waiting.values()}) == 1
+        is_whole = are_alike and _have_same_tiles(waiting) and contributions.add_fractions(waiting) == 1
+        self._early = {}
+        if is_whole and state.all_reduce.bits:
+            self._early[_identify(state, waiting)] = self._sum(state, machines, waiting, script)
+        if script is not None and waiting[script.machine].is_early:
+            script.proceed(Proceed(is_reduced=False))
+
+    def _sum(self, state: RunState, machines: int, offers: Offers, script: Script | None) -> list[int] | None:
+        tiles = max((offer.tiles for offer in offers.values()), key=len)
+        precision = _find_precision(state, offers)
+        return self._weights.gradients.all_reduce(_if_among(script, offers), tiles, precision, machines)
+
+
+def _find_precision(state: RunState, offers: Offers) -> Precision:
+    return Precision(state.all_reduce.bits, any(offer.is_double for offer in offers.values()))
+
+
+def _identify(state: RunState, offers: Offers) -> object:
+    """A machine process that joins knows of no early sum, but it joins only in a round."""
+    summands = frozenset((machine, x.global_step, x.turn, x.micro_batches) for machine, x in offers.items())
+    return state.round, state.all_reduce.bits, summands
+
+
+def _count(state: RunState, verdict: contributions.Verdict) -> RunState:
+    offers = verdict.counted
+    step = next(iter(offers.values())).global_step
+    reasons = [offer.deviation for offer in offers.values() if offer.deviation]
+    reasons += [because(Cause.DOUBTFUL_GRADIENTS, machine, step) for machine in verdict.doubtful]
+    if not contributions.is_each_once(offers):
+        reasons.append(because(Cause.MISMATCHED_MICRO_BATCHES, step))
+    reduced = events.StepReduced(step, contributions.add_fractions(offers))
+    return apply(state, *map(events.DeviationFound, reasons), reduced)
+
+
+def _have_same_tiles(offers: Offers) -> bool:
+    """A machine whose ranks have equal gradients names their tiles only once."""
+    longest = max((offer.tiles for offer in offers.values()), key=len)
+    are_equal = all(longest in (offer.tiles, offer.tiles * offer.ranks) for offer in offers.values())
+    return are_equal and len({offer.is_double for offer in offers.values()}) == 1
+
+
+def _start_alike(offers: Offers) -> bool:
+    """In step 1, weights may differ slightly. The optimizers then stay equal, and a round sends just these weights."""
+    if len({(offer.global_step, offer.origin[:1]) for offer in offers.values()}) > 1 or not _have_same_tiles(offers):
+        return False
+    origins = {offer.origin for offer in offers.values()}
+    if len({origin[:2] for origin in origins}) == 1:
+        return True
+    _, _, sums, norms = zip(*origins, strict=True)
+    spread = max(max(sums) - min(sums), max(norms) - min(norms))
+    return spread < _NEARLY_EQUAL * min(norms) and next(iter(offers.values())).global_step == 1
+
+
+def _if_among(script: Script | None, machines: Collection[int]) -> Script | None:
+    return script if script is not None and script.machine in machines else None
+
+
+def _answer(script: Script | None, order: Proceed) -> None:
+    if script is not None:
+        script.proceed(order)
+
+
+def _find_earliest(waiting: Offers) -> dict[int, Gradients]:
+    """A script that has skipped a backward pass is further, and waits until the others get there."""
+    earliest = min((offer.global_step, offer.turn) for offer in waiting.values())
+    return {machine: offer for machine, offer in waiting.items() if (offer.global_step, offer.turn) == earliest}
+
+
+def _find_senior(state: RunState, offers: Offers) -> int:
+    """Return the machine whose ``GradScaler`` counts. That of a replica which has fast-forwarded may have moved on."""
+    return min(offers, key=lambda machine: (machine != state.leader, machine in state.sharing.returned, machine))
+
+
+def _compare_precisions(offers: Offers) -> Reason | None:
+    scaled = [machine for machine, offer in offers.items() if offer.scaler is not None]
+    unscaled = [machine for machine, offer in offers.items() if offer.scaler is None]
+    return because(Cause.UNEQUAL_PRECISION, scaled[0], unscaled[0]) if scaled and unscaled else None
+
+
+def _may_spoil_weights(offers: Offers) -> bool:
+    """Return whether only some machines bring in NaN, which no scaler skips. A round must look before any save."""
+    are_finite = [math.isfinite(offer.norm) for offer in offers.values() if offer.scaler is None]
+    return any(are_finite) and not all(are_finite)
+
+
+def unchecked_suspect(machine: int, finding: str) -> Disagreement:
+    return Disagreement(
+        f"the gradients of machine {machine} were {finding}. No other machine can recompute them in this loop, so the "
+        "run stops before its good checkpoints are replaced. Check that machine's hardware and data, and resume "
+        "without it; or use --divide steps --strategy diloco, which leaves such updates out"
+    )
+
+
+def _needs_round(before: RunState, after: RunState, statuses: Sequence[Status]) -> bool:
+    """Return whether a round should follow this step. It costs only about as much as an all-reduce."""
+    if after.replicas != before.replicas or after.all_reduce.obstacle:
+        return True
+    return any(_waits_for_admission(status, after) for status in statuses)
+
+
+def _waits_for_admission(status: Status, state: RunState) -> bool:
+    if (report := status.report) is None:
+        return status.sees_newcomer
+    if status.global_step > state.all_reduce.step or not can_catch_up(report, status.global_step, state):
+        return False
+    # A spare has fast-forwarded through just one interval, and can wait for the regular round.
+    return report.is_first or report.steps > state.cadence.interval
