@@ -11,6 +11,7 @@ from torch import Tensor
 
 from stretto.codecs.base import BaseCodec
 from stretto.codecs.randomk import RandomK
+from stretto.codecs.scaled import ScaledInt4, ScaledInt8
 from stretto.codecs.sparse import SparseCodec, norm
 from stretto.core import Codec, CodecState, Payload, TensorInfo, derive_seed
 from stretto.core.registry import parse_or_check, register, register_sum
@@ -118,6 +119,8 @@ def _check_supported(sparse: Any, values: Codec) -> None:
         raise UsageError(
             f"{text}: the last codec, {values}, must be a single codec whose payloads are not summed, such as int8"
         )
+    if isinstance(values, ScaledInt4 | ScaledInt8):
+        raise UsageError(f"{text}: the selected elements have no rows and columns; use int4 or int8 for them")
     like = TensorInfo((1,), torch.float32)
     if values.residual(like, values.init(like)) is not None:
         raise UsageError(

@@ -201,8 +201,10 @@ class Part(NamedTuple):
 
 
 def _describe_ranges(like: TensorInfo, ranges: Iterable[tuple[int, int]], number: int) -> TensorInfo:
-    parameters = tuple(parameter for start, stop in ranges for parameter in like.part(start, stop, 0).parameters)
+    parts = [like.part(start, stop, 0) for start, stop in ranges]
+    parameters = tuple(parameter for part in parts for parameter in part.parameters)
+    shapes = tuple(shape for part in parts for shape in part.shapes)
     numel = sum(parameter.numel for parameter in parameters)
     return TensorInfo(
-        (numel,), like.dtype, parameters, derive_seed(like.seed, number), derive_seed(like.local_seed, number)
+        (numel,), like.dtype, parameters, derive_seed(like.seed, number), derive_seed(like.local_seed, number), shapes
     )

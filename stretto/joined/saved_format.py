@@ -141,6 +141,7 @@ class SavedAllReduce(Struct, frozen=True):
     probe_step: int | None = None
     local_steps: int = 0
     returns: int = 0
+    turns: int = 1
 
 
 # The whole run

@@ -49,7 +49,7 @@ DESCRIPTIONS: Final[dict[Kind, str]] = {
     "hang": "its script makes no step",
     "nan": "its script computes NaN",
     "slow": "its script takes this many times as long as at first",
-    "jam": "all messages take this many times as long",
+    "jam": "all messages take this many milliseconds longer",
     "replace": "an empty machine takes its place",
     "add": "a further machine joins",
     "blackout": "all machines die, and begin again from their disks",
@@ -145,7 +145,7 @@ def draw_changes(rng: random.Random, machines: int) -> list[Fault]:
         if rng.random() < 0.5:
             changes.append(Fault(at + rng.uniform(3, JOINED_SECONDS), "slow", labels, pieces=1))
     if rng.random() < 0.5:
-        changes.append(Fault(rng.uniform(1, 4), "jam", (0,), rng.uniform(6, 12), pieces=rng.choice((8, 40))))
+        changes.append(Fault(rng.uniform(1, 4), "jam", (0,), rng.uniform(8, 16), pieces=rng.choice((40, 200))))
     return changes
 
 

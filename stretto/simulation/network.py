@@ -63,17 +63,17 @@ class Network:
         self._delays = tuple(scale * delay for delay in (0.02, 0.2, 1.0))
         self._groups: dict[int, int] = {}
         self._cuts = 0
-        self._slowdown = 1.0
+        self._queuing = 0.0
         self.connections: list[Connection] = []
 
     def delay(self) -> float:
         draw = self._rng.random
-        return self._delays[int(3 * draw())] * (1 + draw()) * self._slowdown
+        return self._delays[int(3 * draw())] * (1 + draw()) + self._queuing
 
-    def jam(self, factor: float, seconds: float) -> None:
-        """Multiply the delays for some seconds, but keep them far below a silence."""
-        self._slowdown = min(factor, SILENCE / 10 / self._delays[-1])
-        self.clock.after(seconds, None, partial(setattr, self, "_slowdown", 1.0))
+    def jam(self, delay: float, seconds: float) -> None:
+        """Add a delay to all messages for some seconds."""
+        self._queuing = delay
+        self.clock.after(seconds, None, partial(setattr, self, "_queuing", 0.0))
 
     def can_reach(self, a: int, b: int) -> bool:
         return self._groups.get(a, 0) == self._groups.get(b, 0)

@@ -7,7 +7,8 @@ import torch
 
 from stretto.codecs import Int4, ScaledInt4, ScaledInt8
 from stretto.core import ParameterInfo, TensorInfo, native
-from stretto.errors import DamagedPayload, NonFinite
+from stretto.core.registry import parse
+from stretto.errors import DamagedPayload, NonFinite, UsageError
 from stretto.hooks.shared.rounding import TileCodec
 from stretto.hooks.shared.tiles import Precision, Tiles
 
@@ -68,8 +69,14 @@ def test_a_shard_that_begins_and_ends_inside_matrices_is_still_compressed():
     whole = TensorInfo((102_401,), torch.float32, tuple(ParameterInfo("", shape) for shape in shapes))
     shard = whole.part(10_050, 90_021, 0)
     assert shard.shapes == ((50,), (411, 100), (1,), (388, 100), (20,))
+    assert parse("per_layer(rest=scaled_int4)", "codec").size(shard) < shard.numel
     assert ScaledInt4().size(shard) < shard.numel * 4.5 / 8
     assert (send(ScaledInt4(), x := draw(shard.numel), shard) - x).norm() < 0.15 * x.norm()
+
+
+def test_selected_elements_are_no_matrix():
+    with pytest.raises(UsageError, match="no rows and columns"):
+        parse("topk(0.01)+scaled_int4", "codec")
 
 
 def test_a_payload_of_another_length_is_refused():

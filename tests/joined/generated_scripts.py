@@ -254,6 +254,8 @@ def accelerate(model):
             with accelerator.accumulate(model):
                 with torch.autocast("cpu", enabled=T.precision == "bfloat16"):
                     loss = model(**batch)["loss"]
+                if T.twist == "saves in backward" and IS_VICTIM and steps == 4 and accelerator.sync_gradients:
+                    loss.register_hook(lambda _: accelerator.save_model(model, "rescued"))
                 if not (T.twist == "skips" and steps and batch["input_ids"][0, 0] < 3):
                     accelerator.backward(loss)
                 if (accelerator.sync_gradients and T.optimizers == 1) or T.twist == "clips early":
@@ -360,6 +362,8 @@ def main():
         sys.exit(1)
     torch.manual_seed(0)
     model = make_model()
+    if T.twist == "last bit" and IS_VICTIM:
+        model[2].weight.data.view(torch.int32)[0, 0] += 1
     model.register_forward_hook(fate := Fate(), with_kwargs=True)
     initial = nn.utils.parameters_to_vector(model.parameters()).detach()
     logged = [loss for _ in range(1 + T.trains_twice) for loss in globals()[T.loop](model)]

@@ -116,6 +116,7 @@ def test_after_local_steps_the_machines_all_reduce_one_model_again(compare, seed
         *({"loop": loop, "trains_twice": True} for loop in ("trainer", "accelerate", "lightning")),
         {"loop": "accelerate", "trains_twice": True, "order": "stream"},
         {"loop": "accelerate", "twist": "skips"},
+        {"loop": "accelerate", "twist": "saves in backward"},
         {"loop": "lightning", "order": "stream", "samples": 44},
         {"loop": "lightning", "twist": "scheduled accumulation"},
     ],
@@ -142,6 +143,21 @@ def test_an_early_sum_counts_unless_the_script_changes_its_gradients_afterward(c
     both.assert_equal()
     early, late = (both.said.count(f"0| sum, early: {value}") for value in (True, False))
     assert (early, late) == (2, 12) if twist else early > late == 2
+
+
+@pytest.mark.proof
+def test_weights_that_differ_in_a_last_bit_need_no_copy_of_the_optimizer_state(compare, monkeypatch):
+    monkeypatch.delattr("stretto.joined.machine.model.Model.share")
+    both = compare(twist="last bit", is_adam=True)
+    torch.testing.assert_close(both.joined["update"], both.alone["update"])
+    assert both.ended.has_one_model()
+
+
+@pytest.mark.proof
+def test_a_plain_loop_that_would_round_its_sum_many_times_gets_8_bits(compare):
+    both = compare("--strategy=allreduce(codec=scaled_int4)", loop="plain", accumulate=8, samples=160)
+    both.assert_equal(0.05)
+    assert "to 8 bits in 19 of the steps" in both.said
 
 
 @pytest.mark.proof

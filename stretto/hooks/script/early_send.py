@@ -6,6 +6,7 @@ gradients have changed since it has sent them.
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from functools import partial
@@ -33,7 +34,7 @@ class EarlySend:
         self._tiled = tiled
         self._weight = weight
         self._has_samples = offer.fraction > 0
-        self._begun = time.monotonic()
+        self._begun = math.inf
         self._overlap = Overlap(0.0, 0.0)
         self._has_failed = False
         self._sent: dict[int, list[object]] = {}
@@ -61,6 +62,7 @@ class EarlySend:
         self._has_failed = self._has_failed or not self._is_ready[order.bucket].wait(_PATIENCE_SECONDS)
         if self._has_failed:
             return
+        self._begun = min(self._begun, time.monotonic())
         try:
             parameters = self._tiled.parameters_in(order.bucket)
             self._sent[order.bucket] = _describe(parameters, self._tiled.measure_norms(parameters))
@@ -83,7 +85,7 @@ class EarlySend:
         except BaseException:
             self._connection.hang_up()
             raise
-        self._overlap = Overlap(hidden=ended - self._begun, waited=time.monotonic() - ended)
+        self._overlap = Overlap(hidden=max(0.0, ended - self._begun), waited=time.monotonic() - ended)
 
     @property
     def was_ordered(self) -> bool:

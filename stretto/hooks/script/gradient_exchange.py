@@ -60,7 +60,7 @@ class GradientExchange:
         self._reduced: set[int] | None = None
         """The ``id`` of each parameter whose gradient was in an all-reduce; None before the first one."""
         self._early: EarlySend | None = None
-        self._is_sending = False
+        self.is_sending = False
         self._pause = self._pause_left = _FIRST_PAUSE
         self._withheld: list[tuple[Tensor, Tensor | None]] = []
 
@@ -80,12 +80,14 @@ class GradientExchange:
             offer = contribution.to_message(norm=0.0, tiles=(tiled.tiles,), is_double=tiled.is_double, is_early=True)
             weight = contribution.weight / _find_scale(self._overflows.describe())
             self._early = EarlySend(self._connect(), tiled, offer, weight)
-            self._is_sending = True
+            self.is_sending = True
 
     def end_backward(self) -> None:
-        if self._early is not None and self._is_sending:
-            self._is_sending = False
-            self._early.join(self._clock)
+        if self._early is not None and self.is_sending:
+            try:
+                self._early.join(self._clock)
+            finally:
+                self.is_sending = False
 
     def _confirm_early(self, tiled: TiledGradients, weight: float) -> Overlap | None:
         """A script that changes its gradients later makes them travel twice, so it is tried ever more rarely."""

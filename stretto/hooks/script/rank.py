@@ -332,6 +332,8 @@ class Rank:
         return True
 
     def _needs_sync_before_save(self) -> bool:
+        if self.gradients.is_sending:
+            return False  # A signal handler saves inside a backward pass. All machines have these weights.
         if self.leader.is_leaving and self._controller.all_reduces:
             return False  # It has the weights, and the others have gone on.
         return self._is_linked and self._outermost is None and self._controller.before_save()

@@ -146,6 +146,7 @@ class StepReduced(NamedTuple):
     """An all-reduce has had this ``fraction`` of the samples of its step."""
 
     step: int
+    turn: int
     fraction: float
 
 
@@ -272,7 +273,8 @@ def _begin_again(state: RunState) -> RunState:
     fresh = RunState(delay=state.delay, decisions=state.decisions, values=state.values)
     if not state.has_begun:
         return fresh
-    all_reduce = AllReduceState(deviation=state.all_reduce.deviation)
+    own = state.all_reduce
+    all_reduce = AllReduceState(deviation=own.deviation, rounded_steps=own.rounded_steps, local_steps=own.local_steps)
     return replace(fresh, steps=state.steps, sharing=Sharing(missed=state.sharing.missed), all_reduce=all_reduce)
 
 
@@ -348,7 +350,13 @@ def _change_mode(state: RunState, event: _ModeChange) -> RunState:
             comparable = [x for x in own.timings if x.computing.keys() == timing.computing.keys()]
             own = replace(own, timings=(*comparable, timing)[-KEPT_TIMINGS:])
         case BitsChosen(bits, sizes, seconds):
-            own = replace(own, bits=bits, sizes=sizes, seconds=seconds, timings=own.timings if bits == own.bits else ())
+            own = replace(
+                own,
+                bits=bits,
+                sizes=sizes,
+                seconds=seconds,
+                timings=own.timings if (bits, sizes) == (own.bits, own.sizes) else (),
+            )
         case ObstacleFound(reason):
             own = replace(own, obstacle=own.obstacle or reason)
         case LocalStepsBegun():
@@ -371,7 +379,7 @@ def _count_all_reduce(state: RunState, event: StepReduced) -> RunState:
     own = state.all_reduce
     if event.step != own.step and own.rounds:
         own = replace(own, rounded_steps=own.rounded_steps | {own.bits: own.rounded_steps.get(own.bits, 0) + 1})
-    own = replace(own, step=event.step)
+    own = replace(own, step=event.step, turns=max(own.turns, event.turn + 1))
     # A step with several backward passes has several all-reduces, but lacks its samples only once.
     if event.fraction == 1 or event.step == own.short_step:
         return replace(state, all_reduce=own)

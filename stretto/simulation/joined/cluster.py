@@ -85,7 +85,7 @@ class JoinedCluster(SimulatedCluster):
         elif fault.kind == "split":
             super()._inject(replace(fault, kind="cut"))
         elif fault.kind == "jam":
-            self.network.jam(fault.pieces, fault.seconds)
+            self.network.jam(fault.pieces / 1000, fault.seconds)
         elif fault.kind == "add":
             self.control_network.try_to_join(self._create_process(max(self._by_label) + 1, None))
         elif process.alive and process in self.machines:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from dataclasses import replace
 
 import pytest
 from click.testing import CliRunner
@@ -10,9 +11,9 @@ from joined_clusters import FAR, NEAR, THREE, TWO, run
 
 from stretto.cli.simulate import simulate
 from stretto.simulation import Fault, InvariantError, SimulationOptions, run_seeds
-from stretto.simulation.faults import JOINED_SECONDS
+from stretto.simulation.faults import JOINED_SECONDS, draw_joined_faults
 from stretto.simulation.joined.cluster import JoinedCluster
-from stretto.simulation.joined.training import draw_training
+from stretto.simulation.joined.training import draw_shared_training, draw_training
 from stretto.simulation.search import JOINED, SHARED_STEPS, draw_run
 from stretto.training.local.pseudo_gradients import PseudoGradients
 
@@ -40,6 +41,21 @@ def test_rare_storms_violate_no_guarantee(seed):
 def test_more_storms_violate_no_guarantee(subject, machines, seeds):
     tally = run_seeds(range(seeds), subject, SimulationOptions("storm", *machines))
     assert not tally.breaks and tally.outcomes["ended"] > seeds / 2
+
+
+@pytest.mark.proof
+def test_storms_around_both_changes_of_mode_violate_no_guarantee():
+    returns = 0
+    for seed in range(30):
+        rng = random.Random(seed)
+        size = rng.randint(2, 3)
+        drawn = draw_shared_training(rng, size, JOINED_SECONDS)
+        training = replace(drawn, strategy=None, shared=replace(drawn.shared, hides_gradients=False))
+        later = [replace(x, time=x.time + 12) for x in draw_joined_faults(rng, "storm", size) if x.kind != "late"]
+        jam = Fault(2.0, "jam", (0,), 13.0, pieces=200)
+        cluster = run(training, jam, *later, batches=(20,) * size, epochs=3, step_seconds=(0.3 * size,) * size)
+        returns += any(snapshot.state.all_reduce.returns for snapshot in cluster.observer.snapshots)
+    assert returns >= 15
 
 
 @pytest.mark.parametrize(("seed", "overlaps"), [(NEAR, False), (FAR, True)])

@@ -69,23 +69,25 @@ def _name_option(bits: int) -> str:
     return f"--strategy {shlex.quote(ALLREDUCE_BY_BITS[bits])}"
 
 
-def _describe_seconds(seconds: float) -> str:
-    return f"about {float(f'{seconds:.2g}'):g} s in each step"
+def _describe_seconds(seconds: float, own: AllReduceState) -> str:
+    return f"about {float(f'{seconds * own.turns:.2g}'):g} s in each step"
 
 
 def _offer_all_reduce(own: AllReduceState) -> str:
     if not own.seconds or (own.obstacle and own.probe_step is None):
         return ""
-    return f". {_name_option(LEAST_BITS)} avoids local steps, and costs {_describe_seconds(own.seconds[LEAST_BITS])}"
+    return (
+        f". {_name_option(LEAST_BITS)} avoids local steps, and costs {_describe_seconds(own.seconds[LEAST_BITS], own)}"
+    )
 
 
 def _offer_exact(own: AllReduceState) -> str:
     more = own.seconds[EXACT] - own.seconds[own.bits] if own.seconds else 0.0
-    return f". {_name_option(EXACT)} is exact" + (f", and adds {_describe_seconds(more)}" if more >= 0.001 else "")
+    return f". {_name_option(EXACT)} is exact" + (f", and adds {_describe_seconds(more, own)}" if more >= 0.001 else "")
 
 
 def _offer_rounding(own: AllReduceState) -> str:
     less = own.seconds[EXACT] - own.seconds[LEAST_BITS] if own.seconds else 0.0
     if less < _WORTH_SAYING_SECONDS:
         return ""
-    return f". {_name_option(LEAST_BITS)} rounds them, and saves up to {_describe_seconds(less)}"
+    return f". {_name_option(LEAST_BITS)} rounds them, and saves up to {_describe_seconds(less, own)}"

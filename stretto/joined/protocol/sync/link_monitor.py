@@ -31,6 +31,8 @@ _PROBING: Final = 0.01
 """The part of the time of local steps that probes may take."""
 _CODEC_RATE: Final = 150e6
 """The bytes of 4-bit tiles that a slow processor encodes, sums and decodes in a second. A probe has none."""
+_MAX_ROUNDINGS: Final = 3
+"""A plain loop that accumulates rounds its sum again after each backward pass. With more passes, it needs 8 bits."""
 _HOPELESS_SECONDS: Final = 10.0
 """A longer all-reduce is not tried if even the first step, which is the slowest, is too short for it."""
 
@@ -41,8 +43,13 @@ class LinkMonitor:
         self._group = group
         self._weights = weights
 
+    def must_begin(self, state: RunState, offers: Offers) -> bool:
+        """Return whether a run is new or resumed, or has unfrozen so much that its measurements say nothing."""
+        own = state.all_reduce
+        return not own.bits or _count_bytes(offers)[EXACT] > 2 * own.sizes[EXACT]
+
     def begin(self, state: RunState, offers: Offers) -> RunState:
-        """Choose the bits of the first all-reduce of a run, or of a resumed run."""
+        """Choose the bits without timings."""
         sizes = _count_bytes(offers)
         bits = self._weights.config.options.gradient_bits
         if bits is not None or sizes[EXACT] <= _UNPROBED_BYTES:
@@ -60,16 +67,19 @@ class LinkMonitor:
         measured = [status.all_reduce_seconds for status in statuses if status.all_reduce_seconds]
         if not measured or len(offers) < 2:
             return state
-        last = min(measured, key=lambda x: x.waited)  # The others have also waited for this machine.
+        # In an early sum, all but the last machine have also waited for backward passes.
+        measured.sort(key=lambda x: x.waited)
+        last = measured[0 if any(offer.overlap for offer in offers.values()) else len(measured) // 2]
         timing = Timing(last.waited + state.delay, {machine: x.seconds for machine, x in offers.items()}, last.hidden)
         state = apply(state, events.AllReduceTimed(timing))
         own = state.all_reduce
-        sizes = _count_bytes(offers)
+        least = 8 if own.turns > _MAX_ROUNDINGS else LEAST_BITS
+        sizes = own.sizes | {LEAST_BITS: own.sizes[least]}
         costs, computing = choosing.estimate(own.timings[-choosing.FEW_TIMINGS :], own.bits, sizes, state.delay)
         bits = self._weights.config.options.gradient_bits or choosing.review(own.timings, own.bits, sizes, state.delay)
         if bits == LOCAL_STEPS:
             return apply(state, _choose(own.bits, costs), _blame_link(costs, computing))
-        return apply(state, _choose(bits, costs))
+        return apply(state, _choose(max(bits, least), costs))
 
     def look_for_recovery(self, state: RunState, participants: Sequence[Participant]) -> RunState:
         """Before a round of local steps, probe the link if that is due."""
@@ -81,10 +91,10 @@ class LinkMonitor:
         if step < own.probe_step or 0 <= (state.last_step or 0) - step < MIN_INTERVAL:
             return state
         costs, seconds = self._probe(own.sizes, state.delay)
-        computing = max(1e-6, *(one.report.step_seconds for one in active))
+        computing = max(1e-6, *(one.report.step_seconds for one in active)) / own.turns
         if choosing.can_return(replace(costs, rate=1 / (1 / costs.rate + 1 / _CODEC_RATE)), computing):
             return apply(state, events.LinkRecovered(), _choose(choosing.choose_first(costs), costs))
-        pause = min(64 * MIN_INTERVAL, max(MIN_INTERVAL, round(seconds / _PROBING / computing)))
+        pause = min(64 * MIN_INTERVAL, max(MIN_INTERVAL, round(seconds / _PROBING / computing / own.turns)))
         return apply(state, events.ProbePostponed(step + pause))
 
     def _probe(self, sizes: Mapping[int, int], delay: float) -> tuple[Costs, float]:

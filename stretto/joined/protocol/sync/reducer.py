@@ -23,7 +23,7 @@ from stretto.joined.protocol.sync import contributions
 from stretto.joined.protocol.sync.contributions import Offers
 from stretto.joined.protocol.sync.link_monitor import LinkMonitor
 
-_NEARLY_EQUAL: Final = 0.001
+_NEARLY_EQUAL: Final = 1e-6
 """The sums of such weights differ by at most this fraction of their norm."""
 _DECLINED: Final = Proceed(is_reduced=False, needs_sync=True)
 
@@ -71,7 +71,7 @@ class GradientReducer:
             return state
         if state.round and self._is_required and self._dismiss_other_precision(state, waiting):
             return state
-        if not state.all_reduce.bits:
+        if self._link.must_begin(state, waiting):
             state = self._link.begin(state, waiting)
         if objections := self._find_objections(state, statuses, waiting):
             _answer(_if_among(script, waiting), _DECLINED)
@@ -171,7 +171,7 @@ class GradientReducer:
         are_alike = len({(x.global_step, x.turn, x.is_early) for x in waiting.values()}) == 1
         is_whole = are_alike and _have_same_tiles(waiting) and contributions.add_fractions(waiting) == 1
         self._early = {}
-        if is_whole and state.all_reduce.bits:
+        if is_whole and not self._link.must_begin(state, waiting):
             self._early[_identify(state, waiting)] = self._sum(state, machines, waiting, script)
         if script is not None and waiting[script.machine].is_early:
             script.proceed(Proceed(is_reduced=False))
@@ -199,7 +199,7 @@ def _count(state: RunState, verdict: contributions.Verdict) -> RunState:
     reasons += [because(Cause.DOUBTFUL_GRADIENTS, machine, step) for machine in verdict.doubtful]
     if not contributions.is_each_once(offers):
         reasons.append(because(Cause.MISMATCHED_MICRO_BATCHES, step))
-    reduced = events.StepReduced(step, contributions.add_fractions(offers))
+    reduced = events.StepReduced(step, next(iter(offers.values())).turn, contributions.add_fractions(offers))
     return apply(state, *map(events.DeviationFound, reasons), reduced)
 
 
@@ -211,7 +211,7 @@ def _have_same_tiles(offers: Offers) -> bool:
 
 
 def _start_alike(offers: Offers) -> bool:
-    """In step 1, weights may differ slightly. The optimizers then stay equal, and a round sends just these weights."""
+    """In step 1, weights may differ in last bits. The optimizers then stay equal, and only these weights travel."""
     if len({(offer.global_step, offer.origin[:1]) for offer in offers.values()}) > 1 or not _have_same_tiles(offers):
         return False
     origins = {offer.origin for offer in offers.values()}
