@@ -3,7 +3,7 @@
 import pytest
 
 from stretto.joined.protocol.sharing import Timing
-from stretto.joined.protocol.sync.choosing import LOCAL_STEPS, Costs, can_return, choose_first, review
+from stretto.joined.protocol.sync.choosing import LOCAL_STEPS, AllReduceCosts, can_return, choose_first, review
 
 SIZES = {32: 84_000_000, 8: 24_000_000, 4: 13_800_000}
 """Those of a LoRA with 21 M weights."""
@@ -11,7 +11,7 @@ DELAY = 0.005
 
 
 def link(megabits):
-    return Costs(SIZES, 3 * DELAY + 0.003, megabits * 1e6 / 8)
+    return AllReduceCosts(SIZES, 3 * DELAY + 0.003, megabits * 1e6 / 8)
 
 
 def settle(bits, links, computing=lambda step: 1.0):

@@ -163,7 +163,8 @@ def _decode(
     codec: TileCodec, raw: Tensor, tiles: Tiles, pieces: list[TensorTiles], targets: list[Tensor | None], factor: float
 ) -> None:
     first = targets[pieces[0].tensor]
-    if len(pieces) == 1 and type(first) is Tensor and first.is_contiguous() and first.device == raw.device:
+    is_one_plain_tensor = len(pieces) == 1 and type(first) is Tensor
+    if first is not None and is_one_plain_tensor and first.is_contiguous() and first.device == raw.device:
         codec.decode(raw, tiles, pieces[0].of(first), factor)
         return
     codec.decode(raw, tiles, values := raw.new_empty(tiles.numel, dtype=codec.dtype), factor)

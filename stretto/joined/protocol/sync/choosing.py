@@ -35,7 +35,7 @@ _FAST_RATE: Final = 50e6
 
 
 @dataclass(frozen=True)
-class Costs:
+class AllReduceCosts:
     """An all-reduce takes ``fixed`` seconds, and sends ``rate`` bytes in each further one. ``sizes`` are by bits.
 
     All buckets but the last can travel in the ``hidden`` seconds of a backward pass.
@@ -49,7 +49,7 @@ class Costs:
     @classmethod
     def from_timing(
         cls, sizes: Mapping[int, int], nbytes: int, seconds: float, delay: float, hidden: float = 0.0
-    ) -> Costs:
+    ) -> AllReduceCosts:
         fixed = min(seconds, _DELAYS * delay + _FIXED_SECONDS)
         waited = max(1e-6, seconds - fixed)
         return cls(sizes, fixed, max(1, nbytes) / min(waited + hidden, waited * BUCKETS), hidden)
@@ -68,11 +68,11 @@ def count_bytes(offer: Gradients) -> dict[int, int]:
     return {bits: Precision(bits, offer.is_double).count_bytes(*all_tiles) for bits in _TOLERATED}
 
 
-def choose(costs: Costs, computing: float, margin: float = 1.0) -> int:
+def choose(costs: AllReduceCosts, computing: float, margin: float = 1.0) -> int:
     """Return the bits for steps that compute for this many seconds.
 
     >>> sizes = {32: 84_000_000, 8: 24_000_000, 4: 14_000_000}
-    >>> [choose(Costs(sizes, 0.01, rate), 1.0) for rate in (1e9, 300e6, 125e6, 12.5e6)]
+    >>> [choose(AllReduceCosts(sizes, 0.01, rate), 1.0) for rate in (1e9, 300e6, 125e6, 12.5e6)]
     [32, 8, 4, 0]
     """
     least = costs.slowdown(LEAST_BITS, computing)
@@ -83,13 +83,13 @@ def choose(costs: Costs, computing: float, margin: float = 1.0) -> int:
     )
 
 
-def choose_first(costs: Costs) -> int:
+def choose_first(costs: AllReduceCosts) -> int:
     """A first step warms up, and its time says nothing about later ones. So only the link decides."""
     limit = _FIRST_SECONDS_ON_FAST_LINK if costs.rate >= _FAST_RATE else _FIRST_SECONDS
     return EXACT if costs.seconds(EXACT) - costs.seconds(LEAST_BITS) <= limit else LEAST_BITS
 
 
-def can_return(costs: Costs, computing: float) -> bool:
+def can_return(costs: AllReduceCosts, computing: float) -> bool:
     """Return whether local steps should end."""
     return choose(costs, computing, _CLEARLY_FASTER) != LOCAL_STEPS
 
@@ -101,17 +101,19 @@ def review(timings: Sequence[Timing], bits: int, sizes: Mapping[int, int], delay
     best, *_, worst = sorted(timings[-FEW_TIMINGS:], key=lambda timing: timing.exchange)
     costs, computing = estimate(timings, bits, sizes, delay)
     recent = estimate(timings[-FEW_TIMINGS:], bits, sizes, delay)[1]
-    at_best = Costs.from_timing(sizes, sizes[bits], best.exchange, delay, best.hidden)
+    at_best = AllReduceCosts.from_timing(sizes, sizes[bits], best.exchange, delay, best.hidden)
     if (chosen := choose(at_best, recent, _CLEARLY_SLOWER)) < bits:
         return chosen and max(LEAST_BITS, choose(at_best, recent))
     if len(timings) == KEPT_TIMINGS and (chosen := choose(costs, computing)) < bits:
         return chosen
-    at_worst = Costs.from_timing(sizes, sizes[bits], worst.exchange, delay, worst.hidden)
+    at_worst = AllReduceCosts.from_timing(sizes, sizes[bits], worst.exchange, delay, worst.hidden)
     return max(bits, choose(at_worst, min(max(timing.computing.values()) for timing in timings), _CLEARLY_FASTER))
 
 
-def estimate(timings: Sequence[Timing], bits: int, sizes: Mapping[int, int], delay: float) -> tuple[Costs, float]:
+def estimate(
+    timings: Sequence[Timing], bits: int, sizes: Mapping[int, int], delay: float
+) -> tuple[AllReduceCosts, float]:
     """Return the usual costs, and the seconds that the slowest machine usually computes."""
     usual = sorted(timings, key=lambda timing: timing.exchange)[len(timings) // 2]
-    costs = Costs.from_timing(sizes, sizes[bits], usual.exchange, delay, usual.hidden)
+    costs = AllReduceCosts.from_timing(sizes, sizes[bits], usual.exchange, delay, usual.hidden)
     return costs, median(max(timing.computing.values()) for timing in timings)

@@ -16,7 +16,7 @@ from stretto.joined.protocol.run_state import MIN_INTERVAL, RunState
 from stretto.joined.protocol.sharing import Timing
 from stretto.joined.protocol.status import Participant, Status
 from stretto.joined.protocol.sync import choosing
-from stretto.joined.protocol.sync.choosing import LEAST_BITS, LOCAL_STEPS, Costs
+from stretto.joined.protocol.sync.choosing import LEAST_BITS, LOCAL_STEPS, AllReduceCosts
 from stretto.joined.protocol.sync.contributions import Offers
 
 _UNPROBED_BYTES: Final = 1 << 20
@@ -97,7 +97,7 @@ class LinkMonitor:
         pause = min(64 * MIN_INTERVAL, max(MIN_INTERVAL, round(seconds / _PROBING / computing / own.turns)))
         return apply(state, events.ProbePostponed(step + pause))
 
-    def _probe(self, sizes: Mapping[int, int], delay: float) -> tuple[Costs, float]:
+    def _probe(self, sizes: Mapping[int, int], delay: float) -> tuple[AllReduceCosts, float]:
         """Return the costs, and the seconds of the probe. It grows, since both TCP and the memory must warm up."""
         probes = [min(sizes[LEAST_BITS], _MAX_BYTES)]
         while probes[-1] >= _GROWTH * _MIN_BYTES:
@@ -111,16 +111,16 @@ class LinkMonitor:
             total += seconds
             if seconds > _PROBE_SECONDS + _PROBE_DELAYS * delay:
                 break
-        return Costs.from_timing(sizes, nbytes, seconds, delay), total
+        return AllReduceCosts.from_timing(sizes, nbytes, seconds, delay), total
 
 
 def _count_bytes(offers: Offers) -> dict[int, int]:
     return choosing.count_bytes(max(offers.values(), key=lambda offer: len(offer.tiles)))
 
 
-def _choose(bits: int, costs: Costs) -> events.BitsChosen:
+def _choose(bits: int, costs: AllReduceCosts) -> events.BitsChosen:
     return events.BitsChosen(bits, dict(costs.sizes), {other: costs.seconds(other) for other in costs.sizes})
 
 
-def _blame_link(costs: Costs, computing: float) -> events.ObstacleFound:
+def _blame_link(costs: AllReduceCosts, computing: float) -> events.ObstacleFound:
     return events.ObstacleFound(because(Cause.SLOW_LINK, costs.slowdown(LEAST_BITS, computing)))
