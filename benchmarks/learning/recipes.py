@@ -46,8 +46,11 @@ class Training:
     loss: Callable[[Any, Tensor, Tensor], Tensor] = _cross_entropy
     max_norm: float | None = None
 
-    def step(self, x: Tensor, y: Tensor) -> None:
+    def backward(self, x: Tensor, y: Tensor) -> None:
         self.loss(self.model, x, y).backward()
+
+    def step(self, x: Tensor, y: Tensor) -> None:
+        self.backward(x, y)
         if self.max_norm is not None:
             nn.utils.clip_grad_norm_(self.model.parameters(), self.max_norm)
         for optimizer in self.optimizers:

@@ -75,8 +75,9 @@ def _find_tiles(like: TensorInfo) -> list[Tiles]:
 @register("scaled_int4", kind="codec")
 @dataclass(frozen=True)
 class ScaledInt4(_Scaled):
-    """Divides each matrix by the sizes of its rows and columns, and rounds it to 4 bits. Vectors stay float32.
+    """Divides each matrix by the sizes of its rows and columns, and rounds it to 4 bits.
 
+    Vectors and matrices of fewer than 4,096 elements stay float32.
     A small row keeps its precision beside a large one, which matters to Adam. So the codec needs no error feedback, and
     has no state that an agent could lose.
 

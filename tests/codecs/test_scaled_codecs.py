@@ -38,26 +38,26 @@ def test_small_rows_and_columns_keep_their_precision_beside_large_ones(codec, er
 
 
 @BOTH
-@pytest.mark.parametrize("shape", [(13, 11), (1, 50, 7), (20, 6, 3, 3), (9000, 16), (70, 5000)])
+@pytest.mark.parametrize("shape", [(67, 63), (1, 600, 7), (80, 6, 3, 3), (9000, 16), (70, 5000)])
 @pytest.mark.parametrize("size", [1e-20, 1e30])
 def test_the_error_is_small_for_any_shape_and_size(codec, error, shape, size):
     x = draw(*shape) * size
     assert 0 < (send(codec, x) - x).double().norm() <= min(codec.bound(x), error * x.double().norm())
 
 
-@pytest.mark.parametrize("shape", [(), (0,), (0, 5), (500,), (1, 500), (3, 4)])
-def test_vectors_and_tiny_matrices_stay_exact(shape):
+@pytest.mark.parametrize("shape", [(), (0,), (0, 5), (500,), (1, 500), (63, 65)])
+def test_vectors_and_small_matrices_stay_exact(shape):
     assert send(ScaledInt4(), draw(*shape)).equal(draw(*shape))
 
 
 def test_exactly_the_used_rows_of_a_table_keep_a_gradient():
-    x = draw(300, 4) * torch.logspace(-13, 4, 300)[:, None] * (draw(300, 1) > 1)
+    x = draw(1100, 4) * torch.logspace(-13, 4, 1100)[:, None] * (draw(1100, 1) > 1)
     assert send(ScaledInt4(), x).any(1).equal(x.any(1))
 
 
 @pytest.mark.parametrize("value", [math.inf, -math.inf, math.nan])
 def test_an_overflow_stays_an_overflow(value):
-    x = draw(30, 30)
+    x = draw(70, 70)
     x[7, 9] = value
     assert send(ScaledInt4(nonfinite="pass"), x)[7, 9].isnan()
     with pytest.raises(NonFinite):
@@ -81,7 +81,7 @@ def test_selected_elements_are_no_matrix():
 
 def test_a_payload_of_another_length_is_refused():
     with pytest.raises(DamagedPayload):
-        ScaledInt4().decode((torch.zeros(9, dtype=torch.uint8),), TensorInfo.of(draw(30, 30)), None)
+        ScaledInt4().decode((torch.zeros(9, dtype=torch.uint8),), TensorInfo.of(draw(70, 70)), None)
 
 
 @pytest.mark.skipif(native.library() is None, reason="the loops in C are not compiled")

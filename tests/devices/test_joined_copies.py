@@ -124,7 +124,7 @@ def with_gradients(shapes, device):
 def test_a_device_rounds_gradients_to_the_bits_of_a_cpu_and_keeps_an_overflow(bits):
     results = []
     for device in (DEVICE, "cpu"):
-        weights = with_gradients([(8, 50), (50,), (50, 8)] * 3, device)
+        weights = with_gradients([(8, 550), (50,), (550, 8)] * 3, device)
         weights[0].grad[3, 3] = torch.inf
         payload = Payload(weights, bits)
         raw = payload.write(0.3)
@@ -140,7 +140,7 @@ def test_rounding_waits_once_for_each_bucket_and_needs_the_memory_of_a_few():
     from support import standin
 
     tiles._MAX_BUCKET_NUMEL = 1 << 15
-    payload = Payload(with_gradients([(8, 256), (256, 8)] * 224, DEVICE), 4)
+    payload = Payload(with_gradients([(8, 512), (512, 8)] * 112, DEVICE), 4)
     with standin.count() as counts:
         payload.write()
     assert (counts.calls["wait"], counts.calls["pageable"]) == (payload.buckets, 0)

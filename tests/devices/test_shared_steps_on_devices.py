@@ -22,7 +22,8 @@ def train(kind, machine):
 
     rank = start_rank()
     torch.manual_seed(0)
-    model, x = nn.Sequential(nn.Linear(5, 35), nn.Tanh(), nn.Linear(35, 3)).to(DEVICE), torch.randn(400, 5)
+    model = nn.Sequential(nn.Linear(250, 35), nn.Tanh(), nn.Linear(35, 3)).to(DEVICE)
+    x = torch.randn(400, 250)
     if kind == "fsdp":
         model = fully_shard(model, mesh=DeviceMesh.from_group(dist.group.WORLD, DEVICE))
     else:

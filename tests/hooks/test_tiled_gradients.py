@@ -12,9 +12,9 @@ ALL_BITS = pytest.mark.parametrize(("bits", "error"), [(32, 1e-6), (8, 0.02), (4
 
 def make_parameters(seed, dtype):
     torch.manual_seed(seed)
-    shapes = [(), (0, 3), (14,), (2100, 1000), (30, 20), (14,), (30, 20)]
+    shapes = [(), (0, 3), (14,), (2100, 1000), (300, 20), (14,), (300, 20)]
     tensors = [torch.empty(shape, dtype=dtype) for shape in shapes]
-    tensors += [torch.empty(200, 100, 3, 3, memory_format=torch.channels_last), torch.empty(40, 9, dtype=torch.cfloat)]
+    tensors += [torch.empty(200, 100, 3, 3, memory_format=torch.channels_last), torch.empty(400, 9, dtype=torch.cfloat)]
     parameters = [*map(nn.Parameter, tensors)]
     for p in parameters:
         p.grad = torch.randn_like(p)
@@ -41,7 +41,7 @@ def test_each_parameter_gets_its_weighted_sum(bits, error, dtype):
 
 @ALL_BITS
 def test_unused_parameters_keep_no_gradient_and_sparse_ones_stay_sparse(bits, error):
-    own, other = ([nn.Parameter(torch.ones(50, 8)) for _ in range(3)] for _ in range(2))
+    own, other = ([nn.Parameter(torch.ones(600, 8)) for _ in range(3)] for _ in range(2))
     other[1].sum().backward()
     for tables, row in ((own, 3), (other, 40)):
         nn.functional.embedding(torch.tensor([row]), tables[2], sparse=True).sum().backward()

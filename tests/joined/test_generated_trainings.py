@@ -50,7 +50,8 @@ class Comparison:
 
 @pytest.fixture
 def compare(join, monkeypatch):
-    """The tiny models get several buckets, which travel during the backward pass."""
+    """The tiny models can be rounded, and get several buckets, which travel during the backward pass."""
+    monkeypatch.setattr("stretto.hooks.shared.tiles._MIN_ROUNDED_NUMEL", 64)
     monkeypatch.setattr("stretto.hooks.shared.tiles._MIN_BUCKET_NUMEL", 64)
     transformers = pytest.importorskip("transformers")
     assert transformers.Trainer and transformers.LlamaForCausalLM  # (forks then need not import these)

@@ -22,6 +22,8 @@ TILE_NUMEL: Final = 1 << 17
 """That fits into a processor's cache."""
 _MIN_ROWS: Final = 32
 """Of a tile of a wide matrix, since each tile has a byte for each column."""
+_MIN_ROUNDED_NUMEL: Final = 4096
+"""A smaller matrix, such as a first convolution, costs few bytes, and rounding it harms the model most."""
 _MAX_COLUMNS: Final = 1 << 19
 _ALIGNMENT: Final = 8
 # One bucket travels while the next is encoded. A bucket also bounds the memory that encoding takes on a GPU.
@@ -105,7 +107,7 @@ def cut(shape: Sequence[int]) -> list[Tiles]:
         return []
     widths = (math.prod(shape[dim:]) for dim in range(1, len(shape)))
     columns = max(widths, key=lambda width: min(width, numel // width), default=1)
-    if numel < BLOCK or columns == numel or columns > _MAX_COLUMNS:
+    if numel < _MIN_ROUNDED_NUMEL or columns == numel or columns > _MAX_COLUMNS:
         columns = 1
     rows = max(_MIN_ROWS, TILE_NUMEL // columns)
     whole, rest = divmod(numel // columns, rows)
