@@ -13,7 +13,7 @@ import torch
 
 from ..shared.recipes import Recipe
 from .context import AdapterContext, MicroBatchQueue
-from .lightning_control import SharedControl
+from .lightning_control import LightningControl
 from .lightning_loggers import Loggers
 from .lightning_state import MONITORS, LightningState, is_one_of
 from .patching import replace, replaced
@@ -84,7 +84,7 @@ class _Fitting:
         self._context = context
         self._controller = context.controller
         self._trainer = trainer
-        self._control = SharedControl(context, trainer)
+        self._control = LightningControl(context, trainer)
         self._state = LightningState(trainer)
         self._is_automatic = model.automatic_optimization and not trainer.strategy.handles_gradient_accumulation
         self._queue: MicroBatchQueue | None = None

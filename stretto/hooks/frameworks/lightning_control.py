@@ -17,7 +17,7 @@ _STOPPING_HOOKS: Final = ("on_train_start", "on_train_batch_end", "on_validation
 """All machines call these. Any other hook may run only for this machine's micro-batches."""
 
 
-class SharedControl:
+class LightningControl:
     """One call of ``fit()``."""
 
     def __init__(self, context: AdapterContext, trainer: Any) -> None:
