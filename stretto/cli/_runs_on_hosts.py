@@ -16,6 +16,7 @@ import click
 
 from stretto.cli import _event_logs, _progress_line, _tracking
 from stretto.errors import DataError
+from stretto.joined.home_backup import follow_with_backup
 from stretto.launch.hosts.client import RunClient
 from stretto.launch.hosts.launcher import attach, find_run
 from stretto.launch.hosts.run import Run
@@ -96,7 +97,9 @@ def follow(
             readers.enter_context(_tracking.tracking(events, targets, show))
             if serve is not None:
                 readers.enter_context(serve(events))
-        return attach(run, show, ssh, is_new=is_new)
+        return follow_with_backup(
+            run, ssh, lambda: attach(run, show, ssh, is_new=is_new), lambda text: show(f"stretto: {text}", True)
+        )
 
 
 @contextlib.contextmanager

@@ -24,14 +24,18 @@ from stretto.hooks.data import check_choice
 from stretto.hooks.settings import ALLREDUCE, ALLREDUCE_BY_BITS, Options
 from stretto.joined import invitation as invitations
 from stretto.joined import invited, on_hosts
+from stretto.joined.backup.buckets import check_url
+from stretto.joined.backup.reporting import describe_plan
+from stretto.joined.home_backup import send_backup
 from stretto.joined.invitation import read_invitation
-from stretto.joined.launch import Launch
+from stretto.joined.launch import BACKUP_LIMIT, Launch
 from stretto.joined.launcher import (
     check_options,
     check_unchanged,
     make_job,
     mention_unfinished,
     resuming,
+    resuming_from_bucket,
     run_imitated,
 )
 from stretto.joined.result import collecting, preparing
@@ -40,6 +44,7 @@ from stretto.launch.cluster_file import DEFAULT_PORT
 from stretto.launch.hosts import launcher
 from stretto.launch.hosts.installing import install_where_missing
 from stretto.launch.hosts.run import Job, Run
+from stretto.launch.hosts.run_folder import RunFolder
 from stretto.launch.hosts.script_files import changed_files, checksums_of_command
 from stretto.launch.local import LaunchOptions
 from stretto.launch.output import print_line
@@ -52,7 +57,7 @@ _MACHINES: Final = click.IntRange(2, invitations.MAX_MACHINES)
 _GROUPS: Final = {
     "Common options": ("hosts", "machines", "local", "install", "copy", "output", "resume"),
     "The training": ("divide", "strategy", "steps", "share", "data", "trust_data", "lr_factor", "divide_schedule"),
-    "Failures": ("restarts", "min_machines", "resume_from"),
+    "Failures": ("backup", "backup_limit", "restarts", "min_machines", "resume_from"),
 }
 
 
@@ -186,6 +191,18 @@ class _CommandAfterDashes(click.Command):
 @_runs_on_hosts.destination_option
 @click.option("--resume", is_flag=True, help="Continue the run that was stopped last in this working folder.")
 @click.option("--resume-from", metavar="RUN", help="Continue an earlier run. RUN is part of its name.")
+@click.option(
+    "--backup",
+    metavar="URL|off",
+    help="Where the saved run and the checkpoints outlive all machines, for --resume: a bucket such as "
+    "s3://bucket/runs. [default: with --hosts, on this machine while it is attached]",
+)
+@click.option(
+    "--backup-limit",
+    type=float,
+    metavar="GB",
+    help=f"The gigabytes that backups may send in an hour, on average. [default: {BACKUP_LIMIT:g}]",
+)
 @click.option("--ssh", help="The ssh command for --hosts, with its options. [default: ssh]")
 @_options.host_setup
 @click.option(
@@ -225,10 +242,11 @@ def join(invitation: str | None, **given: Any) -> None:
 
 _OPTIONS_OF_RUN: Final = ("divide", "strategy", "data", "trust_data", "steps", "lr_factor", "divide_schedule")
 _OPTIONS_OF_SSH: Final = ("ssh", "python", "folder", "copy", "install", "detach", "fetch_to")
+_OPTIONS_OF_BACKUP: Final = ("backup", "backup_limit")
 _OPTIONS_OF_WAY: Final = {
     "invitation": ("machine", "port", "address", "resume"),
-    "machines": ("resume", "port", "address", *_OPTIONS_OF_RUN),
-    "hosts": ("port", "address", "resume", *_OPTIONS_OF_SSH, *_OPTIONS_OF_RUN),
+    "machines": ("resume", "port", "address", *_OPTIONS_OF_RUN, *_OPTIONS_OF_BACKUP),
+    "hosts": ("port", "address", "resume", *_OPTIONS_OF_SSH, *_OPTIONS_OF_RUN, *_OPTIONS_OF_BACKUP),
     "local": _OPTIONS_OF_RUN,
 }
 
@@ -243,7 +261,7 @@ def _find_way(given: dict[str, Any]) -> str:
     others = {name for names in _OPTIONS_OF_WAY.values() for name in names} - set(_OPTIONS_OF_WAY[ways[0]])
     for name in sorted(others):
         if given[name] is not None and given[name] is not False and given[name] != ():
-            if name in _OPTIONS_OF_RUN:
+            if ways == ["invitation"] and name in _OPTIONS_OF_WAY["machines"]:
                 raise UsageError(f"the first machine chooses --{name.replace('_', '-')} for all; leave it out here")
             way = "an invitation" if ways[0] == "invitation" else f"--{ways[0]}"
             raise UsageError(f"--{name.replace('_', '-')} does not work with {way}; leave it out")
@@ -258,6 +276,8 @@ def _make_launch(command: tuple[str, ...], given: dict[str, Any]) -> Launch:
         strategy = check_strategy(given["strategy"])
     if (factor := given["lr_factor"]) is not None and not 0 < factor < math.inf:
         raise UsageError(f"--lr-factor {factor:g}: give a number above 0; 1 keeps the script's learning rates")
+    if (limit := given["backup_limit"]) is not None and not 0 < limit < math.inf:
+        raise UsageError(f"--backup-limit {limit:g}: give a number above 0, or use --backup off")
     output = given["output"] or ""
     data = check_choice(given["data"] or "auto")
     options = Options(
@@ -271,7 +291,13 @@ def _make_launch(command: tuple[str, ...], given: dict[str, Any]) -> Launch:
         seed=secrets.randbits(31),
     )
     return Launch(
-        command=command, options=options, restarts=given["restarts"], exchange_gpu=given["exchange_gpu"], output=output
+        command=command,
+        options=options,
+        restarts=given["restarts"],
+        exchange_gpu=given["exchange_gpu"],
+        output=output,
+        backup="" if given["backup"] is None else check_url(given["backup"]),
+        backup_limit=limit or BACKUP_LIMIT,
     )
 
 
@@ -389,14 +415,10 @@ def _run_on_hosts(launch: Launch, given: dict[str, Any]) -> int:
             say("nothing was trained now, since this command had finished before. To train again, repeat it")
             return former.outcome.exit_code
     if given["resume"]:
-        if former is None or not on_hosts.is_unfinished(former):
-            raise UsageError("--resume: this machine knows no such unfinished run on these hosts; leave the option out")
-        launch = resuming(former, launch)
-        if changed := changed_files(former.launcher_files):
-            say(f"changed since that run began: {', '.join(changed)}")
+        launch = _resume_on_hosts(former, launch, given["resume_from"] or "")
     elif former is not None and former.outcome is not None and former.outcome.kind == "stopped":
         mention_unfinished(former)
-    on_hosts.finish_others(hosts, given["ssh"])
+    on_hosts.finish_others(hosts, given["ssh"], but=launch.resumes)
     job = replace(make_job(launch, options), outputs=preparing.find_outputs(launch, hosts, destination))
     if given["copy"]:
         preparing.mention_other_outputs(job, hosts)
@@ -406,9 +428,27 @@ def _run_on_hosts(launch: Launch, given: dict[str, Any]) -> int:
         )
     planned = launcher.plan_run(job, hosts, given["ssh"] or "ssh", copies=given["copy"], say=say)
     preparing.prepare(planned, destination, copies=given["copy"])
+    if former is not None and given["resume"]:
+        send_backup(planned)
+        RunFolder(former.name, None).save(former)  # (only now it is certain that a lost run has a successor)
+    say(describe_plan(launch, is_attached=not given["detach"]))
     if (tie := launcher.describe_tie(planned, is_attached=not given["detach"])) is not None:
         say(tie)
     return _follow(replace(planned, launcher_files=checksums_of_command(launch.command)), given, is_new=True)
+
+
+def _resume_on_hosts(former: Run | None, launch: Launch, name: str) -> Launch:
+    if former is None and launch.bucket:
+        return resuming_from_bucket(launch, name)
+    if former is None or not on_hosts.can_resume(former):
+        raise UsageError(
+            "--resume: this machine knows no such unfinished run on these hosts, and has no backup of this command. "
+            "Name the run with --resume-from or its bucket with --backup, or leave the option out"
+        )
+    launch = resuming(former, launch)
+    if changed := changed_files(former.launcher_files):
+        say(f"changed since that run began: {', '.join(changed)}")
+    return launch
 
 
 def _find_destination(launch: Launch, named: Path | None) -> Path | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Final, Self
 
@@ -38,8 +38,10 @@ class CopyProgress:
         self._done = 0
         self._total = size
 
-    def advance(self, size: int) -> None:
-        self._done += size
+    def count(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
+        for chunk in chunks:
+            yield chunk
+            self._done += len(chunk)
 
     def _report(self) -> None:
         pause = _FIRST_SECONDS

@@ -22,6 +22,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from stretto.errors import NetworkError, Refused, ScriptFailed, UsageError
+from stretto.joined.backup.reporting import describe_plan
 from stretto.joined.invitation import VARIABLE, Invitation, read_invitation, with_port
 from stretto.joined.launch import Launch
 from stretto.joined.launcher import (
@@ -34,6 +35,7 @@ from stretto.joined.launcher import (
     mention_other_command,
     mention_unfinished,
     resuming,
+    resuming_from_bucket,
     say,
 )
 from stretto.joined.on_hosts import is_unfinished
@@ -235,13 +237,18 @@ def _choose_place(request: Request, former: _Place | None) -> _Place:
             check_unchanged(former.run, request.launch.command)
         return _return_to(request, former)
     if request.resumes and (former is None or not former.folder.has_saved_state):
+        if request.launch.bucket:
+            return _begin(request, resuming_from_bucket(request.launch, request.run_name))
         named = request.run_name and f" named {request.run_name!r}"
         raise UsageError(
-            f"--resume: this machine has no saved run{named} for this working folder; leave the option out"
+            f"--resume: this machine has no saved run{named} for this working folder; name its bucket with "
+            "--backup, or leave the option out"
         )
     if not request.resumes and former is not None and former.folder.has_saved_state:
         mention_unfinished(former.run)
-    return _begin(request, former.run if former is not None and request.resumes else None)
+    if former is not None and request.resumes:
+        return _begin(request, resuming(former.run, request.launch), former.run)
+    return _begin(request, request.launch)
 
 
 def _find_run(invitation: Invitation, *, waits: bool) -> tuple[str, Admission] | None:
@@ -271,9 +278,10 @@ def _find_run(invitation: Invitation, *, waits: bool) -> tuple[str, Admission] |
         time.sleep(0.5)
 
 
-def _begin(request: Request, resumed: Run | None) -> _Place:
-    launch = replace(request.launch if resumed is None else resuming(resumed, request.launch), is_home=True)
+def _begin(request: Request, launch: Launch, resumed: Run | None = None) -> _Place:
+    launch = replace(launch, is_home=True)
     _check_output(launch, 0, launch.resumes)
+    say(describe_plan(launch, is_attached=True))
     job = make_job(launch, request.options)
     given = request.invitation
     named = tuple(given.addresses.split(",")) if given else ()
@@ -354,6 +362,7 @@ def _with_own_job(run: Run, request: Request, *, is_home: bool) -> Run:
     chosen = launch_of(run)
     own = request.launch
     own = replace(own, options=chosen.options, machines=chosen.machines, resumes=chosen.resumes, is_home=is_home)
+    own = replace(own, backup=chosen.backup, backup_limit=chosen.backup_limit, former_bucket=chosen.former_bucket)
     own = replace(own, output=chosen.output and (own.output or chosen.output))
     options = LaunchOptions(restarts=own.restarts, min_agents=request.options.min_agents or run.job.options.min_agents)
     return replace(run, job=make_job(own, options))

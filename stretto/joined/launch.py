@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from msgspec import Struct
 
 from stretto.hooks.settings import Options
+
+OFF: Final = "off"
+BACKUP_LIMIT: Final = 5.0
 
 
 class Launch(Struct, frozen=True, kw_only=True):
@@ -22,6 +27,9 @@ class Launch(Struct, frozen=True, kw_only=True):
         resumes: the runs whose saved state this one may begin with, the newest first.
         output: the folder that the command writes, with placeholders; empty if it is not named.
         is_home: whether the user has begun the run on this machine, with an invitation.
+        backup: the URL of a bucket, or :data:`OFF`. If it is empty, an attached launcher keeps the backup.
+        backup_limit: the gigabytes that backups may send in an hour.
+        former_bucket: one that has the backup of a run in ``resumes``.
     """
 
     command: tuple[str, ...]
@@ -36,6 +44,17 @@ class Launch(Struct, frozen=True, kw_only=True):
     resumes: tuple[str, ...] = ()
     output: str = ""
     is_home: bool = False
+    backup: str = ""
+    backup_limit: float = BACKUP_LIMIT
+    former_bucket: str = ""
+
+    @property
+    def bucket(self) -> str:
+        return "" if self.backup == OFF else self.backup
+
+    @property
+    def has_backup_at_home(self) -> bool:
+        return not (self.backup or self.is_invited)
 
     def output_of(self, machine: int) -> str:
         return self.output.replace("{machine}", str(machine)).replace("{machines}", str(self.machines))

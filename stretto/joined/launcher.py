@@ -11,6 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from stretto.errors import ScriptFailed, UsageError
+from stretto.joined.backup import buckets
 from stretto.joined.launch import Launch
 from stretto.launch.agent_process import Outcome
 from stretto.launch.hosts.run import Job, Run
@@ -108,11 +109,17 @@ def _has_same_options(one: Launch, other: Launch) -> bool:
 
 def check_options(run: Run, launch: Launch) -> None:
     """Refuse to continue a run with other options than its own."""
-    if not _has_same_options(before := launch_of(run), launch):
+    _check_options(run.name, launch_of(run), launch)
+    if launch.backup not in ("", launch_of(run).backup):
+        raise UsageError(f"{run.name} began with another --backup. To change it, run stretto stop, and add --resume")
+
+
+def _check_options(name: str, before: Launch, launch: Launch) -> None:
+    if not _has_same_options(before, launch):
         raise UsageError(
-            f"{run.name} continues only with its {before.machines} machines and its options for the data, "
+            f"{name} continues only with its {before.machines} machines and its options for the data, "
             "the steps, the output, the strategy and the learning rate. With --min-machines, fewer machines may begin. "
-            f"To start anew, leave --resume out, and first run: stretto stop {run.name}"
+            f"To start anew, leave --resume out, and first run: stretto stop {name}"
         )
 
 
@@ -146,9 +153,24 @@ def mention_unfinished(run: Run) -> None:
 
 def resuming(run: Run, launch: Launch) -> Launch:
     """Return the launch of a new run that begins with the saved state of one that has ended."""
-    before = launch_of(run)
-    may_share_steps = before.options.divide != "epochs"  # (then any number of machines can continue)
-    check_options(run, replace(launch, machines=before.machines) if may_share_steps else launch)
-    say(f"this run continues {run.name}")
+    resumed = _continuing(run.name, launch_of(run), launch)
     mention_other_command(run, launch.command)
-    return replace(launch, options=launch_of(run).options, resumes=(run.name, *launch_of(run).resumes))
+    return resumed
+
+
+def resuming_from_bucket(launch: Launch, part: str) -> Launch:
+    """The same for a run that this machine does not know. ``part`` is part of its name, or empty."""
+    return _continuing(*buckets.find_run(launch, part), launch)
+
+
+def _continuing(name: str, before: Launch, launch: Launch) -> Launch:
+    may_share_steps = before.options.divide != "epochs"  # (then any number of machines can continue)
+    _check_options(name, before, replace(launch, machines=before.machines) if may_share_steps else launch)
+    say(f"this run continues {name}")
+    return replace(
+        launch,
+        options=before.options,
+        resumes=(name, *before.resumes),
+        backup=launch.backup or before.bucket,
+        former_bucket=before.former_bucket or before.bucket,
+    )

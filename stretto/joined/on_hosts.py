@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import os
+import signal
+import time
+from collections.abc import Container, Sequence
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from stretto.errors import DataError, UsageError
+from stretto.joined.backup.reporting import find_at_home
 from stretto.joined.launch import Launch
 from stretto.joined.launcher import check_unambiguous, is_same_training, launch_of, say
 from stretto.joined.result import collecting
 from stretto.launch.hosts.client import RunClient
 from stretto.launch.hosts.folders import place_of
 from stretto.launch.hosts.launcher import describe_outcome
-from stretto.launch.hosts.run import Host, Run
-from stretto.launch.hosts.run_folder import known_runs
+from stretto.launch.hosts.run import Host, Outcome, Run
+from stretto.launch.hosts.run_folder import RunFolder, known_runs
 from stretto.launch.hosts.script_files import changed_files
 
 
@@ -24,7 +30,8 @@ def find_former_run(
 
     Args:
         command: the ssh command.
-        resumes: whether the run may have had another command, and only one of the hosts.
+        resumes: whether the run may have had another command, and only one of the hosts. With a backup, it may have
+            had none of them.
         name: a part of its name.
     """
     places = [place_of(host) for host in hosts]
@@ -32,7 +39,7 @@ def find_former_run(
     def is_meant(run: Run) -> bool:
         own = [place_of(host) for host in run.hosts]
         if resumes:
-            return name in run.name and not set(own).isdisjoint(places)
+            return name in run.name and (not set(own).isdisjoint(places) or _can_move(run, launch, name))
         return own[: len(places)] == places and is_same_training(launch_of(run), launch)
 
     runs = [run for run in known_runs() if run.job.command and not run.is_invited and is_meant(run)]
@@ -41,7 +48,39 @@ def find_former_run(
     continued = {former for run in runs for former in run.job.resumes}
     earlier = [run for run in runs[1:] if is_unfinished(run) and run.name not in continued]
     check_unambiguous([runs[0], *earlier], launch.command)
-    return runs[0] if runs[0].outcome is not None else _ask_hosts(runs[0], command)
+    if runs[0].outcome is not None:
+        return runs[0]
+    if resumes and _has_backup(runs[0]):
+        return _end_if_lost(runs[0], hosts, command)
+    return _ask_hosts(runs[0], command)
+
+
+def _has_backup(run: Run) -> bool:
+    launch = launch_of(run)
+    return bool(launch.bucket or launch.former_bucket or find_at_home((run.name, *launch.resumes)))
+
+
+def _can_move(run: Run, launch: Launch, name: str) -> bool:
+    is_from_here = RunFolder(run.name, None).read_note("origin") == ascii(os.getcwd())
+    return bool(name or (is_from_here and run.job.command == launch.command)) and _has_backup(run)
+
+
+def _end_if_lost(run: Run, hosts: Sequence[Host], command: str | None) -> Run:
+    """Return the run as stopped, unless it is running, or all these hosts can return to it. Nothing is recorded yet."""
+    with RunClient(run, command, waits_for_all=False) as client:
+        client.catch_up()
+    run = client.run
+    answering = {place_of(run.hosts[index]) for index, contact in client.contacts.items() if contact.is_current}
+    is_running = any(contact.is_running and not contact.has_left for contact in client.contacts.values())
+    if run.outcome is not None or is_running or answering.issuperset(map(place_of, hosts)):
+        return run
+    outcome = Outcome(kind="stopped", exit_code=128 + signal.SIGTERM, wall=time.time(), reason="its hosts were lost")
+    return replace(run, outcome=outcome)
+
+
+def can_resume(run: Run) -> bool:
+    """Return whether a run has no final model, or one that was lost with its hosts."""
+    return is_unfinished(run) or find_at_home((run.name,)) is not None
 
 
 def is_unfinished(run: Run) -> bool:
@@ -74,10 +113,10 @@ def is_awaited(former: Run, launch: Launch) -> bool:
     return is_same and collecting.is_open(former)
 
 
-def finish_others(hosts: Sequence[Host], command: str | None) -> None:
+def finish_others(hosts: Sequence[Host], command: str | None, but: Container[str]) -> None:
     """Before a new run, fetch the results that wait on its hosts. One that does not come stays there, and open."""
     names = {host.name for host in hosts}
-    for known in reversed(known_runs()):
+    for known in (run for run in reversed(known_runs()) if run.name not in but):
         if not collecting.is_open(known) or names.isdisjoint(host.name for host in known.hosts):
             continue
         run = known if known.outcome is not None else _ask_hosts(known, command)

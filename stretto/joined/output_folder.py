@@ -14,7 +14,7 @@ import shutil
 import stat
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -43,7 +43,7 @@ _CHUNK_BYTES: Final = 1 << 20
 Stream: TypeAlias = IO[bytes] | io.BufferedIOBase
 
 
-class _Entry(Struct, frozen=True):
+class FolderEntry(Struct, frozen=True):
     """``target``: of a link, relative to the folder. ``reason``: why an entry is skipped or unreadable."""
 
     path: bytes
@@ -98,7 +98,7 @@ def send(
                 return
         looks = look_between_checkpoints(folder, wait_for_step, is_wanted)
         for look in looks:
-            _write_line(writer, msgspec.json.encode(_describe(folder, look)))
+            _write_line(writer, msgspec.json.encode(describe_entry(folder, look)))
         _write_line(writer, b"")
         for index in msgspec.json.decode(_read_line(reader), type=list[int]):
             with looks[index].open() as source:
@@ -116,23 +116,23 @@ def _mark(folder: Path) -> Iterator[bytes]:
         yield os.fsencode(Path(name).name)
 
 
-def _describe(folder: Path, look: Look) -> _Entry:
+def describe_entry(folder: Path, look: Look) -> FolderEntry:
     if look.error:
-        return _Entry(look.name, kind="unreadable", reason=look.error)
+        return FolderEntry(look.name, kind="unreadable", reason=look.error)
     if stat.S_ISDIR(look.mode):
-        return _Entry(look.name, kind="folder")
+        return FolderEntry(look.name, kind="folder")
     if stat.S_ISLNK(look.mode):
         target = os.fsencode(os.path.relpath(os.path.realpath(look.path), folder))
         if _is_inner(target):
-            return _Entry(look.name, kind="link", target=target)
-        return _Entry(look.name, kind="skipped", reason=f"a link out of the folder, to {os.readlink(look.path)!r}")
+            return FolderEntry(look.name, kind="link", target=target)
+        return FolderEntry(look.name, kind="skipped", reason=f"a link out of the folder, to {os.readlink(look.path)!r}")
     if not stat.S_ISREG(look.mode):
-        return _Entry(look.name, kind="skipped", reason="not a regular file")
+        return FolderEntry(look.name, kind="skipped", reason="not a regular file")
     with look.open() as source:
         digest = _digest(source, look.size)
     if not look.is_valid():
-        raise OSError(f"{look.path} has changed")
-    return _Entry(look.name, look.size, look.modified, look.mode, digest)
+        raise OSError(f"{folder / os.fsdecode(look.name)} has changed")
+    return FolderEntry(look.name, look.size, look.modified, look.mode, digest)
 
 
 # The receiver
@@ -160,14 +160,31 @@ def receive(
     if is_shared:
         return Copy(frozenset(list_files(folder)), {}, f"{folder} is the same folder here")
     make_room()
-    entries = [msgspec.json.decode(line, type=_Entry) for line in iter(lambda: _read_line(reader), b"")]
+    entries = [msgspec.json.decode(line, type=FolderEntry) for line in iter(lambda: _read_line(reader), b"")]
+
+    def download(paths: Mapping[int, Path]) -> None:
+        _write_line(writer, msgspec.json.encode(list(paths)))
+        progress.expect(sum(entries[index].size for index in paths))
+        for index, path in paths.items():
+            receive_bytes(reader, path, entries[index].size, progress, entries[index].mode)
+
+    return fill(folder, entries, download, may_replace)
+
+
+def fill(
+    folder: Path,
+    entries: list[FolderEntry],
+    download: Callable[[Mapping[int, Path]], None],
+    may_replace: Callable[[bytes], bool] | None = None,
+) -> Copy:
+    """Add entries to a folder, as :func:`receive` does. ``download`` writes those with these indices to these paths."""
     incoming = _own_folder(folder / _INCOMING)
     new = {i: entry for i, entry in enumerate(entries) if not entry.reason and not _is_in_place(folder, entry)}
     wanted = [i for i, entry in new.items() if entry.kind == "file" and not _has(_staged(folder, entry), entry)]
-    _write_line(writer, msgspec.json.encode(wanted))
-    progress.expect(sum(entries[index].size for index in wanted))
-    for index in wanted:
-        _store(reader, _staged(folder, entries[index]), entries[index], progress)
+    download({index: _staged(folder, entries[index]) for index in wanted})
+    for entry in (entries[index] for index in wanted):
+        if not _has(_staged(folder, entry), entry):
+            raise OSError(f"{_inner_path(entry)} has changed while it was sent")
     aside = folder / REPLACED / f"{time.strftime('%Y%m%d-%H%M%S')}-{os.urandom(3).hex()}"
     for entry in sorted(new.values(), key=lambda entry: entry.kind == "link"):  # (some disks cannot have links)
         if may_replace is None or may_replace(entry.path):
@@ -191,7 +208,7 @@ def date_folders(folder: Path, files: Mapping[bytes, int]) -> None:
             os.utime(folder / os.fsdecode(name), ns=(times[name], times[name]), follow_symlinks=False)
 
 
-def _summarize(folder: Path, entries: list[_Entry], aside: Path) -> Copy:
+def _summarize(folder: Path, entries: list[FolderEntry], aside: Path) -> Copy:
     names = frozenset(entry.path for entry in entries if not entry.reason)
     summary = f"{folder} on this machine has a copy ({megabytes(sum(entry.size for entry in entries))})"
     if others := list_files(folder).keys() - names:
@@ -208,18 +225,18 @@ def _is_inner(name: bytes) -> bool:
     return not path.is_absolute() and not any(part == ".." or part.startswith(OWN) for part in path.parts)
 
 
-def _inner_path(entry: _Entry) -> Path:
+def _inner_path(entry: FolderEntry) -> Path:
     path = Path(os.fsdecode(entry.path))
     if not (path.parts and _is_inner(entry.path) and _is_inner(entry.target)):
         raise OSError(f"{str(path)!r} is not a file of the folder")
     return path
 
 
-def _link_text(entry: _Entry) -> str:
+def _link_text(entry: FolderEntry) -> str:
     return os.path.relpath(Path(os.fsdecode(entry.target)), _inner_path(entry).parent)
 
 
-def _staged(folder: Path, entry: _Entry) -> Path:
+def _staged(folder: Path, entry: FolderEntry) -> Path:
     return folder / _INCOMING / hashlib.sha256(entry.path).hexdigest()
 
 
@@ -230,7 +247,7 @@ def _own_folder(path: Path) -> Path:
     return path
 
 
-def _is_in_place(folder: Path, entry: _Entry) -> bool:
+def _is_in_place(folder: Path, entry: FolderEntry) -> bool:
     """What lies behind a link does not count, since the same copy may replace it."""
     inner = _inner_path(entry)
     if any((folder / parent).is_symlink() for parent in inner.parents[:-1]):
@@ -240,21 +257,14 @@ def _is_in_place(folder: Path, entry: _Entry) -> bool:
     return path.is_dir() if entry.kind == "folder" else _has(path, entry)
 
 
-def _has(path: Path, entry: _Entry) -> bool:
+def _has(path: Path, entry: FolderEntry) -> bool:
     if not path.is_file() or path.stat().st_size != entry.size:
         return False
     with path.open("rb") as source:
         return _digest(source, entry.size) == entry.digest
 
 
-def _store(reader: Stream, path: Path, entry: _Entry, progress: CopyProgress) -> None:
-    receive_bytes(reader, path, entry.size, progress, entry.mode)
-    os.utime(path, ns=(entry.modified, entry.modified))  # (scripts look for their newest checkpoint)
-    if not _has(path, entry):
-        raise OSError(f"{_inner_path(entry)} has changed while it was sent")
-
-
-def _put_in_place(folder: Path, entry: _Entry, aside: Path) -> None:
+def _put_in_place(folder: Path, entry: FolderEntry, aside: Path) -> None:
     inner = _inner_path(entry)
     _make_way(folder, inner, aside)
     if entry.kind == "folder":
@@ -262,6 +272,7 @@ def _put_in_place(folder: Path, entry: _Entry, aside: Path) -> None:
     elif entry.kind == "link":
         (folder / inner).symlink_to(_link_text(entry))
     else:
+        os.utime(_staged(folder, entry), ns=(entry.modified,) * 2)  # (scripts look for their newest checkpoint)
         _staged(folder, entry).rename(folder / inner)
 
 
@@ -301,31 +312,43 @@ def telling_failure(writer: Stream) -> Iterator[None]:
 
 
 def send_bytes(source: Stream, size: int, writer: Stream) -> None:
-    for chunk in _chunks(source, size):
+    send_chunks(read_chunks(source, size), writer)
+
+
+def send_chunks(chunks: Iterable[bytes], writer: Stream) -> None:
+    for chunk in chunks:
         writer.write(b"%d\n" % len(chunk) + chunk)
     writer.flush()
 
 
 def receive_bytes(reader: Stream, path: Path, size: int, progress: CopyProgress, mode: int = 0o600) -> None:
+    write_file(path, progress.count(receive_chunks(reader, size)), mode)
+
+
+def receive_chunks(reader: Stream, size: int) -> Iterator[bytes]:
+    while size > 0:
+        if not (length := _read_line(reader)).isdigit():
+            raise OSError("the sender has another version of Stretto")
+        yield from read_chunks(reader, int(length))
+        size -= int(length)
+
+
+def write_file(path: Path, chunks: Iterable[bytes], mode: int = 0o600) -> None:
     path.unlink(missing_ok=True)
     with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode & 0o777), "wb") as target:
-        while target.tell() < size:
-            if not (length := _read_line(reader)).isdigit():
-                raise OSError("the sender has another version of Stretto")
-            target.writelines(_chunks(reader, int(length)))
-            progress.advance(int(length))
+        target.writelines(chunks)
         target.flush()
         os.fsync(target.fileno())
 
 
 def _digest(source: Stream, size: int) -> str:
     digest = hashlib.sha256()
-    for chunk in _chunks(source, size):
+    for chunk in read_chunks(source, size):
         digest.update(chunk)
     return digest.hexdigest()
 
 
-def _chunks(source: Stream, size: int) -> Iterator[bytes]:
+def read_chunks(source: Stream, size: int) -> Iterator[bytes]:
     while size > 0:
         if not (chunk := source.read(min(size, _CHUNK_BYTES))):
             raise ConnectionError("a file has ended early")

@@ -77,7 +77,7 @@ def test_inner_links_and_empty_folders_arrive_and_the_rest_is_named(tmp_path):
 @pytest.mark.parametrize("target", [b"../x", b"/x"])
 def test_a_sender_cannot_make_a_link_out_of_the_folder(tmp_path, target):
     with pytest.raises(OSError, match="not a file of"):
-        receive(tmp_path, msgspec.json.encode(output_folder._Entry(b"x", kind="link", target=target)))
+        receive(tmp_path, msgspec.json.encode(output_folder.FolderEntry(b"x", kind="link", target=target)))
 
 
 def change_during_checksums(monkeypatch, folder, files):
@@ -111,7 +111,7 @@ def test_a_long_copy_shows_its_progress(monkeypatch):
     lines = queue.Queue()
     progress = CopyProgress("fetching", lines.put)
     progress.expect(8_000_000)
-    progress.advance(2_000_000)
+    list(progress.count([bytes(2_000_000)]))
     with progress:
         assert lines.get(timeout=60).startswith("fetching: 2.0 MB of 8.0 MB")
 
@@ -126,7 +126,7 @@ def test_a_shared_folder_is_left_alone(tmp_path):
     [("../x", b"xx", "not a file of"), ("x", b"2\nx", "ended early"), ("x", b"2\nxx", "changed")],
 )
 def test_a_file_that_is_misplaced_or_incomplete_or_changed_does_not_appear(tmp_path, path, data, error):
-    entry = msgspec.json.encode(output_folder._Entry(path.encode(), 2, 0, 0o600, "another digest"))
+    entry = msgspec.json.encode(output_folder.FolderEntry(path.encode(), 2, 0, 0o600, "another digest"))
     with pytest.raises(OSError, match=error):
         receive(tmp_path / "b", entry, data)
     assert not list(tmp_path.rglob("x"))

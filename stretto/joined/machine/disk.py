@@ -16,6 +16,7 @@ from stretto.errors import DataError, UsageError
 from stretto.hooks.leader_messages import TrainingHistory
 from stretto.hooks.shared.checkpoints import list_whole, step_of
 from stretto.joined.launch import Launch
+from stretto.joined.machine.backup import FoundBackup, MachineBackup
 from stretto.joined.machine.host import ThisHost
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.model import Model
@@ -30,6 +31,7 @@ from stretto.joined.protocol.ports import Group, Script
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Status
 from stretto.joined.protocol.sync import sync_mode_of
+from stretto.joined.result.places import folder_of
 from stretto.joined.saved_run import SavedRun, read_run, write_run
 from stretto.launch.hosts.launcher import new_name
 from stretto.launch.hosts.run import Job
@@ -56,6 +58,7 @@ class ThisDisk(Disk):
         self.is_stopping = False
         self._saver = Saver(self._folder.saved_state, self._snapshot_if_better) if self._folder else None
         self._result = MachineResult(launch, host, group, self._folder, self._say)
+        self._backup = MachineBackup(launch, host, self._folder) if self._folder else None
         self._names: dict[str, str] = {}
         self._machine: int | None = None
         self._kept_as = ""
@@ -67,6 +70,8 @@ class ThisDisk(Disk):
         self._kept.close()
         if self._saver is not None:
             self._saver.close(saves=not self._kept_as)
+        if self._backup is not None:
+            self._backup.close(saves=not self._kept_as)
 
     def _say(self, text: str) -> None:
         if self._host.speaks_for_all or self._group.labels[0] == self._group.label:
@@ -105,6 +110,8 @@ class ThisDisk(Disk):
         return None if is_recent and self._folder is not None and self._folder.has_saved_state else saved
 
     def on_statuses(self, statuses: Sequence[Status], state: RunState) -> None:
+        if self._backup is not None:
+            self._backup.leads = self._machine is not None and self._machine == state.leader
         others = {s.machine: s.label for s in statuses if s.machine is not None and s.label != self._group.label}
         order = sorted(others, key=lambda machine: seniority(machine, state, self._model.config))
         if self._host.script is not None:
@@ -132,7 +139,7 @@ class ThisDisk(Disk):
 
     def find_saved(self) -> Saved | None:
         paths = self._find_files()
-        own = self._read_first(paths)
+        own = self._restore_if_later(self._read_first(paths))
         self._found = self._model.fetch_saved(self._group, own)
         if self._found is None:
             if any(gather(self._group, bool(paths), bool).values()):
@@ -141,7 +148,9 @@ class ThisDisk(Disk):
                     "with --resume. To start anew, or from the script's own checkpoint, repeat the command without it"
                 )
             if self._launch.resumes:
-                raise UsageError(f"no machine has a saved state of {self._launch.resumes[0]}; leave --resume out")
+                raise UsageError(
+                    f"no machine has a saved state or a backup of {self._launch.resumes[0]}; leave --resume out"
+                )
             self._result.begin()
             return None
         header = self._found.header
@@ -155,6 +164,29 @@ class ThisDisk(Disk):
         if source.label != self._group.label and (own is None or header.config.shares_steps):
             self._resume_source = source
         return Saved(header.config, header.state, self._machine, header.is_complete)
+
+    def _restore_if_later(self, own: SavedRun | None) -> SavedRun | None:
+        """If a backup is later than all saved states, one machine restores it, and the others forget theirs."""
+        if self._backup is None or self._folder is None:
+            return own
+        saved = max(gather(self._group, own.header.state.global_step if own else -1, int).values())
+        found = self._backup.find(is_needed=saved < 0)
+        steps = gather(self._group, found.backup.global_step if found else -1, int)
+        source = max(sorted(steps), key=steps.__getitem__)
+        if steps[source] > saved:
+            own = self._restore(found, self._folder) if found and source == self._group.label else None
+        return own
+
+    def _restore(self, found: FoundBackup, place: RunFolder) -> SavedRun:
+        machine = self._group.label % self._launch.machines
+        output = folder_of(self._launch, machine)
+        self._result.take_back(output)
+        path = place.backup / "restored.safetensors"  # (its header names the folders of another machine)
+        path.parent.mkdir(exist_ok=True)
+        found.restore(path, output if self._launch.output else None)
+        saved = read_run(path)
+        path.unlink()
+        return SavedRun(replace(saved.header, machine=machine), saved.tensors)
 
     def _find_newest_files(self, own: SavedRun | None) -> Status:
         """The scripts must all load the same checkpoint."""

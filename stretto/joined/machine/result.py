@@ -139,10 +139,10 @@ class MachineResult:
             if self._fetching.is_alive():
                 return False
         self._fetching = None
-        self._take_back(folder_of(self._launch, machine))
+        self.take_back(folder_of(self._launch, machine))
         return True
 
-    def _take_back(self, folder: Path) -> None:
+    def take_back(self, folder: Path) -> None:
         if self._place is not None and self._launch.output:
             with _explaining(folder):
                 _tell(handover.take_back(folder, (self._place.name, *self._launch.resumes)))
@@ -150,7 +150,7 @@ class MachineResult:
     def _catch_up(self, service: FileService, machine: int) -> None:
         folder = folder_of(self._launch, machine)
         try:
-            copy = service.fetch(lambda: self._source, folder, lambda: self._take_back(folder))
+            copy = service.fetch(lambda: self._source, folder, lambda: self.take_back(folder))
             if self._place is not None:  # (a folder that the leader shares has not been taken yet)
                 save_owner(folder, replace(load_owner(folder), run=self._place.name))
         except (OSError, StrettoError) as e:

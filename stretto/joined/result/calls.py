@@ -7,17 +7,20 @@ import tempfile
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
 from stretto.joined import output_folder
+from stretto.joined.backup.store import Backup, BackupStore, ReadFile
+from stretto.joined.backup.transfer import request_file, serve_files
 from stretto.joined.copy_progress import CopyProgress
 from stretto.joined.launcher import say
 from stretto.joined.output_folder import Copy, Stream
 from stretto.joined.result import remote
-from stretto.joined.result.remote import Ask, Offer, Request, SendFile, SendFolder, Weights
+from stretto.joined.result.remote import Ask, Offer, Request, SendBackup, SendFile, SendFolder, TakeBackup, Weights
 from stretto.launch.hosts import ssh
 from stretto.launch.hosts.run import Run
 from stretto.launch.hosts.ssh import HostError
@@ -37,6 +40,12 @@ class Hosts:
     def __init__(self, run: Run, command: str | None) -> None:
         self.run = run
         self.command = command or run.ssh
+        self._processes: set[subprocess.Popen[bytes]] = set()
+
+    def interrupt(self) -> None:
+        """Let the calls of other threads fail."""
+        for process in list(self._processes):
+            process.kill()
 
     def ask(self, index: int, request: Request, kind: Any) -> Any:
         with self._call(index, request, _ANSWER_SECONDS) as (reader, _):
@@ -79,6 +88,18 @@ class Hosts:
                 staged.unlink(missing_ok=True)
 
     @contextmanager
+    def open_backup(self, request: SendBackup) -> Iterator[tuple[Backup | None, ReadFile]]:
+        with self._call(request.index, request) as (reader, writer):
+            backup = msgspec.json.decode(output_folder.read_greeting(reader), type=Backup | None)
+            yield backup, partial(request_file, reader, writer)
+
+    def send_backup(self, index: int, backup: Backup, store: BackupStore) -> None:
+        progress = CopyProgress(f"sending the backup to {self.run.hosts[index].name}", say)
+        progress.expect(sum(entry.size for entry in backup.files.values()))
+        with progress, self._call(index, TakeBackup(self.run.name, index, backup)) as (reader, writer):
+            serve_files(backup, lambda entry: progress.count(store.read(entry)), reader, writer)
+
+    @contextmanager
     def _call(self, index: int, request: Request, seconds: float | None = None) -> Iterator[tuple[Stream, Stream]]:
         name = self.run.hosts[index].name
         try:
@@ -97,6 +118,7 @@ class Hosts:
         with tempfile.TemporaryFile() as errors:
             process = subprocess.Popen(self._words(index), stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors)
             assert process.stdin is not None and process.stdout is not None
+            self._processes.add(process)
             try:
                 with process.stdout, _deadline(seconds, process.kill):
                     yield process.stdout, process.stdin
@@ -106,6 +128,7 @@ class Hosts:
                 raise ssh.explain(name, code, errors.read().decode(errors="replace") or str(e)) from e
             finally:
                 _end(process)
+                self._processes.remove(process)
 
     def _words(self, index: int) -> list[str]:
         host = self.run.hosts[index]

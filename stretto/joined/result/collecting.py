@@ -53,7 +53,11 @@ def collect(run: Run, command: str | None, destination: Path | None = None) -> b
         if _is_home(ticket) and destination in (None, Path(ticket.destination)):
             say(f"the result of {run.name} is in {ticket.destination}")
             return True
-        return _Collector(Hosts(run, command), destination).collect()
+        has_model = _Collector(Hosts(run, command), destination).collect()
+        if load_ticket(run.name).is_whole or RunFolder(run.name, None).final_weights.exists():
+            for name in (run.name, *run.job.resumes):
+                RunFolder(name, None).remove_backup()
+        return has_model
 
 
 @contextmanager

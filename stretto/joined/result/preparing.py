@@ -72,6 +72,7 @@ def prepare(run: Run, destination: Path | None, *, copies: bool) -> None:
             _copy_inputs(hosts, own, destination, at_home)
         for_all(lambda index: _create_folders(hosts, index, surveys[index]), surveys)
     RunFolder(run.name, None).is_open = True
+    RunFolder(run.name, None).write_note("origin", ascii(os.getcwd()), lasts=True)
 
 
 def check_added(run: Run, added: tuple[Host, ...], command: str | None) -> None:

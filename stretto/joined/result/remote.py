@@ -1,25 +1,30 @@
-"""The program that ssh runs on a host for one request about a result."""
+"""The program that ssh runs on a host for one request about a result or a backup."""
 
 from __future__ import annotations
 
-import json
 import os
 import sys
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TypeAlias
 
 import msgspec
 from msgspec import Struct
 
-from stretto.errors import UsageError
+from stretto.errors import DataError, UsageError
 from stretto.joined import output_folder
+from stretto.joined.backup.source import BackupSource, StepNote
+from stretto.joined.backup.store import Backup, BackupStore
+from stretto.joined.backup.transfer import request_file, serve_files
+from stretto.joined.launch import Launch
 from stretto.joined.output_files import in_both, list_files
 from stretto.joined.output_folder import Stream
 from stretto.joined.result import handover
 from stretto.joined.result.places import check_place
 from stretto.joined.result.records import Holding, load_holding, load_owner
-from stretto.launch.hosts.run_folder import RunFolder
+from stretto.joined.saved_format import read_header
+from stretto.launch.hosts.run_folder import RunFolder, host_folders
 
 
 class Inspect(Struct, frozen=True, tag=True):
@@ -61,7 +66,31 @@ class SendFile(Struct, frozen=True, tag=True):
     path: str
 
 
-Request: TypeAlias = Inspect | Take | CreateFolders | Ask | SendFolder | SendFile
+class SendBackup(Struct, frozen=True, tag=True):
+    """The answer is a ``Backup``, whose files can be requested, or None. Only the last one may be of any machine."""
+
+    run: str
+    index: int
+    launch: Launch
+    previous: Backup | None
+    is_last: bool
+
+
+class TakeBackup(Struct, frozen=True, tag=True):
+    """The host requests the files, and keeps them for the start of this run."""
+
+    run: str
+    index: int
+    backup: Backup
+
+
+class AskStep(Struct, frozen=True, tag=True):
+    """The answer is the latest step that the host has saved of these runs, or -1."""
+
+    runs: tuple[str, ...]
+
+
+Request: TypeAlias = Inspect | Take | CreateFolders | Ask | SendFolder | SendFile | SendBackup | TakeBackup | AskStep
 
 
 class Weights(Struct, frozen=True, order=True):
@@ -115,6 +144,40 @@ def serve(reader: Stream, writer: Stream) -> None:
                 with open(request.path, "rb") as file:  # (it stays as it is when a later save replaces it)
                     answer(size := os.fstat(file.fileno()).st_size)
                     output_folder.send_bytes(file, size, writer)
+            case SendBackup():
+                _send_backup(request, reader, writer)
+            case TakeBackup():
+                _take_backup(request, reader, writer)
+            case AskStep():
+                answer(_find_saved_step(request.runs))
+
+
+def _send_backup(request: SendBackup, reader: Stream, writer: Stream) -> None:
+    place = RunFolder(request.run, request.index)
+    with BackupSource(request.launch, place, request.previous) as source:
+        backup = source.take() if request.is_last or StepNote(place).read() is not None else None
+        output_folder.greet(writer, msgspec.json.encode(backup))
+        if backup is not None:
+            serve_files(backup, source.read, reader, writer)
+
+
+def _take_backup(request: TakeBackup, reader: Stream, writer: Stream) -> None:
+    place = RunFolder(request.run, request.index)
+    place.create()
+    try:
+        BackupStore(place.backup).add(request.backup, partial(request_file, reader, writer))
+    except DataError as e:
+        place.remove_backup()
+        raise OSError(str(e)) from e
+    output_folder.greet(writer, b"")
+
+
+def _find_saved_step(runs: tuple[str, ...]) -> int:
+    steps = [-1]
+    for place in (place for run in runs for place in host_folders(run).values()):
+        with suppress(OSError):
+            steps.append(read_header(place.saved_state).state.global_step)
+    return max(steps)
 
 
 def _inspect(request: Inspect) -> handover.Survey | str:
@@ -158,13 +221,9 @@ def _holding_by_note(run: str, place: RunFolder) -> Holding | None:
 
 
 def _find_weights(place: RunFolder) -> Weights | None:
-    """Only the header is read, which needs no PyTorch."""
     for path in (place.final_weights, place.saved_state):
-        with suppress(OSError, ValueError, KeyError, TypeError), path.open("rb") as file:
-            size = os.fstat(file.fileno()).st_size
-            metadata = json.loads(file.read(min(size, int.from_bytes(file.read(8), "little"))))["__metadata__"]
-            steps = json.loads(metadata["header"])["state"]["steps"]
-            return Weights(path == place.final_weights, steps, size, str(path))
+        with suppress(OSError):
+            return Weights(path == place.final_weights, read_header(path).state.steps, path.stat().st_size, str(path))
     return None
 
 

@@ -9,12 +9,14 @@
     saved.safetensors   under ``stretto join``: the state of the training
     final.safetensors   takes its place when the training has finished: the final weights
     holding.json    what the host has of the result
+    stepped         on the leader, while its script trains: a time after which that has made a step
+    backup/         what a launcher has sent for a resume
     terminal        held by the command that shows the output of an invited machine
 
 and the notes that :data:`Note` lists.
 
 Hosts may share a home folder, so each has its own number. A launcher keeps ``run.json`` in ``RUN/launcher``,
-with ``ticket.json``, the lock ``fetch``, and the final weights that it has fetched.
+with ``ticket.json``, the locks ``fetch`` and ``keep``, and the backup and the final weights that it has fetched.
 See :mod:`stretto.joined.result.records`.
 """
 
@@ -47,6 +49,7 @@ KEPT_STATES: Final = 3
 """Number of earlier runs that keep their saved states, and of those that keep their final weights."""
 _SAVED_STATE: Final = "saved.safetensors"
 _FINAL_WEIGHTS: Final = "final.safetensors"
+_BACKUP: Final = "backup"
 RUN_VARIABLE: Final = "STRETTO_RUN_NAME"
 """Tells a machine process of ``stretto join`` in which run's folder it saves."""
 FIND_RUNS: Final = 'cat "${XDG_STATE_HOME:-$HOME/.local/state}"/stretto/hosts/*/*/run.json 2>/dev/null; true'
@@ -55,11 +58,12 @@ _BLOCK_BYTES: Final = 1 << 20
 _LINE: Final = re.compile(r"([0-9-]{10}T[0-9:.]{12}\+00:00) (out|err|cause) (.*)", re.DOTALL)
 
 Stream: TypeAlias = Literal["output.log", "events.jsonl"]
-Note: TypeAlias = Literal["pid", "identity", "bar", "exit", "relays", "successor", "result", "copy", "open"]
+Note: TypeAlias = Literal["pid", "identity", "bar", "exit", "relays", "successor", "result", "copy", "open", "origin"]
 """``pid``: of the supervisor. On an invited machine, ``identity``: that of its host; ``bar``: the unfinished line of
 its command; ``exit``: the code with which it has left the run; ``relays``: its supervisor stays for the others;
 ``successor``: the run that has taken over its invitation. Under ``stretto join``, ``result``: this host has made the
-final model; ``copy``: it can supply that model; ``open``: the user has yet to get the result.
+final model; ``copy``: it can supply that model; ``open``: the user has yet to get the result;
+``origin``: the working folder of the launcher.
 """
 
 
@@ -180,6 +184,18 @@ class RunFolder:
     @property
     def ticket(self) -> Path:
         return self.path / "ticket.json"
+
+    @property
+    def backup(self) -> Path:
+        return self.path / _BACKUP
+
+    def remove_backup(self) -> None:
+        shutil.rmtree(self.backup, ignore_errors=True)
+
+    @property
+    def is_backed_up(self) -> bool:
+        """Whether a launcher is attached that renews the backup."""
+        return self._is_locked("keep")
 
     def forget_result(self) -> None:
         for path in (self.holding, self.path / "result", self.path / "copy"):
@@ -312,7 +328,8 @@ def may_be_running(run: Run) -> bool:
 def remove_old_runs(but: Container[str] = ()) -> None:
     """Runs that fail at once must not push out a model, so those with weights or with an open result stay."""
     remove_old_weights(but)
-    needed = saved_states().keys() | final_weights().keys()
+    _remove_old_backups(but)
+    needed = saved_states().keys() | final_weights().keys() | _find_by_run(_BACKUP).keys()
     for run in [run for run in known_runs() if run.name not in but and not may_be_running(run)][KEPT:]:
         is_awaited = run.outcome is not None and run.outcome.kind == "finished" and RunFolder(run.name, None).is_open
         if run.name not in needed and not is_awaited:
@@ -328,6 +345,14 @@ def remove_old_weights(but: Container[str] = ()) -> None:
                 with contextlib.suppress(OSError):  # (a run of --local has nothing else)
                     path.parent.rmdir()
                     path.parent.parent.rmdir()
+
+
+def _remove_old_backups(but: Container[str]) -> None:
+    backups = _find_by_run(_BACKUP)
+    idle = [name for name in backups if name not in but and not RunFolder(name, None).is_backed_up]
+    for name in sorted(idle, reverse=True)[KEPT_STATES:]:
+        for path in backups[name]:
+            shutil.rmtree(path, ignore_errors=True)
 
 
 def _remove_weights(file: Path) -> None:

@@ -1,0 +1,165 @@
+"""The backup of one run, in a folder or a bucket.
+
+    files/DIGEST-RANDOM     the content of a file, which later backups reuse
+    NUMBER-RANDOM.json      a :class:`Backup`, which is written after its files
+
+Nothing is overwritten, and a backup counts only if all its files have their sizes. So a writer may die at any moment.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import secrets
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, TypeAlias
+
+import msgspec
+from msgspec import Struct
+
+from stretto.checkpoint.filesystem import open_file_system
+from stretto.checkpoint.retries import StoreFailure
+from stretto.errors import DataError
+from stretto.hooks.settings import Options
+from stretto.joined.output_folder import FolderEntry, read_chunks
+
+_FILES: Final = "files"
+_MANIFEST: Final = re.compile(r"\d+-[0-9a-f]+\.json")
+
+ReadFile: TypeAlias = Callable[[FolderEntry], Iterable[bytes]]
+
+
+class Backup(Struct, frozen=True, kw_only=True):
+    """Later releases must read it, so only fields with defaults may be added.
+
+    Attributes:
+        number: counts the backups of the run.
+        begun, wall: when the first backup and this one were taken, in seconds since 1970.
+        traffic: the bytes that were sent for all of them.
+        state, output: the saved run, and the entries of the output folder.
+        gaps: sentences about what it lacks.
+        options, machines, folder, command: what a resume must know. See :func:`hash_command`.
+    """
+
+    run: str
+    number: int
+    global_step: int
+    begun: float
+    wall: float
+    traffic: int = 0
+    state: FolderEntry
+    output: list[FolderEntry]
+    gaps: tuple[str, ...] = ()
+    options: Options
+    machines: int
+    folder: str
+    command: str
+
+    @property
+    def files(self) -> dict[str, FolderEntry]:
+        """By their digests."""
+        return {entry.digest: entry for entry in (*self.output, self.state) if entry.size}
+
+
+def hash_command(command: Sequence[str], run: str) -> str:
+    """A command may contain a password, so a backup has only its hash."""
+    return hashlib.pbkdf2_hmac("sha256", os.fsencode("\0".join(command)), run.encode(), 50_000).hex()
+
+
+class BackupStore:
+    """Each failure is a ``StrettoError``."""
+
+    def __init__(self, location: str | Path) -> None:
+        self._system = open_file_system(location)
+        self._names: dict[tuple[str, int], str] = {}
+
+    @classmethod
+    def in_bucket(cls, url: str, run: str) -> BackupStore:
+        return cls(f"{url}/{run}")
+
+    def __str__(self) -> str:
+        return str(self._system)
+
+    def check_writable(self) -> None:
+        name = f"probe-{secrets.token_hex(4)}"
+        self._system.write(name, [b"probe"])
+        self._system.remove(name)
+
+    def find(self) -> Backup | None:
+        """Return the newest whole backup."""
+        while True:
+            manifests = self._read_manifests()
+            whole = [one for one in manifests.values() if one is not None and not self.find_missing(one)]
+            if whole or self._list_manifests() == manifests.keys():  # (otherwise a writer has just replaced it)
+                return max(whole, key=lambda one: (one.number, one.global_step), default=None)
+
+    def _list_manifests(self) -> set[str]:
+        return set(filter(_MANIFEST.fullmatch, self._system.list_folder("")))
+
+    def _read_manifests(self) -> dict[str, Backup | None]:
+        return {name: self._read_manifest(name) for name in self._list_manifests()}
+
+    def _read_manifest(self, name: str) -> Backup | None:
+        try:
+            with self._system.open(name) as file:
+                text = file.read()
+            return msgspec.json.decode(text, type=Backup)
+        except StoreFailure:
+            raise
+        except (DataError, msgspec.MsgspecError):
+            return None
+
+    def find_missing(self, backup: Backup) -> list[FolderEntry]:
+        listed = self._system.list_folder(_FILES)
+        self._names = {(name.partition("-")[0], size): name for name, size in listed.items()}
+        return [entry for entry in backup.files.values() if (entry.digest, entry.size) not in self._names]
+
+    def read(self, entry: FolderEntry) -> Iterator[bytes]:
+        """Yield a file of the backup that was found last."""
+        if entry.size:
+            with self._system.open(f"{_FILES}/{self._names[entry.digest, entry.size]}") as file:
+                yield from _checked(entry, read_chunks(file, entry.size), f"is damaged in {self}")
+
+    def add(self, backup: Backup, read: ReadFile) -> None:
+        """Only the files that the store lacks are read."""
+        for entry in self.find_missing(backup):
+            chunks = _checked(entry, read(entry), "has changed while it was copied")
+            self._system.write(f"{_FILES}/{entry.digest}-{secrets.token_hex(4)}", chunks)
+        self._system.write(f"{backup.number}-{secrets.token_hex(4)}.json", [msgspec.json.encode(backup)])
+        if self.find_missing(backup):
+            raise DataError(f"files in {self} were deleted during the backup")
+
+    def prune(self, coming: Backup | None = None) -> None:
+        """Delete what neither the newest whole backup nor the ``coming`` one needs. Only one writer may do that."""
+        newest = self.find()
+        for name, backup in self._read_manifests().items():
+            if backup is None or backup != newest:
+                self._system.remove(name)
+        needed = {(entry.digest, entry.size) for one in (newest, coming) if one for entry in one.files.values()}
+        for name, size in self._system.list_folder(_FILES).items():
+            if (name.partition("-")[0], size) not in needed:
+                self._system.remove(f"{_FILES}/{name}")
+        with suppress(StoreFailure):  # (that needs a permission of its own)
+            self._system.abort_uploads(lambda _: True)
+
+    def clear(self) -> None:
+        for name in (*self._list_manifests(), _FILES):
+            self._system.remove(name)
+
+
+def _checked(entry: FolderEntry, chunks: Iterable[bytes], flaw: str) -> Iterator[bytes]:
+    """The last chunk is held back until the checksum is known, so that a wrong file never has the right size."""
+    digest = hashlib.sha256()
+    held = b""
+    try:
+        for chunk in chunks:
+            yield held
+            digest.update(held := chunk)
+    except OSError as e:
+        raise DataError(f"cannot read {os.fsdecode(entry.path)}: {e}") from e
+    if digest.hexdigest() != entry.digest:
+        raise DataError(f"{os.fsdecode(entry.path)} {flaw}")
+    yield held

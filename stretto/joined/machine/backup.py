@@ -1,0 +1,182 @@
+"""What a machine process does for the backup: it shows its steps, writes to the bucket, and restores a backup."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import threading
+import time
+from collections.abc import Mapping
+from itertools import islice
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from stretto.core.logging import logger
+from stretto.core.redaction import redact
+from stretto.errors import DataError, StrettoError, UsageError
+from stretto.joined import output_folder
+from stretto.joined.backup.keeper import BackupKeeper, describe_backup
+from stretto.joined.backup.secret_files import SecretFinder
+from stretto.joined.backup.source import BackupSource, StepNote
+from stretto.joined.backup.store import Backup, BackupStore
+from stretto.joined.copy_progress import CopyProgress
+from stretto.joined.launch import Launch
+from stretto.joined.machine.host import ThisHost
+from stretto.launch.hosts.programs import terminal_environment
+from stretto.launch.hosts.run_folder import RunFolder
+
+_POLL_SECONDS: Final = 0.2
+_NOTICE_SECONDS: Final = 3.0
+_LAST_SECONDS: Final = 120.0
+"""How long a stopped machine waits for its last backup."""
+_OF_STORES: Final = re.compile(r"(AWS|AZURE|FSSPEC|GCSFS|GOOGLE|HF|OSS)_.*|.*_proxy", re.IGNORECASE)
+
+
+class FoundBackup(NamedTuple):
+    store: BackupStore
+    backup: Backup
+
+    def restore(self, state: Path, output: Path | None) -> None:
+        """Write the saved state to a file, and add the script's files to a folder."""
+        entries = self.backup.output
+        progress = CopyProgress("restoring the backup", logger.info)
+        progress.expect(sum(entry.size for entry in (self.backup.state, *entries)))
+
+        def download(paths: Mapping[int, Path]) -> None:
+            for index, path in paths.items():
+                output_folder.write_file(path, progress.count(self.store.read(entries[index])), entries[index].mode)
+
+        try:
+            with progress:
+                if output is not None:
+                    output_folder.fill(output, entries, download)
+                output_folder.write_file(state, progress.count(self.store.read(self.backup.state)))
+        except OSError as e:
+            raise DataError(f"this machine cannot restore the backup ({e}); correct that, and resume again") from e
+        logger.info(
+            f"the backup of {self.backup.run} is restored, with the work up to step {self.backup.global_step:,}"
+        )
+        for gap in self.backup.gaps:
+            logger.warning(f"that backup is partial: {gap}")
+
+
+class MachineBackup:
+    """Works in threads, for which no step and no round waits.
+
+    Attributes:
+        leads: whether this machine is the leader.
+    """
+
+    def __init__(self, launch: Launch, host: ThisHost, place: RunFolder) -> None:
+        self._launch = launch
+        self._host = host
+        self._place = place
+        self._note = StepNote(place)
+        self._note.remove()
+        self.leads = False
+        self._closed = threading.Event()
+        self._saves = False
+        self._superseded = list(launch.resumes)
+        self._environ = _load_credentials(launch)
+        self._threads = [threading.Thread(target=self._show_steps, name="stretto steps", daemon=True)]
+        if launch.bucket:
+            self._threads.append(threading.Thread(target=self._keep, name="stretto backup", daemon=True))
+        for thread in self._threads:
+            thread.start()
+
+    def close(self, *, saves: bool) -> None:
+        """Any thread may call it."""
+        if self._place.has_saved_state or not saves:
+            self._place.remove_backup()
+        self._saves = saves
+        self._closed.set()
+        for thread in self._threads if saves else self._threads[:1]:
+            thread.join(_NOTICE_SECONDS)
+            if thread.is_alive():
+                logger.info("writing a last backup; stop again to skip it")
+            thread.join(_LAST_SECONDS)
+            if thread.is_alive():
+                logger.warning(f"the last backup takes over {_LAST_SECONDS:g} s, so the bucket keeps the one before")
+
+    def find(self, *, is_needed: bool) -> FoundBackup | None:
+        """Return the latest backup that this machine can read.
+
+        Args:
+            is_needed: false if a machine has a saved state. Then the run goes on while the bucket is down.
+        """
+        stores = [BackupStore(self._place.backup)]
+        found = [FoundBackup(store, backup) for store in stores if (backup := store.find())]
+        try:
+            found += self._search_buckets()
+        except StrettoError as e:
+            if is_needed:
+                raise UsageError(
+                    f"--backup: {e}. Each machine needs the credentials, and the package for this kind of URL in "
+                    f"{sys.executable}"
+                ) from None
+            logger.warning(f"the run continues from what its machines have saved, without a look at the backup: {e}")
+        return max(found, key=lambda one: one.backup.global_step, default=None)
+
+    def _search_buckets(self) -> list[FoundBackup]:
+        if self._launch.bucket:
+            BackupStore.in_bucket(self._launch.bucket, self._place.name).check_writable()
+        urls = {self._launch.bucket, self._launch.former_bucket} - {""}
+        stores = (BackupStore.in_bucket(url, run) for run in (self._place.name, *self._launch.resumes) for url in urls)
+        return list(islice((FoundBackup(store, backup) for store in stores if (backup := store.find())), 1))
+
+    def _show_steps(self) -> None:
+        last: int | None = None
+        seen_at = 0.0
+        while not self._closed.wait(_POLL_SECONDS):
+            now = time.time()
+            script = self._host.script
+            if not self.leads or script is None or script.exit_code is not None:
+                self._note.remove()
+                last = None
+                continue
+            step = script.global_step
+            if last is not None and step > last:
+                self._note.write(seen_at)
+            last = step
+            seen_at = now
+        self._note.remove()
+
+    def _keep(self) -> None:
+        where = f"in {redact(self._launch.bucket)}"
+        keeper = BackupKeeper(where, self._launch.backup_limit, logger.info)
+        while not self._closed.wait(_POLL_SECONDS):
+            if keeper.is_due and self._note.read() is not None and self._place.has_saved_state:
+                self._upload(keeper, is_last=False)
+                keeper.pause()
+        if self._saves and self.leads and (backup := self._upload(keeper, is_last=True)) is not None:
+            logger.info(describe_backup(backup, where))
+
+    def _upload(self, keeper: BackupKeeper, *, is_last: bool) -> Backup | None:
+        """Return what the bucket has afterward, unless it fails."""
+        run = self._place.load()
+        finder = SecretFinder((run.secret, run.invitation) if run else (), self._environ, self._launch.command)
+        try:
+            store = BackupStore.in_bucket(self._launch.bucket, self._place.name)
+            with BackupSource(self._launch, self._place, store.find(), finder.has_secret) as source:
+                backup = source.take()
+                if backup and keeper.write(store, backup, source.read, is_last=is_last, may_prune=self._may_prune):
+                    while self._superseded and self._may_prune():
+                        BackupStore.in_bucket(self._launch.bucket, self._superseded.pop()).clear()
+            return store.find()
+        except (OSError, StrettoError) as e:
+            keeper.on_failure(str(e), is_last=is_last)
+            return None
+
+    def _may_prune(self) -> bool:
+        """The next leader may be writing already."""
+        return self.leads and not self._closed.is_set()
+
+
+def _load_credentials(launch: Launch) -> dict[str, str]:
+    """Give this process the variables of the user's terminal that clients of stores read. Return all its variables."""
+    if launch.is_invited or not (launch.bucket or launch.former_bucket):
+        return dict(os.environ)
+    environ = terminal_environment(os.environ)[0]
+    os.environ.update({name: value for name, value in environ.items() if _OF_STORES.fullmatch(name)})
+    return environ
