@@ -30,6 +30,7 @@ nav:
       - details/joined-history.md
       - details/joined-model.md
       - details/joined-runs.md
+      - details/joined-backups.md
       - details/joined-programs.md
       - details/joined-simulation.md
   - Scripts that call Stretto:

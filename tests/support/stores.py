@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import signal
@@ -154,6 +155,37 @@ def s3_server(folder: Path, bucket: str) -> Iterator[None]:
     try:
         urllib.request.urlopen(urllib.request.Request(f"{server.address}/{bucket}", method="PUT")).close()
         yield
+    finally:
+        server.kill()
+
+
+@contextmanager
+def seaweedfs(folder: Path, bucket: str) -> Iterator[dict[str, str]]:
+    """Run a real S3 server with an empty bucket, and yield the variables of its clients.
+
+    Only in a network namespace of its own (:mod:`support.network_namespaces`).
+    """
+    if (binary := shutil.which("weed")) is None:
+        pytest.skip("no SeaweedFS is installed: put weed on PATH, from conda-forge's package seaweedfs")
+    folder.mkdir()
+    keys = {"accessKey": "test", "secretKey": "the-key-of-the-test-bucket"}
+    user = {"name": "test", "credentials": [keys], "actions": ["Admin", "Read", "List", "Write"]}
+    (folder / "s3.json").write_text(json.dumps({"identities": [user]}))
+    options = [f"-dir={folder}", "-ip=127.0.0.1", "-master.volumeSizeLimitMB=256", "-volume.max=32"]
+    command = [binary, "server", *options, "-s3", f"-s3.config={folder}/s3.json"]
+    server = Server(command, "http://127.0.0.1:8333", folder / "log").start()
+    variables = {
+        "AWS_ENDPOINT_URL": server.address,
+        "AWS_ACCESS_KEY_ID": keys["accessKey"],
+        "AWS_SECRET_ACCESS_KEY": keys["secretKey"],
+        "AWS_EC2_METADATA_DISABLED": "true",
+        "AWS_CONFIG_FILE": os.devnull,
+        "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
+    }
+    try:
+        create = f"import s3fs; s3fs.S3FileSystem().mkdir({bucket!r})"
+        subprocess.run([sys.executable, "-c", create], env=variables, check=True)
+        yield variables
     finally:
         server.kill()
 

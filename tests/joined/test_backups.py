@@ -1,0 +1,154 @@
+"""A backup is whole or absent, has what a resume needs, and stays within its traffic."""
+
+import json
+import shutil
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from stretto.errors import DataError, UsageError
+from stretto.joined.backup.buckets import check_url, find_run
+from stretto.joined.backup.keeper import BackupKeeper
+from stretto.joined.backup.secret_files import SecretFinder
+from stretto.joined.backup.source import BackupSource, StepNote
+from stretto.joined.backup.store import BackupStore
+from stretto.joined.launch import Launch
+from stretto.joined.machine.backup import FoundBackup
+from stretto.joined.saved_format import SavedHistory, read_header
+from stretto.launch.hosts.run_folder import RunFolder
+
+RUN = "20260101-000000-train-0000"
+WAIT_FOR_STEP = StepNote.wait_for_step
+
+
+class Leader:
+    """The disk of a leader, and a store. Its clock stands still."""
+
+    def __init__(self, url):
+        self.launch = Launch(command=("train", "--hub_token", "sesame-sesame"), machines=2, output="out", backup=url)
+        self.place = RunFolder(RUN, 0)
+        self.place.create()
+        self.store = BackupStore.in_bucket(url, RUN)
+        self.now, self.said = 0.0, []
+        self.keeper = BackupKeeper("there", 0.001, self.said.append, lambda: self.now)
+
+    def save(self, step, *, needed=None, size=5000):
+        (folder := Path(f"out/checkpoint-{step}")).mkdir(parents=True)
+        (folder / "model").write_bytes(bytes([step]) * size)
+        (folder / "trainer_state.json").write_text("{}")
+        header = read_header(Path(__file__).with_name("format-1.safetensors"))
+        header.state.global_step = step
+        present = frozenset((0, path.name) for path in Path("out").glob("checkpoint-*"))
+        header.history = SavedHistory(1, step, "{}", folders=("out",), checkpoints=present, needed=needed)
+        text = json.dumps({"__metadata__": {"header": msgspec.json.encode(header).decode()}}).encode()
+        self.place.saved_state.write_bytes(len(text).to_bytes(8, "little") + text)
+
+    def back_up(self, meanwhile=lambda: None, *, is_last=False):
+        finder = SecretFinder(
+            ["of-the-run"], {"WANDB_API_KEY": "of-a-tracker", "USER": "somebody"}, self.launch.command
+        )
+        with BackupSource(self.launch, self.place, self.store.find(), finder.has_secret) as source:
+            backup = source.take()
+            meanwhile()
+            return self.keeper.write(self.store, backup, source.read, is_last=is_last, may_prune=lambda: True)
+
+    def restore(self):
+        shutil.rmtree("new", ignore_errors=True)
+        FoundBackup(self.store, self.store.find()).restore(Path("state"), Path("new"))
+        return read_header(Path("state")).state.global_step, sorted(path.name for path in Path("new").iterdir())
+
+
+@pytest.fixture(params=["file", "memory"])
+def leader(request, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "states"))
+    monkeypatch.setattr("os.fsync", lambda _: None)
+    monkeypatch.setattr(StepNote, "wait_for_step", lambda _: None)
+    yield (leader := Leader(f"{request.param}://{tmp_path}/bucket"))
+    leader.store.clear()
+
+
+@pytest.mark.parametrize("content", [b"cut off", bytes(5000)], ids=["shorter", "changed"])
+def test_an_interrupted_copy_never_replaces_a_whole_one(leader, content):
+    leader.save(1)
+    leader.back_up()
+    leader.save(2)
+    with pytest.raises(DataError, match="checkpoint-2/model"):
+        leader.back_up(lambda: Path("out/checkpoint-2/model").write_bytes(content))
+    assert leader.restore() == (1, ["checkpoint-1"])
+    Path("out/checkpoint-2/model").write_bytes(bytes([2]) * 5000)
+    assert leader.back_up() and leader.restore() == (2, ["checkpoint-1", "checkpoint-2"])
+
+
+def test_a_checkpoint_that_is_deleted_during_the_copy_still_arrives(leader):
+    leader.save(1)
+    leader.back_up(lambda: shutil.rmtree("out"))
+    assert leader.restore() == (1, ["checkpoint-1"]) and Path("new/checkpoint-1/model").stat().st_size == 5000
+
+
+def test_of_all_checkpoints_only_the_best_and_the_newest_whole_one_are_kept(leader):
+    for step in (1, 2, 3, 4):
+        leader.save(step, needed=frozenset({"checkpoint-1"}))
+        if step == 4:
+            Path("out/checkpoint-4/trainer_state.json").write_text("{")
+        leader.back_up()
+    assert leader.restore() == (4, ["checkpoint-1", "checkpoint-3"])
+    assert len(leader.store._system.list_folder("files")) == len(leader.store.find().files)
+
+
+def test_a_leader_that_lacks_the_best_checkpoint_does_not_remove_it_from_the_backup(leader):
+    leader.save(1)
+    leader.back_up()
+    leader.save(2)
+    shutil.rmtree("out/checkpoint-1")
+    assert leader.back_up() and leader.restore() == (2, ["checkpoint-1", "checkpoint-2"])
+
+
+def test_a_file_of_a_script_that_has_died_since_its_last_step_replaces_no_whole_one(leader, monkeypatch):
+    leader.save(1)
+    Path("out/last.pt").write_text("whole")
+    leader.back_up()
+    leader.save(2)
+    Path("out/last.pt").write_text("ha")
+    monkeypatch.setattr(StepNote, "wait_for_step", WAIT_FOR_STEP)
+    leader.back_up(is_last=True)
+    assert leader.restore() == (2, ["checkpoint-1", "checkpoint-2", "last.pt"])
+    assert Path("new/last.pt").read_text() == "whole"
+
+
+def test_files_are_sent_once_and_a_backup_waits_until_the_limit_allows_it(leader):
+    leader.save(1, size=700_000)
+    assert leader.back_up() and leader.back_up()
+    leader.save(2, size=900_000)
+    assert not leader.back_up() and "only on the hosts" in leader.said[-1]
+    leader.now = 0.6 * 3600
+    assert not leader.keeper.is_due
+    leader.now = 0.7 * 3600
+    assert leader.keeper.is_due and leader.back_up()
+    assert leader.said[-1] == "the work up to step 2 is safe there (1.6 MB; all backups have sent 1.6 MB)"
+
+
+@pytest.mark.parametrize("secret", ["of-the-run", "of-a-tracker", "sesame-sesame", "hf_" + "x" * 34])
+def test_a_file_with_a_secret_is_left_out_and_named(leader, secret):
+    leader.save(1)
+    Path("out/arguments").write_text(f"token: {secret}")
+    Path("out/harmless").write_text("somebody")
+    assert leader.back_up() and leader.restore() == (1, ["checkpoint-1", "harmless"])
+    assert "'arguments' (it contains a secret)" in leader.said[-1] and secret not in repr(leader.store.find())
+
+
+def test_a_bucket_resumes_only_the_same_command_or_a_named_run(leader):
+    leader.save(1)
+    leader.back_up()
+    other = Launch(command=("other",), backup=leader.launch.backup)
+    assert find_run(leader.launch, "")[0] == find_run(other, "train")[0] == RUN
+    with pytest.raises(UsageError, match=f"--resume-from, such as {RUN}"):
+        find_run(other, "")
+
+
+@pytest.mark.parametrize("url", ["ftp://me:sesame@host/runs", "s3://runs?key=sesame", "runs", "", "memory://runs"])
+def test_a_url_with_a_password_or_without_a_lasting_place_is_refused(url):
+    with pytest.raises(UsageError) as refusal:
+        check_url(url)
+    assert "sesame" not in str(refusal.value)
