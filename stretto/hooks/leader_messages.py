@@ -13,6 +13,8 @@ from .encoding import Message
 # The actions that the protocol must understand. An adapter may name others, such as a save.
 STOP: Final = "stop"
 RETRY: Final = "retry"
+ENDING: Final = "end of training"
+"""Begins the topic under which the run keeps the last state of a training."""
 
 
 @dataclass(frozen=True)
@@ -40,11 +42,13 @@ class Briefing(Message):
         leads: whether its machine is the leader.
         decisions: those that lie ahead, and the earlier stops and retries, which a restarted script must repeat.
         has_begun: whether the run has trained.
+        endings: the topics of the trainings that have ended.
     """
 
     leads: bool = True
     decisions: tuple[Decision, ...] = ()
     has_begun: bool = False
+    endings: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, kw_only=True)

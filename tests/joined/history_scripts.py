@@ -78,7 +78,10 @@ def trainer(patience=99, steps=40, stops_at=None, saves_at=None, notice_at=None,
     class Wishes(transformers.TrainerCallback):
         def on_step_end(self, args, state, control, **_):
             if state.global_step == notice_at and MACHINE != "alone" and once("noticed"):
-                signal.raise_signal(signal.SIGTERM)
+                if notice == "error":
+                    raise OSError("the disk is full")
+                signal.raise_signal(signal.Signals[notice])
+            control.should_epoch_stop |= state.global_step % epoch_steps == 0
             control.should_training_stop |= state.global_step == stops_at or bool(notices)
             control.should_save |= state.global_step == saves_at
 
@@ -91,7 +94,10 @@ def trainer(patience=99, steps=40, stops_at=None, saves_at=None, notice_at=None,
     if ranks > 1:
         os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(ranks), LOCAL_WORLD_SIZE=str(ranks))
     dies_in_upload, notices = more.pop("dies_in_upload", False), []
-    signal.signal(signal.SIGTERM, lambda *_: notices.append(True))
+    notice = more.pop("notice", "SIGTERM")
+    epoch_steps = more.pop("epoch_steps", 10**6)
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, lambda *_: notices.append(True))
     model = Net(**more)
     arguments = transformers.TrainingArguments(
         f"out-{MACHINE}",
@@ -119,7 +125,12 @@ def trainer(patience=99, steps=40, stops_at=None, saves_at=None, notice_at=None,
     callbacks = [transformers.EarlyStoppingCallback(patience), Tracker(), Wishes()]
     training = transformers.Trainer(model, arguments, None, data[:80], data[80:], callbacks=callbacks)
     model.step = lambda: training.state.global_step
-    training.train(resumes and transformers.trainer_utils.get_last_checkpoint(arguments.output_dir))
+    try:
+        training.train(resumes and transformers.trainer_utils.get_last_checkpoint(arguments.output_dir))
+    except OSError:
+        if notice != "error":
+            raise
+        return None
     hub = MagicMock(upload_folder=upload)
     vars(transformers.trainer).update(hf_api=lambda: hub, upload_folder=upload, create_repo=hub.create_repo)
     training.create_model_card = MagicMock()
@@ -151,7 +162,11 @@ def lightning(patience=99, steps=40, stops_at=None, notice_at=None, **more):
 
     class Module(pl.LightningModule):
         def training_step(self, index):
+            self.log("number", float(self.current_epoch), on_step=False, on_epoch=True)
             return model(index)
+
+        def on_train_epoch_end(self):
+            note("epochs", round(training.callback_metrics["number"].item()))
 
         def validation_step(self, index):
             self.log("loss", model(index)["loss"])
@@ -184,6 +199,15 @@ def lightning(patience=99, steps=40, stops_at=None, notice_at=None, **more):
     module.load_state_dict(torch.load(saver.best_model_path)["state_dict"])
     evaluations = {Path(path).name: float(loss) for path, loss in saver.best_k_models.items()}
     model.save(steps=training.global_step, best=Path(saver.best_model_path).name, evaluations=evaluations)
+
+
+def twice(framework, ends_at=None):
+    """Two trainings in folders of their own, of which the second may end early."""
+    for name, arguments in (("first", {"steps": 20}), ("second", {"steps": 20, "ends_at": ends_at})):
+        os.makedirs(name, exist_ok=True)
+        os.chdir(name)
+        globals()[framework](**arguments)
+        os.chdir("..")
 
 
 def search(**more):

@@ -160,3 +160,39 @@ def test_a_resume_is_exact_under_all_reduce(train, saved_runs, loop, arguments, 
     ended = train(loop, ALL_REDUCE, **arguments)
     assert ended.code == 0 and source in ended.said and SAME_MODEL in ended.said
     assert_same_history(ended.saved(0), alone(loop, **arguments), "weights")
+
+
+@pytest.mark.proof
+@EACH_LOOP
+def test_a_resume_in_a_later_training_keeps_the_results_of_the_earlier_one(train, saved_runs, loop):
+    def read_checkpoints():
+        return {
+            path: path.read_bytes()
+            for path in Path("first/out-0").rglob("*")
+            if "checkpoint" in str(path) and path.is_file()
+        }
+
+    assert train("twice", ALL_REDUCE, "--restarts=0", framework=loop, ends_at=13).code == 1
+    before, checkpoints = torch.load("first/0.pt"), read_checkpoints()
+    assert train("twice", ALL_REDUCE, framework=loop).code == 0
+    assert_same_history(torch.load("first/0.pt"), before, "weights")
+    assert read_checkpoints() == checkpoints
+
+
+@pytest.mark.proof
+def test_a_resumed_script_ends_its_epochs_where_the_run_did(train, saved_runs):
+    assert train("trainer", ALL_REDUCE, "--restarts=0", steps=60, epoch_steps=7, ends_at=25).code == 1
+    ended = train("trainer", ALL_REDUCE, steps=60, epoch_steps=7)
+    assert_same_history(ended.saved(0), alone("trainer", steps=60, epoch_steps=7), "weights")
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("notice", ["SIGINT", "error"])
+def test_a_leader_that_handles_ctrl_c_or_a_fault_of_its_machine_does_not_finish_the_run(train, notice):
+    ended = train("trainer", ALL_REDUCE, "--restarts=0", notice_at=(13, None), notice=notice)
+    assert "result is that of machine 1" in ended.said and ended.saved(1)["steps"] == 40
+
+
+@pytest.mark.proof
+def test_lightning_sees_the_training_metrics_of_the_epoch_that_has_just_ended(train):
+    assert train("lightning", ALL_REDUCE).code == 0 and notes("epochs")[0] == [0, 1, 2, 3]

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from ..data import RankData
 from ..script.rank import Rank
@@ -18,6 +18,9 @@ from ..shared.errors import UsageError
 from ..shared.recipes import Recipe
 from ..step.values import StepPlan
 from .patching import has
+
+_MACHINE_FAULTS: Final = (RuntimeError, OSError, MemoryError)
+"""The errors of devices and disks. They are no decision to stop, even if the script catches them and saves."""
 
 
 class AdapterContext:
@@ -51,8 +54,9 @@ class AdapterContext:
             yield
             self.rank.before_save()
             self.rank.end_training()
-        except Exception:  # (the script may catch it, as that of a pruned trial)
-            self.rank.end_training()
+        except Exception as e:  # (the script may catch it, as that of a pruned trial)
+            self.rank.leader.on_own_stop()
+            self.rank.end_training(has_failed=isinstance(e, _MACHINE_FAULTS))
             raise
         finally:
             self.controller.leave_trainer()
@@ -91,6 +95,15 @@ class AdapterContext:
                 "early stopping do not consider them"
             )
         return step == self.controller.global_step
+
+    def share_ending(self) -> None:
+        self.rank.history.share_ending()
+        if self.rank.history.is_past():
+            self._skipped_step = 0
+            self.say_once(
+                "this script has fast-forwarded through a training that the run had finished. It has its metrics, but "
+                "not its last weights. A model that the script saves now is wrong, unless it loads a checkpoint first"
+            )
 
     def check_best(self, path: str | None) -> None:
         """At the end of a training, the framework or the script may load its best checkpoint.

@@ -225,6 +225,8 @@ class _Fitting:
 
     def _is_quiet(self) -> bool:
         trainer = self._trainer
+        if self._context.rank.history.is_past():
+            return True
         is_last_epoch = 0 < (trainer.max_epochs or 0) <= trainer.current_epoch + trainer.is_last_batch
         return not self._controller.may_save and trainer.global_step != trainer.max_steps and not is_last_epoch
 
@@ -254,6 +256,7 @@ class _Fitting:
     def _end(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         self._context.rank.before_save()
         self._context.adopt_history()
+        self._context.share_ending()
         for saver in self._state.savers:
             self._context.check_best(saver.best_model_path if saver.monitor and self._trainer.is_global_zero else None)
         return original(*args, **kwargs)

@@ -24,7 +24,7 @@ class LightningControl:
         self._context = context
         self._leader = context.rank.leader
         self._trainer = trainer
-        self._metrics: dict[str, torch.Tensor] = {}  # The leader's, until the next batch.
+        self._metrics: dict[str, torch.Tensor] = {}  # The leader's, until Lightning computes new ones.
         self._has_stopped = False
         self._wants_stop = False
         self._validated_step = -1
@@ -57,9 +57,9 @@ class LightningControl:
     # Metrics
 
     def before_callbacks(self, hook: str, *, has_monitors: bool) -> None:
-        if hook in ("on_train_batch_start", "on_validation_start"):
+        if hook in ("on_train_batch_start", "on_validation_start", "on_train_epoch_end"):
             self._metrics = {}
-        elif has_monitors and self._is_monitored(hook) and self._context.controller.may_save:
+        if has_monitors and self._is_monitored(hook) and self._context.controller.may_save:
             own = {name: x for name, x in self._trainer.callback_metrics.items() if _is_number(x)}
             shared = self._leader.share(f"metrics {hook} {self._place}", {name: x.item() for name, x in own.items()})
             self._metrics = {name: torch.full_like(own[name], x) for name, x in shared.items() if name in own}

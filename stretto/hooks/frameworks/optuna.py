@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+from ..shared.errors import UsageError
 from .context import AdapterContext
 from .patching import replace
 
@@ -14,13 +15,31 @@ from .patching import replace
 class OptunaAdapter:
     def __init__(self, context: AdapterContext) -> None:
         self._leader = context.rank.leader
+        self._pruned: set[tuple[str, int]] = set()
 
     def patch(self, module: Any) -> None:
         replace(module.Trial, "_suggest", self._suggest)
+        replace(module.Trial, "should_prune", self._should_prune)
+
+    def _should_prune(self, original: Callable[[Any], bool], trial: Any) -> bool:
+        if is_pruned := original(trial):
+            self._pruned.add((trial.study.study_name, trial.number))
+        return is_pruned
+
+    def _check_pruned(self) -> None:
+        """A script that fast-forwards skips the evaluations by which its own callback prunes."""
+        pruned = self._leader.delegate("pruned trials", lambda: len(self._pruned))
+        if self._leader.is_restarted and (pruned or 0) > len(self._pruned):
+            raise UsageError(
+                "the run has pruned a trial that this restarted script has not, so it cannot find the run's step. "
+                "If no other machine finishes the search, start a new run for the remaining trials"
+            )
 
     def _suggest(self, original: Callable[..., Any], trial: Any, name: str, distribution: Any) -> Any:
         """The other ranks get their values from rank 0. Trials in threads cannot be the run's one training."""
         is_first = os.environ.get("RANK", "0") == "0" and threading.current_thread() is threading.main_thread()
+        if is_first and not trial.params:
+            self._check_pruned()
         if is_first and name not in trial.params:
             value = self._leader.delegate(
                 f"suggestion of {name}", lambda: distribution.to_internal_repr(original(trial, name, distribution))

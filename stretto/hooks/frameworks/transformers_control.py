@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -13,9 +14,10 @@ from .context import AdapterContext
 from .patching import replaced
 from .transformers_callbacks import locate
 
+_END_EPOCH: Final = "end epoch"
 _FLAGS: Final = {
     STOP: "should_training_stop",
-    "end epoch": "should_epoch_stop",
+    _END_EPOCH: "should_epoch_stop",
     "save": "should_save",
     "evaluate": "should_evaluate",
 }
@@ -50,21 +52,36 @@ class SharedControl:
         self._context.rank.abandon_training(step, needs_sync=needs_sync)
 
     def _call(self, original: Callable[..., Any], event: str, args: Any, state: Any, control: Any, **more: Any) -> Any:
+        if event == "on_train_end":
+            self._check_retry()
+            self._context.share_ending()
         before = _read(control)
         control = original(event, args, state, control, **more)
-        if event in ("on_step_begin", "on_train_end"):  # (the loader has then drawn what it has drawn elsewhere)
+        if event == "on_step_begin":  # (the loader has then drawn what it has drawn elsewhere)
             self._check_retry()
         if event == "on_train_begin":
             self._leader.watch_signals()
         due = self._leader.find_due() if event == "on_step_end" else frozenset()
         wished = _read(control) - before - due
+        if not self._context.controller.may_save:
+            wished.discard(_END_EPOCH)  # (the run has ended its epoch here too, and keeps no record of that)
         if wished and (wished := wished - self._find_scheduled(event, args, state)):
             due |= self._leader.decide(f"{event} {locate(self._context, state)}", wished)
         for action in wished | due:
             setattr(control, _FLAGS[action], action in due)
         if control.should_training_stop:  # (the last save deletes old checkpoints)
             self._context.rank.wait_for_checkpoints()
+            if event in ("on_step_end", "on_epoch_end") and self._context.rank.history.is_past():
+                self._skip_last_save(state, control)
         return control
+
+    def _skip_last_save(self, state: Any, control: Any) -> None:
+        """The script lacks the weights of this step. Its checkpoint would replace the true ones."""
+        control.should_save = False
+        control.should_evaluate &= state.is_hyper_param_search
+        self._context.share_ending()
+        if not os.path.exists(state.best_model_checkpoint or ""):
+            state.best_model_checkpoint = None
 
     def _check_retry(self) -> None:
         if self._leader.find_retry(self._batch_size) is not None:

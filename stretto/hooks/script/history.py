@@ -43,12 +43,15 @@ class RankHistory:
         self._received: TrainingHistory | None = None
         self._logs: list[Any] = []
         self._sent_logs = 0
+        self._loaded_step: int | None = None
+        self._is_past = False
         self._seen: set[tuple[int, str]] = set()
 
     @contextmanager
     def following(self, framework: FrameworkState) -> Iterator[None]:
         self._framework = framework
         self._seen = set()
+        self._is_past = False
         try:
             yield
         finally:
@@ -58,6 +61,8 @@ class RankHistory:
         """Each entry of the logs is described only once."""
         if (framework := self._framework) is None:
             return None
+        if self._loaded_step is None:
+            self._loaded_step = self._controller.global_step - self._controller.steps_since_sync
         logs = framework.logs
         first = self._sent_logs if logs is self._logs and self._sent_logs <= len(logs) else 0
         self._logs = logs
@@ -87,11 +92,29 @@ class RankHistory:
         if history is None or self._framework is None or self._controller.global_step < history.global_step:
             return None
         self._received = None
-        if history.training != self._leader.training:
+        is_outdated = self._is_past or history.global_step <= (self._loaded_step or 0)
+        if history.training != self._leader.training or is_outdated:
             return None
         self._seen = {*history.removed}  # (a checkpoint that has yet to arrive must not pass for a removed one)
         self._framework.load_state_dict(json.loads(history.state), [json.loads(entry) for entry in history.logs])
         return history.global_step
+
+    # The end of a training
+
+    def is_past(self) -> bool:
+        """Return whether the script has fast-forwarded to the end of a training that the run has left behind."""
+        self._is_past |= self._leader.has_ended and not self._controller.may_save
+        return self._is_past
+
+    def share_ending(self) -> None:
+        """The run keeps the framework's last state, and a script that comes here later takes it."""
+        framework = self._framework
+        if framework is None or not self._controller.shares_steps or self._leader.is_leaving:
+            return
+        if self.is_past():
+            framework.load_state_dict(*json.loads(self._leader.share_ending("")))
+        elif self._controller.may_save:
+            self._leader.share_ending(_to_json([framework.state_dict(), framework.logs]))
 
 
 def _to_json(value: Any) -> str:

@@ -3,22 +3,27 @@
 from __future__ import annotations
 
 import json
+import math
 import signal
 import threading
+import time
 from collections import Counter
 from collections.abc import Callable, Collection
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 import torch.distributed as dist
 
-from ..leader_messages import RETRY, STOP, Answer, Briefing, Decision, Question
+from ..leader_messages import ENDING, RETRY, STOP, Answer, Briefing, Decision, Question
 from ..settings import Settings
 from ..shared.torch_internals import has_process_group
 from ..step.controller import StepController
 from .connection import MachineConnection
 from .work import WorkClock
+
+_NOTICE_SECONDS: Final = 3600.0
+"""A script that trains on for so long has used the signal for something else, such as a save."""
 
 
 class Leader:
@@ -39,7 +44,8 @@ class Leader:
         self._connection: MachineConnection | None = None
         self._topics = Counter[str]()
         self._denied: dict[str, int] = {}  # By action, the last step in which this script has wished for it in vain.
-        self._has_notice = False
+        self._noticed_at = -math.inf
+        self._stop_seen_at: int | None = None
         self.training = 0
         self.is_leaving = False
 
@@ -54,6 +60,7 @@ class Leader:
     def begin_training(self) -> None:
         self.training += 1
         self._denied = {}
+        self._stop_seen_at = None
 
     def after_fork(self) -> None:
         if self._connection is not None:
@@ -63,17 +70,25 @@ class Leader:
     # Notices of a preemption
 
     def watch_signals(self) -> None:
-        """Notice the signals with which clouds and schedulers take a machine away, if the script handles them."""
+        """Notice the signals by which users, clouds and schedulers take a machine away, if the script handles them."""
         if threading.current_thread() is not threading.main_thread():
             return
-        for number in (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
             handler = signal.getsignal(number)
-            if callable(handler) and getattr(handler, "func", None) != self._on_signal:
+            if (
+                callable(handler)
+                and handler is not signal.default_int_handler
+                and getattr(handler, "func", None) != self._on_signal
+            ):
                 signal.signal(number, partial(self._on_signal, handler))
 
     def _on_signal(self, handler: Callable[..., object], *args: object) -> None:
-        self._has_notice = True
+        self._noticed_at = time.monotonic()
         handler(*args)
+
+    def on_own_stop(self) -> None:
+        """The script wants to stop, or has raised an error. After a notice, it leaves the others to train on."""
+        self.is_leaving |= time.monotonic() - self._noticed_at < _NOTICE_SECONDS
 
     # Decisions
 
@@ -82,7 +97,8 @@ class Leader:
 
         If the others have passed the place, the leader's wishes come back later, through :meth:`find_due`.
         """
-        self.is_leaving |= self._has_notice and STOP in wished
+        if STOP in wished:
+            self.on_own_stop()
         if self.is_leaving:
             return frozenset(wished)
         step = self._controller.global_step
@@ -107,11 +123,15 @@ class Leader:
         """Return the actions that the run takes after the step that has just ended."""
         step = self._controller.global_step
         due = {one.action for one in self._decisions if one.global_step == step and one.action != RETRY}
-        return frozenset(due if self.find_stop() is None else {*due, STOP})
+        if self._find_reached(STOP, 0) is None:
+            return frozenset(due)
+        self._stop_seen_at = self._stop_seen_at or step
+        return frozenset({*due, STOP})
 
-    def find_stop(self) -> int | None:
-        """Return the step in which the run has stopped this training, if the script has reached it."""
-        return self._find_reached(STOP, 0)
+    def find_missed_stop(self) -> int | None:
+        """Return the step in which the run has stopped this training, unless ``min_epochs`` has made it go on."""
+        has_gone_on = self._stop_seen_at not in (None, self._controller.global_step)
+        return None if has_gone_on else self._find_reached(STOP, 0)
 
     def find_retry(self, batch_size: int) -> int | None:
         """Return the step after which the run has given up this batch size, if the script has reached it."""
@@ -137,6 +157,20 @@ class Leader:
             return own
         answer = self._ask_together(replace(self._make_question(place, is_kept=is_kept), value=json.dumps(own)))
         return own if answer.value is None else json.loads(answer.value)
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the run is known to have ended this training in the script's step."""
+        return self._ending in self._briefing.endings
+
+    @property
+    def _ending(self) -> str:
+        return f"{ENDING} {self.training} after step {self._controller.global_step}"
+
+    def share_ending(self, own: str) -> str:
+        """Let the run keep the leader's last state of this training, and return that. All ranks must call it."""
+        question = Question(topic=self._ending, global_step=self._controller.global_step, value=own, is_kept=True)
+        return self._ask_together(question).value or own
 
     def delegate(self, task: str, perform: Callable[[], Any]) -> Any:
         """Let only the leader perform this, or its successor if it is lost meanwhile. One rank calls it.

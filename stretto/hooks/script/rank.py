@@ -301,11 +301,11 @@ class Rank:
             with self.clock.stopped():
                 self._connection.wait_for_checkpoints()
 
-    def end_training(self) -> None:
-        """From now on, the script may exit without counting as lost."""
+    def end_training(self, *, has_failed: bool = False) -> None:
+        """From now on, the script may exit without counting as lost, unless the training has failed."""
         if self._connection is not None:
-            self._connection.publish_unfinished(self.leader.is_leaving)
-        if (step := self.leader.find_stop()) is not None and not self._controller.may_save:
+            self._connection.publish_unfinished(self.leader.is_leaving or has_failed)
+        if (step := self.leader.find_missed_stop()) is not None and not self._controller.may_save:
             self._controller.count_on_from(step)  # (a spare learns of a stop one step late)
 
     def abandon_training(self, step: int, *, needs_sync: bool) -> None:

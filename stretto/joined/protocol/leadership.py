@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from stretto.hooks.leader_messages import RETRY, STOP, Answer, Briefing, Decision, Question
+from stretto.hooks.leader_messages import ENDING, RETRY, STOP, Answer, Briefing, Decision, Question
 from stretto.joined.protocol import events
 from stretto.joined.protocol.attendance import find_awaited, is_active
 from stretto.joined.protocol.events import apply
@@ -39,7 +39,8 @@ def brief(machine: int, state: RunState, config: RunConfig) -> Briefing:
         leader = min(range(config.machines), key=lambda one: seniority(one, state, config))
     pace = state.of(machine).pace
     decisions = tuple(one.at(round(one.global_step * pace)) for one in state.decisions)
-    return Briefing(machine == leader, decisions, has_begun=state.has_begun)
+    endings = tuple(topic for topic in state.values if topic.startswith(ENDING))
+    return Briefing(machine == leader, decisions, has_begun=state.has_begun, endings=endings)
 
 
 def rule(statuses: Sequence[Status], state: RunState, config: RunConfig) -> Ruling:

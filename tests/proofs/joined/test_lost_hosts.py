@@ -99,7 +99,7 @@ if not out.exists():
     out.mkdir()
     (out / "large").write_bytes(bytes(range(256)) * 250_000)  # (S3 gets it in parts)
     (out / "settings").write_text(sys.argv[1])
-for x in torch.utils.data.DataLoader(torch.randn(8000, 16), 8):
+for x in torch.utils.data.DataLoader(torch.randn(3200, 16), 8):
     time.sleep(float(os.environ["PAUSE"]))
     (model(x) - x).square().mean().backward()
     optimizer.step()
