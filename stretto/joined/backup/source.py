@@ -150,7 +150,8 @@ class BackupSource:
         except OSError:
             self._gaps.append(f"it lacks the newest files of {folder}, since the script writes there all the time")
         except _NotTraining:
-            pass
+            if self._previous is None:
+                self._gaps.append(f"of {folder}, it has only a framework's checkpoints, since the script had ended")
         return None
 
     def _describe_all(self, folder: Path, looks: list[Look]) -> list[FolderEntry]:

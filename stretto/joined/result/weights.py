@@ -5,11 +5,20 @@ from __future__ import annotations
 from pathlib import Path
 
 from stretto.errors import DataError
+from stretto.joined.backup.store import BackupStore
 from stretto.joined.launcher import say
+from stretto.joined.output_folder import write_file
 from stretto.joined.result.calls import Hosts
 from stretto.joined.saved_run import SavedRun, read_run
 from stretto.launch.hosts.run import Run
-from stretto.launch.hosts.run_folder import KEPT_STATES, final_weights, host_folders, known_runs, saved_states
+from stretto.launch.hosts.run_folder import (
+    KEPT_STATES,
+    RunFolder,
+    final_weights,
+    host_folders,
+    known_runs,
+    saved_states,
+)
 from stretto.launch.hosts.ssh import HostError
 
 
@@ -29,6 +38,8 @@ def find_weights(part: str, command: str | None, scratch: Path) -> tuple[str, Sa
         if name in here and not (name in on_hosts and _has_missed_steps(on_hosts[name])):
             return name, _read_latest(here[name])
         saved, problems = _fetch(Hosts(on_hosts[name], command), scratch / "weights")
+        if saved is None and name not in here:
+            saved = _read_backup(name, scratch / "weights")
         if saved is not None or name in here:
             if problems:
                 say(f"other hosts may have later weights. {problems}")
@@ -45,6 +56,15 @@ def find_weights(part: str, command: str | None, scratch: Path) -> tuple[str, Sa
 
 def _read_latest(paths: list[Path]) -> SavedRun:
     return max(map(read_run, paths), key=lambda one: one.header.state.steps)
+
+
+def _read_backup(run: str, target: Path) -> SavedRun | None:
+    store = BackupStore(RunFolder(run, None).backup)
+    if (backup := store.find()) is None:
+        return None
+    say(f"no host has given its weights, so these are from the backup of step {backup.global_step:,}")
+    write_file(target, store.read(backup.state))
+    return read_run(target)
 
 
 def _has_missed_steps(run: Run) -> bool:

@@ -72,6 +72,7 @@ def test_a_trainer_keeps_its_history_when_each_host_is_replaced_and_then_all_are
         scrap("d")
         launcher.kill()
         assert f"the work up to step {safe_step()} is safe on this machine" in lab.ask("status")
+        assert f"from the backup of step {safe_step()}" in lab.ask("weights", str(tmp_path / "weights"))
         slow_from.write_text("1000")
         assert join("e,f", "--resume").wait(2 * PATIENCE) == 0
         assert "you can release the hosts" in lab.output and not safe_step()
