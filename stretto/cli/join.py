@@ -26,7 +26,7 @@ from stretto.joined import invitation as invitations
 from stretto.joined import invited, on_hosts
 from stretto.joined.backup.buckets import check_url
 from stretto.joined.backup.reporting import describe_plan
-from stretto.joined.home_backup import send_backup
+from stretto.joined.home_backup import mention_old_backups, send_backup
 from stretto.joined.invitation import read_invitation
 from stretto.joined.launch import BACKUP_LIMIT, Launch
 from stretto.joined.launcher import (
@@ -431,6 +431,7 @@ def _run_on_hosts(launch: Launch, given: dict[str, Any]) -> int:
     if former is not None and given["resume"]:
         send_backup(planned)
         RunFolder(former.name, None).save(former)  # (only now it is certain that a lost run has a successor)
+    mention_old_backups(but=launch.resumes)
     say(describe_plan(launch, is_attached=not given["detach"]))
     if (tie := launcher.describe_tie(planned, is_attached=not given["detach"])) is not None:
         say(tie)

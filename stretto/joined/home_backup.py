@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import shutil
 import signal
 import threading
@@ -16,10 +17,11 @@ from stretto.joined.backup.store import Backup, BackupStore
 from stretto.joined.launcher import launch_of, say
 from stretto.joined.output_files import megabytes
 from stretto.joined.result.calls import Hosts
-from stretto.joined.result.remote import AskStep, SendBackup
+from stretto.joined.result.remote import AskWorth, SendBackup
+from stretto.joined.saved_header import Worth
 from stretto.launch.hosts.launcher import collect_signals
 from stretto.launch.hosts.run import Run
-from stretto.launch.hosts.run_folder import RunFolder
+from stretto.launch.hosts.run_folder import RunFolder, known_runs
 from stretto.launch.hosts.ssh import HostError, for_all
 
 _POLL_SECONDS: Final = 0.25
@@ -134,11 +136,16 @@ class _BackupFetcher:
             if backup is None:
                 return False
             self._leader = index
+            self._store.prune(backup)
             self._check_room(backup)
-            if self._keeper.write(self._store, backup, read, is_last=is_last, may_prune=lambda: True):
-                for name in self._launch.resumes:
-                    RunFolder(name, None).remove_backup()
+            if self._keeper.write(self._store, backup, read, is_last=is_last, may_prune=lambda: True) and not is_last:
+                self._remove_superseded(backup)
             return True
+
+    def _remove_superseded(self, backup: Backup) -> None:
+        for name in self._launch.resumes:
+            if (former := find_at_home((name,))) is None or former.worth <= backup.worth:
+                RunFolder(name, None).remove_backup()
 
     def _check_room(self, backup: Backup) -> None:
         needed = sum(entry.size for entry in self._store.find_missing(backup)) + _SPARE_BYTES
@@ -152,7 +159,18 @@ def send_backup(run: Run) -> None:
         return
     hosts = Hosts(run, None)
     training = [index for index, host in enumerate(run.hosts) if host.agents]
-    if max(for_all(lambda index: hosts.ask(index, AskStep(run.job.resumes), int), training)) < backup.global_step:
+    if max(for_all(lambda index: hosts.ask(index, AskWorth(run.job.resumes), Worth), training)) < backup.worth:
         say(f"sending the backup of step {backup.global_step:,} to {run.hosts[training[0]].name}")
         store = BackupStore(RunFolder(backup.run, None).backup)
         hosts.send_backup(training[0], store.find() or backup, store)
+
+
+def mention_old_backups(but: tuple[str, ...]) -> None:
+    """Each may be the only copy of its run, so only the user deletes it."""
+    names = [run.name for run in known_runs() if run.name not in but and not RunFolder(run.name, None).is_backed_up]
+    if backups := list(filter(None, (find_at_home((name,)) for name in names))):
+        size = sum(entry.size for backup in backups for entry in backup.files.values())
+        say(
+            f"the backups of earlier runs take {megabytes(size)} here. To delete the oldest, run: "
+            f"rm -r {shlex.quote(str(RunFolder(backups[-1].run, None).backup))}"
+        )

@@ -362,7 +362,7 @@ def _with_own_job(run: Run, request: Request, *, is_home: bool) -> Run:
     chosen = launch_of(run)
     own = request.launch
     own = replace(own, options=chosen.options, machines=chosen.machines, resumes=chosen.resumes, is_home=is_home)
-    own = replace(own, backup=chosen.backup, backup_limit=chosen.backup_limit, former_bucket=chosen.former_bucket)
+    own = replace(own, backup=chosen.backup, backup_limit=chosen.backup_limit, former_buckets=chosen.former_buckets)
     own = replace(own, output=chosen.output and (own.output or chosen.output))
     options = LaunchOptions(restarts=own.restarts, min_agents=request.options.min_agents or run.job.options.min_agents)
     return replace(run, job=make_job(own, options))

@@ -29,7 +29,7 @@ class Launch(Struct, frozen=True, kw_only=True):
         is_home: whether the user has begun the run on this machine, with an invitation.
         backup: the URL of a bucket, or :data:`OFF`. If it is empty, an attached launcher keeps the backup.
         backup_limit: the gigabytes that backups may send in an hour.
-        former_bucket: one that has the backup of a run in ``resumes``.
+        former_buckets: those of the runs in ``resumes``.
     """
 
     command: tuple[str, ...]
@@ -46,7 +46,7 @@ class Launch(Struct, frozen=True, kw_only=True):
     is_home: bool = False
     backup: str = ""
     backup_limit: float = BACKUP_LIMIT
-    former_bucket: str = ""
+    former_buckets: tuple[str, ...] = ()
 
     @property
     def bucket(self) -> str:

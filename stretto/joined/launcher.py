@@ -172,5 +172,5 @@ def _continuing(name: str, before: Launch, launch: Launch) -> Launch:
         options=before.options,
         resumes=(name, *before.resumes),
         backup=launch.backup or before.bucket,
-        former_bucket=before.former_bucket or before.bucket,
+        former_buckets=tuple(sorted({before.bucket, *before.former_buckets} - {""})),
     )

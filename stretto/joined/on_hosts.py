@@ -57,7 +57,7 @@ def find_former_run(
 
 def _has_backup(run: Run) -> bool:
     launch = launch_of(run)
-    return bool(launch.bucket or launch.former_bucket or find_at_home((run.name, *launch.resumes)))
+    return bool(launch.bucket or launch.former_buckets or find_at_home((run.name, *launch.resumes)))
 
 
 def _can_move(run: Run, launch: Launch, name: str) -> bool:

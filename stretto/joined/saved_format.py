@@ -7,9 +7,6 @@ the protocol uses, and ``field(name=...)`` keeps the name in the file. Fields wi
 
 from __future__ import annotations
 
-from pathlib import Path
-
-import msgspec
 from msgspec import Struct, field
 
 from stretto.hooks.settings import Options
@@ -235,17 +232,3 @@ class SavedHeader(Struct):
     buffers: dict[str, SavedBuffer] = {}
     optimizer: list[SavedStateTensor] | None = None
     history: SavedHistory | None = None
-
-
-def read_header(path: Path) -> SavedHeader:
-    """Return the header of a saved run. That needs no PyTorch.
-
-    Raises:
-        OSError: it cannot be read.
-    """
-    with path.open("rb") as file:
-        text = file.read(min(path.stat().st_size, int.from_bytes(file.read(8), "little")))
-    try:
-        return msgspec.json.decode(msgspec.json.decode(text)["__metadata__"]["header"], type=SavedHeader)
-    except (msgspec.MsgspecError, ValueError, KeyError, TypeError) as e:
-        raise OSError("the saved state is damaged") from e

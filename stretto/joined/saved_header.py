@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from inspect import get_annotations
-from typing import Any, Final
+from pathlib import Path
+from typing import Any, Final, TypeAlias
 
 import msgspec
 from msgspec import Struct
@@ -23,6 +24,10 @@ from stretto.joined.protocol.reporting.reasons import explain
 from stretto.joined.protocol.run_state import Cadence, RunConfig, RunState
 from stretto.joined.protocol.sharing import AllReduceState, Sharing, Timing
 from stretto.joined.protocol.sync import sync_mode_of
+
+Worth: TypeAlias = tuple[bool, int]
+"""Whether a state is complete, and its step. A resume takes the greatest."""
+NOTHING: Final[Worth] = (False, -1)
 
 
 class Header(Struct, frozen=True, kw_only=True):
@@ -51,6 +56,10 @@ class Header(Struct, frozen=True, kw_only=True):
     buffers: dict[str, Buffer] = {}
     optimizer: list[StateTensor] | None = None
     history: TrainingHistory | None = None
+
+    @property
+    def worth(self) -> Worth:
+        return self.is_complete, self.state.global_step
 
     @property
     def is_complete(self) -> bool:
@@ -97,6 +106,20 @@ def encode_header(header: Header) -> bytes:
 def decode_header(data: bytes) -> Header:
     header: Header = _from_saved(msgspec.json.decode(data, type=saved.SavedHeader))
     return header
+
+
+def read_header(path: Path) -> Header:
+    """Return the header of a saved run. That needs no PyTorch.
+
+    Raises:
+        OSError: it cannot be read.
+    """
+    with path.open("rb") as file:
+        text = file.read(min(path.stat().st_size, int.from_bytes(file.read(8), "little")))
+    try:
+        return decode_header(msgspec.json.decode(text)["__metadata__"]["header"].encode())
+    except (msgspec.MsgspecError, ValueError, KeyError, TypeError) as e:
+        raise OSError("the saved state is damaged") from e
 
 
 def _to_saved(value: Any) -> Any:

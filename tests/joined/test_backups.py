@@ -1,13 +1,15 @@
 """A backup is whole or absent, has what a resume needs, and stays within its traffic."""
 
 import json
+import os
 import shutil
 from pathlib import Path
 
-import msgspec
 import pytest
+from msgspec.structs import replace
 
 from stretto.errors import DataError, UsageError
+from stretto.hooks.leader_messages import TrainingHistory
 from stretto.joined.backup.buckets import check_url, find_run
 from stretto.joined.backup.keeper import BackupKeeper
 from stretto.joined.backup.secret_files import SecretFinder
@@ -15,7 +17,7 @@ from stretto.joined.backup.source import BackupSource, StepNote
 from stretto.joined.backup.store import BackupStore
 from stretto.joined.launch import Launch
 from stretto.joined.machine.backup import FoundBackup
-from stretto.joined.saved_format import SavedHistory, read_header
+from stretto.joined.saved_header import encode_header, read_header
 from stretto.launch.hosts.run_folder import RunFolder
 
 RUN = "20260101-000000-train-0000"
@@ -29,6 +31,7 @@ class Leader:
         self.launch = Launch(command=("train", "--hub_token", "sesame-sesame"), machines=2, output="out", backup=url)
         self.place = RunFolder(RUN, 0)
         self.place.create()
+        StepNote(self.place).write(100.0)
         self.store = BackupStore.in_bucket(url, RUN)
         self.now, self.said = 0.0, []
         self.keeper = BackupKeeper("there", 0.001, self.said.append, lambda: self.now)
@@ -38,10 +41,12 @@ class Leader:
         (folder / "model").write_bytes(bytes([step]) * size)
         (folder / "trainer_state.json").write_text("{}")
         header = read_header(Path(__file__).with_name("format-1.safetensors"))
-        header.state.global_step = step
         present = frozenset((0, path.name) for path in Path("out").glob("checkpoint-*"))
-        header.history = SavedHistory(1, step, "{}", folders=("out",), checkpoints=present, needed=needed)
-        text = json.dumps({"__metadata__": {"header": msgspec.json.encode(header).decode()}}).encode()
+        history = TrainingHistory(
+            training=1, global_step=step, state="{}", folders=("out",), checkpoints=present, needed=needed
+        )
+        header = replace(header, history=history, state=replace(header.state, global_step=step))
+        text = json.dumps({"__metadata__": {"header": encode_header(header).decode()}}).encode()
         self.place.saved_state.write_bytes(len(text).to_bytes(8, "little") + text)
 
     def back_up(self, meanwhile=lambda: None, *, is_last=False):
@@ -111,9 +116,12 @@ def test_a_file_of_a_script_that_has_died_since_its_last_step_replaces_no_whole_
     leader.back_up()
     leader.save(2)
     Path("out/last.pt").write_text("ha")
+    Path("out/best.pt").write_text("from before the last step")
+    os.utime("out/best.pt", (99, 99))
     monkeypatch.setattr(StepNote, "wait_for_step", WAIT_FOR_STEP)
     leader.back_up(is_last=True)
-    assert leader.restore() == (2, ["checkpoint-1", "checkpoint-2", "last.pt"])
+    assert leader.restore() == (2, ["best.pt", "checkpoint-1", "checkpoint-2", "last.pt"])
+    assert "lacks the latest 'last.pt'" in leader.said[-1]
     assert Path("new/last.pt").read_text() == "whole"
 
 
@@ -152,3 +160,23 @@ def test_a_url_with_a_password_or_without_a_lasting_place_is_refused(url):
     with pytest.raises(UsageError) as refusal:
         check_url(url)
     assert "sesame" not in str(refusal.value)
+
+
+def test_a_file_that_is_overwritten_during_the_copy_arrives_as_it_was(leader):
+    leader.save(1)
+    Path("out/last.pt").write_text("a" * 5000)
+    leader.back_up(lambda: Path("out/last.pt").write_text("b"))
+    assert leader.restore() and Path("new/last.pt").read_text() == "a" * 5000
+
+
+def test_a_bucket_with_several_such_runs_resumes_none_unless_one_continues_the_other(leader):
+    leader.save(1)
+    leader.back_up()
+    later = replace(leader.store.find(), run="20260102-000000-train-0000")
+    store = BackupStore.in_bucket(leader.launch.bucket, later.run)
+    store.add(later, leader.store.read)
+    with pytest.raises(UsageError, match="several such runs"):
+        find_run(leader.launch, "train")
+    store.add(replace(later, number=2, resumes=(RUN,)), leader.store.read)
+    assert find_run(leader.launch, "train")[0] == later.run
+    store.clear()

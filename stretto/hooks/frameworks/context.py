@@ -56,7 +56,8 @@ class AdapterContext:
             self.rank.end_training()
         except Exception as e:  # (the script may catch it, as that of a pruned trial)
             self.rank.leader.on_own_stop()
-            self.rank.end_training(has_failed=isinstance(e, _MACHINE_FAULTS))
+            is_sweep = self.rank.leader.training > 1  # (its last trial may be out of memory on all machines)
+            self.rank.end_training(has_failed=isinstance(e, _MACHINE_FAULTS) and not is_sweep)
             raise
         finally:
             self.controller.leave_trainer()

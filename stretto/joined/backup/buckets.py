@@ -29,14 +29,23 @@ def check_url(text: str) -> str:
 
 
 def find_run(launch: Launch, part: str) -> tuple[str, Launch]:
-    """Return the name and the launch of the bucket's newest run with this command, or with ``part`` in its name."""
-    others = []
-    for name in sorted(filter(_RUN_NAME.fullmatch, open_file_system(launch.bucket).list_folder("")), reverse=True):
-        if (backup := BackupStore.in_bucket(launch.bucket, name).find()) is None:
-            continue
-        if part in name if part else backup.command == hash_command(launch.command, name):
-            return name, Launch(command=(), options=backup.options, machines=backup.machines, output=backup.folder)
-        others.append(name)
-    advice = f"name one with --resume-from, such as {others[0]}" if others else "leave the option out"
+    """Return the name and the launch of the bucket's only run with this command, or with ``part`` in its name."""
+    names = sorted(filter(_RUN_NAME.fullmatch, open_file_system(launch.bucket).list_folder("")), reverse=True)
+    backups = list(filter(None, (BackupStore.in_bucket(launch.bucket, name).find() for name in names)))
+    meant = [
+        one for one in backups if (part in one.run if part else one.command == hash_command(launch.command, one.run))
+    ]
+    continued = {name for one in meant for name in one.resumes}
+    meant = [one for one in meant if one.run not in continued]
+    if len(meant) > 1:
+        listed = ", ".join(f"{one.run} (step {one.global_step:,})" for one in meant)
+        raise UsageError(
+            f"--resume: {redact(launch.bucket)} has several such runs; name one with --resume-from: {listed}"
+        )
+    for one in meant:
+        return one.run, Launch(
+            command=(), options=one.options, machines=one.machines, output=one.folder, resumes=one.resumes
+        )
+    advice = f"name one with --resume-from, such as {backups[0].run}" if backups else "leave the option out"
     which = f"a run named {part!r}" if part else "this command"
     raise UsageError(f"--resume: {redact(launch.bucket)} has no backup of {which}; {advice}")

@@ -21,6 +21,7 @@ _AT_RISK: Final = 0.05
 _BUSY: Final = 0.1
 """The part of the time in which a backup may compete with the training for the leader's link."""
 _QUIET_SECONDS: Final = 600.0
+_MAX_GAPS: Final = 10
 _SILENT_FAILURES: Final = 2
 """An attempt also fails when the leader is lost, or when the script replaces a file."""
 
@@ -71,7 +72,7 @@ class BackupKeeper:
     ) -> bool:
         """Return whether the store has got the backup."""
         previous = store.find()
-        if previous is not None and is_last and backup.global_step < previous.global_step:
+        if previous is not None and is_last and backup.worth < previous.worth:
             return False
         size = sum(entry.size for entry in store.find_missing(backup))
         backup = replace(backup, traffic=(previous.traffic if previous else 0) + self._sent + size)
@@ -106,8 +107,10 @@ class BackupKeeper:
                 yield chunk
 
         begun = self._now()
-        store.add(backup, count)
-        self.pause((self._now() - begun) * (1 / _BUSY - 1))
+        try:
+            store.add(backup, count)
+        finally:
+            self.pause((self._now() - begun) * (1 / _BUSY - 1))
         self._sent = 0
         self._failures = 0
 
@@ -115,7 +118,7 @@ class BackupKeeper:
         if not is_last and self._now() - self._told_at >= _QUIET_SECONDS:
             self._told_at = self._now()
             self._say(describe_backup(backup, self._where))
-        for gap in (gap for gap in backup.gaps if gap not in self._said):
+        for gap in (gap for gap in backup.gaps if gap not in self._said and len(self._said) < _MAX_GAPS):
             self._said.add(gap)
             self._say(f"the backup is partial: {gap}")
 

@@ -4,23 +4,28 @@ from __future__ import annotations
 
 import dataclasses
 import os
+import shutil
 import stat
+import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final, Self
 
+from stretto.hooks.leader_messages import TrainingHistory
 from stretto.hooks.shared.checkpoints import is_checkpoint_name, list_checkpoints, list_whole
 from stretto.joined.backup.store import Backup, hash_command
 from stretto.joined.launch import Launch
 from stretto.joined.output_files import Look, look_at_all, look_between_checkpoints, name_some
 from stretto.joined.output_folder import FolderEntry, describe_entry, read_chunks
-from stretto.joined.saved_format import SavedHeader, SavedHistory, read_header
+from stretto.joined.saved_header import Header, read_header
 from stretto.launch.hosts.run_folder import RunFolder
 
 _POLL_SECONDS: Final = 0.1
 _MAX_OPEN: Final = 256
+_ROOM: Final = 4
+"""A file is copied aside only if the disk has room for this many, since the script must still be able to save."""
 
 
 class StepNote:
@@ -36,9 +41,16 @@ class StepNote:
             self._path.with_suffix(".new").write_text(repr(wall))
             self._path.with_suffix(".new").replace(self._path)
 
-    def remove(self) -> None:
+    def end(self) -> None:
         with suppress(OSError):
-            self._path.unlink()
+            self._path.replace(self._path.with_suffix(".last"))
+
+    def read_last(self) -> float | None:
+        """The same as :meth:`read`, but also after the end. None if this machine has never led."""
+        for path in (self._path, self._path.with_suffix(".last")):
+            with suppress(OSError, ValueError):
+                return float(path.read_text())
+        return None
 
     def read(self) -> float | None:
         with suppress(OSError, ValueError):
@@ -89,12 +101,12 @@ class BackupSource:
         self._held.close()
 
     def take(self) -> Backup | None:
-        """Return None if nothing is saved yet. The files are no older than the state, as after a power cut.
+        """Return None unless this machine has led and saved. The files may be later than the state.
 
         Raises:
             OSError: a file has changed meanwhile.
         """
-        if not self._place.has_saved_state:
+        if not self._place.has_saved_state or StepNote(self._place).read_last() is None:
             return None
         path = self._hold(self._place.saved_state)
         status = path.stat()
@@ -105,6 +117,8 @@ class BackupSource:
             run=self._place.name,
             number=self._previous.number + 1 if self._previous else 1,
             global_step=header.state.global_step,
+            is_complete=header.is_complete,
+            resumes=self._launch.resumes,
             begun=self._previous.begun if self._previous else time.time(),
             wall=time.time(),
             state=self._describe(self._place.path, state),
@@ -125,7 +139,7 @@ class BackupSource:
     def _hold(self, path: Path) -> Path:
         return Path(f"/proc/self/fd/{self._held.enter_context(path.open('rb')).fileno()}")
 
-    def _take_output(self, header: SavedHeader) -> list[FolderEntry]:
+    def _take_output(self, header: Header) -> list[FolderEntry]:
         if not self._launch.output:
             self._gaps.append("it has none of the script's files or checkpoints, since the run has no --output")
             return []
@@ -133,39 +147,61 @@ class BackupSource:
         settled = self._look_between_checkpoints(folder)
         checkpoints = _Selection(folder, header.history)
         self._gaps += [f"it lacks the checkpoints in {one}, which is outside --output" for one in checkpoints.outside]
-        if settled is None:
-            looks = list(look_at_all(folder, checkpoints.is_chosen).values())
-            kept = {name for name in self._known if not checkpoints.find(name)}
-        else:
-            looks = [look for look in settled if checkpoints.is_chosen(look.name) or not checkpoints.find(look.name)]
-            kept = set()
-        kept |= set(filter(checkpoints.is_missed, self._known))
-        entries = self._describe_all(folder, looks) + [self._known[name] for name in kept]
+        stepped = StepNote(self._place).read_last() or 0.0
+        found = look_at_all(folder, lambda _: True).values() if settled is None else settled
+        looks = [look for look in found if checkpoints.is_chosen(look.name) or not checkpoints.find(look.name)]
+        others = [look for look in looks if not checkpoints.find(look.name)]
+        unsure = {look.name for look in others if settled is None and look.modified >= stepped * 1e9}
+        if unsure:
+            self._gaps.append(f"it lacks the latest {name_some(unsure)}, which the script may not have written in full")
+        kept = {name for name in self._known if name in unsure or checkpoints.is_missed(name)}
+        entries = self._describe_all(folder, [look for look in looks if look.name not in unsure], checkpoints) + [
+            self._known[name] for name in kept
+        ]
         return sorted(entries, key=lambda entry: entry.path)
 
     def _look_between_checkpoints(self, folder: Path) -> list[Look] | None:
-        """Return None if only the checkpoints of a framework are known to be whole."""
-        try:
+        """Return None if the script has ended, or writes all the time."""
+        with suppress(OSError, _NotTraining):
             return look_between_checkpoints(folder, StepNote(self._place).wait_for_step, lambda _: True)
-        except OSError:
-            self._gaps.append(f"it lacks the newest files of {folder}, since the script writes there all the time")
-        except _NotTraining:
-            if self._previous is None:
-                self._gaps.append(f"of {folder}, it has only a framework's checkpoints, since the script had ended")
         return None
 
-    def _describe_all(self, folder: Path, looks: list[Look]) -> list[FolderEntry]:
+    def _describe_all(self, folder: Path, looks: list[Look], checkpoints: _Selection) -> list[FolderEntry]:
         looks = sorted(looks, key=lambda look: -look.modified)
-        for index in [index for index, look in enumerate(looks) if not look.is_small][:_MAX_OPEN]:
+        large = [index for index, look in enumerate(looks) if not look.is_small][:_MAX_OPEN]
+        for index in large:
             looks[index] = dataclasses.replace(looks[index], path=self._hold(looks[index].path))
+        for index in large:
+            if not (checkpoints.find(looks[index].name) or self._find_unchanged(looks[index])):
+                looks[index] = self._copy_aside(looks[index])
         entries = [self._describe(folder, look) for look in looks]
         if skipped := {os.path.basename(entry.path): entry.reason for entry in entries if entry.reason}:
             self._gaps.append(f"it lacks {name_some(skipped)}")
         return [entry for entry in entries if not entry.reason]
 
-    def _describe(self, folder: Path, look: Look) -> FolderEntry:
+    def _copy_aside(self, look: Look) -> Look:
+        """``torch.save`` overwrites a file in place, perhaps more often than a slow link can send it."""
+        if shutil.disk_usage(self._place.path).free < _ROOM * look.size:
+            return look
+        file = self._held.enter_context(tempfile.TemporaryFile(dir=self._place.path))  # noqa: SIM115
+        with look.open() as source:
+            file.writelines(read_chunks(source, look.size))
+        file.flush()
+        os.utime(file.fileno(), ns=(look.modified, look.modified))
+        if not look.is_valid():
+            raise OSError(f"{os.fsdecode(look.name)} has changed")
+        return dataclasses.replace(look, path=Path(f"/proc/self/fd/{file.fileno()}"))
+
+    def _find_unchanged(self, look: Look) -> FolderEntry | None:
         entry = self._known.get(look.name)
-        if entry is None or look.is_small or (entry.size, entry.modified) != (look.size, look.modified):
+        return (
+            entry
+            if entry and not look.is_small and (entry.size, entry.modified) == (look.size, look.modified)
+            else None
+        )
+
+    def _describe(self, folder: Path, look: Look) -> FolderEntry:
+        if (entry := self._find_unchanged(look)) is None:
             if stat.S_ISREG(look.mode) and folder != self._place.path and self._has_secret(look):
                 return FolderEntry(look.name, kind="skipped", reason="it contains a secret")
             entry = describe_entry(folder, look)
@@ -180,7 +216,7 @@ class _Selection:
         outside: the folders of checkpoints that are not in the output folder.
     """
 
-    def __init__(self, output: Path, history: SavedHistory | None) -> None:
+    def __init__(self, output: Path, history: TrainingHistory | None) -> None:
         self.outside: list[Path] = []
         self._folders: set[Path] = set()
         self._chosen: set[Path] = set()
@@ -191,7 +227,7 @@ class _Selection:
             elif list_checkpoints(folder):
                 self.outside.append(folder)
 
-    def _choose(self, history: SavedHistory, index: int, inner: Path, whole: list[str]) -> None:
+    def _choose(self, history: TrainingHistory, index: int, inner: Path, whole: list[str]) -> None:
         """A script that keeps all its checkpoints needs only some."""
         remembered = {name for at, name in history.checkpoints if at == index}
         needed = {*whole, *remembered}

@@ -20,11 +20,12 @@ from typing import Final, TypeAlias
 import msgspec
 from msgspec import Struct
 
-from stretto.checkpoint.filesystem import open_file_system
+from stretto.checkpoint.filesystem import LocalFolder, open_file_system
 from stretto.checkpoint.retries import StoreFailure
 from stretto.errors import DataError
 from stretto.hooks.settings import Options
 from stretto.joined.output_folder import FolderEntry, read_chunks
+from stretto.joined.saved_header import Worth
 
 _FILES: Final = "files"
 _MANIFEST: Final = re.compile(r"\d+-[0-9a-f]+\.json")
@@ -37,6 +38,7 @@ class Backup(Struct, frozen=True, kw_only=True):
 
     Attributes:
         number: counts the backups of the run.
+        is_complete, resumes: those of its saved state, and of its launch.
         begun, wall: when the first backup and this one were taken, in seconds since 1970.
         traffic: the bytes that were sent for all of them.
         state, output: the saved run, and the entries of the output folder.
@@ -47,6 +49,8 @@ class Backup(Struct, frozen=True, kw_only=True):
     run: str
     number: int
     global_step: int
+    is_complete: bool = True
+    resumes: tuple[str, ...] = ()
     begun: float
     wall: float
     traffic: int = 0
@@ -57,6 +61,10 @@ class Backup(Struct, frozen=True, kw_only=True):
     machines: int
     folder: str
     command: str
+
+    @property
+    def worth(self) -> Worth:
+        return self.is_complete, self.global_step
 
     @property
     def files(self) -> dict[str, FolderEntry]:
@@ -83,10 +91,14 @@ class BackupStore:
     def __str__(self) -> str:
         return str(self._system)
 
-    def check_writable(self) -> None:
+    def probe(self) -> str:
+        """Write something. Return a text that differs between machines if the store is a folder on each one's disk."""
+        if isinstance(self._system, LocalFolder):
+            return self._system.claim("shared")
         name = f"probe-{secrets.token_hex(4)}"
         self._system.write(name, [b"probe"])
         self._system.remove(name)
+        return ""
 
     def find(self) -> Backup | None:
         """Return the newest whole backup."""

@@ -8,7 +8,6 @@ import sys
 import threading
 import time
 from collections.abc import Mapping
-from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -66,6 +65,7 @@ class MachineBackup:
 
     Attributes:
         leads: whether this machine is the leader.
+        identity: that of the bucket, after :meth:`find`. See :meth:`BackupStore.probe`.
     """
 
     def __init__(self, launch: Launch, host: ThisHost, place: RunFolder) -> None:
@@ -73,11 +73,12 @@ class MachineBackup:
         self._host = host
         self._place = place
         self._note = StepNote(place)
-        self._note.remove()
+        self._note.end()
         self.leads = False
         self._closed = threading.Event()
         self._saves = False
-        self._superseded = list(launch.resumes)
+        self._former: list[FoundBackup] = []
+        self.identity = ""
         self._environ = _load_credentials(launch)
         self._threads = [threading.Thread(target=self._show_steps, name="stretto steps", daemon=True)]
         if launch.bucket:
@@ -116,14 +117,16 @@ class MachineBackup:
                     f"{sys.executable}"
                 ) from None
             logger.warning(f"the run continues from what its machines have saved, without a look at the backup: {e}")
-        return max(found, key=lambda one: one.backup.global_step, default=None)
+        return max(found, key=lambda one: one.backup.worth, default=None)
 
     def _search_buckets(self) -> list[FoundBackup]:
         if self._launch.bucket:
-            BackupStore.in_bucket(self._launch.bucket, self._place.name).check_writable()
-        urls = {self._launch.bucket, self._launch.former_bucket} - {""}
+            self.identity = BackupStore.in_bucket(self._launch.bucket, self._place.name).probe()
+        urls = {self._launch.bucket, *self._launch.former_buckets} - {""}
         stores = (BackupStore.in_bucket(url, run) for run in (self._place.name, *self._launch.resumes) for url in urls)
-        return list(islice((FoundBackup(store, backup) for store in stores if (backup := store.find())), 1))
+        found = [FoundBackup(store, backup) for store in stores if (backup := store.find())]
+        self._former = [one for one in found if one.backup.run != self._place.name]
+        return found[:1]
 
     def _show_steps(self) -> None:
         last: int | None = None
@@ -132,7 +135,7 @@ class MachineBackup:
             now = time.time()
             script = self._host.script
             if not self.leads or script is None or script.exit_code is not None:
-                self._note.remove()
+                self._note.end()
                 last = None
                 continue
             step = script.global_step
@@ -140,7 +143,7 @@ class MachineBackup:
                 self._note.write(seen_at)
             last = step
             seen_at = now
-        self._note.remove()
+        self._note.end()
 
     def _keep(self) -> None:
         where = f"in {redact(self._launch.bucket)}"
@@ -161,12 +164,19 @@ class MachineBackup:
             with BackupSource(self._launch, self._place, store.find(), finder.has_secret) as source:
                 backup = source.take()
                 if backup and keeper.write(store, backup, source.read, is_last=is_last, may_prune=self._may_prune):
-                    while self._superseded and self._may_prune():
-                        BackupStore.in_bucket(self._launch.bucket, self._superseded.pop()).clear()
+                    self._remove_superseded(backup)
             return store.find()
         except (OSError, StrettoError) as e:
             keeper.on_failure(str(e), is_last=is_last)
             return None
+
+    def _remove_superseded(self, backup: Backup) -> None:
+        """A former run whose backup has changed since this one began is still training somewhere."""
+        while self._former and self._former[-1].backup.worth <= backup.worth and self._may_prune():
+            former = self._former.pop().backup
+            store = BackupStore.in_bucket(self._launch.bucket, former.run)
+            if store.find() == former:
+                store.clear()
 
     def _may_prune(self) -> bool:
         """The next leader may be writing already."""
@@ -175,7 +185,7 @@ class MachineBackup:
 
 def _load_credentials(launch: Launch) -> dict[str, str]:
     """Give this process the variables of the user's terminal that clients of stores read. Return all its variables."""
-    if launch.is_invited or not (launch.bucket or launch.former_bucket):
+    if launch.is_invited or not (launch.bucket or launch.former_buckets):
         return dict(os.environ)
     environ = terminal_environment(os.environ)[0]
     os.environ.update({name: value for name, value in environ.items() if _OF_STORES.fullmatch(name)})

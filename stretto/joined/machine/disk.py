@@ -32,6 +32,7 @@ from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Status
 from stretto.joined.protocol.sync import sync_mode_of
 from stretto.joined.result.places import folder_of
+from stretto.joined.saved_header import NOTHING, Worth
 from stretto.joined.saved_run import SavedRun, read_run, write_run
 from stretto.launch.hosts.launcher import new_name
 from stretto.launch.hosts.run import Job
@@ -139,7 +140,7 @@ class ThisDisk(Disk):
 
     def find_saved(self) -> Saved | None:
         paths = self._find_files()
-        own = self._restore_if_later(self._read_first(paths))
+        own = self._restore_if_better(self._read_first(paths))
         self._found = self._model.fetch_saved(self._group, own)
         if self._found is None:
             if any(gather(self._group, bool(paths), bool).values()):
@@ -165,15 +166,20 @@ class ThisDisk(Disk):
             self._resume_source = source
         return Saved(header.config, header.state, self._machine, header.is_complete)
 
-    def _restore_if_later(self, own: SavedRun | None) -> SavedRun | None:
-        """If a backup is later than all saved states, one machine restores it, and the others forget theirs."""
+    def _restore_if_better(self, own: SavedRun | None) -> SavedRun | None:
+        """If a backup is worth more than all saved states, one machine restores it, and the others forget theirs."""
         if self._backup is None or self._folder is None:
             return own
-        saved = max(gather(self._group, own.header.state.global_step if own else -1, int).values())
-        found = self._backup.find(is_needed=saved < 0)
-        steps = gather(self._group, found.backup.global_step if found else -1, int)
-        source = max(sorted(steps), key=steps.__getitem__)
-        if steps[source] > saved:
+        saved = max(gather(self._group, own.header.worth if own else NOTHING, Worth).values())
+        found = self._backup.find(is_needed=saved == NOTHING)
+        if len(set(gather(self._group, self._backup.identity, str).values()) - {""}) > 1:
+            raise UsageError(
+                f"--backup {self._launch.bucket} is a folder on each machine's own disk, and would be lost with it; "
+                "mount a shared disk there, or name a bucket"
+            )
+        offers = gather(self._group, found.backup.worth if found else NOTHING, Worth)
+        source = max(sorted(offers), key=offers.__getitem__)
+        if offers[source] > saved:
             own = self._restore(found, self._folder) if found and source == self._group.label else None
         return own
 

@@ -23,7 +23,7 @@ from stretto.joined.output_folder import Stream
 from stretto.joined.result import handover
 from stretto.joined.result.places import check_place
 from stretto.joined.result.records import Holding, load_holding, load_owner
-from stretto.joined.saved_format import read_header
+from stretto.joined.saved_header import NOTHING, Worth, read_header
 from stretto.launch.hosts.run_folder import RunFolder, host_folders
 
 
@@ -84,13 +84,13 @@ class TakeBackup(Struct, frozen=True, tag=True):
     backup: Backup
 
 
-class AskStep(Struct, frozen=True, tag=True):
-    """The answer is the latest step that the host has saved of these runs, or -1."""
+class AskWorth(Struct, frozen=True, tag=True):
+    """The answer is the ``Worth`` of the best state that the host has saved of these runs."""
 
     runs: tuple[str, ...]
 
 
-Request: TypeAlias = Inspect | Take | CreateFolders | Ask | SendFolder | SendFile | SendBackup | TakeBackup | AskStep
+Request: TypeAlias = Inspect | Take | CreateFolders | Ask | SendFolder | SendFile | SendBackup | TakeBackup | AskWorth
 
 
 class Weights(Struct, frozen=True, order=True):
@@ -148,8 +148,8 @@ def serve(reader: Stream, writer: Stream) -> None:
                 _send_backup(request, reader, writer)
             case TakeBackup():
                 _take_backup(request, reader, writer)
-            case AskStep():
-                answer(_find_saved_step(request.runs))
+            case AskWorth():
+                answer(_find_worth(request.runs))
 
 
 def _send_backup(request: SendBackup, reader: Stream, writer: Stream) -> None:
@@ -172,12 +172,12 @@ def _take_backup(request: TakeBackup, reader: Stream, writer: Stream) -> None:
     output_folder.greet(writer, b"")
 
 
-def _find_saved_step(runs: tuple[str, ...]) -> int:
-    steps = [-1]
+def _find_worth(runs: tuple[str, ...]) -> Worth:
+    found = [NOTHING]
     for place in (place for run in runs for place in host_folders(run).values()):
         with suppress(OSError):
-            steps.append(read_header(place.saved_state).state.global_step)
-    return max(steps)
+            found.append(read_header(place.saved_state).worth)
+    return max(found)
 
 
 def _inspect(request: Inspect) -> handover.Survey | str:

@@ -328,7 +328,6 @@ def may_be_running(run: Run) -> bool:
 def remove_old_runs(but: Container[str] = ()) -> None:
     """Runs that fail at once must not push out a model, so those with weights or with an open result stay."""
     remove_old_weights(but)
-    _remove_old_backups(but)
     needed = saved_states().keys() | final_weights().keys() | _find_by_run(_BACKUP).keys()
     for run in [run for run in known_runs() if run.name not in but and not may_be_running(run)][KEPT:]:
         is_awaited = run.outcome is not None and run.outcome.kind == "finished" and RunFolder(run.name, None).is_open
@@ -345,14 +344,6 @@ def remove_old_weights(but: Container[str] = ()) -> None:
                 with contextlib.suppress(OSError):  # (a run of --local has nothing else)
                     path.parent.rmdir()
                     path.parent.parent.rmdir()
-
-
-def _remove_old_backups(but: Container[str]) -> None:
-    backups = _find_by_run(_BACKUP)
-    idle = [name for name in backups if name not in but and not RunFolder(name, None).is_backed_up]
-    for name in sorted(idle, reverse=True)[KEPT_STATES:]:
-        for path in backups[name]:
-            shutil.rmtree(path, ignore_errors=True)
 
 
 def _remove_weights(file: Path) -> None:
