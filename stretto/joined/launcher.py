@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import shlex
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Final
@@ -25,6 +26,7 @@ from stretto.membership.standing import expect_waiting
 from stretto.transport.secret import new_secret
 
 MACHINE_MODULE: Final = "stretto.joined.machine"
+_OPTION_NAMES: Final = {"trusts_data": "trust_data", "last_step": "steps", "divides_schedule": "divide_schedule"}
 STOP_NOTICE: Final = "stopping; the command gets the signal, and only what it saves is kept (stop again to kill it)"
 
 
@@ -97,14 +99,24 @@ def launch_of(run: Run) -> Launch:
 
 
 def is_same_training(one: Launch, other: Launch) -> bool:
-    return one.command == other.command and _has_same_options(one, other)
+    return one.command == other.command and not _find_differences(one, other)
 
 
-def _has_same_options(one: Launch, other: Launch) -> bool:
-    """A run keeps its division, unless ``other`` asks for another one."""
-    divide = "auto" if other.options.divide == "auto" else one.options.divide
-    options = dataclasses.replace(one.options, seed=other.options.seed, divide=divide)
-    return (one.machines, one.output, options) == (other.machines, other.output, other.options)
+def _find_differences(one: Launch, other: Launch) -> list[str]:
+    """Return the options of ``one`` that ``other`` lacks. A run keeps its division, unless ``other`` asks for one."""
+    ignored = ("seed", "divide") if other.options.divide == "auto" else ("seed",)
+    own, given = (dataclasses.asdict(launch.options) | {"output": launch.output} for launch in (one, other))
+    found = [_spell(name, value) for name, value in own.items() if name not in ignored and value != given[name]]
+    if one.machines != other.machines:
+        found.append(f"its {one.machines} machines (with --min-machines, fewer may begin)")
+    return found
+
+
+def _spell(field: str, value: object) -> str:
+    option = f"--{_OPTION_NAMES.get(field, field).replace('_', '-')}"
+    if not value:
+        return f"no {option}"
+    return option if value is True else f"{option} {shlex.quote(str(value))}"
 
 
 def check_options(run: Run, launch: Launch) -> None:
@@ -115,11 +127,10 @@ def check_options(run: Run, launch: Launch) -> None:
 
 
 def _check_options(name: str, before: Launch, launch: Launch) -> None:
-    if not _has_same_options(before, launch):
+    if differences := _find_differences(before, launch):
         raise UsageError(
-            f"{name} continues only with its {before.machines} machines and its options for the data, "
-            "the steps, the output, the strategy and the learning rate. With --min-machines, fewer machines may begin. "
-            f"To start anew, leave --resume out, and first run: stretto stop {name}"
+            f"{name} continues only with {' and '.join(differences)}. To start anew, leave --resume out. If it is "
+            f"still running, first run: stretto stop {name}"
         )
 
 

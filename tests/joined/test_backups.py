@@ -137,7 +137,7 @@ def test_files_are_sent_once_and_a_backup_waits_until_the_limit_allows_it(leader
     assert leader.said[-1] == "the work up to step 2 is safe there (1.6 MB; all backups have sent 1.6 MB)"
 
 
-@pytest.mark.parametrize("secret", ["of-the-run", "of-a-tracker", "sesame-sesame", "hf_" + "x" * 34])
+@pytest.mark.parametrize("secret", ["of-the-run", "of-a-tracker", "sesame-sesame", "hf_" + "x3" * 17])
 def test_a_file_with_a_secret_is_left_out_and_named(leader, secret):
     leader.save(1)
     Path("out/arguments").write_text(f"token: {secret}")

@@ -13,7 +13,7 @@ from stretto.joined.output_files import Look
 _SECRET_NAME: Final = re.compile(r"(token|secret|password|(api|access|account|secret)[-_]?key)$", re.IGNORECASE)
 _SECRET_VALUE: Final = re.compile(r"[^<\[\s]\S{7,}")
 """A short value could be in any file, and ``--eos_token <|endoftext|>`` is no secret."""
-_KNOWN_FORMS: Final = (re.compile(rb"hf_[A-Za-z]{34}"), re.compile(rb"PRIVATE KEY-----"))
+_KNOWN_FORMS: Final = (re.compile(rb"hf_[A-Za-z0-9]{34}"), re.compile(rb"PRIVATE KEY-----"))
 _SEARCHED_BYTES: Final = 16 << 20
 """Settings precede the tensors of a checkpoint, and the lines of a log."""
 

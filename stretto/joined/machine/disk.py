@@ -32,7 +32,7 @@ from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Status
 from stretto.joined.protocol.sync import sync_mode_of
 from stretto.joined.result.places import folder_of
-from stretto.joined.saved_header import NOTHING, Worth
+from stretto.joined.saved_header import NOTHING
 from stretto.joined.saved_run import SavedRun, read_run, write_run
 from stretto.launch.hosts.launcher import new_name
 from stretto.launch.hosts.run import Job
@@ -170,14 +170,14 @@ class ThisDisk(Disk):
         """If a backup is worth more than all saved states, one machine restores it, and the others forget theirs."""
         if self._backup is None or self._folder is None:
             return own
-        saved = max(gather(self._group, own.header.worth if own else NOTHING, Worth).values())
+        saved = max(gather(self._group, own.header.worth if own else NOTHING, tuple[bool, int]).values())
         found = self._backup.find(is_needed=saved == NOTHING)
         if len(set(gather(self._group, self._backup.identity, str).values()) - {""}) > 1:
             raise UsageError(
                 f"--backup {self._launch.bucket} is a folder on each machine's own disk, and would be lost with it; "
                 "mount a shared disk there, or name a bucket"
             )
-        offers = gather(self._group, found.backup.worth if found else NOTHING, Worth)
+        offers = gather(self._group, found.backup.worth if found else NOTHING, tuple[bool, int])
         source = max(sorted(offers), key=offers.__getitem__)
         if offers[source] > saved:
             own = self._restore(found, self._folder) if found and source == self._group.label else None
