@@ -25,6 +25,8 @@ from stretto.launch.hosts import ssh
 from stretto.launch.hosts.run import Run
 from stretto.launch.hosts.ssh import HostError
 
+_DECODING: Final = threading.Lock()
+"""msgspec crashes if two threads decode a type for the first time."""
 _KEEP_ALIVE: Final = " -o ServerAliveInterval=15"
 _ANSWER_SECONDS: Final = 300.0
 """A folder on a network disk may take long to list."""
@@ -49,7 +51,9 @@ class Hosts:
 
     def ask(self, index: int, request: Request, kind: Any) -> Any:
         with self._call(index, request, _ANSWER_SECONDS) as (reader, _):
-            return msgspec.json.decode(output_folder.read_greeting(reader), type=kind)
+            answer = output_folder.read_greeting(reader)
+            with _DECODING:
+                return msgspec.json.decode(answer, type=kind)
 
     def gather_offers(self) -> tuple[dict[int, Offer], dict[int, str]]:
         """Return what the hosts have of the run, and why the other hosts have not answered.

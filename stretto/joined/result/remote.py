@@ -7,7 +7,7 @@ import sys
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 import msgspec
 from msgspec import Struct
@@ -91,6 +91,8 @@ class AskWorth(Struct, frozen=True, tag=True):
 
 
 Request: TypeAlias = Inspect | Take | CreateFolders | Ask | SendFolder | SendFile | SendBackup | TakeBackup | AskWorth
+_REQUESTS: Final = msgspec.json.Decoder(Request)
+"""Made at once, since msgspec crashes if two threads decode a type for the first time."""
 
 
 class Weights(Struct, frozen=True, order=True):
@@ -127,7 +129,7 @@ def serve(reader: Stream, writer: Stream) -> None:
 
     writer.write(b"\n")  # (after whatever the login shell has printed)
     with output_folder.telling_failure(writer):
-        match request := msgspec.json.decode(reader.readline(), type=Request):
+        match request := _REQUESTS.decode(reader.readline()):
             case Inspect():
                 answer(_inspect(request))
             case Take():

@@ -32,6 +32,8 @@ from stretto.transport.gateway import Gateway
 from stretto.transport.sockets import listen_tcp
 from stretto.transport.tls import make_certificate
 
+_DECODING: Final = threading.Lock()
+"""msgspec crashes if two threads decode a type for the first time."""
 LOST_SECONDS: Final = 8.0
 """A host that has been silent for so long is lost."""
 _INTERVAL: Final = 1.0
@@ -100,7 +102,7 @@ def _read_line(sock: socket.socket) -> bytes:
 
 
 def _decode(line: bytes, secret: str, kind: type[_Kind]) -> _Kind | None:
-    with contextlib.suppress(InvalidToken, msgspec.MsgspecError):
+    with contextlib.suppress(InvalidToken, msgspec.MsgspecError), _DECODING:
         return msgspec.json.decode(_cipher(secret).decrypt(line), type=kind)
     return None
 

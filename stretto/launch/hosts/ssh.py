@@ -28,6 +28,8 @@ _ANSWER_SECONDS: Final = 60.0
 """Python may start from a slow network disk, and names may take long to resolve."""
 _UPDATE_SECONDS: Final = 10.0
 """A host that is being followed counts as unreachable after this time."""
+_ANSWERS: Final = msgspec.json.Decoder(Answer)
+"""Made at once, since msgspec crashes if two threads decode a type for the first time."""
 _NO_FOLDER: Final = 91
 _NO_PYTHON: Final = 92
 _SSH_FAILED: Final = 255
@@ -113,7 +115,7 @@ class Session:
             HostError: there is none, or the host cannot do what is asked.
         """
         try:
-            answer: Answer = msgspec.json.decode(self._transfer(msgspec.json.encode(request) + b"\n"), type=Answer)
+            answer: Answer = _ANSWERS.decode(self._transfer(msgspec.json.encode(request) + b"\n"))
         except msgspec.MsgspecError:
             answer = Problem("it has another version of Stretto; install the same one on all machines")
         if isinstance(answer, Problem):
