@@ -139,7 +139,7 @@ def test_a_resume_on_hosts_names_the_changed_files(join):
 
 def test_new_options_are_not_ignored_with_an_invitation_in_advance(join, invitation):
     join(f"{invitation.text} --machines=2 --lr-factor=2 -- sh")
-    assert "its options" in join(f"{invitation.text} --machines=2 --lr-factor=1 -- sh", is_refused=True)
+    assert "only with --lr-factor 2" in join(f"{invitation.text} --machines=2 --lr-factor=1 -- sh", is_refused=True)
     assert "returns to run-0" in join(f"{invitation.text} -- sh")
 
 

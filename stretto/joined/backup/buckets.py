@@ -46,6 +46,10 @@ def find_run(launch: Launch, part: str) -> tuple[str, Launch]:
         return one.run, Launch(
             command=(), options=one.options, machines=one.machines, output=one.folder, resumes=one.resumes
         )
-    advice = f"name one with --resume-from, such as {backups[0].run}" if backups else "leave the option out"
+    advice = (
+        f"name one with --resume-from, such as {backups[0].run}"
+        if backups
+        else "check the URL, or start anew without --resume"
+    )
     which = f"a run named {part!r}" if part else "this command"
     raise UsageError(f"--resume: {redact(launch.bucket)} has no backup of {which}; {advice}")

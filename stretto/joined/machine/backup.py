@@ -22,6 +22,7 @@ from stretto.joined.backup.store import Backup, BackupStore
 from stretto.joined.copy_progress import CopyProgress
 from stretto.joined.launch import Launch
 from stretto.joined.machine.host import ThisHost
+from stretto.joined.result.places import folder_of
 from stretto.launch.hosts.programs import terminal_environment
 from stretto.launch.hosts.run_folder import RunFolder
 
@@ -106,6 +107,7 @@ class MachineBackup:
         Args:
             is_needed: false if a machine has a saved state. Then the run goes on while the bucket is down.
         """
+        self._check_outside_output()
         stores = [BackupStore(self._place.backup)]
         found = [FoundBackup(store, backup) for store in stores if (backup := store.find())]
         try:
@@ -118,6 +120,13 @@ class MachineBackup:
                 ) from None
             logger.warning(f"the run continues from what its machines have saved, without a look at the backup: {e}")
         return max(found, key=lambda one: one.backup.worth, default=None)
+
+    def _check_outside_output(self) -> None:
+        url = self._launch.bucket
+        if url.startswith("file://") and self._launch.output:
+            folder = Path(url.removeprefix("file://")).expanduser().resolve()
+            if folder.is_relative_to(folder_of(self._launch, 0).resolve()):
+                raise UsageError(f"--backup {url} is inside --output, and would copy itself; name another folder")
 
     def _search_buckets(self) -> list[FoundBackup]:
         if self._launch.bucket:

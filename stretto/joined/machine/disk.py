@@ -12,6 +12,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from stretto.core.logging import logger
+from stretto.core.redaction import redact
 from stretto.errors import DataError, UsageError
 from stretto.hooks.leader_messages import TrainingHistory
 from stretto.hooks.shared.checkpoints import list_whole, step_of
@@ -251,6 +252,8 @@ class ThisDisk(Disk):
         is_saved = self._result.deliver(holders, machine, weights, lambda: self._offer_final(state))
         if self._launch.output and not is_saved and (last := reach(holders[0], state)) > state.global_step:
             self._say(f"the final weights are those after step {state.global_step:,} of {last:,}, the last shared ones")
+        if self._launch.bucket:
+            self._say(f"any backup of this run stays in {redact(self._launch.bucket)} until you delete it")
         return is_saved and self._launch.gpus is None and not self._launch.is_invited
 
     def _keep_final(self, folder: RunFolder, state: RunState) -> None:
