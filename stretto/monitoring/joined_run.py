@@ -85,7 +85,8 @@ class JoinedRun:
                 self._periods += [replace(period, end=time)] if period else []
                 self._open[row.number] = Period(row.number, state, time, time)
         if now.follows_saved_state or now.round < before.round:
-            self._changes.append(Event(time, "came", f"the run continues from its saved state of step {now.step:,}"))
+            which = f"of step {now.step:,}" if now.round else "or from the script's checkpoint"
+            self._changes.append(Event(time, "came", f"the run continues from its saved state {which}"))
             self._loss_by_step.cut_after(now.step)
             self._rate.cut_after(now.step)
 
