@@ -23,7 +23,7 @@ from stretto.codecs.base import (
 from stretto.core import CodecState, Payload, TensorInfo, native
 from stretto.core.kernels import is_finite
 from stretto.core.registry import register
-from stretto.errors import UsageError
+from stretto.errors import DamagedPayload, UsageError
 from stretto.hooks.shared.rounding import TileCodec
 from stretto.hooks.shared.tiles import Precision, Tiles, cut
 
@@ -53,6 +53,8 @@ class _Scaled(BaseCodec):
         codec = TileCodec(Precision(self.bits), native.library())
         for tiles, values, raw in self._split(like, out, received):
             codec.decode(view_bytes_as(raw, torch.float32).view(torch.uint8), tiles, values)
+        if self.nonfinite == "raise" and not is_finite(flat_float32(out)):
+            raise DamagedPayload(f"{self} has decoded NaN or infinity, which it never encodes")
         return out.view(like.shape), state
 
     def size(self, like: TensorInfo) -> int:
