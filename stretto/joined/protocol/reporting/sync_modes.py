@@ -28,7 +28,7 @@ def describe_sync_mode(state: RunState, config: RunConfig) -> str:
         if own.rounds
         else "their exact gradients in each step"
     )
-    slices = " apart from that" if own.slices_unknown_loss else ""
+    slices = ", apart from what slices change," if own.slices_unknown_loss else ""
     if own.local_steps or own.deviation or (own.rounded_steps and not own.rounds):
         return f"they all-reduce {how}"
     if own.rounds:
@@ -74,6 +74,8 @@ def _describe_seconds(seconds: float, own: AllReduceState) -> str:
 
 
 def _offer_all_reduce(own: AllReduceState) -> str:
+    if own.seconds and own.local_steps and not own.obstacle:  # (the times are those of the recovered link)
+        return f". {_name_option(LEAST_BITS)} avoids local steps"
     if not own.seconds or (own.obstacle and own.probe_step is None):
         return ""
     return (
@@ -82,8 +84,10 @@ def _offer_all_reduce(own: AllReduceState) -> str:
 
 
 def _offer_exact(own: AllReduceState) -> str:
+    """The estimate takes all time for that of the link, also that of rounding."""
     more = own.seconds[EXACT] - own.seconds[own.bits] if own.seconds else 0.0
-    return f". {_name_option(EXACT)} is exact" + (f", and adds {_describe_seconds(more, own)}" if more >= 0.001 else "")
+    cost = f", and adds up to {_describe_seconds(more, own)}" if more >= 0.001 else ""
+    return f". {_name_option(EXACT)} is exact{cost}"
 
 
 def _offer_rounding(own: AllReduceState) -> str:
