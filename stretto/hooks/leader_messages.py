@@ -5,7 +5,7 @@ A script that needs the others sends a :class:`Question`, and waits for an :clas
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from .encoding import Message
@@ -60,6 +60,7 @@ class Question(Message):
         ranks: how many ranks of the script ask.
         wishes: what its own callbacks have decided.
         value: its own, as JSON. None if only the leader is to make one.
+        parts: instead, a text from each rank, for all scripts with this topic.
         is_kept: whether the run keeps the value, for scripts that come to this place later.
         is_patient: whether the leader may take long without a sign of life, as outside a training.
     """
@@ -70,6 +71,7 @@ class Question(Message):
     ranks: int = 1
     wishes: tuple[Decision, ...] = ()
     value: str | None = None
+    parts: tuple[str, ...] = ()
     is_kept: bool = False
     is_patient: bool = False
 
@@ -89,11 +91,13 @@ class Answer(Message):
     Attributes:
         actions: take these now.
         value: the leader's; None if it has none for this topic.
+        parts: by machine, those of all active scripts that have asked with this topic.
         needs_sync: before a retry, come to the sync point at which the others wait.
     """
 
     actions: frozenset[str] = frozenset()
     value: str | None = None
+    parts: dict[int, tuple[str, ...]] = field(default_factory=dict)
     needs_sync: bool = False
     briefing: Briefing | None = None
 

@@ -172,6 +172,12 @@ class Leader:
         question = Question(topic=self._ending, global_step=self._controller.global_step, value=own, is_kept=True)
         return self._ask_together(question).value or own
 
+    def gather(self, place: str, own: str) -> dict[int, tuple[str, ...]]:
+        """Return the text of each rank, by machine, of the active scripts at this place. All ranks must call it."""
+        if self.is_leaving:
+            return {}
+        return self._ask_together(replace(self._make_question(place, is_kept=False), parts=(own,))).parts
+
     def delegate(self, task: str, perform: Callable[[], Any]) -> Any:
         """Let only the leader perform this, or its successor if it is lost meanwhile. One rank calls it.
 

@@ -11,6 +11,7 @@ import time
 from collections import deque
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import replace
 from multiprocessing.connection import Connection, wait
 from typing import Final, TypeVar
 
@@ -84,7 +85,10 @@ class Ranks:
     def question(self) -> Question | None:
         """That of the first rank, if all ranks that it concerns wait for the answer."""
         first = min(self._questions.values(), key=lambda question: question.rank, default=None)
-        return first if first is not None and len(self._find_askers(first)) >= first.ranks else None
+        if first is None or len(askers := self._find_askers(first)) < first.ranks:
+            return None
+        by_rank = sorted((self._questions[asker] for asker in askers), key=lambda question: question.rank)
+        return replace(first, parts=tuple(part for question in by_rank for part in question.parts))
 
     def _find_askers(self, question: Question) -> list[Connection]:
         return [connection for connection, asked in self._questions.items() if asked.topic == question.topic]

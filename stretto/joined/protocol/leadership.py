@@ -54,6 +54,8 @@ def rule(statuses: Sequence[Status], state: RunState, config: RunConfig) -> Ruli
     questions = {machine: question for machine, question in questions.items() if machine in members}
     if not questions or find_awaited(statuses, state):
         return Ruling(state)
+    if answers := _gather_parts(questions):
+        return Ruling(state, answers)
     for machine, question in questions.items():
         if RETRY in question.actions:
             return _retry(machine, questions, members, state)
@@ -81,6 +83,15 @@ def _answer_at_once(
             if not may_come:
                 answers[machine] = Answer(actions=question.actions)
     return answers
+
+
+def _gather_parts(questions: Mapping[int, Question]) -> dict[int, Answer]:
+    """This needs no leader. A script does for itself what the absent ones would have supplied."""
+    return {
+        machine: Answer(parts={m: other.parts for m, other in questions.items() if other.topic == question.topic})
+        for machine, question in questions.items()
+        if question.parts
+    }
 
 
 def _follow(leader: int, questions: Mapping[int, Question], members: Mapping[int, Status], state: RunState) -> Ruling:
