@@ -16,6 +16,7 @@ from ..shared.errors import UsageError
 from ..shared.torch_internals import has_process_group
 from .digests import length_of
 from .endless import EndlessBatches, EpochShards, find_wrapped
+from .lazy_loading import LazyLoading
 from .passes import DataProgress, Pass
 from .random_streams import is_main_thread
 from .shards import LateSampler, Seat, StreamShard, divide, find_rest, is_divided_by_samples, restored_batches
@@ -44,6 +45,7 @@ class Loaders:
     sources: Sources
     progress: DataProgress
     slices: Slices
+    loading: LazyLoading
     on_divide: Callable[[Source, DataLoader[Any]], None]
     on_start: Callable[[Pass], None]
     on_finish: Callable[[Pass], None]
@@ -109,7 +111,7 @@ class Loaders:
             return current, batches
         if current.divided and self.sources.choice == "auto" and not (current.source.is_named or current.restored):
             current.order.withheld = []
-        iterator = make_iterator()
+        iterator = self.loading.start(current, loader, make_iterator)
         current.skipped += restored_batches(iterator)
         return current, iterator
 

@@ -51,8 +51,12 @@ class Cursor:
 
     read: int = 0
     to_skip: int = 0
+    is_held: bool = False
+    """Whether the loader gets nothing for now. It asks again later."""
 
     def take(self, fetch: Callable[[], Any]) -> Any:
+        if self.is_held:
+            raise StopIteration
         while self.to_skip:
             self.to_skip -= 1
             fetch()

@@ -17,7 +17,6 @@ from typing import Any, Final
 
 import torch
 
-from ..shared.checksum import checksum
 from ..shared.devices import accelerator_in_use
 from ..shared.seeds import derive_seed
 from .optional_numpy import HAS_NUMPY, np
@@ -67,7 +66,7 @@ def _read_seed() -> int:
 
 
 def _digest_state() -> int:
-    return checksum(torch.get_rng_state()[8:])
+    return hash(tuple(torch.get_rng_state()[8:].view(torch.int64).tolist()))
 
 
 class RandomStreams:

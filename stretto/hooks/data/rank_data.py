@@ -22,6 +22,7 @@ from .checks.choices import ChoiceChecks
 from .checks.comparisons import Comparisons
 from .checks.notes import Notes
 from .checks.resumes import ResumeChecks
+from .lazy_loading import LazyLoading
 from .loaders import Loaders
 from .passes import DataProgress, Pass, Place
 from .random_streams import RandomStreams, is_pool_worker, seed_process
@@ -76,6 +77,7 @@ class RankData:
         self._progress = DataProgress()
         self._bookmark = Bookmark(self._progress, shard)
         self.slices = Slices(self.controller, self._progress)
+        self.loading = LazyLoading(self.controller, self._sources, say)
         self.on_epoch_end: Callable[[], None] = lambda: None
         """Called on all ranks when the script asks the training pass for a batch after its last one."""
         self._watch = Watch(self._seat, self._sources, self._progress)
@@ -112,6 +114,7 @@ class RankData:
             self._sources,
             self._progress,
             self.slices,
+            self.loading,
             self.comparisons.on_divide,
             self._on_start,
             self._on_finish,
@@ -145,6 +148,11 @@ class RankData:
         finally:
             self._sources.evaluations -= 1
 
+    @property
+    def may_train(self) -> bool:
+        """False without gradients, and while a framework evaluates."""
+        return self._sources.may_train
+
     def on_backward(self) -> None:
         self._progress.on_training()
 
@@ -174,6 +182,7 @@ class RankData:
     def on_sync(self, order: DataOrder | None, shortfall: Shortfall | None = None) -> None:
         """Note that the machines have compared their data, and follow what the run says about this shard."""
         self.comparisons.on_sync()
+        self.loading.on_sync()
         self._bookmark.hand_on(shortfall)
         if order is not None and order.seed is None:
             self._bookmark.follow(order)

@@ -265,6 +265,8 @@ class _BatchShard:
         return self.seat.count(len(self.sampler))
 
     def __iter__(self) -> Iterator[Any]:
+        if self.seat.controller.recipe.generates:  # (its adapter divides the prompts)
+            return ShardIterator(lambda: iter(self.sampler), self.seat, self.order)
         return ShardIterator(lambda: iter(self.sampler), self.seat, self.order, _RepeatedGroups(self.sampler).check)
 
 

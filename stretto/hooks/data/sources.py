@@ -52,6 +52,8 @@ class Source:
     """Whether it was made before the first step of a training. Later data may be made by each machine's own model."""
     may_be_generated: bool = False
     """Whether it may hold rollouts: it was made after an optimizer, and is no split for the first training."""
+    follows_indices: bool = False
+    """Whether a probe has shown that a sample depends on its index, and not on the samples read before it."""
     iterator: weakref.ref[Any] | None = None
     """Of the latest pass, once that has yielded a batch."""
     rest: Any = None

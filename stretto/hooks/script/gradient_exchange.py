@@ -142,7 +142,7 @@ class GradientExchange:
                 ranks=connection.ranks,
                 tiles=(tiled.tiles,),
                 is_double=tiled.is_double,
-                norm=tiled.measure_norm() / scale,
+                norm=self._measure_norm(tiled) / scale,
                 scaler=scaler,
                 overlap=self._confirm_early(tiled, contribution.weight / scale),
                 loss=loss * contribution.weight if contribution.weight else 0.0,
@@ -157,6 +157,10 @@ class GradientExchange:
         if not answer.recompute:
             self._reduced = (self._reduced or set()) | {id(p) for p in tiled.parameters if p.grad is not None}
         return answer
+
+    def _measure_norm(self, tiled: TiledGradients) -> float:
+        """A rare reward gives a large gradient that no other machine could confirm. There, only NaN is suspect."""
+        return tiled.measure_norm() * (0.0 if self._controller.recipe.generates else 1.0)
 
     def _find_origin(self, tiled: TiledGradients) -> tuple[float, ...]:
         return (crc32(self._data.recipe.shape.encode()), *tiled.sketch_weights()) if self._reduced is None else ()

@@ -272,7 +272,7 @@ class Rank:
         if controller.is_sync_due:
             self._sync(self._model)
         # Between all-reduces, a round compares all weights, and has no outer step that an edit could mislead.
-        if controller.is_step_complete and not controller.all_reduces:
+        if controller.is_step_complete and not (controller.all_reduces or controller.is_fast_forwarding):
             self._model.edits.record()
 
     def _tell_observers(self) -> None:

@@ -7,6 +7,7 @@ from typing import Final
 
 from torch.optim import Optimizer
 
+from ..shared.counters import read_counters
 from ..shared.reasons import Cause, because
 from ..step.controller import StepController
 from .gradients import parameters_of
@@ -60,7 +61,7 @@ class SideEffects:
             self._owner = None
 
     def _read(self) -> Iterator[tuple[tuple[str, object], object]]:
-        for name, number in _read_counters(self._owner).items():
+        for name, number in read_counters(self._owner).items():
             yield (f"{type(self._owner).__name__}.{name}", None), number
         trained = {id(p) for p in parameters_of(self._optimizers) if p.requires_grad}
         for module in self._modules:
@@ -69,9 +70,3 @@ class SideEffects:
                 # FSDP and offloading swap tensors. Only those are compared that have the same form both times.
                 if found := fingerprint(x, _FROZEN_SAMPLE) if name in frozen else fingerprint(x):
                     yield (f"{module.kind}.{name}", (id(module), type(x), x.shape, x.dtype)), found
-
-
-def _read_counters(owner: object) -> dict[str, int]:
-    """Return the whole numbers that an object holds, apart from the counts of tokens that trainers keep for logs."""
-    attributes = getattr(owner, "__dict__", {})
-    return {name: value for name, value in attributes.items() if type(value) is int and "token" not in name}

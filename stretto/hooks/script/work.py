@@ -43,6 +43,9 @@ class WorkClock:
         self._lap_begun = self.now()
         return self._lap_begun - begun
 
+    def count_loading(self, begun: float) -> None:
+        self._batch_seconds += self.now() - begun
+
     def begin_micro_batch(self) -> None:
         self._batch_begun = self.now()
 

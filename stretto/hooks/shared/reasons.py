@@ -11,6 +11,7 @@ from ..encoding import Message
 class Cause(Message, Enum):
     # Why the work is divided as it is
     ACCUMULATES = auto()
+    HAS_PROMPTS = auto()
     NO_FRAMEWORK = auto()
     FEW_MICRO_BATCHES = auto()
     UNKNOWN_LOSS = auto()
@@ -49,6 +50,8 @@ class Cause(Message, Enum):
     MISMATCHED_MICRO_BATCHES = auto()
     UNREDUCED_STEP = auto()
     DOUBTFUL_GRADIENTS = auto()
+    EMPTY_BATCH = auto()
+    FOLLOWS_OWN_METRIC = auto()
     CLIPS_EARLY = auto()
     UNCOUNTED_TOKENS = auto()
     EARLIER_LOCAL_STEPS = auto()

@@ -26,6 +26,7 @@ class Recipe(Message):
         slices: into how many slices a micro-batch can be cut.
         can_slice: false if the model itself cuts each micro-batch into a fixed number of pieces.
         is_mean: whether the loss is known to be a mean over independent samples or tokens.
+        generates: whether a micro-batch is a prompt, whose completions the model samples.
         steps: the length of the whole training on one machine; 0 if that is not known.
         last_step: the number of the last step, if the training ends by steps.
         warm_up: the steps of the warm-up, if the script names their number.
@@ -40,6 +41,7 @@ class Recipe(Message):
     can_slice: bool = True
     ranks: int = 1
     is_mean: bool = False
+    generates: bool = False
     steps: int = 0
     last_step: int | None = None
     warm_up: int = 0
@@ -67,7 +69,8 @@ def choose(wanted: str, recipe: Recipe, machines: int) -> Choice:
     if recipe.checkpoint == "divided":
         return Choice(EPOCHS, because(Cause.DIVIDED_CHECKPOINT))
     if has_one_for_each:
-        return Choice(BATCHES, because(Cause.ACCUMULATES, recipe.framework, recipe.micro_batches))
+        cause = Cause.HAS_PROMPTS if recipe.generates else Cause.ACCUMULATES
+        return Choice(BATCHES, because(cause, recipe.framework, recipe.micro_batches))
     if not recipe.framework:
         return Choice(EPOCHS, because(Cause.NO_FRAMEWORK))
     if not recipe.is_mean:

@@ -119,6 +119,15 @@ class StepController:
     # The training
 
     @property
+    def machines(self) -> int:
+        """Their number when this script started."""
+        return self._settings.machines
+
+    @property
+    def machine(self) -> int:
+        return self._settings.machine
+
+    @property
     def shares_steps(self) -> bool:
         return self.division != EPOCHS
 
@@ -238,6 +247,11 @@ class StepController:
     def weigh_by_tokens(self, tokens: TokenCount) -> None:
         """The slices of this step count by their tokens, and not by their samples."""
         self._tokens = tokens
+
+    def weigh_whole_by_tokens(self, divisor: float, own: float) -> None:
+        """The same for whole micro-batches. If several machines compute one, each counts its fraction of it."""
+        assert self.plan is not None
+        self._tokens = TokenCount(divisor * self.plan.slice_fraction, float(own) * self.plan.slice_fraction)
 
     def begin_micro_batch(self, sliced: float | None = None) -> None:
         """Choose the loss scale for a micro-batch. ``sliced``: the fraction of it that the loader has cut out.

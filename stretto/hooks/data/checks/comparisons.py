@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import pairwise
 from typing import Any, Final
 
 from torch.utils.data import DataLoader
@@ -113,6 +114,7 @@ class Comparisons:
         self._unsent[source] = Probe(
             samples, source.may_be_generated and not is_fixed, split_digest(dataset_of(loader))
         )
+        source.follows_indices = any(one != other for one, other in pairwise(samples.values()))
         if tells_apart(samples):
             self._told_apart.add(source)
         return None if any(samples.values()) else "they are random, or of an unknown type"

@@ -24,9 +24,8 @@ def describe_division(choice: Choice, config: RunConfig, first: Participant) -> 
         loader = f" of {data.reading.loader}" if data.reading else ""
         return f"the machines divide each epoch{loader}{why}. {_describe_harm(data, config)}"
     if choice.division == BATCHES:
-        line = (
-            f"the machines share the micro-batches of each step{why}. The script keeps its steps and its learning rates"
-        )
+        work = "prompts" if data.recipe.generates else "micro-batches"
+        line = f"the machines share the {work} of each step{why}. The script keeps its steps and its learning rates"
     else:
         line = f"the machines share each step by slicing its batches{why}"
         if not data.recipe.is_mean:

@@ -8,6 +8,7 @@ from stretto.hooks.shared.reasons import Cause, Reason
 
 _SENTENCES: Final = {
     Cause.ACCUMULATES: "{} accumulates {} micro-batches",
+    Cause.HAS_PROMPTS: "{} has {} of them for each GPU",
     Cause.NO_FRAMEWORK: "no framework accumulates gradients",
     Cause.FEW_MICRO_BATCHES: "{} accumulates fewer micro-batches than there are machines",
     Cause.UNKNOWN_LOSS: (
@@ -43,6 +44,8 @@ _SENTENCES: Final = {
     Cause.MISMATCHED_MICRO_BATCHES: "step {:,} did not have each of its micro-batches exactly once",
     Cause.UNREDUCED_STEP: "the optimizer of step {:,} used gradients that were not all-reduced",
     Cause.DOUBTFUL_GRADIENTS: "the gradients of machine {} were far out of line in several steps up to step {:,}",
+    Cause.EMPTY_BATCH: "the loader has yielded None, with which Lightning alone may leave out a step",
+    Cause.FOLLOWS_OWN_METRIC: "a scheduler or early stopping follows {!r}, which covers only one machine's batches",
     Cause.CLIPS_EARLY: "the script clips or edits its gradients while accelerator.sync_gradients is false",
     Cause.UNCOUNTED_TOKENS: "this Trainer does not tell the tokens of a slice, so slices count by their samples",
     Cause.WRONG_GRADIENTS: "it computes other gradients than another machine from the same samples; check its hardware",

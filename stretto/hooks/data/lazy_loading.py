@@ -1,0 +1,191 @@
+"""Decides which passes load lazily, and which of their batches this machine is going to compute.
+
+A pass becomes lazy only when an adapter draws from it inside :meth:`LazyLoading.deferring`. That adapter must load each
+``LazyBatch`` that the script's own code would see.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, TypeAlias
+from weakref import WeakSet
+
+from torch.utils.data import DataLoader
+
+from ..shared.counters import read_counters
+from ..shared.recipes import BATCHES
+from ..step.controller import StepController
+from .checks.probes import has_position
+from .lazy_batches import LazyBatch, LazyIterator, can_defer
+from .passes import Pass
+from .sources import Source, Sources
+
+_Choose: TypeAlias = Callable[[int], range | None]
+
+
+@dataclass
+class Deferral:
+    """An adapter draws from the passes over this source.
+
+    Attributes:
+        choose: gets the number of batches in a step, and returns those to load; None for the assigned ones.
+        per_step: the batches in a whole step; 0 for those of the recipe.
+        evaluates: whether no batch is wanted in advance. ``batches`` then has all of them.
+        is_lazy: whether it has drawn from a lazy pass.
+    """
+
+    source: Source | None
+    place: Callable[[Any], Any]
+    choose: _Choose
+    per_step: int
+    evaluates: bool
+    is_lazy: bool = False
+    batches: list[LazyBatch] = field(default_factory=list)
+
+
+class LazyLoading:
+    def __init__(self, controller: StepController, sources: Sources, say: Callable[[str], None]) -> None:
+        self._controller = controller
+        self._sources = sources
+        self._say = say
+        self._deferral: Deferral | None = None
+        self._iterators = WeakSet[LazyIterator]()
+        self._collators_count: dict[Source, bool] = {}
+        self._reasons: set[str] = set()
+
+    def prepare(
+        self, loader: Any, choose: _Choose = lambda _: None, per_step: int = 0, *, evaluates: bool = False
+    ) -> Deferral:
+        """``loader`` is the object over which the framework loops."""
+        is_prepared = (type(loader).__module__, type(loader).__name__) == ("accelerate.data_loader", "DataLoaderShard")
+        inner = getattr(loader, "base_dataloader", None) if is_prepared else loader
+        source = self._sources.of(inner) if isinstance(inner, DataLoader) and can_defer(inner) else None
+        if source is None or source.is_stream or has_position(loader.dataset):
+            source = None
+        place = partial(_place, loader.device if is_prepared else None)
+        return Deferral(source, place, choose, per_step, evaluates)
+
+    @contextmanager
+    def deferring(self, deferral: Deferral) -> Iterator[None]:
+        if deferral.source is None and not deferral.evaluates:
+            self.explain("the data is a stream, or the loader or its dataset keeps a position of its own")
+        outer = self._deferral
+        self._deferral = deferral
+        try:
+            yield
+        finally:
+            self._deferral = outer
+
+    def explain(self, reason: str) -> None:
+        if reason not in self._reasons and self._controller.division == BATCHES:
+            self._reasons.add(reason)
+            self._say(f"Each machine loads all batches, because {reason}.")
+
+    def on_sync(self) -> None:
+        for iterator in self._iterators:
+            iterator.reconsider()
+
+    # The passes
+
+    def start(self, current: Pass, loader: DataLoader[Any], make_iterator: Callable[[], Any]) -> Any:
+        """Return an iterator that can become lazy."""
+        is_due = self._may_begin(current, loader)
+        may_train = current.divided and self._controller.shares_steps and self._controller.recipe.framework
+        if not (is_due or may_train) or not can_defer(loader):
+            return make_iterator()
+        current.order.cursor.is_held = is_due  # (otherwise the workers would load the first batches at once)
+        iterator = _PassIterator(current, loader, make_iterator(), self._draw)
+        current.order.cursor.is_held = False
+        return iterator
+
+    def _may_begin(self, current: Pass, loader: DataLoader[Any]) -> bool:
+        deferral = self._deferral
+        source = current.source
+        if deferral is None or deferral.source is not source:
+            return False
+        if deferral.evaluates:
+            return not deferral.is_lazy
+        if not source.follows_indices:
+            self.explain("its samples are random or were not compared, so they may depend on earlier ones")
+            return False
+        if self._collators_count.get(source):
+            self.explain("the collate_fn counts its calls")
+            return False
+        return current.divided and (loader.num_workers > 0 or source in self._collators_count)
+
+    def _draw(self, one: _PassIterator) -> Any:
+        deferral = self._deferral
+        if deferral is not None and one.lazy is None and self._may_begin(one.current, one.loader):
+            one.lazy = self._begin(one, deferral)
+        if one.lazy is not None:
+            return next(one.lazy)
+        collator = getattr(one.loader.collate_fn, "data_collator", one.loader.collate_fn)  # (Trainer wraps it)
+        before = read_counters(collator)
+        batch = next(one.inner)
+        self._collators_count.setdefault(one.current.source, before != read_counters(collator))
+        return batch
+
+    def _begin(self, one: _PassIterator, deferral: Deferral) -> LazyIterator:
+        deferral.is_lazy = True
+        if deferral.evaluates:
+            lazy = LazyIterator(one.inner, one.drawn, lambda _: False, 1, deferral.place)
+            deferral.batches = lazy.list_rest()
+            return lazy
+        # A slice is cut when its indices are read, so that must happen no earlier than it has to.
+        spacing = self._count_per_step(deferral) if self._controller.division == BATCHES else 1
+        is_wanted = partial(self._is_wanted, one.current, deferral)
+        lazy = LazyIterator(one.inner, one.drawn, is_wanted, spacing, deferral.place)
+        self._iterators.add(lazy)
+        return lazy
+
+    def _count_per_step(self, deferral: Deferral) -> int:
+        return deferral.per_step or self._controller.recipe.micro_batches
+
+    def _is_wanted(self, current: Pass, deferral: Deferral, number: int) -> bool:
+        controller = self._controller
+        usual = self._count_per_step(deferral)
+        ahead, index = divmod(number - current.discarded - current.drawn_at_last_step, usual)
+        step = controller.completed_steps + 1 + ahead
+        if ahead < 0 or (controller.fast_forwards(step) and controller.recipe.counts_steps):
+            return False
+        first = current.skipped - current.discarded + number - index
+        count = usual if current.length is None else max(1, min(usual, current.length - first))
+        return index in (deferral.choose(count) or controller.assignment_for(step, count).micro_batches or [count - 1])
+
+
+class _PassIterator:
+    """It has the other attributes of the loader's own iterator."""
+
+    def __init__(
+        self, current: Pass, loader: DataLoader[Any], inner: Any, draw: Callable[[_PassIterator], Any]
+    ) -> None:
+        self.current = current
+        self.loader = loader
+        self.inner = inner
+        self.lazy: LazyIterator | None = None
+        self.drawn = 0
+        self._draw = draw
+
+    def __iter__(self) -> _PassIterator:
+        return self
+
+    def __next__(self) -> Any:
+        batch = self._draw(self)
+        self.drawn += 1
+        return batch
+
+    def __len__(self) -> int:
+        return len(self.inner)
+
+    def __getattr__(self, name: str) -> Any:
+        if "inner" not in vars(self):  # while it is copied
+            raise AttributeError(name)
+        return getattr(self.inner, name)
+
+
+def _place(device: object, batch: Any) -> Any:
+    return batch if device is None else sys.modules["accelerate.utils"].send_to_device(batch, device)
