@@ -27,6 +27,7 @@ nav:
   - More on joined machines:
       - details/joined-data.md
       - details/shared-steps.md
+      - details/divided-work.md
       - details/joined-history.md
       - details/joined-model.md
       - details/joined-runs.md

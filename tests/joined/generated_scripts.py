@@ -5,6 +5,7 @@ import logging
 import os
 import random
 import signal
+import socket
 import sys
 import time
 from dataclasses import dataclass, replace
@@ -43,6 +44,11 @@ class Training:
     victim: int = 1
     failure_at: int = 8
     twist: str = ""
+    ranks: int = 1
+    workers: int = 0
+    has_metrics: bool = False
+    loss_type: str = "dapo"
+    completions: int = 2
 
     @property
     def is_sliced(self):
@@ -89,10 +95,63 @@ def draw(seed):
         training = replace(training, last_step=training.steps - 1)
     if rng.random() < (0.6 if loop == "trainer" and not is_sliced else 0.1):
         training = replace(training, failure=rng.choice(["restart", "restart", "loss", "nan"]))
-    return training
+    return replace(
+        training, workers=rng.choice([0, 0, 2]) * (training.order != "stream"), has_metrics=rng.random() < 0.5
+    )
+
+
+def draw_grpo(seed):
+    """Return the changes that make the default training one of GRPO."""
+    rng = random.Random(seed)
+    machines = rng.choice([2, 2, 3])
+    completions = rng.randint(2, 4)
+    rows = completions * rng.randint(machines, 2 * machines + 1)
+    batch = rng.choice([size for size in range(1, rows + 1) if not rows % size])
+    return {
+        "loop": "grpo",
+        "model": "causal",
+        "machines": machines,
+        "completions": completions,
+        "batch": batch,
+        "accumulate": rows // batch,
+        "last_step": 12,
+        "loss_type": rng.choice(["dapo", "dapo", "grpo", "dr_grpo"]),
+        "order": rng.choice(["shuffled", "shuffled", "stream"]),
+        "evaluates": rng.random() < 0.4,
+        "failure": rng.choice(["", "restart", "loss"]),
+        "failure_at": rng.randint(4, 7),
+    }
 
 
 # The data
+
+
+class Rows(data.Dataset):
+    """Notes each sample that it loads."""
+
+    def __init__(self, rows):
+        self.rows = rows
+
+    def __len__(self):
+        return len(self.rows)
+
+    def __getitem__(self, index):
+        with open(f"loaded-{MACHINE}", "a") as file:
+            print(index, file=file)
+        return self.rows[index]
+
+
+class Curriculum:
+    """A collator that hides a label from its 20th batch on."""
+
+    def __init__(self):
+        self.calls = 0
+
+    def __call__(self, rows):
+        self.calls += 1
+        batch = data.default_collate(rows)
+        batch["labels"][:, : self.calls >= 20] = -100
+        return batch
 
 
 class Stream(data.IterableDataset):
@@ -116,15 +175,16 @@ def make_loader():
     rows = make_rows(T.samples)
     if T.order == "buckets":
         by_first_word = sorted(range(len(rows)), key=lambda index: int(rows[index]["input_ids"][0]))
-        return data.DataLoader(rows, batch_sampler=list(data.BatchSampler(by_first_word, T.batch, T.drops_last)))
+        batches = list(data.BatchSampler(by_first_word, T.batch, T.drops_last))
+        return data.DataLoader(rows, batch_sampler=batches, num_workers=T.workers)
     options = {
         "shuffled": {"shuffle": True},
         "generator": {"shuffle": True, "generator": torch.Generator().manual_seed(1)},
         "weighted": {"sampler": data.WeightedRandomSampler(range(1, len(rows) + 1), len(rows))},
         "distributed": {"sampler": data.DistributedSampler(rows, 1, 0)},
     }
-    dataset = Stream(rows) if T.order == "stream" else rows
-    return data.DataLoader(dataset, T.batch, drop_last=T.drops_last, **options.get(T.order, {}))
+    dataset = Stream(rows) if T.order == "stream" else Rows(rows)
+    return data.DataLoader(dataset, T.batch, drop_last=T.drops_last, num_workers=T.workers, **options.get(T.order, {}))
 
 
 # The model, and what happens to its machine
@@ -139,7 +199,7 @@ class Own(nn.Sequential):
         logits = super().forward(input_ids).float() - self.teacher
         if T.twist == "teacher":
             self.teacher.lerp_(logits.detach().mean((0, 1)), 0.1)
-        return {"loss": F.cross_entropy(logits.flatten(0, 1), labels.flatten())}
+        return {"loss": F.cross_entropy(logits.flatten(0, 1), labels.flatten()), "logits": logits}
 
 
 def make_model():
@@ -159,21 +219,34 @@ class Fate:
 
     def __init__(self):
         self.calls = 0
+        self.evaluated = 0
 
-    def __call__(self, _, __, inputs, outputs):
+    def on_forward(self, _, __, inputs, outputs):
         if not torch.is_grad_enabled():
+            self.evaluated += 1
+            if T.twist == "dies in evaluation" and IS_VICTIM and not IS_BACK and self.evaluated == 3:
+                self._die()
             return
-        self.calls += 1
         factor = 1.0
         if (inputs["input_ids"][:, :2].sum(1) <= 1).any():
             factor = torch.inf if T.precision == "scaled" else 1e4 if T.twist == "hard sample" else 1.0
-        if IS_VICTIM and not IS_BACK and self.calls >= T.failure_at:
-            if T.failure in ("restart", "loss"):
-                Path("died").touch()
-                os._exit(1)
+        if self.strikes():
             factor *= {"nan": torch.nan, "garbage": -1e4}.get(T.failure, 1.0)
+        if T.twist == "further loss":
+            outputs["loss"] += 0.1 * outputs["logits"].square().mean()
         outputs["loss"].register_hook(lambda gradient: factor * gradient)
+
+    def strikes(self):
+        self.calls += 1
+        is_due = IS_VICTIM and not IS_BACK and self.calls >= T.failure_at
+        if is_due and T.failure in ("restart", "loss"):
+            self._die()
         self._leave_steps_for_the_victim()
+        return is_due
+
+    def _die(self):
+        Path("died").touch()
+        os._exit(1)
 
     def _leave_steps_for_the_victim(self):
         if IS_BACK and self.calls >= 2:
@@ -281,6 +354,12 @@ def trainer(model):
             is_usual = T.order in ("shuffled", "stream")
             return super().get_train_dataloader() if is_usual else self.accelerator.prepare(make_loader())
 
+        if T.twist == "collects":
+
+            def compute_loss(self, model, *args, **kwargs):
+                self.collected += [None] * (not model.training)
+                return super().compute_loss(model, *args, **kwargs)
+
         def training_step(self, *args):
             self.calls += T.twist in ("counts", "repeats")
             loss = super().training_step(*args)
@@ -294,6 +373,8 @@ def trainer(model):
         per_device_train_batch_size=T.batch,
         gradient_accumulation_steps=T.accumulate,
         dataloader_drop_last=T.drops_last,
+        dataloader_num_workers=T.workers,
+        per_device_eval_batch_size=2,
         num_train_epochs=T.epochs,
         max_steps=T.last_step,
         bf16=T.precision == "bfloat16",
@@ -311,14 +392,64 @@ def trainer(model):
     training = Trainer(
         model,
         arguments,
-        train_dataset=Stream(rows) if T.order == "stream" else rows,
-        eval_dataset=make_rows(9),
+        train_dataset=Stream(rows) if T.order == "stream" else Rows(rows),
+        eval_dataset=make_rows(21),
+        data_collator=Curriculum() if T.twist == "curriculum" else None,
+        compute_metrics=score if T.has_metrics else None,
+        preprocess_logits_for_metrics=widen if T.twist == "large predictions" else None,
         optimizers=(optimizer, make_schedule(optimizer)),
     )
     training.remove_callback(transformers.PrinterCallback)
+    training.collected = []
     add_scaler(training.accelerator)
     training.train()
-    return [entry[key] for entry in training.state.log_history for key in ("loss", "eval_loss") if key in entry]
+    if T.evaluates and T.has_metrics:
+        training.evaluate()
+    return read_logs(training)
+
+
+def score(prediction):
+    """It depends on each sample, and on its place."""
+    logits = torch.tensor(prediction.predictions[..., :WORDS]).float().transpose(1, 2)
+    losses = F.cross_entropy(logits, torch.tensor(prediction.label_ids), reduction="none").sum(1)
+    return {"score": float(losses @ torch.arange(1.0, len(losses) + 1))}
+
+
+def widen(logits, _):
+    return logits.repeat(1, 1, 20_000)
+
+
+def read_logs(training):
+    keys = ("loss", "eval_loss", "eval_score", "reward", "eval_reward")
+    return [entry[key] for entry in training.state.log_history for key in keys if key in entry]
+
+
+def grpo(model):
+    from support import tiny_grpo
+
+    def reward(completion_ids, **_):
+        FATE.strikes()
+        return [float(sum(ids) % 5) for ids in completion_ids]
+
+    tiny_grpo.fix_completions(model, T.completions)
+    [optimizer] = make_optimizers(model)
+    training = tiny_grpo.make_trainer(
+        model,
+        reward,
+        (optimizer, make_schedule(optimizer)),
+        is_stream=T.order == "stream",
+        output_dir=f"out-{MACHINE}",
+        per_device_train_batch_size=T.batch,
+        per_device_eval_batch_size=T.completions,
+        gradient_accumulation_steps=T.accumulate,
+        num_generations=T.completions,
+        loss_type=T.loss_type,
+        max_steps=T.last_step,
+        eval_strategy="steps" if T.evaluates else "no",
+        eval_steps=5,
+    )
+    training.train()
+    return read_logs(training)
 
 
 def lightning(model):
@@ -327,13 +458,18 @@ def lightning(model):
     class Module(pl.LightningModule):
         def training_step(self, batch):
             with torch.autocast("cpu", enabled=T.precision == "bfloat16"):
-                return self.model(**batch)["loss"]
+                loss = self.model(**batch)["loss"]
+            self.log("loss", loss, on_step=False, on_epoch=True)
+            return loss
 
         def validation_step(self, batch):
             self.log("held_out", self.model(**batch)["loss"], batch_size=1)
 
         def configure_optimizers(self):
             [optimizer] = make_optimizers(self)
+            if T.twist == "plateau":
+                plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer)
+                return [optimizer], [{"scheduler": plateau, "monitor": "loss"}]
             return [optimizer], [{"scheduler": make_schedule(optimizer), "interval": "step"}]
 
     logging.getLogger("lightning.pytorch.utilities.rank_zero").disabled = True
@@ -357,6 +493,17 @@ def lightning(model):
     return []
 
 
+def fork_second_rank():
+    """Return its process ID, and 0 in that rank."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        port = server.getsockname()[1]
+    child = os.fork()
+    rank = str(int(not child))
+    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port), RANK=rank, LOCAL_RANK=rank)
+    os.environ.update(WORLD_SIZE="2", LOCAL_WORLD_SIZE="2")
+    return child
+
+
 def main():
     if IS_BACK and T.failure == "loss":
         sys.exit(1)
@@ -364,18 +511,25 @@ def main():
     model = make_model()
     if T.twist == "last bit" and IS_VICTIM:
         model[2].weight.data.view(torch.int32)[0, 0] += 1
-    model.register_forward_hook(fate := Fate(), with_kwargs=True)
+    if T.loop != "grpo":
+        model.register_forward_hook(FATE.on_forward, with_kwargs=True)
     initial = nn.utils.parameters_to_vector(model.parameters()).detach()
     logged = [loss for _ in range(1 + T.trains_twice) for loss in globals()[T.loop](model)]
     weights = model.state_dict()
     update = nn.utils.parameters_to_vector(model.parameters()).detach() - initial
-    torch.save({"weights": weights, "update": update, "logged": logged, "calls": fate.calls}, f"{MACHINE}.pt")
+    if CHILD == 0:
+        os._exit(0)
+    if CHILD:
+        os.waitpid(CHILD, 0)
+    torch.save({"weights": weights, "update": update, "logged": logged, **vars(FATE)}, f"{MACHINE}.pt")
 
 
 if __name__ == "__main__":
     MACHINE = sys.argv[2]
     changes = dict(option.split("=") for option in sys.argv[3:])
     T = replace(draw(int(sys.argv[1])), **{name: ast.literal_eval(value) for name, value in changes.items()})
+    FATE = Fate()
+    CHILD = fork_second_rank() if T.ranks == 2 else None
     IS_VICTIM = str(T.victim) == MACHINE
     IS_BACK = IS_VICTIM and Path("died").exists()
     if "FORKED" in os.environ and MACHINE != "alone":  # (a fork runs no sitecustomize)

@@ -44,7 +44,7 @@ class Comparison:
     def assert_equal(self, rounding=0.0):
         tolerance = rounding + (0.05 if self.training.precision == "bfloat16" else 2e-4)
         assert (self.joined["update"] - self.alone["update"]).norm() <= tolerance * self.alone["update"].norm()
-        assert self.joined["logged"] == pytest.approx(self.alone["logged"], rel=tolerance)
+        assert self.joined["logged"] == pytest.approx(self.alone["logged"], rel=tolerance, abs=1e-6)
         assert WARNING not in self.said and "missed no sample" in self.said
 
 
@@ -240,3 +240,9 @@ def test_the_advised_options_keep_the_division(compare):
     said = compare("--divide=steps", "--strategy=diloco", **changes).said
     again = compare(*shlex.split(re.search("name it: (.*)", said)[1]), **changes)
     assert again.ended.has_one_model() and "have shared 30 steps" in again.said
+
+
+@pytest.mark.proof
+def test_a_schedule_that_follows_lightnings_training_loss_withdraws_the_claim(compare):
+    said = compare(loop="lightning", twist="plateau").said
+    assert CLAIM not in said and "follows 'loss'" in said

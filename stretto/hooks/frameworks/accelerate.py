@@ -11,7 +11,9 @@ import operator
 import re
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,6 +22,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import IterableDataset
 
 from ..data.digests import length_of
+from ..data.lazy_batches import load
 from ..data.random_streams import is_main_thread
 from ..data.sources import sampler_of
 from ..script.gradients import parameters_of
@@ -207,7 +210,7 @@ class AccelerateAdapter:
     # The loader
 
     def _iterate(self, original: Callable[..., Iterator[Any]], loader: Any) -> Iterator[Any]:
-        if self._controller.is_run_by_trainer or not torch.is_grad_enabled():
+        if self._controller.is_run_by_trainer or not self._context.data.may_train:
             return original(loader)
         if self._sampler is _LATER_SAMPLER and isinstance(loader.dataset, IterableDataset):
             self._context.data.name_training(loader)  # (otherwise only the script's first stream would train)
@@ -229,7 +232,7 @@ class AccelerateAdapter:
         self._begin_epoch(sampler)
         steps_before = controller.completed_steps
         try:
-            for number, batch in enumerate(batches):
+            for number, batch in enumerate(self._draw(batches, loader)):
                 if controller.completed_steps > steps_before and not self._is_in_loop:
                     self._sampler = sampler
                 trains = sampler is self._sampler
@@ -237,13 +240,26 @@ class AccelerateAdapter:
                 self._has_batch = True
                 self._latest_sampler = sampler
                 self._note(_LOAD if trains else _OTHER)
-                yield from self._choose(batch, loader, number) if trains and self._is_sharing else [batch]
+                yield from self._choose(batch, loader, number) if trains and self._is_sharing else [load(batch)]
         except GeneratorExit:
             if sampler is self._sampler and controller.completed_steps > steps_before and not self._reads_sync:
                 self._doubt("has left its loop without ever reading sync_gradients")
             raise
         finally:
             self._is_in_loop &= sampler is not self._sampler
+
+    def _draw(self, batches: Iterator[Any], loader: Any) -> Iterator[Any]:
+        """A step that spans two epochs would load from an iterator that has ended, so such a loop loads all."""
+        deferral = self._context.data.loading.prepare(loader)
+        sampler = sampler_of(loader)
+        while True:
+            is_shared = self._is_sharing and sampler is self._sampler
+            is_lazy = is_shared and self._accelerator.gradient_state.sync_with_dataloader
+            with self._context.loading(deferral) if is_lazy else nullcontext():
+                drawn = list(islice(batches, 1))
+            if not drawn:
+                return
+            yield drawn.pop()
 
     def _doubt(self, sign: str) -> None:
         if self._is_sharing:
@@ -274,7 +290,7 @@ class AccelerateAdapter:
         self._queue = None if ends_step else queue
         for own in queue.swap(batch, ends_step=ends_step):
             steps_before = self._controller.completed_steps
-            yield own
+            yield load(own)
             self._context.rank.side_effects.after_micro_batch()
             if ends_step and accelerator.step != counted and accelerator.distributed_type != "DEEPSPEED":
                 self._check_step(was_made=self._controller.completed_steps > steps_before)

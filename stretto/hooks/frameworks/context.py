@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from ..data import RankData
+from ..data.lazy_loading import Deferral
 from ..script.rank import Rank
 from ..settings import Options
 from ..shared.checkpoints import is_checkpoint_name, is_whole, list_whole
@@ -73,6 +74,15 @@ class AdapterContext:
         if not self.controller.completed_steps:
             self.rank.clock.lap()  # The set-up is no part of the first step.
         return self.controller.begin_step(count, scales_loss=scales_loss)
+
+    @contextmanager
+    def loading(self, deferral: Deferral) -> Iterator[None]:
+        """Inside, the framework draws lazily. That time is then work which the machines divide."""
+        begun = self.rank.clock.now()
+        with self.data.loading.deferring(deferral):
+            yield
+        if deferral.is_lazy:
+            self.rank.clock.count_loading(begun)
 
     def begin_micro_batch(self, sliced: float | None, owner: object) -> None:
         """``owner`` is the object whose ``training_step`` computes it, if there is one."""

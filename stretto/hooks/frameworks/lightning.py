@@ -7,12 +7,15 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace as replace_fields
+from functools import partial
 from typing import Any, Final
 
 import torch
 
+from ..shared.reasons import Cause, because
 from ..shared.recipes import Recipe
 from .context import AdapterContext, MicroBatchQueue
+from .lightning_batches import LightningBatches
 from .lightning_control import LightningControl
 from .lightning_loggers import Loggers
 from .lightning_state import MONITORS, LightningState, is_one_of
@@ -88,6 +91,7 @@ class _Fitting:
         self._state = LightningState(trainer)
         self._is_automatic = model.automatic_optimization and not trainer.strategy.handles_gradient_accumulation
         self._queue: MicroBatchQueue | None = None
+        self._batches = LightningBatches(context, trainer)
         self._is_first_batch = True
         self._computed: tuple[Any, Any] | None = None
         """The latest outputs, with their batch."""
@@ -100,6 +104,7 @@ class _Fitting:
         optimization = type(epochs.automatic_optimization)
         with (
             replaced(sys.modules[type(trainer.fit_loop).__module__], _request_dataloader=self._make_loader),
+            self._batches.follow(),
             replaced(optimization, run=self._train_batch),
             replaced(sys.modules[optimization.__module__].Closure, closure=self._compute),
             replaced(type(epochs), _should_check_val_fx=self._should_validate),
@@ -163,9 +168,14 @@ class _Fitting:
         for own in (
             [] if self._can_skip_step() else queue.swap(inputs, ends_step=ends_step, owner=trainer.lightning_module)
         ):
-            self._computed = original(owner, optimizer, index, own), next(iter(own.values()))
+            computed = self._batches.compute(own, partial(original, owner, optimizer, index, own))
             self._context.rank.side_effects.after_micro_batch()
-            return self._computed[0]
+            if self._computed is None:
+                self._check_monitors()
+            self._computed = computed or self._computed
+            return computed[0] if computed else {}
+        if self._computed is not None:
+            self._batches.show(self._computed[1])
         if (zero_grad := owner._make_zero_grad_fn(index, optimizer)) is not None:
             zero_grad()
         if ends_step:
@@ -173,6 +183,16 @@ class _Fitting:
             self._context.rank.skip_optimizer_step(optimizer)
             owner.optim_progress.optimizer.step.increment_completed()
         return {}
+
+    def _check_monitors(self) -> None:
+        """What ``training_step`` logs covers only this machine's micro-batches."""
+        trainer = self._trainer
+        logged = (key.removeprefix("training_step.") for key in trainer._results)
+        names = {name + ending for name in logged for ending in ("", "_step", "_epoch")}
+        stoppers = [one for one in trainer.callbacks if is_one_of(one, {"EarlyStopping"})]
+        for one in (*stoppers, *(config for config in trainer.lr_scheduler_configs if config.reduce_on_plateau)):
+            if one.monitor in names:
+                self._controller.note_deviation(because(Cause.FOLLOWS_OWN_METRIC, one.monitor))
 
     def _can_skip_step(self) -> bool:
         """The last step of an epoch computes a batch, because the hooks that follow expect what it logs."""

@@ -1,35 +1,27 @@
-"""The adapter of Hugging Face's ``Trainer`` and its subclasses.
-
-``Trainer`` loads all micro-batches of a step, and counts their tokens. Then it calls ``training_step`` for each.
-In Transformers 4, the short list at the end of an epoch may get no step, and counts toward the next one. So only a full
-list is planned ahead. Other micro-batches wait until ``Trainer`` says that their step ends.
-"""
+"""The adapter of Hugging Face's ``Trainer`` and its subclasses."""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
-from dataclasses import dataclass
+from collections.abc import Callable
+from contextlib import closing
 from dataclasses import replace as replace_fields
 from functools import partial
 from typing import Any, Final
 
-import torch
-from torch import Tensor
-
-from ..script.modules import fingerprint
+from ..data.lazy_batches import LazyBatch, load
 from ..shared.errors import UsageError
-from ..shared.reasons import Cause, because
 from ..shared.recipes import BATCHES, EPOCHS, Recipe
-from ..step.values import StepPlan, TokenCount
 from .context import AdapterContext, counts_batches_itself
-from .patching import assigned, replace, replaced, skip
+from .grpo import SharedPrompts, share_prompts
+from .patching import replace, replaced
+from .transformers_batches import SharedMicroBatches
 from .transformers_callbacks import TrainerCallbacks
 from .transformers_control import SharedControl
+from .transformers_evaluation import divide_evaluation
 from .transformers_recipe import read_recipe
 from .transformers_state import TrainerState
-from .transformers_tokens import LoadedTokens
+from .transformers_step import TrainerStep
 
 _NEEDED: Final = (
     "_inner_training_loop",
@@ -39,8 +31,6 @@ _NEEDED: Final = (
     "_load_best_model",
     "_get_output_dir",
 )
-_CHECKED_STEPS: Final = 2
-_DIVISOR: Final = "current_gradient_accumulation_steps"
 
 
 class TrainerAdapter:
@@ -49,6 +39,7 @@ class TrainerAdapter:
 
     def patch(self, module: Any) -> None:
         replace(module.Trainer, "train", self._train)
+        replace(module.Trainer, "evaluation_loop", partial(divide_evaluation, self._context))
         for name in ("get_eval_dataloader", "get_test_dataloader", "evaluate", "predict", "evaluation_loop"):
             replace(module.Trainer, name, self._evaluate)
         TrainerCallbacks(self._context).patch(module)
@@ -80,15 +71,6 @@ class TrainerAdapter:
         return _Training(self._context, trainer, kwargs.get("trial")).run(*args, **kwargs)
 
 
-@dataclass(frozen=True)
-class _MicroBatch:
-    """A call of ``training_step``, with this machine's slice of its samples and the number that divides its loss."""
-
-    train: Callable[[], Tensor]
-    sliced: float | None
-    divisor: int | None
-
-
 class _Training:
     """One attempt of ``train()``."""
 
@@ -100,20 +82,10 @@ class _Training:
         self._trainer = trainer
         self._checkpoint: str | None = None
         self._has_recipe = False
-        self._slices: list[float | None] = []
-        """One for each loaded micro-batch that ``Trainer`` has yet to give to ``training_step``."""
-        self._micro_batches: list[_MicroBatch] = []
-        """The micro-batches that it has given in this step."""
-        self._count: int | None = None
-        """The number of micro-batches in this step, once it is planned."""
-        self._tokens = LoadedTokens(trainer, [], None)
-        self._planned_steps = 0
         self._earlier_steps = context.controller.global_step
-        self._repeats_batches = False
-        self._expected_step: int | None = None
-        self._loss: Tensor | float = 0.0
-        self._optimizer_off = ExitStack()
-        """Holds the patches with which a step is fast-forwarded."""
+        self._step = TrainerStep(context, trainer, self._state)
+        self._work: SharedMicroBatches | SharedPrompts | None = None
+        self._operations: int | None = None
 
     def run(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         self._checkpoint = kwargs.get("resume_from_checkpoint")
@@ -122,13 +94,14 @@ class _Training:
             get_train_dataloader=self._make_loader,
             get_batch_samples=self._load_batches,
             training_step=self._train_batch,
+            floating_point_ops=self._count_operations,
             _maybe_log_save_evaluate=self._end_step,
             _load_callback_state=self._load_callbacks,
             _load_best_model=self._load_best,
         )
         control = SharedControl(self._context, self._trainer, args[0] if args else kwargs.get("batch_size", 0))
         history = self._context.rank.history.following(self._state)
-        with history, self._context.run_by_trainer(), methods, self._optimizer_off, control.follow():
+        with history, self._context.run_by_trainer(), methods, closing(self._step), control.follow():
             return original(*args, **kwargs)
 
     def _load_callbacks(self, original: Callable[[], None]) -> None:
@@ -151,7 +124,7 @@ class _Training:
                 recipe = replace_fields(
                     recipe, steps=0, last_step=recipe.last_step and self._controller.completed_steps + recipe.last_step
                 )
-            context.data.on_recipe(recipe, loader)
+            self._work = self._choose_work(recipe, loader)
             self._check_resume()
             if self._controller.has_synced and self._controller.division == BATCHES and recipe.micro_batches == 1:
                 context.say_once(
@@ -161,6 +134,15 @@ class _Training:
             if self._controller.shares_steps and self._trainer.is_deepspeed_enabled:
                 self._controller.give_up_all_reduce("DeepSpeed")
         return loader
+
+    def _choose_work(self, recipe: Recipe, loader: Any) -> SharedMicroBatches | SharedPrompts | None:
+        context = self._context
+        if prompts := share_prompts(context, self._trainer, self._step, recipe, loader):
+            return prompts
+        context.data.on_recipe(recipe, loader)
+        if counts_batches_itself(self._trainer.accelerator):
+            return None
+        return SharedMicroBatches(context, self._trainer, self._step, loader)
 
     def _check_resume(self) -> None:
         """``Trainer`` computes its epoch from the steps of the checkpoint and the length of its loader."""
@@ -179,135 +161,26 @@ class _Training:
             )
 
     def _load_batches(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if self._work is not None and self._controller.shares_steps:
+            return self._work.draw(original, *args, **kwargs)
         loaded = original(*args, **kwargs)
-        if count := len(loaded[0]):
-            number = self._trainer.state.global_step + 1
-            self._controller.announce_step(number, needs_full_sync=self._needs_full_sync(number))
-            if self._controller.shares_steps and not counts_batches_itself(self._trainer.accelerator):
-                self._slices = self._context.data.slices.find_latest(count) or [None] * count
-                self._tokens = LoadedTokens(self._trainer, *loaded[:2])
-                if self._planned_steps < _CHECKED_STEPS:
-                    self._repeats_batches = count > 1 and _are_equal(*loaded[0][:2])
-                if count == self._controller.recipe.micro_batches and not self._micro_batches:
-                    self._begin_step(count)
+        if len(loaded[0]):
+            self._step.announce()
         return loaded
 
-    def _needs_full_sync(self, number: int) -> bool:
-        args = self._trainer.args
-        state = self._trainer.state
-        if not self._controller.shares_steps:
-            return bool(number == args.max_steps or (number == state.max_steps and args.num_train_epochs % 1))
-        plans = (args.save_strategy, state.save_steps), (args.eval_strategy, state.eval_steps)
-        return number == state.max_steps or any(by == "steps" and every and not number % every for by, every in plans)
-
-    def _begin_step(self, count: int) -> None:
-        self._count = count
-        self._loss = 0.0
-        self._planned_steps += 1
-        plan = self._context.begin_step(count, scales_loss=self._trainer.is_deepspeed_enabled)
-        self._controller.set_accumulating(True)
-        if self._skips_step:
-            self._turn_optimizer_off()
-        elif self._controller.needs_all_reduce:
-            self._weigh_slices(plan)
-
-    def _weigh_slices(self, plan: StepPlan) -> None:
-        """With whole micro-batches, ``Trainer`` has counted the tokens of all machines. With slices, it has not."""
-        tokens = self._tokens
-        slices = [*(one.sliced for one in self._micro_batches), *self._slices]
-        is_one_mean = plan.count == 1 and tokens.has_labels and self._controller.recipe.is_mean
-        if None in slices or not (tokens.is_mean_of_step or is_one_mean):
-            return
-        if tokens.are_equal_on_ranks and len(tokens) == plan.count:
-            own = tokens.count(index for index in plan.assigned if slices[index])
-            self._controller.weigh_by_tokens(TokenCount(float(tokens.count(range(plan.count))), float(own)))
-        elif tokens.has_sequences:
-            self._controller.note_deviation(because(Cause.UNCOUNTED_TOKENS))
-
-    def _complete_step(self) -> Tensor | float:
-        """Complete the gradients, and return the loss to log. With local steps, that is a mean over the own tokens."""
-        plan = self._controller.plan
-        assert plan is not None
-        tokens = self._tokens
-        is_local = not self._controller.all_reduces
-        loss = self._context.rank.gradients.complete(self._loss, self._compute)
-        if is_local and tokens.is_mean_of_step and len(tokens) == plan.count:
-            expected = tokens.count(range(plan.count)) * len(plan.computed) / plan.count
-            return loss * expected / tokens.count(plan.computed)
-        return loss
-
-    @property
-    def _skips_step(self) -> bool:
-        """DeepSpeed steps the scheduler in its backward pass, so it computes even while it fast-forwards."""
-        return self._controller.is_fast_forwarding and not self._trainer.is_deepspeed_enabled
-
-    def _turn_optimizer_off(self) -> None:
-        trainer = self._trainer
-        inner = getattr(trainer.optimizer, "optimizer", trainer.optimizer)
-        vars(trainer.optimizer)["_is_overflow"] = False  # (otherwise the scheduler would wait)
-        self._optimizer_off.enter_context(
-            replaced(trainer.optimizer, step=lambda *_: self._context.rank.skip_optimizer_step(inner))
-        )
-        clip = replaced(trainer.accelerator, clip_grad_norm_=lambda *_, **__: self._zero(), unscale_gradients=skip)
-        self._optimizer_off.enter_context(clip)
-
-    def _zero(self) -> Tensor:
-        return torch.zeros((), device=self._trainer.args.device)
-
     def _train_batch(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Return zero, and with the last micro-batch the loss of the whole step."""
-        if not self._slices:
-            return original(*args, **kwargs)
-        self._check_step()
-        train = partial(original, *args, **kwargs)
-        self._micro_batches.append(_MicroBatch(train, self._slices.pop(0), getattr(self._trainer, _DIVISOR, None)))
-        if self._count is None and self._trainer.accelerator.sync_gradients:
-            self._begin_step(len(self._micro_batches))
-        ends_step = len(self._micro_batches) == self._count
-        self._expected_step = self._trainer.state.global_step + ends_step
-        loss = self._zero()
-        if self._count is not None and not self._skips_step:
-            self._compute_due(ends_step=ends_step)
-            if ends_step:
-                loss = loss + self._complete_step()
-                self._state.unlogged_loss = self._state.unlogged_loss + loss.nan_to_num(0.0, 0.0, 0.0)
-        if ends_step:
-            self._micro_batches = []
-            self._count = None
-        return loss
+        return original(*args, **kwargs) if self._work is None else self._work.train(original, *args, **kwargs)
 
-    def _compute_due(self, *, ends_step: bool) -> None:
-        due = self._controller.take_micro_batches(len(self._micro_batches) - 1, ends_step=ends_step)
-        for index in due:
-            # DeepSpeed steps after any backward pass that synchronizes.
-            with assigned(self._trainer.accelerator, "sync_gradients", ends_step and index == due[-1]):
-                self._compute_own(index)
-
-    def _compute_own(self, index: int) -> None:
-        micro_batch = self._micro_batches[index]
-        with assigned(self._trainer, _DIVISOR, micro_batch.divisor):
-            self._context.begin_micro_batch(micro_batch.sliced, self._trainer)
-            self._loss += self._compute([index])
-            self._context.rank.side_effects.after_micro_batch()
-        if self._repeats_batches and self._controller.deviation is not None:
-            raise UsageError(
-                f"{type(self._trainer).__name__} repeats its batches and counts its calls of training_step, so "
-                "machines that share a step would drop samples. Add --data own, and give each machine its own files"
-            )
-
-    def _compute(self, indices: Sequence[int]) -> Tensor:
-        loss = self._zero()
-        for micro_batch in (self._micro_batches[index] for index in indices):
-            with assigned(self._trainer, _DIVISOR, micro_batch.divisor):
-                own = micro_batch.train()
-            if scale := self._controller.loss_scale():  # (a loss that does not count may be NaN)
-                loss = loss + scale * own
-        return loss
+    def _count_operations(self, original: Callable[[Any], int], inputs: Any) -> int:
+        """A batch that is not loaded counts like the latest one that was."""
+        if not isinstance(inputs, LazyBatch) or self._operations is None:
+            self._operations = original(load(inputs))
+        return self._operations
 
     def _check_calls(self) -> None:
         """A step has ended. The loop must have loaded and computed it through the methods that this adapter wraps."""
         controller = self._controller
-        if self._expected_step is not None or not controller.shares_steps or controller.recipe.micro_batches == 1:
+        if self._step.has_seen_batch or not controller.shares_steps or controller.recipe.micro_batches == 1:
             return
         problem = "this Trainer bypasses get_batch_samples or training_step, so its micro-batches cannot be shared"
         if self._context.options.divide == "steps":
@@ -315,29 +188,25 @@ class _Training:
         self._context.say_once(problem)
         self._context.data.on_recipe(Recipe())
 
-    def _check_step(self) -> None:
-        if self._expected_step not in (None, self._trainer.state.global_step):
-            raise UsageError(
-                "this Trainer does not step where its accumulation ends, so the machines cannot share its "
-                "micro-batches; upgrade Transformers, or add --divide epochs"
-            )
-
     def _skip_evaluation(self) -> None:
         trainer = self._trainer
         if trainer.args.metric_for_best_model:
             self._context.note_skipped_evaluation()
         if not self._context.data.keeps_orders or trainer.eval_dataset is None:
             return
+        loading = self._context.data.loading
         # Each iterator draws a seed, and the order of the next epoch may follow from the same generator.
         with self._context.data.evaluating():
             for name in trainer.eval_dataset if isinstance(trainer.eval_dataset, dict) else [None]:
-                next(iter(trainer.get_eval_dataloader(name)), None)
+                loader = trainer.get_eval_dataloader(name)
+                with loading.deferring(loading.prepare(loader, evaluates=True)):
+                    next(iter(loader), None)
 
     def _end_step(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        self._check_step()
+        self._step.check()
         if self._controller.global_step > self._earlier_steps:
             self._check_calls()
-        self._optimizer_off.close()
+        self._step.close()
         trainer = self._trainer
         control = self._trainer.control
         context = self._context
@@ -360,21 +229,8 @@ class _Training:
             control.should_log = False
             vars(trainer)["_globalstep_last_logged"] = trainer.state.global_step
             args[0].zero_()  # (the sum of the losses since that step)
+        if control.should_log and isinstance(self._work, SharedPrompts):
+            self._work.share_metrics()
         result = original(*args, **kwargs)
         self._state.unlogged_loss = args[0].clone()
         return result
-
-
-def _are_equal(one: object, other: object) -> bool:
-    """Compare the tensors, numbers and texts of two micro-batches. Images and other objects are left out."""
-    values = _list_values(one)
-    return bool(values) and values == _list_values(other)
-
-
-def _list_values(item: object) -> list[object]:
-    if isinstance(item, Tensor):
-        return [fingerprint(item)]
-    if isinstance(item, (Mapping, list, tuple)):
-        parts = item.values() if isinstance(item, Mapping) else item
-        return [value for part in parts for value in _list_values(part)]
-    return [item] if isinstance(item, (str, int, float)) else []

@@ -36,7 +36,7 @@ def read_recipe(trainer: Any, loader: Any, checkpoint: str | None) -> Recipe:
         batch_size=args.train_batch_size,
         slices=_count_slices(loader) if can_slice else 1,
         can_slice=can_slice,
-        is_mean=_has_mean_loss(trainer) and (batches == 1 or _can_weigh_micro_batches(trainer)),
+        is_mean=has_mean_loss(trainer) and (batches == 1 or _can_weigh_micro_batches(trainer)),
         steps=last_step or math.ceil(args.num_train_epochs * math.ceil(length / batches)),
         last_step=last_step,
         warm_up=int(args.warmup_steps or 0),
@@ -63,7 +63,7 @@ def _can_weigh_micro_batches(trainer: Any) -> bool:
     return not name.endswith(_MEANS_OVER_TOKENS)
 
 
-def _has_mean_loss(trainer: Any) -> bool:
+def has_mean_loss(trainer: Any) -> bool:
     model = base_model(trainer)
     if trainer.compute_loss.__module__ not in _TRAINERS_OF_MEANS or getattr(trainer, "compute_loss_func", None):
         return False

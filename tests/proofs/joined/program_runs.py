@@ -148,6 +148,14 @@ def split(samples, epochs):
     return [samples[number * size // epochs : (number + 1) * size // epochs] for number in range(epochs)]
 
 
+def count_evaluated(machines):
+    """``Trainer`` divides an evaluation after its first batch. Shards of a loader would differ from the start."""
+    samples = [machine.samples("evaluated") for machine in machines]
+    if samples[0][:1] == samples[-1][:1] and set(samples[0]) != set(samples[-1]):
+        return (Counter(samples[0]) | Counter(samples[-1])).total()
+    return min(map(len, samples))
+
+
 def tally(machines):
     samples = [sample for machine in machines for sample in machine.samples()]
     by_step = {batch["step"]: batch["rate"] for machine in machines for batch in machine.batches()}
@@ -159,7 +167,7 @@ def tally(machines):
         "trained": len(samples),
         "distinct": len(set(samples)),
         "distinct by epoch": sum(len(set(epoch)) for epoch in split_epochs(machines)),
-        "evaluated": min(len(machine.samples("evaluated")) for machine in machines),
+        "evaluated": count_evaluated(machines),
         "last rate": round(rates[-1] / max(rates), 2) if any(rates) else None,
         "warm-up": rates.index(max(rates)) if rates else 0,
         "rates": hashlib.sha1(" ".join(f"{rate:.5e}" for rate in rates).encode()).hexdigest()[:8],

@@ -183,7 +183,7 @@ PROGRAMS = {
         pretrained("out"),
         inputs.write_grpo,
         "prompts",
-        refusal="repeats its batches",
+        shares_steps=True,
     ),
     "llama-factory": Program(
         "LLaMA-Factory with LoRA",

@@ -94,7 +94,7 @@ def test_the_way_out_of_a_refusal_or_a_warning_gives_one_model_in_half_the_batch
     a, b = machines = [Machine(program, tmp_path / str(number)) for number in range(2)]
     change(a.folder, 0), change(b.folder, 1)
     code, output = a.run(joining(f"--local 2 {options}", f"env -C ../{{machine}} {program.train}"), "train.log")
-    assert code == 0 and (program.refusal or program.warning) not in output, output
+    assert code == 0 and (program.refusal or program.warning or "cannot") not in output, output
     alone, joined = recorded_alone(name), tally(machines)
     assert (2 * joined["batches"], joined["evaluated"]) == (alone["batches"], alone["evaluated"])
     assert a.load() == b.load() and not set(split_epochs([a])[0]) & set(split_epochs([b])[0])
