@@ -1,4 +1,4 @@
-"""The adapter of TRL's ``GRPOTrainer``. It was tested with TRL 0.24.0, 0.29.1, 1.9.0 and 1.20.0.
+"""The adapter of TRL's ``GRPOTrainer``. It was tested with TRL 0.24.0, 1.9.0 and 1.20.0.
 
 Each batch of a step holds all its prompts, each once for each of its completions. For the controller, a micro-batch is
 one such group on each rank. TRL itself generates, scores and trains this machine's groups, as if they were a whole
