@@ -31,7 +31,7 @@ RECIPE = {
     "per_device_train_batch_size": 2,
     "gradient_accumulation_steps": 4,
     "max_steps": 64,
-    "learning_rate": 2e-4,
+    "learning_rate": 3.2e-3,
     "warmup_steps": 5,
     "weight_decay": 0.01,
     "logging_steps": 16,

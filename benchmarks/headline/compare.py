@@ -16,33 +16,33 @@ from typing import Final
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from benchmarks import pages
-from benchmarks.headline.settings import DDP, JOINED, SUMMED, TORCHFT, Setting, Task
+from benchmarks.headline.settings import DDP, FAST, GIGABIT, JOINED, TORCHFT, Setting, Task
 from benchmarks.headline.trainings import measure_all
 from examples.finetune_lora import MODEL
 from stretto.experiments.benchmarks.tables import machine
 
-_COMPUTING, _SLEEPING = Task(64), Task(64, batch_seconds=2.0)
+_TASK: Final = Task(64, batch_seconds=2.0)
+_OUTER: Final = ((0.7, 0.9), (1.0, 0.0), (1.0, 0.5))
+"""The first is that of the DiLoCo paper."""
 SETTINGS: Final = (
-    Setting(_COMPUTING),
-    *(Setting(_COMPUTING, system, 2) for system in (JOINED, DDP, TORCHFT)),
-    Setting(_SLEEPING),
-    *(Setting(_SLEEPING, system, 4) for system in (JOINED, DDP, TORCHFT)),
-    *(Setting(_SLEEPING, system, 4, loses_one=True) for system in (JOINED, DDP, TORCHFT)),
-    *(Setting(_SLEEPING, system, 4, is_fast=True) for system in (SUMMED, DDP)),
-    Setting(_SLEEPING, SUMMED, 4, is_fast=True, loses_one=True),
+    Setting(_TASK),
+    *(Setting(_TASK, system, 4) for system in (JOINED, DDP)),
+    *(Setting(_TASK, TORCHFT, 4, outer=outer) for outer in _OUTER),
+    Setting(_TASK, JOINED, 4, loses_one=True),
+    Setting(_TASK, JOINED, 4, has_nat=True),
+    *(Setting(_TASK, system, 4, link) for link in (GIGABIT, FAST) for system in (JOINED, DDP)),
 )
 _ABOUT: Final = (
-    "`examples/finetune_lora.py` trains 4.9 M weights of LoRA on SmolLM2-135M, for 64 steps of four batches. The hosts "
-    "are emulated, at 100 Mbit/s and 20 ms one way, or as fast as the emulator allows. Two hosts have a core each, and "
-    "only compute. Four hosts share two cores, so each batch also sleeps until it has taken the stated time. "
-    "Each figure is from one training, with one seed.\n\n"
+    "`examples/finetune_lora.py` trains 4.9 M weights of LoRA on SmolLM2-135M, for 64 steps of four batches. The links "
+    "are emulated: 100 Mbit/s and 20 ms one way, 1 Gbit/s and 2 ms, or as fast as the emulator allows. The hosts share "
+    "two cores, so each batch sleeps at the end of its backward pass until it has taken the stated time. That hides "
+    "more of an all-reduce than a GPU would, for DDP too. Each figure is from one training, with one seed.\n\n"
     "The seconds run from the moment when all hosts train until the last one has saved the model. The whole command "
     "includes the start of all processes on the shared cores, and the evaluation. A lost host is the last one. It "
-    "loses its power in step 24, and does not return.\n\n"
-    "All systems have the total batch and the learning rates of one machine. On the slow link, only the first host of "
-    "`stretto join` can be reached, and DDP sends float16. DDP uses Gloo, and is not restarted. torchft runs DiLoCo "
-    "every 16 steps in float32, with the outer optimizer of the paper, which was not tuned. Its hosts divide the "
-    "dataset, and so train other samples."
+    "loses its power in step 24, and does not return. With NAT, only the first host can be reached.\n\n"
+    "All systems have the total batch and the learning rates of one machine. DDP uses Gloo, and sends float16 unless "
+    "the link is fast. torchft runs DiLoCo every 16 steps in float32, with the stated rate and momentum of its outer "
+    "optimizer. Its hosts divide the dataset, and so train other samples."
 )
 
 
@@ -54,7 +54,8 @@ def main() -> None:
         parser.error("name the folder of the data with --data, and install torchft")
     for kind in (AutoTokenizer, AutoModelForCausalLM):  # (the hosts reach only each other, and use the cache)
         kind.from_pretrained(MODEL)
-    settings = [Setting(Task(16), system, 2) for system in (JOINED, DDP, TORCHFT)] if options.quick else SETTINGS
+    quick = [Setting(Task(16), JOINED, 2), Setting(Task(16), DDP, 2), Setting(Task(16), TORCHFT, 2, outer=_OUTER[0])]
+    settings = quick if options.quick else SETTINGS
     table = measure_all(settings, options.data.resolve(), options.folder / "compare.jsonl")
     pages.write(options.folder, "compare", "An unchanged fine-tuning on more machines", _ABOUT, [table], where)
 

@@ -1,6 +1,6 @@
-"""Times shared steps on four hosts: local steps on a slow link, and summed gradients beside DDP on a fast one.
+"""Times shared steps whose work sleeps: with the weights of a large LoRA, and with much work beside the batches.
 
-    python -m benchmarks.headline.shared_steps      needs root
+    python -m benchmarks.headline.shared_steps      needs root and trl
 
 The program needs an idle machine for 20 minutes. Each finished training is a line of shared-steps.jsonl, and is not
 repeated. Delete that file on another machine, or after a change.
@@ -12,21 +12,23 @@ from pathlib import Path
 from typing import Final
 
 from benchmarks import pages
-from benchmarks.headline.settings import DDP, JOINED, SUMMED, Setting, Task
+from benchmarks.headline.settings import EVALUATION, GENERATION, GIGABIT, JOINED, LOADING, Setting, Task
 from benchmarks.headline.trainings import measure_all
 from stretto.experiments.benchmarks.tables import machine
 
-_LARGE, _SMALL = Task(320, 0.25, millions=20), Task(96, 0.25, millions=5)
-SETTINGS: Final = (
-    Setting(_LARGE),
-    Setting(_LARGE, JOINED, 4),
-    *(Setting(_SMALL, system, 4, is_fast=True) for system in (SUMMED, DDP, JOINED)),
+_JOINED: Final = (
+    Setting(Task(64, 0.25, millions=21), JOINED, 2, GIGABIT),
+    Setting(Task(96, 0.25, millions=1, work=LOADING), JOINED, 4, GIGABIT),
+    Setting(Task(64, 0.25, millions=1, work=EVALUATION), JOINED, 4, GIGABIT),
+    Setting(Task(20, 0.25, millions=5, work=GENERATION), JOINED, 4),
 )
+SETTINGS: Final = tuple(setting for joined in _JOINED for setting in (Setting(joined.task), joined))
 _ABOUT: Final = (
-    f"A `Trainer` accumulates eight batches, which sleep in place of a GPU's work. It makes {_LARGE.steps} steps with "
-    f"{_LARGE.millions} M weights, and {_SMALL.steps} with {_SMALL.millions} M. The loss is that of a small classifier "
-    "on synthetic data. The other weights get noise as their gradients, and only fill the link. Hosts, links and "
-    "columns are those of [the fine-tuning](compare.md). Each figure is from one training."
+    "A `Trainer` accumulates eight batches, which sleep in place of a GPU's work. The loss is that of a small "
+    "classifier on synthetic data. The other weights get noise as their gradients, and only fill the link. With "
+    "loading, four workers just keep up with one machine. Evaluation takes a third of the time alone. Generation is "
+    "TRL's GRPO with eight prompts in a step, which sleeps for each completion; its loss says nothing. Hosts, links "
+    "and columns are those of [the fine-tuning](compare.md). Each figure is from one training."
 )
 
 

@@ -17,8 +17,8 @@ import torch
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
-from benchmarks.headline import ballast
-from benchmarks.headline.settings import DDP, TORCHFT, Setting
+from benchmarks.headline import ballast, further_work
+from benchmarks.headline.settings import DDP, FAST, TORCHFT, Setting
 from examples import finetune_lora
 
 _DDP_SECONDS: Final = 30
@@ -42,7 +42,7 @@ class _Watch(TrainerCallback):  # type: ignore[misc]
         time.sleep(max(0.0, self._begun + self._setting.task.batch_seconds - time.monotonic()))
 
     def on_train_begin(self, *_: object, **__: object) -> None:
-        if self._setting.system == DDP and not self._setting.is_fast:
+        if self._setting.system == DDP and self._setting.link != FAST:
             self._trainer.model_wrapped.register_comm_hook(None, fp16_compress_hook)
 
     def on_step_begin(self, *_: object, **__: object) -> None:
@@ -51,6 +51,8 @@ class _Watch(TrainerCallback):  # type: ignore[misc]
 
 def _make_trainer(setting: Setting, data: Path, folder: Path) -> Trainer:
     task = setting.task
+    if task.work:
+        return further_work.make_trainer(task, folder)
     recipe: dict[str, Any] = dict(ballast.RECIPE if task.millions else finetune_lora.RECIPE, max_steps=task.steps)
     if setting.system in (DDP, TORCHFT):
         recipe["gradient_accumulation_steps"] //= setting.machines
@@ -72,7 +74,7 @@ def main(setting: Setting, data: Path, folder: Path) -> None:
     trainer.add_callback(_Watch(trainer, setting, folder))
     if setting.system == TORCHFT:
         from benchmarks.headline.train_torchft import with_diloco  # noqa: PLC0415
-    with with_diloco(trainer, host, setting.machines) if setting.system == TORCHFT else nullcontext():
+    with with_diloco(trainer, host, setting) if setting.system == TORCHFT else nullcontext():
         trainer.train()
     torch.save([p.detach() for p in trainer.model.parameters() if p.requires_grad], folder / "model.pt")
     if not host or setting.system == DDP:

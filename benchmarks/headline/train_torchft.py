@@ -14,14 +14,16 @@ from torchft.coordination import LighthouseServer
 from torchft.local_sgd import DiLoCo
 from transformers import Trainer
 
+from benchmarks.headline.settings import Setting
+
 _INTERVAL: Final = 16
-_OUTER_LR, _OUTER_MOMENTUM = 0.7, 0.9
-"""Those of the DiLoCo paper."""
 _LIGHTHOUSE_PORT: Final = 29510
 
 
 @contextmanager
-def with_diloco(trainer: Trainer, host: int, hosts: int) -> Iterator[None]:
+def with_diloco(trainer: Trainer, host: int, setting: Setting) -> Iterator[None]:
+    hosts = setting.machines
+    rate, momentum = setting.outer
     first, own, majority = os.environ["MASTER_ADDR"], os.environ["HOST_ADDR"], hosts // 2 + 1
     lighthouse = None if host else LighthouseServer(f"{own}:{_LIGHTHOUSE_PORT}", majority, join_timeout_ms=10_000)
     start = dist.TCPStore(first, int(os.environ["MASTER_PORT"]), hosts, not host)  # type: ignore[attr-defined]
@@ -43,7 +45,7 @@ def with_diloco(trainer: Trainer, host: int, hosts: int) -> Iterator[None]:
         hostname=own,
         init_sync=False,
     )
-    outer = torch.optim.SGD(trained, _OUTER_LR, _OUTER_MOMENTUM, nesterov=True)
+    outer = torch.optim.SGD(trained, rate, momentum, nesterov=momentum > 0)
     start.set(str(host), "ready")
     start.wait([*map(str, range(hosts))])
     with DiLoCo(

@@ -20,7 +20,7 @@ import torch
 from msgspec import Struct
 
 from benchmarks.finished_runs import FinishedRuns
-from benchmarks.headline.settings import DDP, FAST_LINK, JOINED, SLOW_LINK, SUMMED, Setting
+from benchmarks.headline.settings import DDP, JOINED, LINKS, SUMMED, Setting
 from benchmarks.rounds import hosts
 from stretto.errors import ScriptFailed
 from stretto.experiments.benchmarks.tables import Section
@@ -30,6 +30,7 @@ _ROOT: Final = Path(__file__).parents[2]
 _PATIENCE_SECONDS: Final = 1800
 _HEADERS: Final = (
     "weights",
+    "further work",
     "a batch, s",
     "hosts",
     "system",
@@ -73,7 +74,7 @@ def measure_all(settings: Sequence[Setting], data: Path, file: Path) -> Section:
     """Make the trainings that the file lacks, and return the table of all."""
     finished = FinishedRuns(file, Training)
     for setting in (setting for setting in settings if all(one.setting != setting for one in finished.all)):
-        link = FAST_LINK if setting.is_fast else SLOW_LINK
+        link = LINKS[setting.link]
         with TemporaryDirectory() as folder, Laboratory(max(2, setting.machines), **link) as lab:
             finished.add(Training(setting, _Hosts(data, setting, lab, Path(folder)).train()))
     results = {one.setting: one.result for one in finished.all}
@@ -85,9 +86,10 @@ def _describe(setting: Setting, result: Result | None, alone: Result | None) -> 
     task = setting.task
     name = (
         f"{task.millions} M" if task.millions else "LoRA",
+        task.work,
         f"{task.batch_seconds or ''}",
         setting.title,
-        setting.system,
+        f"{setting.system} {setting.outer or ''}".strip(),
     )
     if result is None:
         return *name, "fails", *[""] * (len(_HEADERS) - len(name) - 1)
@@ -96,7 +98,7 @@ def _describe(setting: Setting, result: Result | None, alone: Result | None) -> 
         f"{result.seconds:.1f}",
         f"{alone.seconds / result.seconds:.2f}" if alone else "",
         f"{result.estimate or ''}",
-        f"{result.loss:.4f}" + (f" ({result.loss / alone.loss - 1:+.1%})" if alone else ""),
+        f"{result.loss:.4f}" + (f" ({result.loss / alone.loss - 1:+.1%})" if alone and alone.loss else ""),
         result.exchange,
         f"{result.megabytes:,.0f}",
         f"{result.command_seconds:.0f}",
@@ -104,7 +106,9 @@ def _describe(setting: Setting, result: Result | None, alone: Result | None) -> 
 
 
 def _find_exchange(output: str) -> str:
-    return ", ".join(dict.fromkeys(re.findall(r"all-reduced|(?<=made )local steps(?: after step \d+)?", output)))
+    reduced = r"(?<=all-reduced their )exact|\d bits in \d+"
+    local = r"(?<=made )local steps(?: after step \d+)?|\d+ of the steps were local"
+    return ", ".join(dict.fromkeys(re.findall(f"{reduced}|{local}", output)))
 
 
 class _Hosts:
@@ -156,7 +160,7 @@ class _Hosts:
         ]
 
     def _run_joined(self) -> str:
-        if not self._setting.is_fast:  # (only the first host can be reached)
+        if self._setting.has_nat:
             for pair in combinations(self._all[1:], 2):
                 self._lab.cut(*pair)
         commands = [["--", *self._command(host)] for host in self._all]

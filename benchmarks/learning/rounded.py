@@ -3,7 +3,7 @@
     python -m benchmarks.learning.rounded --data FOLDER
 
 The machines take turns in one process, with the code by which ``stretto join`` encodes, sums and decodes gradients.
-The program takes half an hour of one core.
+The program takes 40 minutes of one core.
 """
 
 from __future__ import annotations
