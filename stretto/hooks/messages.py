@@ -102,12 +102,25 @@ class Work(Message):
     Attributes:
         fraction: how much of a step the script has computed.
         seconds: the time of a step, without exchanges.
-        batch_seconds: the part of that time that the assigned micro-batches took.
     """
 
     fraction: float
     seconds: float
-    batch_seconds: float = 0.0
+
+
+@dataclass(frozen=True)
+class StepParts(Message):
+    """The seconds of a warm step on one machine.
+
+    Attributes:
+        divided: what all its micro-batches take.
+        repeated: what each machine repeats, such as the update.
+        spread: the standard deviation of a micro-batch.
+    """
+
+    divided: float
+    repeated: float
+    spread: float = 0.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -120,6 +133,7 @@ class Arrival(Message):
         steps, seconds: how much it has trained since the last arrival.
         pause_seconds: if an epoch ended with the last arrival, the part of ``seconds`` until the next step was made.
         waited_seconds: at all earlier sync points but the first, in which the script waits for the others to start.
+        spared_seconds: what it would have needed so far for the batches that other machines have evaluated.
         hook_seconds: what the search for edits usually adds to a step.
         sync_seconds, copy_seconds: what the rank usually needs to arrive, and to write and read all its weights.
         needs_full_sync: whether the script may save its model next, so that all machines need the same weights.
@@ -136,7 +150,7 @@ class Arrival(Message):
         frozen: in the first arrival, a JSON list with a ``FrozenTensor`` for each tensor that is not trained.
         has_loaded_state: whether the first optimizer had a state before its first step.
         is_elastic_restart: whether torchrun has restarted the ranks.
-        work: the times of its shared steps, once enough of them are measured.
+        work, parts: the times of its shared steps, once enough of them are measured.
         hides_gradients: whether its optimizers use gradients that the machines cannot all-reduce.
         deviation: why it may not train as it does alone, even with the all-reduce.
         history: from rank 0, while a framework trains.
@@ -158,6 +172,7 @@ class Arrival(Message):
     ignores_factor: bool = False
     pause_seconds: float = 0.0
     waited_seconds: float = 0.0
+    spared_seconds: float = 0.0
     hook_seconds: float = 0.0
     sync_seconds: float = 0.0
     copy_seconds: float = 0.0
@@ -168,6 +183,7 @@ class Arrival(Message):
     has_loaded_state: bool = False
     is_elastic_restart: bool = False
     work: Work | None = None
+    parts: StepParts | None = None
     hides_gradients: bool = False
     deviation: Reason | None = None
     history: TrainingHistory | None = None

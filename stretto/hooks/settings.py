@@ -60,6 +60,7 @@ class Settings(Message):
         store_port: on a machine of ``--local``, the port that replaces those of ``torch.distributed``; else 0.
         parent_has_optimizer: whether the process that has started this one had created an optimizer.
         kernels: the file of Stretto's compiled loops, if it has one.
+        is_dry_run: whether ``stretto plan`` only times the first steps.
     """
 
     machine: int
@@ -75,3 +76,4 @@ class Settings(Message):
     parent_has_optimizer: bool = False
     briefing: Briefing = field(default_factory=Briefing)
     kernels: str = ""
+    is_dry_run: bool = False

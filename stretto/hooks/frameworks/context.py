@@ -6,7 +6,7 @@ import inspect
 import os
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, Final
 
@@ -51,6 +51,7 @@ class AdapterContext:
     @contextmanager
     def run_by_trainer(self) -> Iterator[None]:
         self.controller.enter_trainer()
+        self.rank.micro_batches.restart()
         try:
             yield
             self.rank.before_save()
@@ -78,16 +79,16 @@ class AdapterContext:
     @contextmanager
     def loading(self, deferral: Deferral) -> Iterator[None]:
         """Inside, the framework draws lazily. That time is then work which the machines divide."""
-        begun = self.rank.clock.now()
-        with self.data.loading.deferring(deferral):
+        with self.timing(deferral), self.data.loading.deferring(deferral):
             yield
-        if deferral.is_lazy:
-            self.rank.clock.count_loading(begun)
+
+    def timing(self, deferral: Deferral) -> AbstractContextManager[None]:
+        return self.rank.micro_batches.loading() if deferral.is_lazy else nullcontext()
 
     def begin_micro_batch(self, sliced: float | None, owner: object) -> None:
         """``owner`` is the object whose ``training_step`` computes it, if there is one."""
         self.rank.side_effects.before_micro_batch(owner)
-        self.rank.clock.begin_micro_batch()
+        self.rank.micro_batches.begin()
         self.controller.begin_micro_batch(sliced)
 
     # The history

@@ -163,7 +163,6 @@ class SharedPrompts:
             for left in reversed(range(passes)):
                 if not left:  # (the gradients may travel during the last backward pass)
                     self._controller.take_micro_batches(count - 1, ends_step=True)
-                self._context.rank.clock.begin_micro_batch()
                 with assigned(trainer.accelerator, "sync_gradients", not left):
                     loss = loss + self._controller.loss_scale() * train()
         self._keep_metrics(len(groups))

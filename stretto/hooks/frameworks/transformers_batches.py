@@ -91,7 +91,8 @@ class SharedMicroBatches:
         if self._is_full(batches) and self._controller.division == BATCHES:
             self._begin_step(len(batches))
             is_lazy = self._deferral.is_lazy
-            return batches, self._denominator.find(batches, lambda batch: collect([batch])[1], is_lazy=is_lazy)
+            with self._context.timing(self._deferral):
+                return batches, self._denominator.find(batches, lambda batch: collect([batch])[1], is_lazy=is_lazy)
         loaded = collect(load_all(batches))
         self._on_loaded(*loaded)
         return loaded
@@ -172,6 +173,7 @@ class SharedMicroBatches:
         with assigned(self._trainer, _DIVISOR, micro_batch.divisor):
             self._context.begin_micro_batch(micro_batch.sliced, self._trainer)
             self._loss += self._compute([index])
+            self._context.rank.micro_batches.extend()
             self._context.rank.side_effects.after_micro_batch()
         if self._repeats_batches and self._controller.deviation is not None:
             raise UsageError(

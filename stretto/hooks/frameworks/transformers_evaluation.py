@@ -180,6 +180,8 @@ class _Evaluation:
         obstacle = next((turn.obstacle for turn in turns if turn.obstacle), "")
         for ranks in () if obstacle else machines.values():
             self._known |= {n: x.decode(args.device) for n, x in ranks[args.process_index].predictions.items()}
+        if not obstacle:
+            self._count_spared(machines)
         missing = [n for n in range(self._position, len(self._deferral.batches)) if n not in self._known]
         nbytes = sum(turn.nbytes for turn in turns) / max(1, sum(ranks[0].batches for ranks in machines.values()))
         if len(machines) > 1 and missing and not obstacle and not self._pays(turns, nbytes, len(machines)):
@@ -192,6 +194,13 @@ class _Evaluation:
             return
         own = missing[list(machines).index(self._context.controller.machine) :: len(machines)]
         self._share = own[: max(1, int(_TURN_BYTES // max(1, nbytes)))]
+
+    def _count_spared(self, machines: dict[int, list[EvaluationTurn]]) -> None:
+        """The speedup compares with the fastest machine."""
+        turns = {machine: ranks[0] for machine, ranks in machines.items() if ranks[0].predictions}
+        seconds = min((turn.seconds / turn.batches for turn in turns.values()), default=0.0)
+        turns.pop(self._context.controller.machine, None)
+        self._context.rank.clock.spared += seconds * sum(turn.batches for turn in turns.values())
 
     def _pays(self, turns: list[EvaluationTurn], nbytes: float, machines: int) -> bool:
         """Return whether a batch with a result of this size travels in less time than its division saves."""

@@ -34,7 +34,7 @@ from .overflows import Overflows
 from .refusals import InnerOptimizers, UpdatesByHand
 from .schedules import Schedules
 from .side_effects import SideEffects
-from .work import IntervalTimer, WorkClock
+from .work import IntervalTimer, MicroBatchTimer, WorkClock
 
 T = TypeVar("T")
 _SAVED_STEP: Final = "stretto_steps"
@@ -61,6 +61,7 @@ class Rank:
         self.leader = Leader(settings, data.controller, self.clock)
         self.history = RankHistory(data.controller, self.leader)
         self.backward = BackwardPasses()
+        self.micro_batches = MicroBatchTimer(self.clock, lambda: self.backward.loss)
         self.overflows = Overflows(self.backward)
         self.plateaus = WeakKeyDictionary[Any, None]()
 
@@ -160,7 +161,7 @@ class Rank:
             self._updated_in_backward = {}
             self._after_updates(updated)
         if self._is_linked and get_worker_info() is None:
-            self.clock.end_micro_batch()
+            self.micro_batches.extend()
             self.side_effects.after_micro_batch(may_go_on=True)
             if self._controller.after_backward() and self.gradients.has_gradients:
                 _ = self.backward.loss  # Wait for the device, whose time belongs to the step.
@@ -279,6 +280,7 @@ class Rank:
         """Tell all that count or time the steps that one has ended."""
         if self._controller.shares_steps:
             self.clock.end_step(self._controller.workload)
+            self.micro_batches.end_step(self._controller.workload)
         for callback in self._step_callbacks:
             callback()
         self.backward.count_step()
@@ -388,7 +390,9 @@ class Rank:
             ignores_factor=self._learning_rates.ignores_factor,
             pause_seconds=self._interval.pause_seconds,
             waited_seconds=self._interval.waited_seconds,
+            spared_seconds=self.clock.spared,
             work=self.clock.describe(),
+            parts=self.micro_batches.describe(),
             deviation=controller.deviation,
             hides_gradients=controller.hides_gradients,
             history=self.history.describe() if self._connect().rank == 0 else None,

@@ -4,26 +4,34 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from statistics import fmean
+from statistics import fmean, median_low, stdev
 from typing import Final
 
-from ..messages import Work
+from ..messages import StepParts, Work
 
 _STEPS: Final = 16
 _LEAST_STEPS: Final = 8
 _OUTLIERS: Final = 3
 """The slowest steps may include an evaluation, a checkpoint or a compilation."""
+_COLD_STEPS: Final = 2
+_TIMED_STRIDE: Final = 7
+"""Later, the micro-batches of every such step are timed. That waits for the device, which costs a little time."""
+_UNUSUAL: Final = 3
+"""Micro-batches that take this many times as long as usual have compiled, or were disturbed."""
 
 
 class WorkClock:
-    """Stands still while the rank waits for other machines."""
+    """Stands still while the rank waits for other machines.
+
+    Attributes:
+        spared: the seconds that it would have needed for what other machines have evaluated.
+    """
 
     def __init__(self) -> None:
-        self.waited = self._batch_seconds = 0.0
+        self.waited = self.spared = 0.0
         self._step_begun = self._lap_begun = self.now()
-        self._batch_begun: float | None = None
         self._steps = deque[Work](maxlen=_STEPS)
 
     def now(self) -> float:
@@ -43,33 +51,80 @@ class WorkClock:
         self._lap_begun = self.now()
         return self._lap_begun - begun
 
-    def count_loading(self, begun: float) -> None:
-        self._batch_seconds += self.now() - begun
-
-    def begin_micro_batch(self) -> None:
-        self._batch_begun = self.now()
-
-    def end_micro_batch(self) -> None:
-        if self._batch_begun is not None:
-            self._batch_seconds += self.now() - self._batch_begun
-        self._batch_begun = None
-
     def end_step(self, fraction: float) -> None:
         if fraction:
-            self._steps.append(Work(fraction, self.now() - self._step_begun, self._batch_seconds))
+            self._steps.append(Work(fraction, self.now() - self._step_begun))
         else:
             self._steps.clear()
         self._step_begun = self.now()
-        self._batch_seconds = 0.0
 
     def describe(self) -> Work | None:
         if len(self._steps) < _LEAST_STEPS:
             return None
         usual = sorted(self._steps, key=lambda step: step.seconds / step.fraction)[:-_OUTLIERS]
-        return Work(
-            fraction=fmean(step.fraction for step in usual),
-            seconds=fmean(step.seconds for step in usual),
-            batch_seconds=fmean(step.batch_seconds for step in usual),
+        return Work(fmean(step.fraction for step in usual), fmean(step.seconds for step in usual))
+
+
+class MicroBatchTimer:
+    """Finds out which part of a warm step the machines divide. A device may lag behind its script."""
+
+    def __init__(self, clock: WorkClock, wait_for_device: Callable[[], object]) -> None:
+        self._clock = clock
+        self._wait_for_device = wait_for_device
+        self._steps = deque[StepParts](maxlen=_STEPS)
+        self._count = 0
+        self._step_begun = 0.0
+        self._batch_begun = 0.0
+        self._loading = 0.0
+        self._batches: list[float] = []
+
+    def restart(self) -> None:
+        """A later training has other steps."""
+        self._steps.clear()
+        self._count = 0
+
+    @property
+    def _is_timing(self) -> bool:
+        return self._count >= _COLD_STEPS and (self._count < _STEPS or not self._count % _TIMED_STRIDE)
+
+    @contextmanager
+    def loading(self) -> Iterator[None]:
+        """Inside, the rank loads only its own micro-batches."""
+        begun = self._clock.now()
+        yield
+        self._loading += self._clock.now() - begun
+
+    def begin(self) -> None:
+        if self._is_timing:
+            self._wait_for_device()
+            self._batch_begun = self._clock.now()
+            self._batches.append(0.0)
+
+    def extend(self) -> None:
+        """The micro-batch has lasted at least until now."""
+        if self._batches:
+            self._wait_for_device()
+            self._batches[-1] = self._clock.now() - self._batch_begun
+
+    def end_step(self, fraction: float) -> None:
+        now = self._clock.now()
+        if fraction and self._batches:
+            own = sum(self._batches) + self._loading
+            spread = stdev(self._batches) if len(self._batches) > 1 else 0.0
+            self._steps.append(StepParts(own / fraction, max(0.0, now - self._step_begun - own), spread))
+        self._count += bool(fraction)
+        self._step_begun = now
+        self._loading = 0.0
+        self._batches = []
+
+    def describe(self) -> StepParts | None:
+        if not self._steps:
+            return None
+        limit = _UNUSUAL * median_low(step.divided for step in self._steps)
+        return StepParts(
+            divided=fmean(step.divided for step in self._steps if step.divided <= limit),
+            repeated=median_low(step.repeated for step in self._steps),
+            spread=median_low(step.spread for step in self._steps),
         )
 
 

@@ -67,8 +67,16 @@ class RunningScript:
     """
 
     def __init__(
-        self, launch: Launch, config: RunConfig, machine: int, memory: SharedMemory, briefing: Briefing
+        self,
+        launch: Launch,
+        config: RunConfig,
+        machine: int,
+        memory: SharedMemory,
+        briefing: Briefing,
+        *,
+        is_dry_run: bool = False,
     ) -> None:
+        self._is_dry_run = is_dry_run
         self.briefing = briefing
         self.machine = machine
         self._launch = launch
@@ -89,6 +97,8 @@ class RunningScript:
         self._told: Briefing | None = None
         self._memory.pop_unfinished()
         settings = self.config.settings_for(self.machine, self.briefing, self._ranks.address, port)
+        if self._is_dry_run:
+            settings = replace(settings, is_dry_run=True, fractions=(1.0,))
         self._memory.reset_steps()
         self._command = Command(self._launch, replace(settings, kernels=native.loaded_path()))
         self._life.on_start()
@@ -210,7 +220,9 @@ class RunningScript:
             changed_buffers, find_replicas(self._holders) if first.needs_full_sync else []
         )
         before = Effort() if is_first else self._effort
-        self._effort = Effort(before.steps + first.steps, before.working + first.seconds, first.waited_seconds)
+        self._effort = Effort(
+            before.steps + first.steps, before.working + first.seconds, first.waited_seconds, first.spared_seconds
+        )
         losses = [arrival.loss for arrival in arrivals if arrival.loss is not None]
         return Report(
             steps=first.steps,
@@ -232,6 +244,7 @@ class RunningScript:
             frozen=frozen.pack(arrival.frozen for arrival in distinct) if is_first else b"",
             has_loaded_state=any(arrival.has_loaded_state for arrival in arrivals),
             work=first.work,
+            parts=first.parts,
             deviation=first.deviation,
             hides_gradients=any(arrival.hides_gradients for arrival in arrivals),
             former_machines=working_folder.load_machines() if is_first else 0,

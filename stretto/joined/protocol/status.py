@@ -11,7 +11,7 @@ from msgspec import Struct
 from stretto.hooks.data_messages import DataState
 from stretto.hooks.gradient_messages import Gradients, Overlap
 from stretto.hooks.leader_messages import Question
-from stretto.hooks.messages import Rates, Work
+from stretto.hooks.messages import Rates, StepParts, Work
 from stretto.hooks.shared.reasons import Reason
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import RunState
@@ -24,11 +24,15 @@ RUNNING: tuple[State, ...] = ("starting", "stepping", "waiting", "ending")
 
 
 class Effort(Struct, frozen=True, array_like=True):
-    """The steps of a script since its start, and its seconds outside and inside sync points."""
+    """The steps of a script since its start, and its seconds outside and inside sync points.
+
+    Other machines have ``spared`` it so many seconds of evaluation.
+    """
 
     steps: int = 0
     working: float = 0.0
     waiting: float = 0.0
+    spared: float = 0.0
 
 
 class Overhead(Struct, frozen=True, array_like=True):
@@ -72,6 +76,7 @@ class Report(Struct, frozen=True, kw_only=True, omit_defaults=True):
     has_loaded_state: bool = False
     former_machines: int = 0
     work: Work | None = None
+    parts: StepParts | None = None
     hides_gradients: bool = False
     deviation: Reason | None = None
 

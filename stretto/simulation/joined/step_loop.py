@@ -17,7 +17,7 @@ import numpy as np
 
 from stretto.hooks.data_messages import DataState, Reading
 from stretto.hooks.gradient_messages import Overlap
-from stretto.hooks.messages import Work
+from stretto.hooks.messages import StepParts, Work
 from stretto.hooks.shared.assignments import StepAssignment
 from stretto.hooks.shared.recipes import SLICES
 from stretto.hooks.step.values import EpochProgress
@@ -200,6 +200,7 @@ class StepLoop:
             step_seconds=seconds,
             data=self._describe_data(),
             work=Work(fmean(x.fraction for x in self._work), seconds) if len(self._work) == _MEASURED_STEPS else None,
+            parts=StepParts(self._seconds_alone, 0.0),
         )
         return self._command.arrive(report, self._training.slots, before_save=before_save)
 

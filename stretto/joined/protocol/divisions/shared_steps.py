@@ -240,12 +240,11 @@ class SharedSteps:
         if (work := report.work) is None or not work.seconds:
             return Pace(None, None)
         units = state.sharing.samples or 1
-        alone = max(work.batch_seconds, work.seconds - report.overhead.step) + work.batch_seconds * (
-            1 / work.fraction - 1
-        )
-        return Pace(
-            units * work.fraction / work.seconds, units / alone if report.data.division == BATCHES and alone else None
-        )
+        joined = units * work.fraction / work.seconds
+        if report.data.division != BATCHES or report.parts is None:
+            return Pace(joined, None)
+        alone = work.seconds - report.overhead.step + (1 - work.fraction) * report.parts.divided
+        return Pace(joined, units / alone if alone > 0 else None)
 
     def fraction_of(self, state: RunState, machine: int) -> float:
         return assignment_at(

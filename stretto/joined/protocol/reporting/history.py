@@ -24,6 +24,7 @@ class History(Struct, kw_only=True):
         is_resumed: whether that round has followed a saved state.
         away, pausing: two parts of the seconds; see :func:`~stretto.joined.protocol.reporting.advice.advise`.
         alone: what the fastest machine would have needed for the same data.
+        untimed: the work that ``alone`` lacks, until warm steps have been timed.
         losses: the step and the mean loss of the last rounds.
     """
 
@@ -34,6 +35,7 @@ class History(Struct, kw_only=True):
     away: float = 0.0
     pausing: float = 0.0
     alone: float = 0.0
+    untimed: int = 0
     losses: list[tuple[int, float]] = []
     traffic: Traffic = Traffic()
 

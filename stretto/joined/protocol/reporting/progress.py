@@ -133,16 +133,19 @@ class Progress:
             recent = [one for one in self._history.losses if one[0] >= (1 - _LAST_PART) * step]
             self._history.losses = [*recent, (step, sum(losses) / len(losses))][-_LAST_ROUNDS:]
 
-    def _measure_pauses(self, reports: Mapping[int, Report]) -> list[float]:
-        """Return the seconds that each script has spent beyond its usual steps."""
+    def _measure_pauses(self, reports: Mapping[int, Report]) -> tuple[list[float], float]:
+        """Return the seconds that each script has spent beyond its usual steps, and those of one machine alone."""
         pauses = []
+        alone = []
         for machine, report in reports.items():
             before = self._efforts.get(machine)
             now = report.effort
             if before is not None and not report.is_first:
-                pauses.append(now.working - before.working - (now.steps - before.steps) * report.step_seconds)
+                usual = report.work.seconds if report.work else report.step_seconds
+                pauses.append(now.working - before.working - (now.steps - before.steps) * usual)
+                alone.append(pauses[-1] + now.spared - before.spared)
         self._efforts = {machine: report.effort for machine, report in reports.items()}
-        return pauses or [0.0]
+        return pauses or [0.0], max(0.0, min(alone, default=0.0))  # (what not all scripts spend is a disturbance)
 
     def _add_times(self, work: int, reports: Mapping[int, Report]) -> None:
         """The time counts from the beginning of the first round, so the steps before that round do not count."""
@@ -150,10 +153,12 @@ class Progress:
         history = self._history
         rows = self._rows.values()
         has_lost_one = any(row.state in _AWAY and row.number in self._efforts for row in rows)
-        pauses = self._measure_pauses(reports)
+        pauses, pause_alone = self._measure_pauses(reports)
         seconds = now - (self._gathered_at if history.measured_at is None else history.measured_at)
-        if history.measured_at is not None and (fastest := max(self._speeds_alone.values(), default=0.0)):
-            history.alone += work / fastest + max(0.0, min(pauses))  # (what not all scripts spend is a disturbance)
+        history.untimed += 0 if history.measured_at is None else work
+        if fastest := max(self._speeds_alone.values(), default=0.0):
+            history.alone += history.untimed / fastest + pause_alone
+            history.untimed = 0
             history.pausing += fmean(pauses)
         away = sum(row.share for row in rows if row.state in _AWAY)
         stepping = max(report.steps * report.step_seconds for report in reports.values())
@@ -250,6 +255,8 @@ class Progress:
         lines = list(said)
         if last.speedup is not None and not last.is_imitated:  # (alone, a script would have all the shared cores)
             lines[0] += f"; the training was {last.describe_speedup()}"
+            if not last.shares_steps and (last.last_step or last.trained is None):
+                lines[0] += ", counted in samples: each script has made all its steps"
         reported = [line for line in (*lines, self._summarize(last)) if line]
         last = replace(last, outcome="finished", last_lines=reported, seconds_left=None, advice=advice or last.advice)
         self._publish(last)
