@@ -44,7 +44,7 @@ for _ in torch.utils.data.DataLoader(range(200), shuffle=True):
     before = now
 print("milliseconds", 1000 * statistics.median(seconds), flush=True)
 """
-JOIN: Final = (sys.executable, "-m", "stretto", "join", "--local=2", "--strategy=local_sgd(128)", "--")
+JOIN: Final = (sys.executable, "-m", "stretto", "join", "--local=2", "--all-output", "--strategy=local_sgd(128)", "--")
 _MAX_NUMEL: Final = 1 << 18
 """A larger tensor has no larger sample."""
 CASES: Final = {

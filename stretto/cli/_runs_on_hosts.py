@@ -17,11 +17,11 @@ import click
 from stretto.cli import _event_logs, _progress_line, _tracking
 from stretto.errors import DataError
 from stretto.joined.home_backup import follow_with_backup
+from stretto.launch.display import Display, has_terminal
 from stretto.launch.hosts.client import RunClient
 from stretto.launch.hosts.launcher import attach, find_run
 from stretto.launch.hosts.run import Run
 from stretto.launch.hosts.run_folder import known_runs
-from stretto.launch.process_poller import LineHandler
 from stretto.monitoring.events import Event, parse_event
 from stretto.monitoring.follow import read_event
 
@@ -41,6 +41,15 @@ def finding_options(command: _Command) -> _Command:
     )
     ssh = click.option("--ssh", help="The ssh command, with its options. [default: the run's ssh command]")
     return hosts(ssh(command))
+
+
+def all_output_option(command: _Command) -> _Command:
+    return click.option(
+        "--all-output",
+        is_flag=True,
+        help="Show every line of every joined machine, and the details of losses and returns. [default: the leader's "
+        "output, and the errors of the others; with an invitation, this machine's output]",
+    )(command)
 
 
 def destination_option(command: _Command) -> _Command:
@@ -77,7 +86,7 @@ def _run_on_hosts(name: str | None) -> Run | None:
 
 def follow(
     run: Run,
-    show: LineHandler,
+    display: Display,
     ssh: str | None = None,
     *,
     is_new: bool = False,
@@ -89,16 +98,17 @@ def follow(
         serve: serves a page of the events in a file, while its context is open.
     """
     targets = run.job.options.track_here
-    with contextlib.ExitStack() as stack:
-        if targets or serve or _progress_line.has_terminal():
+    show = display.show
+    with display, contextlib.ExitStack() as stack:
+        if targets or serve or has_terminal():
             readers = stack.enter_context(contextlib.ExitStack())  # (they end when the last events have come)
             events = stack.enter_context(gathered_events(run, ssh, is_new=is_new, kept_by=readers))
-            show = readers.enter_context(_progress_line.progress_line(events, show))
+            readers.enter_context(_progress_line.progress_line(events, display))
             readers.enter_context(_tracking.tracking(events, targets, show))
             if serve is not None:
                 readers.enter_context(serve(events))
         return follow_with_backup(
-            run, ssh, lambda: attach(run, show, ssh, is_new=is_new), lambda text: show(f"stretto: {text}", True)
+            run, ssh, lambda: attach(run, display, ssh, is_new=is_new), lambda text: show(f"stretto: {text}", True)
         )
 
 

@@ -13,17 +13,20 @@ from stretto.joined import invited, on_hosts
 from stretto.joined.launcher import launch_of
 from stretto.joined.result import collecting
 from stretto.joined.result.places import check_place
+from stretto.launch.display import Display
 from stretto.launch.hosts import launcher
 from stretto.launch.output import print_line
-from stretto.launch.wording import without_echoes
 
 
 @click.command()
 @click.argument("run", required=False)
 @_runs_on_hosts.destination_option
 @click.option("--give-up", is_flag=True, help="Stop waiting for the result, so that the same command trains again.")
+@_runs_on_hosts.all_output_option
 @_runs_on_hosts.finding_options
-def attach(run: str | None, fetch_to: Path | None, give_up: bool, hosts: str | None, ssh: str | None) -> None:
+def attach(
+    run: str | None, fetch_to: Path | None, give_up: bool, all_output: bool, hosts: str | None, ssh: str | None
+) -> None:
     """Show the output of RUN until it ends, and restart the training on hosts that have rebooted.
 
     RUN is part of the name of a run on several machines. The default is the newest run. Ctrl-C stops
@@ -40,8 +43,9 @@ def attach(run: str | None, fetch_to: Path | None, give_up: bool, hosts: str | N
         if not launch_of(found).output:
             raise UsageError(f"--fetch-to: {found.name} has no --output; stretto weights writes its weights")
         check_place(fetch_to)
+    display = Display(print_line, is_brief=bool(found.job.command) and not all_output)
     if found.is_invited:
-        sys.exit(invited.attach(found))
-    code = _runs_on_hosts.follow(found, without_echoes(print_line) if found.job.command else print_line, ssh)
+        sys.exit(invited.attach(found, display))
+    code = _runs_on_hosts.follow(found, display, ssh)
     on_hosts.finish(found.name, ssh, fetch_to)
     sys.exit(code)

@@ -41,6 +41,7 @@ from stretto.joined.launcher import (
 from stretto.joined.result import collecting, preparing
 from stretto.joined.result.places import check_place, folder_of
 from stretto.launch.cluster_file import DEFAULT_PORT
+from stretto.launch.display import Display
 from stretto.launch.hosts import launcher
 from stretto.launch.hosts.installing import install_where_missing
 from stretto.launch.hosts.run import Job, Run
@@ -49,7 +50,6 @@ from stretto.launch.hosts.script_files import changed_files, checksums_of_comman
 from stretto.launch.local import LaunchOptions
 from stretto.launch.output import print_line
 from stretto.launch.state_folder import state_folder
-from stretto.launch.wording import without_echoes
 
 _MACHINES: Final = click.IntRange(2, invitations.MAX_MACHINES)
 
@@ -211,6 +211,7 @@ class _CommandAfterDashes(click.Command):
     help="With --hosts: install this Stretto on hosts that lack it, in an environment of its own.",
 )
 @click.option("--detach", is_flag=True, help="With --hosts: run in the background. See stretto status, logs and stop.")
+@_runs_on_hosts.all_output_option
 @click.argument("invitation", required=False)
 def join(invitation: str | None, **given: Any) -> None:
     """Run COMMAND, a training for one machine, unchanged on several machines that train one model together.
@@ -335,6 +336,10 @@ def _begin_event_log(launch: Launch) -> dict[str, str]:
     return _event_logs.begin(Job(script="", command=launch.command).title)
 
 
+def _make_display(given: dict[str, Any]) -> Display:
+    return Display(print_line, is_brief=not given["all_output"])
+
+
 def _imitate(launch: Launch, given: dict[str, Any]) -> int:
     machines = given["local"]
     threads = os.environ.get("OMP_NUM_THREADS", str(max(1, usable_cores() // machines)))
@@ -343,7 +348,9 @@ def _imitate(launch: Launch, given: dict[str, Any]) -> int:
     )
     if launch.output:
         check_place(folder_of(launch, 0))
-    return run_imitated(launch, machines, _launch_options(machines, given), _begin_event_log(launch))
+    return run_imitated(
+        launch, machines, _launch_options(machines, given), _begin_event_log(launch), _make_display(given)
+    )
 
 
 def _find_gpus() -> tuple[str, ...]:
@@ -376,7 +383,7 @@ def _run_invited(launch: Launch, given: dict[str, Any]) -> int:
         chooses_options=bool(given["machines"]),
     )
     _find_writable_state_folder()
-    return invited.take_part(request)
+    return invited.take_part(request, _make_display(given))
 
 
 def _find_writable_state_folder() -> None:
@@ -479,6 +486,6 @@ def _follow(run: Run, given: dict[str, Any], *, is_new: bool) -> int:
         collecting.mention_unfetched(run)
         return 0
     say(f"{run.name} is starting. Ctrl-C stops it; closing this terminal does not")
-    code = _runs_on_hosts.follow(run, without_echoes(print_line), given["ssh"], is_new=is_new)
+    code = _runs_on_hosts.follow(run, _make_display(given), given["ssh"], is_new=is_new)
     on_hosts.finish(run.name, given["ssh"], given["fetch_to"])
     return code

@@ -45,6 +45,8 @@ def _print(run: Run, lines: list[tuple[int, str]]) -> set[str]:
     width, causes = max(len(host.name) for host in run.hosts), set()
     for index, text in lines:
         line = Line.parse(text)
+        if line.kind == "recalled":
+            continue
         time = datetime.fromisoformat(line.time).astimezone().strftime("%H:%M:%S") if line.time else ""
         print_line(f"{time:8} {run.hosts[index].name:{width}} {line.text}", False)
         if line.kind == "cause":

@@ -24,6 +24,7 @@ from stretto.cli._runs_on_hosts import say
 from stretto.errors import UsageError
 from stretto.launch import ray
 from stretto.launch.cluster_file import Cluster, Machine, read_cluster
+from stretto.launch.display import Display, has_terminal
 from stretto.launch.gpus import GPU, count_here, with_counts
 from stretto.launch.hosts import launcher
 from stretto.launch.hosts.run import Job, Run
@@ -293,11 +294,11 @@ def _show_progress(
 ) -> AbstractContextManager[LineHandler]:
     """Returns the context of the progress line. An agent that is not piped has the terminal for itself."""
     trace, path = environ.get("STRETTO_TRACE") or os.environ.get("STRETTO_TRACE"), None
-    if trace and is_piped and _progress_line.has_terminal():
+    if trace and is_piped and has_terminal():
         with suppress(OSError):  # (the agents say why)
             Path(trace).touch(0o600)
             path = Path(trace) if Path(trace).is_file() else None
-    return _progress_line.progress_line(path, line_handler(on_line), from_end=True)
+    return _progress_line.progress_line(path, Display(line_handler(on_line)), from_end=True)
 
 
 def _read_cluster(path: str, agents: str | None, servers: int, coordinator: str | None) -> Cluster:
@@ -338,7 +339,7 @@ def _run_on_hosts(planned: Run, show: LineHandler, web: int | None, *, detaches:
             yield
 
     say(f"{planned.name} is starting. Ctrl-C stops it; closing this terminal does not")
-    return _runs_on_hosts.follow(planned, show, is_new=True, serve=None if web is None else serve)
+    return _runs_on_hosts.follow(planned, Display(show), is_new=True, serve=None if web is None else serve)
 
 
 def _refuse_options(options: Mapping[str, object], problem: str) -> None:

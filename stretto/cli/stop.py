@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from stretto.cli import _runs_on_hosts
+from stretto.launch.display import Display
 from stretto.launch.hosts import launcher
 from stretto.launch.output import print_line
 
@@ -18,4 +19,6 @@ def stop(run: str | None, now: bool, hosts: str | None, ssh: str | None) -> None
 
     RUN is part of the name of a run on several machines. You need it only if several runs are active.
     """
-    launcher.stop(launcher.find_run(run, hosts, ssh, is_only=True), print_line, ssh, at_once=now)
+    found = launcher.find_run(run, hosts, ssh, is_only=True)
+    with Display(print_line, is_brief=bool(found.job.command)) as display:
+        launcher.stop(found, display, ssh, at_once=now)

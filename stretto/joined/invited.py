@@ -44,6 +44,7 @@ from stretto.joined.result.places import check_place, folder_of
 from stretto.joined.terminal import Terminal
 from stretto.launch.agent_process import RestartPolicy
 from stretto.launch.cluster_file import DEFAULT_PORT
+from stretto.launch.display import Display
 from stretto.launch.hosts import peers
 from stretto.launch.hosts.admission import Admission, Application, vacant_place
 from stretto.launch.hosts.launcher import RECENT_BYTES, new_name
@@ -117,16 +118,16 @@ def invitation_line(run: Run) -> str:
     return shlex.join(["stretto", "join", current_invitation(run).text, "--", *run.job.command])
 
 
-def take_part(request: Request) -> int:
+def take_part(request: Request, display: Display) -> int:
     """Run this machine until its part ends, and return the exit code."""
     while True:
         with ExitStack() as claims:
             former = _claim_former_place(request, claims)
             if former is not None and former.folder.is_running and not former.folder.read_note("exit"):
                 say(f"{former.run.name} is running on this machine already; this is its output")
-                return _follow(former.folder, -RECENT_BYTES)
+                return _follow(former.folder, -RECENT_BYTES, display)
             if former is not None and _has_finished_unseen(request, former):
-                code = _follow(former.folder, -RECENT_BYTES)
+                code = _follow(former.folder, -RECENT_BYTES, display)
                 say(
                     f"nothing was trained now, since {former.run.name} had finished. To train again, repeat the command"
                 )
@@ -136,7 +137,7 @@ def take_part(request: Request) -> int:
                 return 0
             place = _choose_place(request, former)
             try:
-                return _run(place, claims, invites=request.invitation is None)
+                return _run(place, claims, display, invites=request.invitation is None)
             except ScriptFailed:
                 if _has_place(place.folder.load() or place.run, place) and not place.folder.read_note("successor"):
                     raise
@@ -144,17 +145,18 @@ def take_part(request: Request) -> int:
             raise UsageError("the run went on without this machine; stretto invite on a member prints a line to join")
 
 
-def attach(run: Run) -> int:
+def attach(run: Run, display: Display) -> int:
     """Follow this machine's part of a run again, and return the exit code."""
     for index, folder in host_folders(run.name).items():
         if run.hosts[index].machine == socket.gethostname() and (run.outcome is not None or folder.is_running):
-            return _follow(folder, -RECENT_BYTES)
+            return _follow(folder, -RECENT_BYTES, display)
     raise UsageError(f"{run.name} is not running on this machine; repeat its stretto join command with --resume")
 
 
-def _follow(folder: RunFolder, offset: int) -> int:
+def _follow(folder: RunFolder, offset: int, display: Display) -> int:
     """The run stays open until a terminal has shown its end."""
-    code = Terminal(folder, offset).follow()
+    with display:
+        code = Terminal(folder, offset, display).follow()
     folder.is_open &= folder.is_running
     return code
 
@@ -394,7 +396,7 @@ def _free_port(wanted: int | None) -> int:
     raise UsageError(f"port {wanted} is in use; stretto status shows whether a run has it. Choose another with --port")
 
 
-def _run(place: _Place, claims: ExitStack, *, invites: bool) -> int:
+def _run(place: _Place, claims: ExitStack, display: Display, *, invites: bool) -> int:
     run = place.run
     folder = place.folder
     remove_old_runs(but=(run.name, *run.job.resumes))
@@ -418,4 +420,4 @@ def _run(place: _Place, claims: ExitStack, *, invites: bool) -> int:
         )
         say(f"{use}. The line contains the secret of the run:")
         print_line(f"\n    {invitation_line(run)}\n", False)
-    return _follow(folder, offset)
+    return _follow(folder, offset, display)

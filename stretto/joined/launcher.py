@@ -15,12 +15,13 @@ from stretto.errors import ScriptFailed, UsageError
 from stretto.joined.backup import buckets
 from stretto.joined.launch import Launch
 from stretto.launch.agent_process import Outcome
+from stretto.launch.display import Display
 from stretto.launch.hosts.run import Job, Run
 from stretto.launch.hosts.script_files import changed_files
 from stretto.launch.local import LaunchOptions, agent_environment
 from stretto.launch.output import print_line
 from stretto.launch.supervisor import Supervisor
-from stretto.launch.wording import speak_of_machines, without_echoes
+from stretto.launch.wording import speak_of_machines
 from stretto.membership.coordinator_process import CoordinatorOptions
 from stretto.membership.standing import expect_waiting
 from stretto.transport.secret import new_secret
@@ -39,20 +40,22 @@ def _machine_command(launch: Launch) -> list[str]:
     return [sys.executable, "-P", "-m", MACHINE_MODULE, encode(launch)]
 
 
-def _print_with_machines(line: str, is_error: bool) -> None:
-    print_line(speak_of_machines(line), is_error)
-
-
-def run_imitated(launch: Launch, machines: int, options: LaunchOptions, environ: Mapping[str, str]) -> int:
+def run_imitated(
+    launch: Launch, machines: int, options: LaunchOptions, environ: Mapping[str, str], display: Display
+) -> int:
     """Run all machines here, and return the exit code."""
     secret = new_secret()
-    with Supervisor(
-        without_echoes(_print_with_machines),
-        piped=True,
-        restarts=options.restarts,
-        stop_notice=STOP_NOTICE,
-        runs_commands=True,
-    ) as run:
+    with (
+        display,
+        Supervisor(
+            lambda line, is_error: display.show(speak_of_machines(line), is_error),
+            piped=True,
+            restarts=options.restarts,
+            stop_notice=STOP_NOTICE,
+            runs_commands=True,
+            set_aside=display.show_kind,
+        ) as run,
+    ):
         request = CoordinatorOptions(
             num_agents=machines,
             secret=secret,
@@ -68,7 +71,7 @@ def run_imitated(launch: Launch, machines: int, options: LaunchOptions, environ:
         for label in range(machines):
             run.start(label, _machine_command(launch), common | {"STRETTO_RANK": str(label), "STRETTO_LOCAL_RANK": "0"})
         try:
-            return run.wait()
+            return run.wait(lambda: display.set_bar(run.unfinished_line))
         except ScriptFailed:
             codes = [agent.run.exit_code for agent in run.agents if agent.run.outcome is Outcome.FAILED]
             if not codes:

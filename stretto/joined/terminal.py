@@ -2,33 +2,29 @@
 
 from __future__ import annotations
 
-import re
-import shutil
 import signal
-import sys
 import time
 from contextlib import suppress
 from typing import Final
 
 from stretto.errors import ScriptFailed
+from stretto.launch.display import Display
 from stretto.launch.hosts.launcher import collect_signals, describe_outcome, forget_closed_terminal
 from stretto.launch.hosts.run_folder import Line, RunFolder
-from stretto.launch.output import print_line
 
 _POLL_SECONDS: Final = 0.1
 _STOP_NOTICE: Final = (
     "stopping this machine; the command gets the signal (stop again to kill it). To continue later, add --resume"
 )
-_CONTROL: Final = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 
 
 class Terminal:
     """Follows the machine of this folder, from ``offset`` in its log."""
 
-    def __init__(self, folder: RunFolder, offset: int) -> None:
+    def __init__(self, folder: RunFolder, offset: int, display: Display) -> None:
         self._folder = folder
         self._offset = offset
-        self._bar = ""
+        self._display = display
         self._signal: int | None = None
 
     def follow(self) -> int:
@@ -46,10 +42,9 @@ class Terminal:
                 if received and self._folder.read_note("pid"):
                     self._stop(received.pop(0))
                 self._show_new_lines()
-                self._show_bar(self._folder.read_note("bar"))
+                self._display.set_bar(self._folder.read_note("bar"))
                 time.sleep(_POLL_SECONDS)
         self._show_new_lines()
-        self._show_bar("")
         return self._exit_code()
 
     def _stop(self, number: int) -> None:
@@ -76,16 +71,8 @@ class Terminal:
         while not needs_full_sync:
             lines, self._offset, needs_full_sync = self._folder.read("output.log", self._offset)
             for line in map(Line.parse, lines):
-                self._show(line.text, is_error=line.kind != "out")
+                self._show(line.text, line.kind)
 
-    def _show(self, text: str, *, is_error: bool = True) -> None:
-        self._show_bar("")
+    def _show(self, text: str, kind: str = "err") -> None:
         with suppress(OSError):  # (a closed terminal)
-            print_line(text, is_error)
-
-    def _show_bar(self, text: str) -> None:
-        if text != self._bar and sys.stderr.isatty():
-            self._bar = text
-            with suppress(OSError):
-                sys.stderr.write(f"\r\x1b[K{_CONTROL.sub('', text)[: shutil.get_terminal_size().columns - 1]}")
-                sys.stderr.flush()
+            self._display.show_kind(kind, text)

@@ -18,6 +18,7 @@ from stretto.errors import ActingFailed, NetworkError
 from stretto.launch.endings import Ending, OpenFailure, load_ending
 from stretto.launch.output import HeldTraceback, Pipe
 from stretto.launch.process_groups import ProcessGroup
+from stretto.launch.roles import Selection
 from stretto.membership.standing import Standing, load_standing
 
 QUICK_DEATH_SECONDS: Final = 10.0
@@ -100,7 +101,8 @@ class ProcessRun:
     remain for a moment, until it ``is_gone``.
     """
 
-    def __init__(self, group: ProcessGroup, prefix: str, now: float) -> None:
+    def __init__(self, group: ProcessGroup, prefix: str, now: float, selection: Selection | None) -> None:
+        self.selection = selection
         self.group, self.prefix = group, prefix
         leader = group.leader
         self.out = Pipe(leader.stdout, prefix) if leader.stdout else None
@@ -120,6 +122,10 @@ class ProcessRun:
     @property
     def is_running(self) -> bool:
         return self.exit_code is None
+
+    @property
+    def is_shown(self) -> bool:
+        return self.selection is None or self.selection.role.is_shown
 
     @property
     def has_failed_to_act(self) -> bool:

@@ -18,6 +18,7 @@ from stretto.core.signals import FOR_SCRIPTS, do_nothing
 from stretto.launch.agent_process import ProcessRun
 from stretto.launch.output import Pipe
 from stretto.launch.process_groups import CleanupProcess
+from stretto.launch.roles import Selection
 
 _POLL_SECONDS: Final = 0.05
 _HOLD_SECONDS: Final = 2.0
@@ -78,10 +79,11 @@ class ProcessPoller:
         piped: bool = True,
         guarded: bool = True,
         descriptors: Sequence[int] = (),
+        selection: Selection | None = None,
     ) -> ProcessRun:
         """Start ``command``. Its lines are shown with ``prefix`` if ``piped``; see :meth:`CleanupProcess.start`."""
         group = self._cleanup.start(command, environ, piped=piped, guarded=guarded, descriptors=descriptors)
-        run = ProcessRun(group, prefix, time.monotonic())
+        run = ProcessRun(group, prefix, time.monotonic(), selection)
         self._runs.append(run)
         for pipe in run.pipes:
             self._selector.register(pipe.source, selectors.EVENT_READ, (run, pipe))
@@ -89,7 +91,10 @@ class ProcessPoller:
 
     def poll(self) -> list[ProcessRun]:
         """Wait briefly for events, and return the processes that have exited."""
-        for key, _ in self._selector.select(_POLL_SECONDS):
+        ready = self._selector.select(_POLL_SECONDS)
+        for run in self._runs:
+            self._follow_role(run)
+        for key, _ in ready:
             if key.data is None:
                 for number in os.read(key.fd, 64):
                     if number != signal.SIGCHLD:
@@ -140,8 +145,15 @@ class ProcessPoller:
             self._unregister(pipe)
             pipe.close()
 
+    def _follow_role(self, run: ProcessRun) -> None:
+        """A command that has failed has written all its lines."""
+        if run.selection is not None and run.selection.refresh():
+            self._read_remaining(run)
+            run.selection.recall()
+
     def _handle_exit(self, run: ProcessRun) -> None:
         code = run.group.reap()
+        self._follow_role(run)
         self._read_remaining(run)
         run.set_exit_code(code, time.monotonic())
 
@@ -161,7 +173,7 @@ class ProcessPoller:
         for line in lines:
             if self.hide_errors and pipe is run.err:
                 self._keep_hidden(line)
-            else:
+            elif run.selection is None or run.selection.passes(line, pipe is run.err):
                 self.show(line, pipe is run.err)
 
     def _unregister(self, pipe: Pipe) -> None:

@@ -40,6 +40,7 @@ from stretto.errors import DataError, NetworkError, ScriptFailed, TurnedAway
 from stretto.launch.agent_process import AgentProcess, Outcome, ProcessRun, RestartPolicy
 from stretto.launch.endings import UNSAVED, OpenFailure, save_ending, unfinished_first_agent
 from stretto.launch.process_poller import LineHandler, ProcessPoller
+from stretto.launch.roles import RoleFile, Selection
 from stretto.membership.coordinator_process import CoordinatorHandle, CoordinatorOptions, with_import_path
 from stretto.membership.leader import MODEL_LOST, WAITS_FOR
 from stretto.membership.next_view import describe_members
@@ -90,6 +91,8 @@ class Supervisor:
         runs_commands: whether the agents are joined machines. They get the signal that has stopped the run instead of
             SIGTERM, and their exit codes say nothing about checkpoints.
         keep_hidden: called with each line that is not shown, because another failure explains it.
+        set_aside: if given, ``show`` gets only the lines that :mod:`~stretto.launch.roles` selects, and this gets the
+            others, after their kind.
 
     Attributes:
         signal: the signal that has stopped the run, if one has.
@@ -108,8 +111,10 @@ class Supervisor:
         stop_notice: str = "",
         runs_commands: bool = False,
         keep_hidden: Callable[[str], None] = lambda _: None,
+        set_aside: Callable[[str, str], None] | None = None,
     ) -> None:
         self._show, self._poller = show, ProcessPoller(self._on_line, self._on_signal, keep_hidden)
+        self._set_aside = set_aside
         self.is_model_lost = False
         self.signal: int | None = None
         self._signaled_at = 0.0
@@ -150,6 +155,12 @@ class Supervisor:
     def agents(self) -> Sequence[AgentProcess]:
         """The agents and servers."""
         return self._agents
+
+    @property
+    def unfinished_line(self) -> str:
+        """The progress bar of an agent whose output is shown."""
+        shown = (agent.run for agent in self._agents if agent.is_running and agent.run.is_shown)
+        return max((pipe.unfinished_line for run in shown for pipe in run.pipes), key=len, default="")
 
     @property
     def has_coordinator(self) -> bool:
@@ -243,10 +254,11 @@ class Supervisor:
             self._is_saving, self._poller.hide_errors = False, True
             self._signal_all(signal.SIGTERM)
 
-    def wait(self) -> int:
+    def wait(self, after_poll: Callable[[], None] = lambda: None) -> int:
         """Wait until all agents, and those elsewhere that need our coordinator, have ended; return the exit code."""
         while not self._is_over():
             self.poll()
+            after_poll()
         self._report_ended_agents()
         if self.saving_error is not None and self.error is None:
             raise self.saving_error
@@ -301,7 +313,9 @@ class Supervisor:
         prefix = f"{name_of(label).removeprefix('agent ')}| " if self._piped else ""
         save_standing(Path(environ["STRETTO_STATE"]), label, None)
         save_ending(Path(environ["STRETTO_STATE"]), label, None)
-        return self._poller.start(command, environ, prefix=prefix, piped=self._piped)
+        role = RoleFile(Path(environ["STRETTO_STATE"]), label)
+        selection = None if self._set_aside is None else Selection(role, self._set_aside)
+        return self._poller.start(command, environ, prefix=prefix, piped=self._piped, selection=selection)
 
     @property
     def _training_agents(self) -> list[AgentProcess]:

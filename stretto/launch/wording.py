@@ -46,6 +46,21 @@ _ADVICE: Final = {
 }
 _OWN_STEP: Final = re.compile(r"(?<=this agent has joined the run) after step [\d,]+")
 """The steps of an agent are not those of its script."""
+_DETAILS: Final = re.compile(
+    "|".join(
+        (
+            r"(?:machine \d+|\S+) was removed from the run \(.*\); it joins again",
+            r"this machine has joined the run$",
+            r"training continues with \d+ machines? without a majority, because",
+            r"the supervisor of \S+ is started again",
+            r"\S+ cannot log in to ",
+            r"machine \d+ fetches the files of ",
+            r"the leader's files have come",
+            r"machine .* gets no work until it has caught up$",
+        )
+    )
+)
+"""The stages of a loss or a return. The machines that train have one line for each of these events."""
 _REMEMBERED: Final = 1000
 _OF_ONE_MACHINE: Final = re.compile(r"\bthis (?:machine|script)\b(?!'s)|^(?:the script of )?machine \d")
 
@@ -68,12 +83,14 @@ def _rename(found: re.Match[str]) -> str:
     return found[0].replace("an agent", "a machine").replace("agent", "machine")
 
 
-def without_echoes(show: LineHandler) -> LineHandler:
-    """Return a handler for the output of all machines. It leaves out a message that another machine has said."""
+def briefly(show: LineHandler) -> LineHandler:
+    """Return a handler for the output of all machines. It leaves out details, and what another machine has said."""
     speakers: dict[str, str] = {}
 
     def show_new(line: str, is_error: bool) -> None:
         found = _MESSAGE.match(line)
+        if found and _DETAILS.match(found[2]):
+            return
         if (
             not (found and found[1])
             or _OF_ONE_MACHINE.search(found[2])

@@ -48,10 +48,10 @@ def join(monkeypatch, tmp_path, capfd):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     monkeypatch.chdir(tmp_path)
 
-    def run(script, *options, machines=2, file=None, **arguments):
+    def run(script, *options, machines=2, file=None, shows_all=True, **arguments):
         words = [sys.executable, file or SCRIPTS, script, "{machine}", *(f"{k}={v!r}" for k, v in arguments.items())]
         with pytest.raises(SystemExit) as ending:
-            main(["join", f"--local={machines}", *options, "--", *words])
+            main(["join", f"--local={machines}", *["--all-output"] * shows_all, *options, "--", *words])
         said = capfd.readouterr().err
         print(said)
         return Ended(ending.value.code, said)

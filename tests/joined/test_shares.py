@@ -32,7 +32,7 @@ def host(tmp_path, monkeypatch):
     monkeypatch.setattr(torch.accelerator, "device_count", lambda: 0)
     monkeypatch.setattr(speeds, "_ask", lambda *_: "".join(f"GPU {n}: A100\n" for n in range(4)))
     return lambda label, line="train", **options: ThisHost(
-        Launch(command=(*line.split(),), **options), None, label, 2, None
+        Launch(command=(*line.split(),), **options), None, label, 2, None, None
     )
 
 

@@ -12,7 +12,7 @@ from stretto.cli.join import join
 from stretto.hooks.settings import Options
 from stretto.joined.protocol.reporting.first_lines import describe_factor
 from stretto.joined.protocol.run_state import RunConfig
-from stretto.launch.wording import speak_of_machines, without_echoes
+from stretto.launch.wording import briefly, speak_of_machines
 
 ROOT = Path(stretto.__file__).parent
 OWN = ["cli/join.py", "joined/**/*.py", "hooks/**/*.py", "launch/hosts/admission.py", "launch/hosts/notices.py"]
@@ -71,7 +71,7 @@ def test_the_factor_of_the_learning_rate_is_stated(shares, factor):
 def test_what_every_machine_says_is_shown_once():
     shown, texts = [], ["stretto: it saw this machine's share", "epoch 1", "stretto: this script trains alone"]
     lines = [f"{machine}| {text}" for text in texts for machine in (1, 0)]
-    show = without_echoes(lambda line, _: shown.append(line))
+    show = briefly(lambda line, _: shown.append(line))
     for line in lines:
         show(line, True)
     assert shown == [lines[0], *lines[2:]]

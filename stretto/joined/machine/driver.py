@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+from pathlib import Path
+
 from stretto.agent.agent import Agent
 from stretto.joined.launch import Launch
 from stretto.joined.machine.disk import ThisDisk
@@ -11,6 +14,7 @@ from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.model import Model
 from stretto.joined.protocol.machine import Machine
 from stretto.joined.protocol.run_state import RunConfig
+from stretto.launch.roles import RoleFile
 from stretto.monitoring.overview import Overview
 
 
@@ -18,7 +22,8 @@ def make_machine(agent: Agent, launch: Launch) -> tuple[Machine, ThisDisk]:
     """Return this machine, when it has entered the run, and its disk, which the caller closes."""
     memory = SharedMemory()
     config = RunConfig(options=launch.options, machines=agent.launched_size)
-    host = ThisHost(launch, memory, agent.label, config.machines, agent.event_log)
+    role_file = RoleFile(Path(os.environ["STRETTO_STATE"]), agent.label)
+    host = ThisHost(launch, memory, agent.label, config.machines, agent.event_log, role_file)
     host.show(Overview())  # (so the page never takes the agent for the training)
     model = Model(agent, memory, host, config, has_gpu=launch.exchange_gpu is not None)
     group = AgentGroup(agent)

@@ -24,7 +24,8 @@ from stretto.joined.protocol.checks import find_lack_of_memory
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.shares import Speed
-from stretto.joined.protocol.status import Status
+from stretto.joined.protocol.status import State, Status
+from stretto.launch.roles import Role, RoleFile
 from stretto.monitoring.overview import Overview
 
 
@@ -39,7 +40,9 @@ class ThisHost:
         saved_buffers: those that have come with the weights, for the first script.
     """
 
-    def __init__(self, launch: Launch, memory: SharedMemory, label: int, machines: int, events: EventLog) -> None:
+    def __init__(
+        self, launch: Launch, memory: SharedMemory, label: int, machines: int, events: EventLog, role_file: RoleFile
+    ) -> None:
         self._events = events
         self._launch = launch
         self._memory = memory
@@ -50,6 +53,9 @@ class ThisHost:
         self.script: RunningScript | None = None
         self.saved_buffers: dict[str, Buffer] = {}
         self.speaks_for_all = launch.is_invited
+        self._role = Role()
+        self._role_file = role_file
+        self._state: State = "starting"
 
     def now(self) -> float:
         return time.monotonic()
@@ -65,6 +71,20 @@ class ThisHost:
 
     def show(self, overview: Overview) -> None:
         self._events.write("training", {"overview": overview})
+
+    def show_output(self, is_shown: bool) -> None:
+        """Tell the supervisor whether a terminal for all machines shows the output of this one."""
+        self._set_role(replace(self._role, is_shown=is_shown))
+
+    def on_script(self, state: State) -> None:
+        if state == "failed" != self._state:
+            self._set_role(replace(self._role, failures=self._role.failures + 1))
+        self._state = state
+
+    def _set_role(self, role: Role) -> None:
+        if role != self._role:
+            self._role = role
+            self._role_file.save(role)
 
     def find_speed(self) -> Speed:
         return replace(self._speeds.find(), has_unfilled_shares=working_folder.has_unfilled_shares())

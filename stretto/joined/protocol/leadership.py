@@ -43,6 +43,16 @@ def brief(machine: int, state: RunState, config: RunConfig) -> Briefing:
     return Briefing(machine == leader, decisions, has_begun=state.has_begun, endings=endings)
 
 
+def find_shown(statuses: Sequence[Status], state: RunState, config: RunConfig) -> Status:
+    """Return the machine whose output the user sees: the leader, or until there is one its likely successor."""
+
+    def precedence(status: Status) -> tuple[int, ...]:
+        is_away = status.state in ("spare", "failed") or (status.state == "starting" and state.round > 0)
+        return is_away, status.machine != state.leader, *seniority(status.machine or 0, state, config)
+
+    return min(statuses, key=precedence)
+
+
 def rule(statuses: Sequence[Status], state: RunState, config: RunConfig) -> Ruling:
     """Answer the questions that can be answered now."""
     questions = {s.machine: s.question for s in statuses if s.machine is not None and s.question}

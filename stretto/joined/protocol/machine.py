@@ -140,6 +140,7 @@ class Machine:
                 own = self._wait()
                 if self.is_stopping and (self.script is None or self.script.has_exited):
                     return None
+                self._host.on_script(own.state)
                 try:
                     statuses = self._gather(own)
                     if attendance.is_over(statuses, self.state):
@@ -160,6 +161,8 @@ class Machine:
             self._host.say(text)
 
     def _join(self) -> None:
+        self._host.show_output(False)
+        self._notices.on_cut_off(self._group.label)
         self._settle_saved(loads=False)
         if self._sync_points is not None:
             self._sync_points.forget_weights()
@@ -264,6 +267,7 @@ class Machine:
         assigned = shares.assign_machines(statuses, config.machines)
         machine = self._share = assigned.get(self._group.label)
         statuses = [_with_share(status, assigned.get(status.label)) for status in statuses]
+        self._host.show_output(leadership.find_shown(statuses, self.state, config).label == self._group.label)
         if script is not None and script.machine != machine:
             self._host.warn(f"another machine has taken the place of machine {script.machine} while it was away")
             self._close_script()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import queue
 import socket
 import threading
@@ -35,6 +36,8 @@ class Contact:
         is_current: whether all its lines so far were received.
         knows_outcome: whether it knows that the run has ended.
         has_left: whether its supervisor has ended on SIGTERM, and is not started again.
+        bar: the unfinished line of its output.
+        heard_at: when this news came, by ``time.monotonic``.
     """
 
     error: HostError | None = None
@@ -43,6 +46,13 @@ class Contact:
     is_current: bool = False
     knows_outcome: bool = False
     has_left: bool = False
+    bar: str = ""
+    heard_at: float = -math.inf
+
+    @property
+    def is_fresh(self) -> bool:
+        """A dead host gets its error only some time later."""
+        return time.monotonic() - self.heard_at < _SILENT_SECONDS
 
 
 class RunClient:
@@ -135,8 +145,12 @@ class RunClient:
     @property
     def silent(self) -> set[int]:
         """The hosts that have not answered, and that the others do not hear either. ssh takes longer to give up."""
-        unheard = {index for index, (_, at) in self._beats.items() if time.monotonic() - at > _SILENT_SECONDS}
-        return {index for index in unheard if self.contacts[index] == Contact()}
+        return {index for index in self.unheard if self.contacts[index] == Contact()}
+
+    @property
+    def unheard(self) -> set[int]:
+        """The hosts of which no supervisor has had news lately."""
+        return {index for index, (_, at) in self._beats.items() if time.monotonic() - at > _SILENT_SECONDS}
 
     @property
     def is_over(self) -> bool:
@@ -176,7 +190,14 @@ class RunClient:
         else:
             run, status = news.message.run, news.message.statuses.get(index)
             self.contacts[index] = Contact(
-                None, news.is_running, status, news.is_last, run.outcome is not None, news.has_left
+                None,
+                news.is_running,
+                status,
+                news.is_last,
+                run.outcome is not None,
+                news.has_left,
+                news.bar,
+                time.monotonic(),
             )
             self._creates |= self._supervises and status is not None
             self.update(run)

@@ -64,6 +64,7 @@ class HostAgents:
             restarts=run.job.options.restarts,
             runs_commands=bool(run.job.command),
             keep_hidden=self._keep_hidden,
+            set_aside=folder.write_line if run.job.command and not run.is_invited else None,
         )
 
     def __enter__(self) -> Self:
@@ -125,11 +126,6 @@ class HostAgents:
     @property
     def has_process(self) -> bool:
         return not all(agent.is_over for agent in self.supervisor.agents)
-
-    @property
-    def unfinished_line(self) -> str:
-        lines = (pipe.unfinished_line for agent in self.supervisor.agents for pipe in agent.run.pipes)
-        return max(lines, key=len, default="")
 
     def _write_line(self, line: str, is_error: bool) -> None:
         if not self._run.is_invited:

@@ -201,9 +201,10 @@ class HostSupervisor:
             agents.supervisor.poll()
         run = self._peers.situation().run
         name = run.hosts[self._index].name
+        if self._is_joined:
+            self._folder.write_note("bar", agents.supervisor.unfinished_line)
         if run.is_invited:
             self._notices.on_arrivals(run)
-            self._folder.write_note("bar", agents.unfinished_line)
             if run.outcome is None and not self._is_leaving(agents, run):
                 self._has_failed = agents.own_exit_code is not None
         if run.outcome is None and (failure := agents.failure(name)) is not None:
@@ -354,9 +355,9 @@ class HostSupervisor:
         outcome = Outcome(kind="failed", exit_code=exit_code, wall=time.time(), reason=reason)
         self._peers.update(replace(run, outcome=outcome))
 
-    def _print(self, text: str) -> None:
+    def _print(self, text: str, kind: str = "err") -> None:
         line = f"stretto: {text}"
-        self._folder.write_line("err", speak_of_machines(line) if self._is_joined else line)
+        self._folder.write_line(kind, speak_of_machines(line) if self._is_joined else line)
 
     def _report_hosts(self, situation: Situation) -> None:
         """Say which hosts are lost or back. The first host in contact speaks for all."""
@@ -366,18 +367,25 @@ class HostSupervisor:
         is_speaker = run.is_invited or self._index == min(situation.statuses.keys() - back)
         if is_speaker and 2 * len(situation.statuses) >= len(awaited):
             for index in sorted((lost - self._lost) & awaited):
-                self._print(f"{run.hosts[index].name} is lost: {own} has not heard from it for {LOST_SECONDS:g} s")
+                text = f"{run.hosts[index].name} is lost: {own} has not heard from it for {LOST_SECONDS:g} s"
+                self._print(text, self._choose_kind(situation, index))
                 self._events.event("host lost", host=run.hosts[index].name, by=own)
         if is_speaker and 2 * (len(situation.statuses) - len(back)) >= len(awaited - back):
             for index in sorted(back):
-                self._print(f"{run.hosts[index].name} is back")
+                self._print(f"{run.hosts[index].name} is back", self._choose_kind(situation, index))
                 self._events.event("host back", host=run.hosts[index].name, by=own)
         is_cut_off = self._has_lasted("cut off", bool(lost & awaited) and not situation.has_quorum, LOST_SECONDS)
         if is_speaker and is_cut_off and self._had_quorum:
             self._print(
-                describe_minority(situation, self._index) if run.is_invited else self._describe_waiting(situation)
+                describe_minority(situation, self._index) if run.is_invited else self._describe_waiting(situation),
+                "waiting",
             )
         self._lost, self._had_quorum = lost, not is_cut_off
+
+    def _choose_kind(self, situation: Situation, index: int) -> str:
+        """Joined machines that train say themselves which of them come and go, and what follows from that."""
+        is_told = self._is_joined and situation.is_training and self._had_quorum and situation.run.hosts[index].agents
+        return "quiet-err" if is_told else "err"
 
     def _describe_waiting(self, situation: Situation) -> str:
         run, missing = situation.run, situation.missing_hubs or situation.lost & situation.awaited

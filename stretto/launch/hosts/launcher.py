@@ -17,13 +17,14 @@ from msgspec.structs import replace
 
 from stretto.errors import DataError, NetworkError, ScriptFailed, UsageError
 from stretto.launch.agent_process import RestartPolicy
+from stretto.launch.display import Display
 from stretto.launch.hosts.checks import check_hosts, has_hub
 from stretto.launch.hosts.client import RunClient, is_further_machine
 from stretto.launch.hosts.host_keys import confirm_new_keys
+from stretto.launch.hosts.reporter import Reporter
 from stretto.launch.hosts.run import Host, Job, Outcome, Run, plan_attempt
 from stretto.launch.hosts.run_folder import (
     FIND_RUNS,
-    Line,
     known_runs,
     may_be_running,
     merge_copies,
@@ -225,7 +226,7 @@ def start_detached(run: Run, ssh: str | None = None) -> None:
         raise NetworkError(f"{problems}. The other hosts continue; see stretto status and stretto attach")
 
 
-def attach(run: Run, show: LineHandler, ssh: str | None = None, *, is_new: bool = False) -> int:
+def attach(run: Run, display: Display, ssh: str | None = None, *, is_new: bool = False) -> int:
     """Show the output of a run until it ends, and start the hosts that come back. Return the exit code.
 
     SIGINT and SIGTERM stop the run. SIGHUP and SIGQUIT only end this launcher.
@@ -233,11 +234,12 @@ def attach(run: Run, show: LineHandler, ssh: str | None = None, *, is_new: bool 
     Raises:
         ScriptFailed: the run has failed. The cause has been shown.
     """
+    show = display.show
     offset = 0 if is_new else -RECENT_BYTES
     client = RunClient(
         run, ssh, stream="output.log", offset=offset, supervises=True, is_new=is_new, waits_for_all=False
     )
-    reporter, has_run = _Reporter(client, show), False
+    reporter, has_run = Reporter(client, display), False
     with collect_signals(signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT) as received, client:
         while not client.is_over:
             reporter.report(client.receive())
@@ -265,13 +267,14 @@ def _have_all_left(client: RunClient) -> bool:
     return client.run.outcome is None and bool(answering) and all(one.has_left and one.is_current for one in answering)
 
 
-def stop(run: Run, show: LineHandler, ssh: str | None = None, *, at_once: bool = False) -> None:
+def stop(run: Run, display: Display, ssh: str | None = None, *, at_once: bool = False) -> None:
     """Stop a run, and show its last lines. Ctrl-C gives the agents no more time to save.
 
     Raises:
         NetworkError: some hosts cannot be reached.
         DataError: the checkpoint could not be saved.
     """
+    show = display.show
     with RunClient(run, ssh, stream="output.log", offset=-1, waits_for_all=False) as client:
         while not any(contact.is_current for contact in client.awaited.values()) and not client.is_current:
             client.receive()
@@ -279,7 +282,7 @@ def stop(run: Run, show: LineHandler, ssh: str | None = None, *, at_once: bool =
             raise NetworkError(f"nothing was stopped. {'. '.join(map(str, client.errors.values()))}")
         if client.run.outcome is None or at_once:
             _request_stop(client, show, 128 + signal.SIGTERM, at_once=at_once)
-        reporter = _Reporter(client, show)
+        reporter = Reporter(client, display)
         with collect_signals(signal.SIGINT) as received:
             patience = time.monotonic() + _AWAY_SECONDS
             while not client.is_over or (client.uninformed and time.monotonic() < patience):
@@ -428,33 +431,6 @@ def describe_outcome(run: Run) -> str:
         reason = f"rank 0 was on {host.name}, so the files that it has saved are there, in {host.folder}"
         reason = f"the result is on {host.name}" if run.job.command else reason
     return f"{verb} at {time.strftime('%H:%M on %b %d', time.localtime(outcome.wall))}{': ' if reason else ''}{reason}"
-
-
-class _Reporter:
-    """Shows the lines of the hosts, which connections are broken, and the cause of a failure once."""
-
-    def __init__(self, client: RunClient, show: LineHandler) -> None:
-        self._client, self._show = client, show
-        self._unreachable: set[int] = set()
-        self._has_shown_cause = False
-
-    def report(self, lines: list[tuple[int, str]]) -> None:
-        run, errors = self._client.run, self._client.errors
-        for line in (Line.parse(text) for _, text in lines):
-            if line.kind != "cause":
-                self._show(line.text, line.kind != "out")
-        if run.outcome is None:
-            for index in errors.keys() - self._unreachable:
-                self._show(
-                    f"stretto: cannot reach {run.hosts[index].name} ({errors[index].reason}); trying again", True
-                )
-            for index in {index for index in self._unreachable if not self._client.contacts[index].error}:
-                self._show(f"stretto: connected to {run.hosts[index].name} again", True)
-            self._unreachable = {i for i in self._unreachable | errors.keys() if self._client.contacts[i].error}
-        elif run.outcome.cause and self._client.is_current and not self._has_shown_cause:
-            self._has_shown_cause = True
-            for text in run.outcome.cause:
-                self._show(text, True)
 
 
 def _request_stop(client: RunClient, show: LineHandler, exit_code: int, *, at_once: bool = False) -> None:

@@ -213,7 +213,8 @@ class _Follower:
             self._supervisor.poll()
         message, is_running = self._pass_on(request, folder)
         lines, offset, is_last = folder.read(request.stream, request.offset) if request.stream else ([], 0, True)
-        return Update(message, is_running, lines, offset, is_last, has_left=not is_running and folder.has_left)
+        bar = folder.read_note("bar") if is_running and request.stream == "output.log" else ""
+        return Update(message, is_running, lines, offset, is_last, not is_running and folder.has_left, bar)
 
     def _pass_on(self, request: Follow, folder: RunFolder) -> tuple[Message, bool]:
         run = request.message.run

@@ -101,6 +101,7 @@ class Update(Struct, frozen=True, tag=True):
     """What a host knows, whether its supervisor is running, and the next lines, which may be the last ones so far.
 
     ``has_left``: its supervisor has ended on SIGTERM, and the host has not rebooted since.
+    ``bar``: the unfinished line after those of ``output.log``.
     """
 
     message: Message
@@ -109,6 +110,7 @@ class Update(Struct, frozen=True, tag=True):
     offset: int
     is_last: bool
     has_left: bool = False
+    bar: str = ""
 
 
 class Problem(Struct, frozen=True, tag=True):

@@ -55,20 +55,27 @@ RUN_VARIABLE: Final = "STRETTO_RUN_NAME"
 FIND_RUNS: Final = 'cat "${XDG_STATE_HOME:-$HOME/.local/state}"/stretto/hosts/*/*/run.json 2>/dev/null; true'
 """A shell command that prints all copies of runs on a machine, one a line."""
 _BLOCK_BYTES: Final = 1 << 20
-_LINE: Final = re.compile(r"([0-9-]{10}T[0-9:.]{12}\+00:00) (out|err|cause) (.*)", re.DOTALL)
+_LINE: Final = re.compile(r"([0-9-]{10}T[0-9:.]{12}\+00:00) ([a-z-]+) (.*)", re.DOTALL)
 
 Stream: TypeAlias = Literal["output.log", "events.jsonl"]
 Note: TypeAlias = Literal["pid", "identity", "bar", "exit", "relays", "successor", "result", "copy", "open", "origin"]
-"""``pid``: of the supervisor. On an invited machine, ``identity``: that of its host; ``bar``: the unfinished line of
-its command; ``exit``: the code with which it has left the run; ``relays``: its supervisor stays for the others;
+"""``pid``: of the supervisor. On an invited machine, ``identity``: that of its host;
+``exit``: the code with which it has left the run; ``relays``: its supervisor stays for the others;
 ``successor``: the run that has taken over its invitation. Under ``stretto join``, ``result``: this host has made the
 final model; ``copy``: it can supply that model; ``open``: the user has yet to get the result;
-``origin``: the working folder of the launcher.
+``bar``: the unfinished line of its command, if that is shown; ``origin``: the working folder of the launcher.
 """
 
 
 class Line(NamedTuple):
-    """A line of ``output.log``. ``kind`` is ``out``, ``err``, or ``cause`` for the error that has ended the run."""
+    """A line of ``output.log``. Its ``kind`` is one of these:
+
+    * ``out``, ``err``: from standard output or error.
+    * ``quiet-out``, ``quiet-err``: the same, but a brief display leaves it out.
+    * ``recalled``: repeats a quiet line, because its command has failed.
+    * ``waiting``: the host cannot train without others.
+    * ``cause``: the error that has ended the run.
+    """
 
     time: str
     kind: str

@@ -50,6 +50,10 @@ class HostError(NetworkError):
         self.reason, self.is_refusal = reason, is_refusal
 
 
+class NoAnswer(HostError):
+    """A host is down, or the way to it."""
+
+
 class UnknownKey(HostError):
     """ssh does not know the key of a host."""
 
@@ -133,7 +137,7 @@ class Session:
             readable, writable, _ = select.select([read], [write] if unsent else [], [], self._timeout)
             if not readable and not writable:
                 self.interrupt()
-                raise HostError(self._host.name, f"no answer for {self._timeout:g} s")
+                raise NoAnswer(self._host.name, f"no answer for {self._timeout:g} s")
             if writable:
                 try:
                     unsent = unsent[os.write(write, unsent[: select.PIPE_BUF]) :]
@@ -261,7 +265,7 @@ def explain(name: str, code: int, errors: str) -> HostError:
         remedy = f"{command} must work without a password prompt; see ssh-copy-id"
     else:
         remedy = f"check its name, that it is powered on, and that {command} works"
-    return HostError(name, last.removesuffix("."), remedy, is_refusal=is_refusal)
+    return (HostError if is_refusal else NoAnswer)(name, last.removesuffix("."), remedy, is_refusal=is_refusal)
 
 
 def is_openssh(ssh: str) -> bool:

@@ -10,7 +10,7 @@ from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.shares import Speed
-from stretto.joined.protocol.status import Status
+from stretto.joined.protocol.status import State, Status
 from stretto.monitoring.overview import Overview
 from stretto.simulation.joined.command import ToyCommand
 from stretto.simulation.joined.disk import Files
@@ -59,6 +59,12 @@ class ToyHost:
 
     def show(self, overview: Overview) -> None:
         """Nobody watches."""
+
+    def show_output(self, is_shown: bool) -> None:
+        """The scripts print nothing."""
+
+    def on_script(self, state: State) -> None:
+        """The observer sees the commands themselves."""
 
     def find_speed(self) -> Speed:
         return Speed(given=self._observer.training.shares[self._process.label])

@@ -39,6 +39,14 @@ class Notices:
         self._modes: set[tuple[int, int | None]] = set()
         self._has_peaked = False
         self._present: dict[int, Status] | None = None
+        self._spares: dict[int, Status] = {}
+        self._returning: set[int] = set()
+        """The machines that are back with a running script. That they get the weights is part of the same event."""
+
+    def on_cut_off(self, label: int) -> None:
+        """This machine is no member. When it is one again, it says that it is back."""
+        if self._present is not None:
+            self._present = {machine: s for machine, s in self._present.items() if s.label != label}
 
     def on_statuses(
         self, statuses: Sequence[Status], stalled: Sequence[Status], state: RunState, config: RunConfig
@@ -46,6 +54,7 @@ class Notices:
         """Say which shards of the data have lost their machine or their script, and which have got a machine."""
         before = self._present
         self._present = {s.machine: s for s in statuses if s.machine is not None}
+        self._name_spares(statuses)
         if before is None:
             return
         self._name_changes(before, self._present, config)
@@ -67,7 +76,18 @@ class Notices:
             if (lost := before[machine]).label != (spare := now[machine]).label:
                 self._say(f"machine {lost.name} has left the run or is lost. A spare takes over as {spare.name}")
         for machine in now.keys() - before.keys():
-            self._say(f"machine {now[machine].name} has joined the run")
+            is_back = now[machine].state != "starting"
+            self._returning |= {machine} if is_back else set()
+            self._say(f"machine {now[machine].name} {'is back' if is_back else 'has joined the run'}")
+        self._returning &= {machine for machine, status in now.items() if status.state != "starting"}
+
+    def _name_spares(self, statuses: Sequence[Status]) -> None:
+        before = self._spares
+        self._spares = {s.label: s for s in statuses if s.machine is None}
+        for label in before.keys() - {s.label for s in statuses}:
+            self._say(f"the spare {before[label].host} has left the run or is lost")
+        for label in self._spares.keys() - before.keys():
+            self._say(f"{self._spares[label].host} has joined the run as a spare")
 
     def _name_early_ends(self, statuses: Sequence[Status], state: RunState) -> None:
         for status in (s for s in statuses if s.state == "finished" and s.machine != state.leader):
@@ -165,6 +185,9 @@ class Notices:
         for one in plan.participants:
             if one.machine in plan.weights:
                 self._name_deviation(one.report.deviation)
+                self._returning.discard(one.machine)
+            if one.machine in self._returning:
+                continue
             if config.shares_steps and one.machine not in plan.weights:
                 self._describe_fast_forward(one, plan)
             else:
@@ -210,13 +233,13 @@ class Notices:
     def _describe_changes(self, before: RunState, state: RunState) -> None:
         old = before.sharing.assignments[-1]
         new = state.sharing.assignments[-1]
-        if new != old:
-            spares = [m for m, own in state.replicas.items() if own.round == state.round and not new.fraction_of(m)]
+        spares = [m for m, own in state.replicas.items() if own.round == state.round and not new.fraction_of(m)]
+        spares = [machine for machine in spares if old.fraction_of(machine)]
+        has_same_machines = [*map(bool, new.fractions)] == [*map(bool, old.fractions)]  # (else a line has told why)
+        if new != old and (spares or has_same_machines):
             self._say_once(
                 f"from step {new.start:,} on, the parts of a step are {' : '.join(f'{x:.0%}' for x in new.fractions)}"
-                + "".join(
-                    f"; machine {self._name(machine)} is a spare" for machine in spares if old.fraction_of(machine)
-                ),
+                + "".join(f"; machine {self._name(machine)} is a spare" for machine in spares),
                 key=tuple(round(4 * part / max(new.fractions) + 0.49) for part in new.fractions),
             )
 

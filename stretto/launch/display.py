@@ -1,0 +1,95 @@
+"""What a terminal shows of a run: lines by their kind, and below them one line that changes."""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+import sys
+import threading
+from contextlib import suppress
+from typing import Final, Self
+
+from stretto.launch.process_poller import LineHandler
+from stretto.launch.wording import briefly
+
+_ERASE: Final = "\r\x1b[K"
+_CONTROL: Final = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]|[\x00-\x1f]")
+
+
+def has_terminal() -> bool:
+    """Return whether there is a terminal for the last line. In a pipeline a program such as tee may write to it."""
+    if not sys.stderr.isatty() or os.environ.get("TERM", "dumb") == "dumb":
+        return False
+    return sys.stdout.isatty() or stat.S_ISREG(os.fstat(1).st_mode)
+
+
+def count_columns() -> int:
+    with suppress(OSError):  # (the terminal may be closed)
+        return os.get_terminal_size(2).columns or 80
+    return 80
+
+
+class Display:
+    """A context manager, for any threads. It erases the last line at its end.
+
+    Attributes:
+        is_brief: whether it leaves out what joined machines repeat, and the details of their losses and returns.
+    """
+
+    def __init__(self, show: LineHandler, *, is_brief: bool = False) -> None:
+        self.is_brief = is_brief
+        self._show = briefly(show) if is_brief else show
+        self._has_terminal = has_terminal()
+        self._lock = threading.Lock()
+        self._bar = self._progress = self._drawn = ""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._bar = ""
+        self.set_progress("")
+
+    def show(self, line: str, is_error: bool) -> None:
+        with self._lock:
+            if self._drawn:
+                _write(_ERASE)
+            self._show(line, is_error)
+            if self._drawn:
+                _write(self._drawn)
+
+    def show_kind(self, kind: str, line: str) -> None:
+        """Show a line of a kind that :class:`~stretto.launch.hosts.run_folder.Line` lists, or leave it out."""
+        if not kind.startswith("quiet" if self.is_brief else "recalled"):
+            self.show(line, not kind.endswith("out"))
+
+    def set_bar(self, text: str) -> None:
+        """The unfinished line of a script goes before Stretto's own progress."""
+        self._bar = _CONTROL.sub("", text).rstrip()
+        self._draw()
+
+    def set_progress(self, text: str) -> None:
+        self._progress = text
+        self._draw()
+
+    def _draw(self) -> None:
+        if not self._has_terminal:
+            return
+        with self._lock:
+            text = (self._bar or self._progress)[: count_columns() - 1] if _is_in_foreground() else ""
+            if text != self._drawn:
+                self._drawn = text
+                _write(_ERASE + text)
+
+
+def _is_in_foreground() -> bool:
+    with suppress(OSError):
+        return os.tcgetpgrp(2) == os.getpgrp()
+    return True  # (the terminal has no job control)
+
+
+def _write(text: str) -> None:
+    with suppress(OSError):
+        sys.stderr.write(text)
+        sys.stderr.flush()
