@@ -14,6 +14,8 @@ from typing import IO, Final
 
 _CHUNK: Final = 1 << 16
 _LONGEST_LINE: Final = 1 << 16
+_CURSOR_UP: Final = b"\x1b[A"
+"""Ends each state of a nested progress bar, which the next one overwrites."""
 _MAX_HELD_LINES: Final = 5000
 _TRACEBACK: Final = "Traceback (most recent call last):"
 _ERROR_LINE: Final = re.compile(r"(?:(?:server )?\d+\| )?(?!stretto: )([A-Za-z_][\w.]*(?:: .*)?)$")
@@ -50,7 +52,7 @@ class Pipe:
             lines.append(self._rest)
             self._rest = b""
         self.open = bool(data)
-        return [self._prefix + _decode_line(line) for line in lines]
+        return [self._prefix + _decode_line(line) for line in lines if not line.endswith(_CURSOR_UP)]
 
     @property
     def unfinished_line(self) -> str:

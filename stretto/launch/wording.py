@@ -32,7 +32,7 @@ _PHRASES: Final = re.compile(
     r"\b(?:(?:all|expects|one of|continues with) \d+|(?:the|no|all) other|no remaining|the number of|(?:all|of) its"
     r"|if most) agents?(?=[,;]?(?: |$))|(?:the|this) agent (?:has joined|ends,)|(?<=[:;] )an agent(?= |$)"
     r"|every agent (?:the same|its own)|there is an agent \d|is it a Stretto agent\?|all agents that had the model"
-    r"|the agents must reach"
+    r"|the agents must reach|(?<=, )agent \d+ is on "
 )
 _ADVICE: Final = {
     ". To end together, take the batches from agent.shard(), and use agent.mean() of the loss for early stopping": "",

@@ -138,3 +138,7 @@ def test_an_outage_of_the_launcher_has_one_line():
 @pytest.mark.parametrize(("other", "is_shown"), [(host(), False), (host("blocked"), True), (OVERDUE, True)])
 def test_a_host_is_said_to_wait_only_while_no_other_trains(other, is_shown):
     assert report((other, host("blocked")), lines=[(1, f"{NOW} waiting b waits")]) == ["b waits"] * is_shown
+
+
+def test_the_states_of_a_nested_bar_are_no_lines(tmp_path):
+    assert follow(tmp_path, r"print('\r1/2\x1b[A\n\r2/2\x1b[A\ndone')", is_brief=False) == ["done"]

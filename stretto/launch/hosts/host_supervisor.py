@@ -71,6 +71,7 @@ class HostSupervisor:
         self._since: dict[str, float] = {}
         self._attempt_began = 0.0
         self._lost: frozenset[int] = frozenset()
+        """The hosts whose loss is confirmed. One that is cut off itself confirms none."""
         self._present: frozenset[int] = frozenset()
         self._had_quorum, self._cannot_save = True, False
         self._revivers: dict[int, threading.Thread] = {}
@@ -365,12 +366,12 @@ class HostSupervisor:
         lost, awaited = situation.lost - run.removed - run.vacant, situation.awaited
         back = self._lost & situation.statuses.keys()
         is_speaker = run.is_invited or self._index == min(situation.statuses.keys() - back)
-        if is_speaker and 2 * len(situation.statuses) >= len(awaited):
-            for index in sorted((lost - self._lost) & awaited):
+        confirmed = self._confirm_losses(situation, lost)
+        if is_speaker:
+            for index in sorted((confirmed - self._lost) & awaited):
                 text = f"{run.hosts[index].name} is lost: {own} has not heard from it for {LOST_SECONDS:g} s"
                 self._print(text, self._choose_kind(situation, index))
                 self._events.event("host lost", host=run.hosts[index].name, by=own)
-        if is_speaker and 2 * (len(situation.statuses) - len(back)) >= len(awaited - back):
             for index in sorted(back):
                 self._print(f"{run.hosts[index].name} is back", self._choose_kind(situation, index))
                 self._events.event("host back", host=run.hosts[index].name, by=own)
@@ -380,11 +381,18 @@ class HostSupervisor:
                 describe_minority(situation, self._index) if run.is_invited else self._describe_waiting(situation),
                 "waiting",
             )
-        self._lost, self._had_quorum = lost, not is_cut_off
+        self._lost = (self._lost & lost) | confirmed
+        self._had_quorum = not is_cut_off
+
+    def _confirm_losses(self, situation: Situation, lost: frozenset[int]) -> frozenset[int]:
+        """A host that is cut off misses the others one by one, and finds them again one by one."""
+        missed = lost if 2 * len(situation.statuses) >= len(situation.awaited) else frozenset()
+        indices = range(len(situation.run.hosts))
+        return frozenset(i for i in indices if self._has_lasted(f"lost {i}", i in missed, _SETTLE_SECONDS))
 
     def _choose_kind(self, situation: Situation, index: int) -> str:
         """Joined machines that train say themselves which of them come and go, and what follows from that."""
-        is_told = self._is_joined and situation.is_training and self._had_quorum and situation.run.hosts[index].agents
+        is_told = self._is_joined and situation.is_training and situation.run.hosts[index].agents
         return "quiet-err" if is_told else "err"
 
     def _describe_waiting(self, situation: Situation) -> str:

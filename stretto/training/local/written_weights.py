@@ -83,9 +83,10 @@ class WrittenWeights:
         written = sorted(set.intersection(*map(set, of_agents))) if of_agents else []
         common = [index for index in written if _have_one_in_common([found[index][1] for found in of_agents])]
         own = {i: _copy(self._parameters[i]) if is_newcomer else own[i] for i in common}
-        different = [i for i in common if None in reports or len({found[i][0] for found in of_agents}) > 1]
-        self._resent += bool(different)
-        if different and self._resent == _RESENT_UNTIL_TOLD:
+        unequal = [i for i in common if len({found[i][0] for found in of_agents}) > 1]
+        different = common if None in reports else unequal
+        self._resent += bool(unequal)  # (what travels only for a newcomer is no habit of the script)
+        if unequal and self._resent == _RESENT_UNTIL_TOLD:
             logger.info(_RESENT)
         average_uncompressed([own[index] for index in different], peers, weight=float(not is_newcomer))
         for index, weights in own.items():

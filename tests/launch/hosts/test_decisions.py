@@ -270,3 +270,14 @@ def test_an_invited_supervisor_that_serves_nobody_ends(clock, other, has_process
     folder.create()
     with folder.lock("terminal" if has_terminal else "lock"):
         assert next(filter(goes, range(50)), None) == hours
+
+
+@pytest.mark.parametrize(("second", "said"), [("training", ["c is lost", "c is back"]), (None, [])])
+def test_a_host_that_is_cut_off_itself_calls_no_other_lost_or_back(clock, monkeypatch, second, said) -> None:
+    run, folder, lines = planned(1, 1, 1), RunFolder("run", 0), []
+    monkeypatch.setattr(folder, "write_line", lambda _, text: lines.append(text.split(": ")[1]))
+    supervisor = HostSupervisor(folder, 0, PeerSupervisors(run, 0, 1), EventLog(None, -1))
+    moments = [("training", None), *[(second, None)] * 5, ("training", None), ("training", "training")]
+    for clock.now, others in enumerate(moments):
+        supervisor._report_hosts(situation(run, "training", *others))
+    assert lines == said
