@@ -10,7 +10,7 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
-from stretto.monitoring.overview import Overview, format_bytes
+from stretto.monitoring.overview import Evaluation, Overview, format_bytes
 from stretto.monitoring.snapshot import ProgressSnapshot, format_duration
 
 _BARS: Final = "▁▂▃▄▅▆▇█"
@@ -27,11 +27,18 @@ def describe_training(now: Overview, progress: ProgressSnapshot) -> str:
         "" if now.trained is None else f"{now.trained:,} {now.unit}",
         left,
         f"{format_duration(now.epoch_seconds)} for each further one" if left and now.epoch_seconds else "",
-        "" if now.loss is None else f"loss in backward() {now.loss:.4g}",
+        "" if now.loss is None else f"training loss {now.loss:.4g}",
         "a loss is not finite" * now.has_nonfinite_loss,
+        _describe_evaluation(now.evaluation),
         "" if now.rate is None else f"learning rate {now.rate:.3g}",
     ]
     return ", ".join(filter(None, parts))
+
+
+def _describe_evaluation(latest: Evaluation | None) -> str:
+    if latest is None:
+        return ""
+    return f"evaluation loss {'not finite' if latest.loss is None else f'{latest.loss:.4g}'} at step {latest.step:,}"
 
 
 def show_machines(now: Overview) -> Group:
@@ -48,14 +55,15 @@ def show_machines(now: Overview) -> Group:
         table.add_row(Text(row.name), state, f"{row.share:.0%}", f"{row.step:,}", own, waiting, *sent)
     speed = "; overall ".join(filter(None, (f"{_speed(now.speed)} {now.unit}/s lately", now.describe_speedup())))
     below = [now.describe_traffic(), f"spare machines: {now.spares}" if now.spares else "", *now.last_lines, now.advice]
-    return Group(*([Text(speed)] if now.speed else []), table, *map(Text, filter(None, below)))
+    above = [". ".join(filter(None, now.describe_fidelity())), speed if now.speed else ""]
+    return Group(*map(Text, filter(None, above)), table, *map(Text, filter(None, below)))
 
 
 def draw_loss(points: Sequence[tuple[float, int, float]]) -> str:
     """Returns the curve in one line, between its first and its last value.
 
     >>> draw_loss([(0, 0, 8.0), (1, 1, 4.0), (2, 2, 1.0)])
-    'loss in backward(): 8 █▄▁ 1'
+    'training loss: 8 █▄▁ 1'
     """
     if len(points) < 2:
         return ""
@@ -63,7 +71,7 @@ def draw_loss(points: Sequence[tuple[float, int, float]]) -> str:
     means = [fmean(loss for *_, loss in points[i : i + size]) for i in range(0, len(points), size)]
     low, span = min(means), max(means) - min(means) or 1.0
     bars = "".join(_BARS[round((mean - low) / span * (len(_BARS) - 1))] for mean in means)
-    return f"loss in backward(): {means[0]:.3g} {bars} {means[-1]:.3g}"
+    return f"training loss: {means[0]:.3g} {bars} {means[-1]:.3g}"
 
 
 def _speed(value: float | None) -> str:

@@ -23,6 +23,7 @@ from stretto.launch.hosts.run_folder import Line, RunFolder, known_runs, may_be_
 from stretto.monitoring.events import Event, Host, HostBack, HostLost, Pulse, Training
 from stretto.monitoring.host_changes import HostChanges
 from stretto.monitoring.joined_run import JoinedRun, end_machines
+from stretto.monitoring.overview import Overview
 
 _RECENT_BYTES: Final = 1 << 16
 _TIMELINE_BYTES: Final = 1 << 22
@@ -54,8 +55,10 @@ def status(run: str | None, hosts: str | None, ssh: str | None, json: str | None
     if found.outcome is not None and found.outcome.cause:
         console.print(f"{found.outcome.cause[0].removeprefix('stretto: ')}; see stretto logs")
     step, stepped_at = (pulse.step, pulse.wall) if pulse else (None, 0.0)
+    now = Overview()
     if any(isinstance(event, Training) for event in events):
-        step, stepped_at = _show_training(console, events, state)
+        now, stepped_at = _show_training(console, events, state)
+        step = now.step
     elif pulse is not None:
         loss = f", loss {pulse.loss:.4g}" if pulse.loss is not None else ""
         console.print(f"step {pulse.step:,}{loss}, at {_clock(pulse.wall)}")
@@ -75,7 +78,17 @@ def status(run: str | None, hosts: str | None, ssh: str | None, json: str | None
         console.print(line, soft_wrap=True)
     if others := [other.name for other in known_runs() if may_be_running(other) and other.name != found.name]:
         console.print(f"other runs that may be running: {', '.join(others)}")
-    _output.write_json(json, {"name": found.name, "state": state, "step": step, "safe_step": safe_step, "hosts": rows})
+    _output.write_json(
+        json,
+        {
+            "name": found.name,
+            "state": state,
+            "step": step,
+            "safe_step": safe_step,
+            "model": now.fidelity,
+            "hosts": rows,
+        },
+    )
 
 
 def _show_backup(console: Console, run: Run) -> int | None:
@@ -101,8 +114,8 @@ def _name_machine_states(rows: list[dict[str, Any]], events: list[Event]) -> Non
             agents[label] = states.get(label, "spare" if now.spares else "starting")
 
 
-def _show_training(console: Console, events: list[Event], state: str) -> tuple[int, float]:
-    """Prints a run of ``stretto join``. Returns its step, and until when its scripts may have made steps."""
+def _show_training(console: Console, events: list[Event], state: str) -> tuple[Overview, float]:
+    """Prints a run of ``stretto join``. Returns its overview, and until when its scripts may have made steps."""
     joined, stepped_at = JoinedRun(), 0.0
     overviews = [event for event in events if isinstance(event, Training)]
     for event in overviews:
@@ -118,7 +131,7 @@ def _show_training(console: Console, events: list[Event], state: str) -> tuple[i
         console.print(curve)
     _show_timeline(console, joined, events)
     console.print()
-    return now.step, stepped_at
+    return now, stepped_at
 
 
 def _show_timeline(console: Console, joined: JoinedRun, events: list[Event]) -> None:

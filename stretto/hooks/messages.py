@@ -27,6 +27,8 @@ IS_UNFINISHED: Final = 3
 """Whether a framework has begun a training that has neither reached its end, nor was stopped by the leader."""
 IS_FETCHING: Final = 4
 """Whether the machine process is fetching checkpoints that the script has missed."""
+EVALUATION: Final = 5
+"""See :mod:`~stretto.hooks.shared.evaluations`."""
 CHECKSUMS: Final = range(128, HEADER_BYTES // 8)
 """A number for each rank: the checksum of the model with which it has ended, or 0."""
 
@@ -141,7 +143,7 @@ class Arrival(Message):
         names: if there are new tensors, the name that each tensor has in its model, if it is in one.
         changed_buffers: the buffers and moving averages that the training has changed, if it ``needs_full_sync``.
         buffers: from rank 0 now and then, for the saved state.
-        loss: the latest value that the script has called ``backward()`` on, without the factor of a ``GradScaler``.
+        loss, loss_weight: the mean loss of its steps since the last arrival, and their work in whole steps.
         trained: the names of the tensors that were not frozen since the last arrival.
         rates: the script's own, whatever :class:`Resume` has put in their place.
         used_rate: the learning rate of the first parameter group that was trained since the last arrival, inside its
@@ -168,6 +170,7 @@ class Arrival(Message):
     changed_buffers: list[StateTensor] = field(default_factory=list)
     buffers: dict[str, Buffer] = field(default_factory=dict)
     loss: float | None = None
+    loss_weight: float = 0.0
     used_rate: float | None = None
     ignores_factor: bool = False
     pause_seconds: float = 0.0

@@ -35,6 +35,8 @@ class JoinedRun:
         self._time = -math.inf
         self.loss, self._loss_by_step, self._rate = Curve(), Curve(1, by_count=True), Curve(1, by_count=True)
         self._nonfinite_step: int | None = None
+        self._evaluations = Curve(1, by_count=True)
+        self._nonfinite_evaluation: int | None = None
         self._changes = deque[Event](maxlen=_MAX_CHANGES)
         self._moves = deque[Event](maxlen=_MAX_CHANGES)
         """Those of the changes that are losses and returns of machines."""
@@ -89,6 +91,7 @@ class JoinedRun:
             self._changes.append(Event(time, "came", f"the run continues from its saved state {which}"))
             self._loss_by_step.cut_after(now.step)
             self._rate.cut_after(now.step)
+            self._evaluations.cut_after(now.step)
 
     def _close_periods(self) -> None:
         self._periods += [replace(period, end=self._time) for period in self._open.values()]
@@ -100,6 +103,11 @@ class JoinedRun:
         if now.loss is not None:
             self.loss.add(self._time, now.trained or now.step, now.loss)
             self._loss_by_step.add(self._time, now.step, now.loss)
+        if now.evaluation is not None and now.evaluation != self.latest.evaluation:
+            if now.evaluation.loss is None:
+                self._nonfinite_evaluation = now.evaluation.step
+            else:
+                self._evaluations.add(self._time, now.evaluation.step, now.evaluation.loss)
         if now.rate is not None and now.round != self.latest.round:
             self._rate.add(self._time, now.step, now.rate)
 
@@ -125,11 +133,13 @@ class JoinedRun:
         numbers = {row.label: row.number for row in now.machines if row.state not in _AWAY}
         metrics = [
             Metric(OBSERVED_LOSS, self._loss_by_step.points, self._nonfinite_step),
+            Metric("evaluation loss", self._evaluations.points, self._nonfinite_evaluation),
             Metric("learning rate in use", self._rate.points),
         ]
         joined = JoinedSnapshot(
             now=end_machines(now, "stopped" if now.outcome else "unknown") if of_agents.ended else now,
             speedup=now.describe_speedup(),
+            fidelity=now.describe_fidelity(),
             traffic=now.describe_traffic(),
             periods=[*self._periods, *(replace(period, end=end) for period in self._open.values())],
             silent_seconds=of_agents.seconds - end if not (of_agents.ended or now.outcome) else 0.0,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, Final, Literal, TypeAlias
 
 from msgspec import Meta, Struct
 
@@ -24,6 +24,23 @@ MachineState: TypeAlias = Literal[
     "unknown",
 ]
 """``absent``: the observer has never seen it; ``stalled``: the others no longer wait for its script."""
+
+Fidelity: TypeAlias = Literal["exact", "rounded", "unchecked", "deviation", "local steps"]
+"""How the model compares with the one that the script trains alone."""
+_VERDICTS: Final[dict[Fidelity, str]] = {
+    "exact": "the script's own model",
+    "rounded": "close to the script's own model",
+    "unchecked": "perhaps the script's own model",
+    "deviation": "not quite the script's own model",
+    "local steps": "not the script's own model",
+}
+
+
+class Evaluation(Struct, frozen=True):
+    """The loss that the leader's framework has measured; None if it is not finite."""
+
+    step: _Count
+    loss: _Number | None
 
 
 class MachineRow(Struct, frozen=True, kw_only=True):
@@ -62,8 +79,10 @@ class Overview(Struct, frozen=True, kw_only=True):
         seconds_left: until ``last_step``, or else until the end of the epoch.
         epoch_seconds: what a whole epoch takes at the recent speed.
         speedup: the estimated time of the fastest machine alone, divided by the time since the first round.
-        loss: the mean of the values that scripts have reported since the last overview.
+        loss: the mean of the steps that scripts have reported since the last overview.
         has_nonfinite_loss: whether one of them was not finite. The mean leaves it out.
+        evaluation: the latest one.
+        fidelity, fidelity_reason: of all steps so far.
         rate: the learning rate with which the leader has last updated its first parameter group.
         sent, sent_per_hour: the bytes that all machines have sent; in all, and in an hour at the recent pace.
         pause: the seconds for which no further overview is due.
@@ -91,6 +110,9 @@ class Overview(Struct, frozen=True, kw_only=True):
     speedup: _Number | None = None
     loss: _Number | None = None
     has_nonfinite_loss: bool = False
+    evaluation: Evaluation | None = None
+    fidelity: Fidelity | None = None
+    fidelity_reason: str = ""
     rate: _Number | None = None
     sent: _Count = 0
     sent_per_hour: _Number | None = None
@@ -111,6 +133,13 @@ class Overview(Struct, frozen=True, kw_only=True):
             return ""
         fastest = "one of the machines that share this computer" if self.is_imitated else "the fastest machine alone"
         return f"about {self.speedup:.1f} times as fast as {fastest}" + " since the run resumed" * self.is_resumed
+
+    def describe_fidelity(self) -> tuple[str, str]:
+        """Return the verdict, and its reason unless the last lines have that."""
+        if self.fidelity is None:
+            return "", ""
+        reason = "" if self.outcome == "finished" else f"So far {self.fidelity_reason}"
+        return f"{_VERDICTS[self.fidelity]} ({self.fidelity})", reason
 
     def describe_traffic(self) -> str:
         if not self.sent:

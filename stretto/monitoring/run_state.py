@@ -14,6 +14,8 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from stretto.monitoring.curves import Curve
 from stretto.monitoring.events import (
     OBSERVED_LOSS,
@@ -43,6 +45,7 @@ from stretto.monitoring.events import (
 from stretto.monitoring.host_changes import HostChanges
 from stretto.monitoring.joined_run import JoinedRun
 from stretto.monitoring.metrics import SUMS, AgentMetrics, ClusterMetrics, LinkMetrics, LossTrend
+from stretto.monitoring.slow_links import find_slow_links
 from stretto.monitoring.snapshot import AgentSnapshot, Event, Metric, ProgressSnapshot, Snapshot, Span, State
 
 RECENT: Final = 10.0
@@ -247,7 +250,9 @@ class Run:
             progress=self.progress(),
             failed=self._failed_at >= self._step - 1,
         )
-        return snapshot if self._joined is None else self._joined.snapshot(snapshot, self._host_changes.events)
+        if self._joined is not None:
+            snapshot = self._joined.snapshot(snapshot, self._host_changes.events)
+        return replace(snapshot, slow_ways=find_slow_links(snapshot))
 
     def progress(self) -> ProgressSnapshot:
         """Return how far the run is. This is quicker than a snapshot."""

@@ -124,6 +124,7 @@ class JoinedSnapshot(Struct, frozen=True, kw_only=True):
 
     now: Overview
     traffic: str = ""
+    fidelity: tuple[str, str] = ("", "")
     speedup: str
     periods: list[Period]
     silent_seconds: float
@@ -142,6 +143,7 @@ class Snapshot(Struct, frozen=True, kw_only=True):
         returns: the mean return of episodes, as (seconds, steps in all environments, return), in order.
         ways: links between agents, by label: (from, to, one-way delay in seconds, bytes/s, share of lost packets). A
             rate of 0 is unknown.
+        slow_ways: those that slow the training down, as (lower label, higher label).
         staleness: how many pushes arrived how many pushes late.
         slow: which agent or link slows the others down, and why; "" if none does.
         damaged: lines of the event log that could not be read.
@@ -173,3 +175,4 @@ class Snapshot(Struct, frozen=True, kw_only=True):
     settings: dict[str, str] = {}
     progress: ProgressSnapshot = ProgressSnapshot()
     joined: JoinedSnapshot | None = None
+    slow_ways: list[tuple[int, int]] = []

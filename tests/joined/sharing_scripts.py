@@ -31,6 +31,7 @@ class Net(nn.Module):
         self.body = nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Linear(16, 1))
         self.unused, self.rare = nn.Parameter(torch.ones(1)), nn.Parameter(torch.ones(1))
         self.dies_at, self.returns, self.batches = dies_at, returns, []
+        self.losses = []
         self.is_back = MACHINE == "1" and Path("died").exists()
         if self.is_back and not returns:
             sys.exit(1)
@@ -42,6 +43,7 @@ class Net(nn.Module):
         errors = (self.body(self.x[index]).squeeze(1) - self.x[index, 0].sin()).square()
         if 0 in index:
             errors = errors + (index == 0) * self.rare
+        self.losses.append((self.training, errors.mean().item()))
         return {"loss": errors.mean()}
 
     def _meet_fate(self):
@@ -55,7 +57,9 @@ class Net(nn.Module):
             time.sleep(0.05)
 
     def save(self, **values):
-        torch.save({"weights": self.state_dict(), "batches": self.batches, **values}, f"{MACHINE}.pt")
+        torch.save(
+            {"weights": self.state_dict(), "batches": self.batches, "losses": self.losses, **values}, f"{MACHINE}.pt"
+        )
 
 
 def make_optimizer(model, steps):
@@ -86,6 +90,20 @@ def plain(epochs=2, batch=7, accumulate=1, workers=0, by_hand=False, scaled=Fals
         with torch.no_grad():
             list(DataLoader(range(20), 5))
     model.save(steps=schedule.last_epoch, cached=cached)
+
+
+def talks():
+    """The scripts of machines 2 and 0 fail, without a traceback."""
+    model = Net()
+    optimizer, _ = make_optimizer(model, 1)
+    for step, index in enumerate(DataLoader([*range(SAMPLES)] * 3, 6), 1):
+        os.write(2, f"step {step}\n".encode())
+        if step == {"2": 20, "0": 40}.get(MACHINE):
+            os.write(2, b"no more data\n")
+            os._exit(1)
+        model(index)["loss"].backward()
+        optimizer.step()
+        optimizer.zero_grad()
 
 
 def gan(epochs=2):
@@ -186,7 +204,7 @@ def lightning(epochs=2, batch=2, accumulate=4, steps=-1, **fate):
             assert torch.equal(outputs["index"], index)
 
         def validation_step(self, index, _):
-            self.log("held_out", self.net(index)["loss"])
+            self.log("val_loss", self.net(index)["loss"])
 
         def configure_optimizers(self):
             optimizer, schedule = make_optimizer(self, self.trainer.estimated_stepping_batches)
@@ -198,7 +216,7 @@ def lightning(epochs=2, batch=2, accumulate=4, steps=-1, **fate):
         max_steps=steps,
         accumulate_grad_batches=accumulate,
         gradient_clip_val=0.3,
-        callbacks=[pl.pytorch.callbacks.ModelCheckpoint(f"out-{MACHINE}", monitor="held_out")],
+        callbacks=[pl.pytorch.callbacks.ModelCheckpoint(f"out-{MACHINE}", monitor="val_loss")],
         logger=False,
         enable_progress_bar=False,
         enable_model_summary=False,

@@ -3,13 +3,17 @@
 import subprocess
 import sys
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
+from statistics import fmean
 
 import pytest
 import torch
 from safetensors.torch import load_file
 from support import forked
 from test_joined_runs import join as join
+
+from stretto.monitoring import Run
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]
 SCRIPTS = str(Path(__file__).with_name("sharing_scripts.py"))
@@ -29,6 +33,12 @@ def alone(loop, **arguments):
     words = [sys.executable, SCRIPTS, loop, "alone", *(f"{k}={v!r}" for k, v in arguments.items())]
     assert forked.ForkedPopen(words).wait() == 0
     return torch.load("alone.pt")
+
+
+def read_page():
+    run = Run("")
+    assert all(map(run.add_line, Path("events.jsonl").read_bytes().splitlines()))
+    return run.snapshot()
 
 
 def samples_of(*results):
@@ -180,3 +190,50 @@ def test_a_script_may_import_accelerate_before_pytorch(tmp_path):
     command = [*launcher, sys.executable, "-c", script, "accelerate", "{machine}"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
     assert "share the micro-batches of each step" in done.stderr
+
+
+@pytest.mark.sampled(2, among="trainer|lightning")
+@pytest.mark.parametrize(
+    ("loop", "arguments"),
+    [
+        ("trainer", {"plateau": True}),
+        ("trainer", {"plateau": True, "dies_at": 25, "returns": False}),
+        ("lightning", {}),
+        ("accelerate", {}),
+        ("plain", {"batch": 10, "accumulate": 1}),
+    ],
+    ids=str,
+)
+def test_the_page_has_the_losses_of_the_script_alone(share, monkeypatch, loop, arguments):
+    arguments = {"accumulate": 5} | arguments
+    losses = alone(loop, **arguments)["losses"]
+    monkeypatch.setenv("STRETTO_TRACE", "events.jsonl")
+    assert share(loop, ALL_REDUCE, machines=3, **arguments).code == 0
+    page = read_page()
+    assert page.joined.now.fidelity == ("unchecked" if loop == "plain" else "exact")
+    steps = torch.tensor([loss for trains, loss in losses if trains]).view(30, -1).mean(1).tolist()
+    _, ends, shown = zip(*page.metrics[0].points, strict=True)
+    expected = [fmean(steps[begin:end]) for begin, end in zip((0, *ends), ends, strict=False)]
+    assert ends[-1] == 30 and shown == pytest.approx(expected, rel=0.1 if "dies_at" in arguments else 1e-3)
+    if batches := {"trainer": 1, "lightning": 2}.get(loop):
+        evaluated = [loss for trains, loss in losses if not trains][-batches:]
+        assert page.joined.now.evaluation.loss == pytest.approx(fmean(evaluated), rel=1e-3)
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("divide", ["steps", "epochs"])
+@pytest.mark.parametrize("loop", ["trainer", "lightning"])
+def test_with_local_steps_the_page_has_the_mean_loss_of_all_machines(share, monkeypatch, loop, divide):
+    monkeypatch.setenv("STRETTO_TRACE", "events.jsonl")
+    ended = share(loop, f"--divide={divide}", "--strategy=local_sgd(4)", batch=5, accumulate=3)
+    page = read_page()
+    _, ends, shown = zip(*page.metrics[0].points, strict=True)
+    losses = [loss for machine in (0, 1) for trains, loss in ended.saved(machine)["losses"] if trains]
+    assert fmean(shown, [b - a for a, b in pairwise((0, *ends))]) == pytest.approx(fmean(losses), rel=1e-3)
+    assert page.joined.now.fidelity == "local steps"
+
+
+def test_the_terminal_follows_the_leader_and_tells_why_another_script_has_failed(join):
+    ended = join("talks", ALL_REDUCE, "--restarts=0", machines=3, file=SCRIPTS, shows_all=False)
+    assert "0| step 1\n" in ended.said and "1| step 1\n" not in ended.said and "2| step 1\n" not in ended.said
+    assert "2| no more data" in ended.said and "1| step 75\n" in ended.said

@@ -15,13 +15,15 @@ from stretto.cli._machine_table import show_machines
 from stretto.cli.status import _show_training
 from stretto.cli.watch import _show, screen
 from stretto.joined.protocol.ledger import Mark
+from stretto.joined.protocol.reporting.losses import mean_loss
 from stretto.joined.protocol.reporting.notices import Notices
 from stretto.joined.protocol.reporting.summary import describe_end
 from stretto.joined.protocol.reporting.traffic import Traffic
-from stretto.joined.protocol.status import Status
+from stretto.joined.protocol.status import Report, Status
 from stretto.launch.hosts.client import Contact
 from stretto.monitoring import Run
 from stretto.monitoring.events import parse_event
+from stretto.monitoring.slow_links import find_slow_links
 from stretto.monitoring.trackers.points import Points
 
 
@@ -108,7 +110,7 @@ def test_the_terminal_has_a_row_for_each_machine():
     console = Console(file=io.StringIO(), width=80)
     console.print(screen(seen(TimedRun(exchange=1.0).train(5).train(5, without=0)), 80))
     text = " ".join(console.file.getvalue().split())
-    assert "loss in backward() 2.5, learning rate 0.003" in text and "agent" not in text
+    assert "training loss 2.5, learning rate 0.003" in text and "agent" not in text
     assert "0 (<b>0) lost 33% 50 50% 5.0 MB 1 (<b>1) training, leads 33% 100 80 50%" in text
 
 
@@ -147,10 +149,37 @@ def test_the_wait_for_a_lost_machine_is_put_down_to_its_loss():
     assert advice.startswith(("27%", "28%")) and "machines that were lost" in advice, "11 of 40 seconds"
 
 
-def test_the_last_loss_is_a_mean_without_the_last_batch_of_a_pass():
-    timed = TimedRun().train(37, loss=2.0).train(2, loss=1.0).train(1, loss=90.0)
-    assert timed.finish()[0].endswith("from step 360 on, the loss in backward() was about 2.5")
-    assert max(loss for *_, loss in seen(timed).loss) == 3
+def test_the_last_loss_is_the_mean_of_the_last_tenth_of_the_steps():
+    timed = TimedRun().train(37, loss=2.0).train(3, loss=1.0)
+    assert timed.finish()[0].endswith("from step 360 on, the training loss was about 2.4")
+
+
+def test_the_loss_of_a_machine_counts_by_its_work():
+    assert mean_loss([Report(steps=4, loss=1.0, loss_weight=3.0), Report(steps=4, loss=5.0, loss_weight=1.0)]) == 2
+
+
+def test_the_evaluations_are_the_leaders_and_each_is_drawn_once():
+    timed = TimedRun().train(4, evaluation=(20, 7.0)).train(4, without=0, evaluation=(20, 7.0))
+    snapshot = seen(timed.train(4, evaluation=(90, 5.0)).train(2, evaluation=(130, math.nan)))
+    [curve] = [one for one in snapshot.metrics if one.name == "evaluation loss"]
+    assert [point[1:] for point in curve.points] == [(20, 7.0), (90, 6.0)] and curve.nonfinite_step == 130
+
+
+def test_the_status_says_whether_the_model_is_the_scripts_own(capsys):
+    events = TimedRun().train(5, evaluation=(20, 7.0)).events
+    _show_training(_output.console(None), [*map(parse_event, events)], "running")
+    text = " ".join(capsys.readouterr().out.split())
+    assert "not the script's own model (local steps). So far they" in text and "evaluation loss 7 at step 20" in text
+
+
+@pytest.mark.parametrize(
+    ("exchange", "rates", "slow"),
+    [(1.0, (1e6, 1e8), [(0, 1)]), (1.0, (1e6, 1e6), [(0, 1), (0, 2)]), (0.0, (1e6, 1e8), []), (1.0, (1e7, 1e8), [])],
+    ids=["one", "all", "nobody waits", "they wait for something else"],
+)
+def test_a_link_is_marked_only_if_it_slows_the_training(exchange, rates, slow):
+    ways = [(0, to, 0.001, rate, 0.02) for to, rate in enumerate(rates, 1)]
+    assert find_slow_links(replace(seen(TimedRun(exchange=exchange).train(10)), ways=ways)) == slow
 
 
 def test_a_narrow_terminal_loses_no_words(monkeypatch, capsys):
@@ -173,7 +202,8 @@ def test_the_status_has_what_only_the_hosts_report_once(capsys):
 
 def test_the_status_has_the_losses_and_the_time_of_an_epoch(capsys):
     events = [parse_event(e) for e in TimedRun().train(5).train(5, without=0).events if e["event"] == "training"]
-    assert _show_training(_output.console(None), events, "running") == (90, 1011)
+    now, stepped_at = _show_training(_output.console(None), events, "running")
+    assert (now.step, stepped_at) == (90, 1011)
     text = capsys.readouterr().out
     assert "0:11 left in the epoch, 0:20 for each further one" in text and "0 (<b>0) has left or is lost" in text
 

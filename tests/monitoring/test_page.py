@@ -69,9 +69,10 @@ def test_the_page_of_joined_machines_shows_a_loss_and_a_return(browser: Any, tmp
     path.write_text(page(a_run.snapshot()))
     tab, errors = opened(browser, path.as_uri(), viewport={"width": 360, "height": 800})
     assert tab.get_by_role("rowheader").all_inner_texts() == ["0 (<b>0)", "1 (<b>1)", "2 (<b>2)"]
-    for name in ("lost from 11 s to 31 s", "leading from 12 s", "Loss in backward() over time", "learning rate in use"):
+    for name in ("lost from 11 s to 31 s", "leading from 12 s", "Training loss over time", "learning rate in use"):
         assert tab.get_by_role("img", name=name).is_visible(), name
     text = tab.inner_text("body")
+    assert "Not the script's own model (local steps)" in text
     assert "as the fastest machine alone" in text and "went to machines that were lost" in text and "agent" not in text
     assert tab.evaluate("document.documentElement.scrollWidth <= innerWidth")
     assert not [url for url in errors if not url.startswith("data:")]

@@ -41,7 +41,7 @@ class TimedRun:
         event = {"event": name, "agent": machine, "wall": 1000 + self.time, **fields}
         self.events.append(msgspec.json.decode(msgspec.json.encode(event)))
 
-    def _arrive(self, machine, loss):
+    def _arrive(self, machine, loss, evaluation):
         rounds = self.rounds[machine] = self.rounds[machine] + 1
         working = 10 * self.step_seconds[machine] + self.pause
         epoch, before = divmod(rounds - 1, 20)
@@ -54,6 +54,7 @@ class TimedRun:
             is_first=rounds == 1,
             needs_full_sync=rounds % 20 == 0,
             loss=loss + machine,
+            loss_weight=10.0,
             used_rate=0.003,
             data=DataState(reading=reading if self.is_divided else None),
         )
@@ -65,14 +66,15 @@ class TimedRun:
             host=host,
             global_step=10 * rounds,
             report=report,
+            evaluation=evaluation and (evaluation[0], evaluation[1] + machine),
             sent=rounds * 10**6,
         )
 
-    def train(self, rounds, *, without=None, loss=1.0, delay=0.0):
+    def train(self, rounds, *, without=None, loss=1.0, delay=0.0, evaluation=None):
         present = [machine for machine in range(self.config.machines) if machine != without]
         for _ in range(rounds):
             self.time += self.round_seconds
-            self.statuses = [self._arrive(machine, loss) for machine in present]
+            self.statuses = [self._arrive(machine, loss, evaluation) for machine in present]
             before = self.state if self.state.leader in present else replace(self.state, leader=None)
             plan = plan_round(before, self.config, find_participants(self.statuses, before), {})
             self.state = division_of(self.config).commit(plan, range(1), 1, present)

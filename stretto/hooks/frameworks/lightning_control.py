@@ -63,6 +63,8 @@ class LightningControl:
             own = {name: x for name, x in self._trainer.callback_metrics.items() if _is_number(x)}
             shared = self._leader.share(f"metrics {hook} {self._place}", {name: x.item() for name, x in own.items()})
             self._metrics = {name: torch.full_like(own[name], x) for name, x in shared.items() if name in own}
+            if hook == "on_validation_end":
+                self._context.rank.report_evaluation(shared)
 
     def _is_monitored(self, hook: str) -> bool:
         trainer = self._trainer

@@ -231,6 +231,9 @@ class _Training:
             args[0].zero_()  # (the sum of the losses since that step)
         if control.should_log and isinstance(self._work, SharedPrompts):
             self._work.share_metrics()
+        logged = len(self._state.logs)
         result = original(*args, **kwargs)
         self._state.unlogged_loss = args[0].clone()
+        for entry in self._state.logs[logged:][::-1]:  # (of several datasets, the first one stays)
+            context.rank.report_evaluation(entry)
         return result

@@ -63,6 +63,7 @@ class TrainerStep:
         return torch.zeros((), device=self._trainer.args.device)
 
     def count_loss(self, loss: Tensor) -> None:
+        self._context.rank.losses.replace_step(loss)
         self._state.unlogged_loss = self._state.unlogged_loss + loss.nan_to_num(0.0, 0.0, 0.0)
 
     def close(self) -> None:

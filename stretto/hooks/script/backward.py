@@ -27,15 +27,17 @@ class BackwardPasses:
         self.scaler = scaler
         self._unscaled = loss
 
-    def on_pass(self, output: object) -> None:
+    def count_pass(self) -> None:
         self._since_step += 1
-        self.keep_loss(output)
 
-    def keep_loss(self, output: object) -> None:
+    def keep_loss(self, output: object) -> Tensor | None:
+        """Return the loss of the pass that begins with ``output``, if it has one."""
         loss = output if self._unscaled is None else self._unscaled
         self._unscaled = None
-        if isinstance(loss, Tensor) and loss.numel() == 1 and loss.is_floating_point():
-            self._loss = loss.detach()
+        if not (isinstance(loss, Tensor) and loss.numel() == 1 and loss.is_floating_point()):
+            return None
+        self._loss = loss.detach()
+        return self._loss
 
     @property
     def loss(self) -> float | None:

@@ -19,6 +19,7 @@ from ..gradient_messages import Gradients, Proceed
 from ..leader_messages import Answer, Briefing, Interrupt, Question, TrainingHistory
 from ..messages import (
     CHECKSUMS,
+    EVALUATION,
     HAS_STEPPED,
     HEADER_BYTES,
     HEARTBEAT,
@@ -31,6 +32,7 @@ from ..messages import (
     Refuse,
     Resume,
 )
+from ..shared import evaluations
 from ..shared.errors import RetryElsewhere, UsageError
 from ..shared.logging import logger
 from ..shared.torch_internals import has_process_group
@@ -74,6 +76,10 @@ class MachineConnection:
     def publish_unfinished(self, is_unfinished: bool) -> None:
         if self.rank == 0:
             self._header[IS_UNFINISHED] = is_unfinished
+
+    def publish_evaluation(self, step: int, loss: float) -> None:
+        if self.rank == 0:
+            self._header[EVALUATION] = evaluations.pack(step, loss)
 
     def publish_heartbeat(self) -> None:
         """A rank that waits shows no life. Otherwise its other threads would renew its patience forever."""

@@ -16,6 +16,7 @@ from ..leader_messages import Briefing, TrainingHistory
 from ..messages import Arrival, Proposal
 from ..settings import Settings
 from ..shared.devices import check_not_captured
+from ..shared.evaluations import find_loss
 from ..step.optimizer_calls import ParameterSet
 from ..step.values import EpochProgress
 from .backward import BackwardPasses
@@ -25,6 +26,7 @@ from .heartbeat import Heartbeat
 from .history import RankHistory
 from .leader import Leader
 from .learning_rates import LearningRates
+from .losses import StepLosses
 from .mirrors import keeping_mirrors
 from .model import RankModel
 from .modules import Modules
@@ -61,6 +63,7 @@ class Rank:
         self.leader = Leader(settings, data.controller, self.clock)
         self.history = RankHistory(data.controller, self.leader)
         self.backward = BackwardPasses()
+        self.losses = StepLosses()
         self.micro_batches = MicroBatchTimer(self.clock, lambda: self.backward.loss)
         self.overflows = Overflows(self.backward)
         self.plateaus = WeakKeyDictionary[Any, None]()
@@ -136,15 +139,24 @@ class Rank:
 
     def before_backward(self, output: object) -> None:
         if self._is_linked and not self.backward.depth and self._outermost is None:
-            self.backward.on_pass(output)
+            self.backward.count_pass()
             if self._model is None and not self._settings.parent_has_optimizer and get_worker_info() is None:
                 self._by_hand.check(output, has_optimizer=self._created > 0)
-        elif not self.backward.depth:  # (in the closure of a step, as in Lightning)
-            self.backward.keep_loss(output)
         self._data.on_backward()
         if self._is_linked and not self.backward.depth:
+            self._count_loss(output)
             self.gradients.begin_backward()
         self.backward.depth += 1
+
+    def _count_loss(self, output: object) -> None:
+        if (loss := self.backward.keep_loss(output)) is not None:
+            fraction = self._controller.batch_fraction(self._data.slices.latest)
+            self.losses.add(loss, fraction, None if self._outermost is None else self._calls)
+
+    def report_evaluation(self, metrics: Mapping[str, object]) -> None:
+        """A script that lags has evaluated old weights."""
+        if self._connection is not None and self._controller.may_save and (loss := find_loss(metrics)) is not None:
+            self._connection.publish_evaluation(self._controller.global_step, loss)
 
     @property
     def loss_scale(self) -> float:
@@ -284,6 +296,7 @@ class Rank:
         for callback in self._step_callbacks:
             callback()
         self.backward.count_step()
+        self.losses.end_step(self._controller.contributed_micro_batches)
         self._data.on_step()
         self._schedules.on_step()
         if self._model is not None:
@@ -377,7 +390,9 @@ class Rank:
     def _describe(self) -> Arrival:
         controller = self._controller
         rates = {name: [None if lr is None else float(lr) for lr in found] for name, found in self._rates.items()}
-        loss = self.backward.loss  # (before the clock is read: what the device still computes belongs to the steps)
+        loss, loss_weight = (
+            self.losses.take()
+        )  # (before the clock is read: the time of the device belongs to the steps)
         return Arrival(
             rank=self._connect().rank,
             ranks=self._connect().ranks,
@@ -385,7 +400,8 @@ class Rank:
             steps=controller.steps_since_sync,
             seconds=self._interval.seconds,
             needs_full_sync=controller.needs_full_sync,
-            loss=loss and loss * controller.recipe.micro_batches,  # (a framework has divided it by their number)
+            loss=loss,
+            loss_weight=loss_weight,
             used_rate=self._learning_rates.take_used(),
             ignores_factor=self._learning_rates.ignores_factor,
             pause_seconds=self._interval.pause_seconds,

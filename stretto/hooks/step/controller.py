@@ -291,6 +291,21 @@ class StepController:
             return self._usual_fraction
         return len(self.plan.computed) * self.plan.slice_fraction / self.recipe.micro_batches
 
+    def batch_fraction(self, sliced: float | None) -> float:
+        """Return how much of a batch counts from this rank. All machines compute the first ones whole."""
+        if sliced is not None:
+            return sliced
+        if self.plan is not None:
+            return self.plan.slice_fraction
+        return self._usual_fraction if self.shares_steps else 1.0
+
+    @property
+    def contributed_micro_batches(self) -> float:
+        """The fraction of the micro-batches of the step in progress that count from this rank."""
+        if self.is_fast_forwarding:
+            return 0.0
+        return 1.0 if self.plan is None else len({*self.plan.assigned, *self._recomputed}) / self.plan.count
+
     # The gradients
 
     @property

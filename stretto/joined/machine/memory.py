@@ -14,7 +14,17 @@ from torch import Tensor
 
 from stretto.core.linux import memory_file
 from stretto.core.storages import own_storage
-from stretto.hooks.messages import CHECKSUMS, HAS_STEPPED, HEADER_BYTES, HEARTBEAT, IS_FETCHING, IS_UNFINISHED, STEPS
+from stretto.hooks.messages import (
+    CHECKSUMS,
+    EVALUATION,
+    HAS_STEPPED,
+    HEADER_BYTES,
+    HEARTBEAT,
+    IS_FETCHING,
+    IS_UNFINISHED,
+    STEPS,
+)
+from stretto.hooks.shared import evaluations
 from stretto.joined.protocol.layout import Slot
 
 _ALIGNMENT: Final = 64
@@ -50,6 +60,10 @@ class SharedMemory:
     def heartbeat(self) -> int:
         """Changes while the script shows signs of life."""
         return self._header[HEARTBEAT]
+
+    @property
+    def evaluation(self) -> tuple[int, float] | None:
+        return evaluations.unpack(self._header[EVALUATION])
 
     def set_fetching(self, is_fetching: bool) -> None:
         self._header[IS_FETCHING] = is_fetching

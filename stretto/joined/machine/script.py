@@ -142,6 +142,10 @@ class RunningScript:
         return sum(found) if all(found) else 0
 
     @property
+    def evaluation(self) -> tuple[int, float] | None:
+        return self._memory.evaluation
+
+    @property
     def changed_buffers(self) -> list[StateTensor]:
         return self._state_holders.offered
 
@@ -230,6 +234,7 @@ class RunningScript:
             effort=self._effort,
             overhead=Overhead(first.hook_seconds, first.sync_seconds, first.copy_seconds),
             loss=sum(losses) / len(losses) if losses else None,
+            loss_weight=max(arrival.loss_weight for arrival in arrivals),
             used_rate=first.used_rate,
             ignores_factor=first.ignores_factor,
             is_first=is_first,

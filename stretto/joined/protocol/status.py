@@ -61,6 +61,7 @@ class Report(Struct, frozen=True, kw_only=True, omit_defaults=True):
     effort: Effort = Effort()
     overhead: Overhead = Overhead()
     loss: float | None = None
+    loss_weight: float = 0.0
     used_rate: float | None = None
     ignores_factor: bool = False
     is_first: bool = False
@@ -97,6 +98,7 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
         report: what its script has said, if that is at a sync point.
         question: if its script waits for an answer.
         gradients: if its script waits for their all-reduce.
+        evaluation: the step and the loss of the latest one that its framework has made.
         norm: the norm of its update, if it has taken the fragments that are due from its script.
         is_released: whether its script has gone on since the report.
         lacks_state: whether it has just joined or returned.
@@ -124,6 +126,7 @@ class Status(Struct, frozen=True, kw_only=True, omit_defaults=True):
     report: Report | None = None
     gradients: Gradients | None = None
     question: Question | None = None
+    evaluation: tuple[int, float] | None = None
     norm: float | None = None
     is_released: bool = False
     lacks_state: bool = False

@@ -89,6 +89,7 @@ class SyncPoints:
         """Return ``status`` with what is known of the script."""
         script = self.script
         status = replace(status, machine=script.machine, quiet_seconds=round(script.quiet_seconds))
+        status = replace(status, evaluation=script.evaluation)
         if self._is_sketch_due:
             status = replace(status, sketch=self._sketch)
             self._sketch = []

@@ -105,6 +105,10 @@ class ToyScript:
         return self.command.checksum
 
     @property
+    def evaluation(self) -> None:
+        """It has no loss."""
+
+    @property
     def changed_buffers(self) -> list[StateTensor]:
         raw = self.command.weights[-1].tobytes()
         return [StateTensor("buffer", "torch.float32", len(raw), zlib.crc32(raw), is_averaged=True)]

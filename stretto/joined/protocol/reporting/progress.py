@@ -15,11 +15,13 @@ from stretto.joined.protocol.divisions import Division, division_of
 from stretto.joined.protocol.replicas import ReplicaState
 from stretto.joined.protocol.reporting.advice import advise
 from stretto.joined.protocol.reporting.history import History
+from stretto.joined.protocol.reporting.losses import find_evaluation, is_finite, mean_loss
+from stretto.joined.protocol.reporting.sync_modes import describe_model, judge_model
 from stretto.joined.protocol.reporting.traffic import HourlyRate
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Effort, Report, Status
 from stretto.joined.protocol.sync import sync_mode_of
-from stretto.monitoring.overview import MachineRow, MachineState, Overview
+from stretto.monitoring.overview import Evaluation, MachineRow, MachineState, Overview
 
 _RECENT_SECONDS: Final = 60.0
 _MEASURED_SECONDS: Final = 5.0
@@ -59,9 +61,10 @@ class Progress:
         self._rows: dict[int, MachineRow] = {}
         self._efforts: dict[int, Effort] = {}
         self._round_ends = deque[_RoundEnd]()
-        self._losses: list[float] = []
+        self._losses: list[Report] = []
+        """The reports with a loss since the last overview."""
+        self._evaluation: Evaluation | None = None
         self._rate: float | None = None
-        self._follows_full_sync = True
         self._gathered_at = 0.0
         self._idle = deque[float](maxlen=2)
         """The seconds without steps in the last rounds. In one of them, the machines wait for one that is lost."""
@@ -83,6 +86,7 @@ class Progress:
         for time, overview in recalled.overviews:
             self._rows = {row.number: row for row in overview.machines}
             self._rate = overview.rate
+            self._evaluation = overview.evaluation
             self._show(replace(overview, age=-time))
 
     def on_statuses(self, statuses: Sequence[Status], state: RunState, config: RunConfig) -> None:
@@ -90,6 +94,7 @@ class Progress:
         traffic = self._history.traffic = self._history.traffic.after(statuses)
         if state.round:  # (the first weights travel only once)
             self._hourly.add(self._gathered_at, traffic.total)
+        self._evaluation = find_evaluation(statuses, state, self._evaluation)
         present = {status.machine: status for status in statuses}
         division = division_of(config)
         for number in range(config.machines):
@@ -123,15 +128,10 @@ class Progress:
         self._add_round_end(state, epoch, work)
 
     def _add_losses(self, reports: Sequence[Report], step: int) -> None:
-        """The last batch of an epoch may be tiny, so it counts only if the epoch had no other round."""
-        losses = [
-            one.loss for one in reports if one.loss is not None and (self._follows_full_sync or not one.needs_full_sync)
-        ]
-        self._follows_full_sync = any(one.needs_full_sync for one in reports)
-        self._losses += losses
-        if losses:
+        self._losses += [one for one in reports if one.loss is not None]
+        if (loss := mean_loss(reports)) is not None:
             recent = [one for one in self._history.losses if one[0] >= (1 - _LAST_PART) * step]
-            self._history.losses = [*recent, (step, sum(losses) / len(losses))][-_LAST_ROUNDS:]
+            self._history.losses = [*recent, (step, loss)][-_LAST_ROUNDS:]
 
     def _measure_pauses(self, reports: Mapping[int, Report]) -> tuple[list[float], float]:
         """Return the seconds that each script has spent beyond its usual steps, and those of one machine alone."""
@@ -179,7 +179,6 @@ class Progress:
 
     def _describe(self, statuses: Sequence[Status], state: RunState, config: RunConfig) -> Overview:
         rows = list(self._rows.values())
-        finite = [loss for loss in self._losses if abs(loss) < 1e300]
         extent = division_of(config).measure_extent(state)
         last_step = config.options.last_step or state.last_step
         interval = (
@@ -199,8 +198,11 @@ class Progress:
             epoch=extent.epoch,
             unit=extent.unit,
             trained=extent.trained,
-            loss=fmean(finite) if finite else None,
-            has_nonfinite_loss=len(finite) < len(self._losses),
+            loss=mean_loss(self._losses),
+            has_nonfinite_loss=not all(is_finite(one.loss) for one in self._losses),
+            evaluation=self._evaluation,
+            fidelity=judge_model(state, config) if state.round else None,
+            fidelity_reason=describe_model(state, config) if state.round else "",
             rate=self._rate,
             sent=self._history.traffic.total,
             sent_per_hour=self._hourly.estimate(),
@@ -273,7 +275,7 @@ class Progress:
         if not (losses := self._history.losses):
             return text
         mean = sum(loss for _, loss in losses) / len(losses)
-        return f"{text}; from step {losses[0][0]:,} on, the loss in backward() was about {mean:.3g}"
+        return f"{text}; from step {losses[0][0]:,} on, the training loss was about {mean:.3g}"
 
 
 def _update(row: MachineRow, status: Status | None, state: RunState, division: Division) -> MachineRow:

@@ -6,13 +6,14 @@ import shlex
 from typing import Final
 
 from stretto.hooks.settings import ALLREDUCE_BY_BITS
-from stretto.hooks.shared.reasons import Cause, because
+from stretto.hooks.shared.reasons import Cause, Reason, because
 from stretto.hooks.shared.tiles import EXACT
 from stretto.joined.protocol.reporting.reasons import explain, since
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.sharing import AllReduceState
 from stretto.joined.protocol.sync import sync_mode_of
 from stretto.joined.protocol.sync.choosing import LEAST_BITS
+from stretto.monitoring.overview import Fidelity
 
 _WORTH_SAYING_SECONDS: Final = 0.05
 
@@ -37,6 +38,22 @@ def describe_sync_mode(state: RunState, config: RunConfig) -> str:
     return f"they all-reduce {how}, which{slices} trains the model of one machine{limit}{_offer_rounding(own)}"
 
 
+def judge_model(state: RunState, config: RunConfig) -> Fidelity:
+    """Return in a word what :func:`describe_model` explains."""
+    own = state.all_reduce
+    if own.local_steps or not sync_mode_of(config, state).is_synchronous:
+        return "local steps"
+    if _find_deviation(state):
+        return "deviation"
+    if own.slices_unknown_loss:
+        return "unchecked"
+    return "rounded" if own.rounded_steps else "exact"
+
+
+def _find_deviation(state: RunState) -> Reason | None:
+    return state.all_reduce.deviation or (because(Cause.LOST_UPDATES) if state.sharing.missed else None)
+
+
 def describe_model(state: RunState, config: RunConfig) -> str:
     """Describe all steps of the run."""
     own = state.all_reduce
@@ -49,7 +66,7 @@ def describe_model(state: RunState, config: RunConfig) -> str:
         return f"they made local steps{after}, {differs}"
     counts = [f"to {bits} bits in {count:,}" for bits, count in sorted(own.rounded_steps.items())]
     how = f"gradients, rounded {' and '.join(counts)} of the steps" if counts else "exact gradients in each step"
-    if deviation := own.deviation or (state.sharing.missed and because(Cause.LOST_UPDATES)):
+    if deviation := _find_deviation(state):
         return f"they all-reduced their {how}, but the model is not quite that of one machine: {explain(deviation)}"
     offer = _offer_exact(own) if counts else _offer_rounding(own)
     if own.slices_unknown_loss:
