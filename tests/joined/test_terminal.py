@@ -131,8 +131,9 @@ def test_the_reason_why_a_lost_host_cannot_return_is_shown():
     assert shown == ["cannot reach b (it has no Stretto); trying again"]
 
 
-def test_an_outage_of_the_launcher_has_one_line():
-    assert report((DOWN, OVERDUE), (DOWN, DOWN), unheard={0, 1}) == ["cannot reach a, b (no answer); trying again"]
+def test_an_outage_of_the_launcher_has_one_line_and_so_has_its_end():
+    shown = report((DOWN, OVERDUE), (DOWN, DOWN), (host(), DOWN), (host(), host()), unheard={0, 1})
+    assert shown == ["cannot reach a, b (no answer); trying again", "connected to a, b again"]
 
 
 @pytest.mark.parametrize(("other", "is_shown"), [(host(), False), (host("blocked"), True), (OVERDUE, True)])

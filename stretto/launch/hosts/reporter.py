@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+import math
+import time
+from typing import Final
+
 from stretto.launch.display import Display
 from stretto.launch.hosts.client import RunClient
 from stretto.launch.hosts.run_folder import Line
 from stretto.launch.hosts.ssh import HostError, NoAnswer
+
+_TOGETHER_SECONDS: Final = 5.0
+"""Connections that come back within this time get one line."""
 
 
 class Reporter:
@@ -17,6 +24,7 @@ class Reporter:
         self._lost: set[int] = set()
         """Those whose loss the other hosts report."""
         self._has_shown_cause = False
+        self._first_back_at = math.inf
 
     def report(self, lines: list[tuple[int, str]]) -> None:
         client = self._client
@@ -59,7 +67,10 @@ class Reporter:
 
     def _report_returns(self) -> None:
         answering = {index for index, one in self._client.contacts.items() if not one.error}
-        if back := self._unreachable & answering:
+        back = self._unreachable & answering
+        now = time.monotonic()
+        self._first_back_at = min(self._first_back_at, now) if back else math.inf
+        if back and (back == self._unreachable or now > self._first_back_at + _TOGETHER_SECONDS):
             self._display.show(f"stretto: connected to {self._client.run.names(back)} again", True)
-        self._unreachable -= answering
+            self._unreachable -= back
         self._lost -= answering
