@@ -6,7 +6,7 @@ Each machine writes overviews of all machines. If a log has those of several, on
 from __future__ import annotations
 
 import math
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Collection, Iterable
 from typing import Final
 
@@ -19,7 +19,7 @@ from stretto.monitoring.snapshot import Event, JoinedSnapshot, Metric, Period, P
 
 _SILENT_SECONDS: Final = 30.0
 """Machines gather at least every ten seconds, unless an exchange takes longer."""
-_SAME_EVENT_SECONDS: Final = 20.0
+_SAME_EVENT_SECONDS: Final = 30.0
 """A host and its machine report the same loss or return within this time."""
 _MAX_CHANGES: Final = 10_000
 _AWAY: Final = ("absent", "lost")
@@ -169,14 +169,22 @@ class JoinedRun:
         Machines report nothing about spares, and nothing without a majority. They also have other names for the hosts.
         So the hosts' events are kept wherever they outnumber the machines' events.
         """
-        untold = _count_nearby(of_hosts) - _count_nearby(self._moves)
-        news = [one for one in of_hosts if (one.kind, one.at // _SAME_EVENT_SECONDS) in untold]
+        news: list[Event] = []
+        moves = set(self._moves)
+        for group in _group_nearby([*of_hosts, *moves]):
+            from_hosts = [one for one in group if one not in moves]
+            news += from_hosts if 2 * len(from_hosts) > len(group) else []
         return sorted([*self._changes, *news], key=lambda event: event.at)
 
 
-def _count_nearby(events: Iterable[Event]) -> Counter[tuple[str, float]]:
-    """Count the events by kind and by interval of time. Each event also counts in the two adjacent intervals."""
-    return Counter((one.kind, one.at // _SAME_EVENT_SECONDS + near) for one in events for near in (-1, 0, 1))
+def _group_nearby(events: Iterable[Event]) -> list[list[Event]]:
+    """Group the events of one kind that follow each other closely."""
+    groups: list[list[Event]] = []
+    for one in sorted(events, key=lambda event: (event.kind, event.at)):
+        if not groups or groups[-1][-1].kind != one.kind or one.at - groups[-1][-1].at > _SAME_EVENT_SECONDS:
+            groups.append([])
+        groups[-1].append(one)
+    return groups
 
 
 def end_machines(last: Overview, state: MachineState) -> Overview:

@@ -283,3 +283,12 @@ def test_the_last_lines_of_imitated_machines_claim_no_speedup():
     timed = TimedRun().train(30)
     timed.statuses = [replace(status, host="") for status in timed.statuses]
     assert timed.finish()[0].startswith("the result; the scripts waited 0% of their time")
+
+
+def test_outages_that_follow_each_other_are_each_listed_once():
+    timed = TimedRun().train(3)
+    for _ in range(4):
+        timed.train(10, without=2).write("host lost", -1, host="c")
+        timed.train(5, without=2).write("host back", -1, host="c")
+        timed.train(22)
+    assert [event.kind for event in seen(timed).happenings] == ["went", "came"] * 4
