@@ -19,6 +19,7 @@ nav:
   - Home: index.md
   - Joined machines (stretto join):
       - tutorial.md
+      - how-to/forecast-the-gain.md
       - how-to/join-machines.md
       - how-to/train-on-rented-machines.md
       - how-to/watch-machines.md

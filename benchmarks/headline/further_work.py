@@ -1,4 +1,4 @@
-"""Trainings that spend much of their time on loading, evaluation or generation. All of that sleeps."""
+"""Trainings that spend much of their time on loading, evaluation or generation, or divide epochs. The work sleeps."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from torch.utils.data import Dataset
 from transformers import Trainer, TrainingArguments
 
 from benchmarks.headline import ballast
-from benchmarks.headline.settings import GENERATION, LOADING, Task
+from benchmarks.headline.settings import EPOCHS, GENERATION, LOADING, Task
 
 _WORKERS: Final = 4
 _EVALUATIONS: Final = {"eval_strategy": "steps", "eval_steps": 16, "per_device_eval_batch_size": 63}
@@ -39,6 +39,11 @@ def make_trainer(task: Task, folder: Path) -> Trainer:
     recipe: dict[str, Any] = dict(ballast.RECIPE, output_dir=str(folder), max_steps=task.steps, disable_tqdm=True)
     if task.work == GENERATION:
         return _make_grpo(task, recipe)
+    if task.work == EPOCHS:
+        recipe |= {"gradient_accumulation_steps": 1, "max_steps": -1, "num_train_epochs": 1}
+        trainer = ballast.make_trainer(task.millions, TrainingArguments(**recipe))
+        trainer.train_dataset = trainer.train_dataset[: task.steps * trainer.args.train_batch_size]
+        return trainer
     if task.work == LOADING:
         trainer = ballast.make_trainer(task.millions, TrainingArguments(dataloader_num_workers=_WORKERS, **recipe))
         seconds = task.batch_seconds * _WORKERS / trainer.args.train_batch_size

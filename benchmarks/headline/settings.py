@@ -15,12 +15,13 @@ LINKS: Final = {
     FAST: {"rate": "10gbit", "delay": "100us", "queue": "16MiB"},
 }
 LOADING, EVALUATION, GENERATION = "loading", "evaluation", "generation"
+EPOCHS: Final = "no accumulation"
 
 
 class Task(Struct, frozen=True):
     """The example's fine-tuning, or a classifier with ``millions`` of weights. A batch takes at least these seconds.
 
-    ``work``: what else takes much of its time.
+    ``work``: what else takes much of its time, or sets it apart.
     """
 
     steps: int

@@ -2,7 +2,7 @@
 
     python -m benchmarks.headline.shared_steps      needs root and trl
 
-The program needs an idle machine for 20 minutes. Each finished training is a line of shared-steps.jsonl, and is not
+The program needs an idle machine for 40 minutes. Each finished training is a line of shared-steps.jsonl, and is not
 repeated. Delete that file on another machine, or after a change.
 """
 
@@ -12,23 +12,33 @@ from pathlib import Path
 from typing import Final
 
 from benchmarks import pages
-from benchmarks.headline.settings import EVALUATION, GENERATION, GIGABIT, JOINED, LOADING, Setting, Task
+from benchmarks.headline.settings import EPOCHS, EVALUATION, GENERATION, GIGABIT, JOINED, LOADING, Setting, Task
 from benchmarks.headline.trainings import measure_all
 from stretto.experiments.benchmarks.tables import machine
 
-_JOINED: Final = (
-    Setting(Task(64, 0.25, millions=21), JOINED, 2, GIGABIT),
-    Setting(Task(96, 0.25, millions=1, work=LOADING), JOINED, 4, GIGABIT),
-    Setting(Task(64, 0.25, millions=1, work=EVALUATION), JOINED, 4, GIGABIT),
-    Setting(Task(20, 0.25, millions=5, work=GENERATION), JOINED, 4),
+_HOSTS: Final = {
+    Task(64, 0.25, millions=21): 2,
+    Task(96, 0.25, millions=1, work=LOADING): 4,
+    Task(20, 0.25, millions=5, work=GENERATION): 4,
+    Task(640, 0.25, millions=3, work=EPOCHS): 4,
+}
+_EVALUATING: Final = Task(64, 0.25, millions=1, work=EVALUATION)
+SETTINGS: Final = (
+    *(
+        setting
+        for task, hosts in _HOSTS.items()
+        for setting in (Setting(task), Setting(task, JOINED, hosts), Setting(task, JOINED, hosts, GIGABIT))
+    ),
+    Setting(_EVALUATING),
+    Setting(_EVALUATING, JOINED, 4, GIGABIT),
 )
-SETTINGS: Final = tuple(setting for joined in _JOINED for setting in (Setting(joined.task), joined))
 _ABOUT: Final = (
     "A `Trainer` accumulates eight batches, which sleep in place of a GPU's work. The loss is that of a small "
     "classifier on synthetic data. The other weights get noise as their gradients, and only fill the link. With "
     "loading, four workers just keep up with one machine. Evaluation takes a third of the time alone. Generation is "
     "TRL's GRPO with eight prompts in a step, which sleeps for each completion; its loss says nothing. Hosts, links "
-    "and columns are those of [the fine-tuning](compare.md). Each figure is from one training."
+    "and columns are those of [the fine-tuning](compare.md). Without accumulation, the hosts divide the epoch. "
+    "`stretto plan` makes the forecast right before each run. Each figure is from one training."
 )
 
 

@@ -13,7 +13,7 @@ from contextlib import suppress
 from itertools import combinations
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 import torch
@@ -36,7 +36,8 @@ _HEADERS: Final = (
     "system",
     "seconds",
     "speedup",
-    "printed estimate",
+    "printed",
+    "forecast",
     "held-out loss",
     "exchange",
     "sent, MB",
@@ -53,6 +54,7 @@ class Result(Struct, frozen=True):
         exchange: what ``stretto join`` has chosen.
         megabytes: that all hosts have sent.
         estimate: the speedup that ``stretto join`` has printed.
+        forecast, planned_bits: the speedup and the bits that ``stretto plan`` has named before.
     """
 
     seconds: float
@@ -61,6 +63,8 @@ class Result(Struct, frozen=True):
     exchange: str
     megabytes: float
     estimate: float | None
+    forecast: float | None = None
+    planned_bits: int | None = None
 
 
 class Training(Struct, frozen=True):
@@ -98,11 +102,17 @@ def _describe(setting: Setting, result: Result | None, alone: Result | None) -> 
         f"{result.seconds:.1f}",
         f"{alone.seconds / result.seconds:.2f}" if alone else "",
         f"{result.estimate or ''}",
+        _describe_forecast(result),
         f"{result.loss:.4f}" + (f" ({result.loss / alone.loss - 1:+.1%})" if alone and alone.loss else ""),
         result.exchange,
         f"{result.megabytes:,.0f}",
         f"{result.command_seconds:.0f}",
     )
+
+
+def _describe_forecast(result: Result) -> str:
+    exchange = f"{result.planned_bits} bits" if result.planned_bits else "local steps"
+    return f"{result.forecast:.2f}, {exchange}" if result.forecast else ""
 
 
 def _find_exchange(output: str) -> str:
@@ -122,6 +132,8 @@ class _Hosts:
         self._has_lost_one = self._has_failed = False
 
     def train(self) -> Result | None:
+        planned = self._plan() if self._setting.system == JOINED and self._setting.task.millions else {}
+        self._begun = time.monotonic()
         output = self._run_joined() if self._setting.system in (JOINED, SUMMED) else self._run_ranks()
         command_seconds = time.monotonic() - self._begun
         print(output, flush=True)
@@ -140,7 +152,18 @@ class _Hosts:
             exchange=_find_exchange(output),
             megabytes=round(self._sent / 1e6, 1),
             estimate=float(estimate[1]) if estimate else None,
+            forecast=planned.get("speedup"),
+            planned_bits=planned.get("bits"),
         )
+
+    def _plan(self) -> dict[str, Any]:
+        """The dry run has the folder of a further host."""
+        network = "{rate},{delay}".format_map(LINKS[self._setting.link])
+        words = [sys.executable, "-m", "stretto", "plan", "--network", network, "--json", "-", "--"]
+        environ = os.environ | {"OMP_NUM_THREADS": "1"}
+        process = self._lab.start(0, words + self._command(len(self._all)), env=environ, stdout=subprocess.PIPE)
+        rows = msgspec.json.decode(process.communicate()[0])["forecasts"]
+        return next(row for row in rows if row["machines"] == self._setting.machines)
 
     @property
     def _steps_until_loss(self) -> int:

@@ -22,6 +22,7 @@ INTERRUPTED = 130
 _GROUPS = {
     "Train an unchanged script on several machines": {
         "join": "Run your unchanged training on several machines.",
+        "plan": "Forecast what more machines, or each strategy, would gain.",
         "invite": "Print an invitation for stretto join.",
         "weights": "Write the trained weights of a run of stretto join.",
     },
@@ -49,7 +50,6 @@ _GROUPS = {
     "Choose a strategy": {
         "strategies": "List the synchronization strategies.",
         "codecs": "List the gradient compression codecs.",
-        "plan": "Forecast the cost of each strategy on a given network.",
         "compare": "Train with several strategies and compare the results.",
     },
     "Check and measure": {

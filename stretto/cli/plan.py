@@ -1,7 +1,11 @@
-"""``stretto plan WORKLOAD|SCRIPT``: forecasts the cost of each strategy on a network, without training there."""
+"""``stretto plan WORKLOAD|SCRIPT``: forecasts the cost of each strategy on a network, without training there.
+
+:mod:`stretto.cli._plan_join` has the form with a command.
+"""
 
 from __future__ import annotations
 
+import shutil
 import sys
 import tempfile
 from collections.abc import Sequence
@@ -16,9 +20,11 @@ from stretto.autotune.forecast import Costs, Forecast, Situation, codec_timing
 from stretto.autotune.forecast.forecast import forecast_scaling
 from stretto.autotune.forecast.profile_script import Profile
 from stretto.cli import _networks, _options, _output
+from stretto.cli._plan_join import plan_join
 from stretto.core import ParameterInfo, Strategy, registry
 from stretto.errors import ScriptFailed, UsageError
 from stretto.launch.local import run_agents
+from stretto.workloads import WORKLOADS
 
 SIZES: Final = (8, 64, 1024, 10_000)
 """Numbers of agents to forecast, in addition to ``--agents``."""
@@ -35,6 +41,29 @@ class _PlanCommand(click.Command):
     Options such as ``--batch-size`` have no meaning for a script. After the script they are passed to it; before the
     script they are an error.
     """
+
+    def make_context(
+        self, info_name: str | None, args: list[str], parent: click.Context | None = None, **extra: Any
+    ) -> click.Context:
+        if self._has_command(args):
+            return plan_join.make_context(info_name, args, parent, **extra)
+        return super().make_context(info_name, args, parent, **extra)
+
+    def _has_command(self, args: list[str]) -> bool:
+        """Dashes may also stand before a script or a workload, or between a script and its arguments."""
+        if "--" not in args[:-1]:
+            return False
+        at = args.index("--")
+        found, _, _ = self.make_parser(click.Context(self, **self.context_settings)).parse_args(args[:at])
+        before = found.get("workload")
+        if isinstance(before, str) and not before.startswith("-"):
+            return False
+        first = args[at + 1]
+        is_script = Path(first).is_file() and (first.endswith(".py") or shutil.which(first) is None)
+        return not is_script and first not in WORKLOADS
+
+    def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
+        return ["[OPTIONS]", "-- COMMAND... | WORKLOAD | SCRIPT [ARGUMENTS]..."]
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         found, _, _ = self.make_parser(ctx).parse_args(list(args))
@@ -79,9 +108,18 @@ def plan(
     json: str | None,
     **workload_options: Any,
 ) -> None:
-    """Forecast time, traffic and memory of each strategy for WORKLOAD, or for your own SCRIPT, on a network.
+    """Forecast what more machines would gain, before you rent them.
 
-    The command trains a few steps on this machine, in one process, to measure how long a step takes. It then simulates
+    \b
+    stretto plan -- python train.py
+    stretto plan --network 100mbit,20ms -- accelerate launch train.py
+
+    COMMAND is an unchanged training for one machine. It runs for a few steps. A table then shows what stretto join
+    would do with 2, 4 and 8 machines, on --network or on three usual links. This form takes --network, --json, and
+    join's options for the training, such as --divide, --steps and --strategy allreduce.
+
+    For WORKLOAD, or a SCRIPT that calls Stretto, it forecasts the time, the traffic and the memory of each strategy.
+    It trains a few steps on this machine, in one process, to measure how long a step takes. It then simulates
     the exchanges of each strategy on the network that you describe. It shows forecasts for 8, 64, 1,024 and 10,000
     agents, and last for --agents. Large numbers are extrapolated from simulations with fewer agents.
 
@@ -96,6 +134,8 @@ def plan(
         raise UsageError('nothing to forecast; give --strategies "allreduce; diloco(64)"')
     layout = _networks.read(network, agents)
     console = _output.console(json)
+    if Path(workload).is_file():
+        console.print("This compares the library's strategies. For stretto join, use: stretto plan -- python SCRIPT")
     with console.status(f"training a few steps of {workload} to measure how long they take"):
         profile = profile_program(_program(workload, arguments, agents, **workload_options))
     situation = Situation(

@@ -68,7 +68,7 @@ def install() -> None:
     hide_hooks()
     _follow_backward(rank)
     _follow_scalers(rank)
-    frameworks.install(rank, data, settings.options, _say)
+    frameworks.install(rank, data, settings, _say)
     if settings.options.last_step is not None:
         for kind in (Optimizer, nn.Module):
             _call_after(kind, lambda _: rank.on_zero_grad(), ["zero_grad"])

@@ -6,21 +6,24 @@ from collections.abc import Callable
 
 from ..data import RankData
 from ..script.rank import Rank
-from ..settings import Options
+from ..settings import Settings
 from ..shared.import_watch import fall_back, when_imported
 from .accelerate import AccelerateAdapter
 from .context import AdapterContext
+from .dry_run import prevent_writes
 from .foreign_optimizers import ForeignOptimizers
 from .lightning import LightningAdapter
 from .optuna import OptunaAdapter
 from .transformers import TrainerAdapter
 
 
-def install(rank: Rank, data: RankData, options: Options, say: Callable[[str], None]) -> None:
-    context = AdapterContext(rank, data, options, say)
+def install(rank: Rank, data: RankData, settings: Settings, say: Callable[[str], None]) -> None:
+    context = AdapterContext(rank, data, settings.options, say)
     when_imported("transformers.trainer", fall_back(TrainerAdapter(context).patch, say))
     when_imported("accelerate.accelerator", fall_back(AccelerateAdapter(context).patch, say))
     for package in ("lightning.pytorch", "pytorch_lightning"):
         when_imported(f"{package}.trainer.trainer", fall_back(LightningAdapter(context).patch, say))
     when_imported("optuna.trial", fall_back(OptunaAdapter(context).patch, say))
     ForeignOptimizers(rank.step_with_scaler).install(say)
+    if settings.is_dry_run:
+        prevent_writes(context)

@@ -149,7 +149,7 @@ class _Training:
         controller = self._controller
         is_divided = controller.wanted_division == EPOCHS and self._context.data.has_divided_loader
         is_shortened = is_divided and controller.recipe.steps > self._trainer.args.num_train_epochs
-        if is_shortened and controller.recipe.checkpoint == "whole" and not controller.recipe.last_step:
+        if is_shortened and controller.recipe.resumes_whole_epochs:
             raise UsageError(
                 f"{self._checkpoint} is from one machine, or from machines that have shared their steps. With divided "
                 "epochs, Trainer would skip epochs after it; add --divide steps"

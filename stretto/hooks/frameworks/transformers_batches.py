@@ -8,6 +8,7 @@ list is planned ahead, and loaded in part. Other micro-batches wait until ``Trai
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final
@@ -93,7 +94,8 @@ class SharedMicroBatches:
             is_lazy = self._deferral.is_lazy
             with self._context.timing(self._deferral):
                 return batches, self._denominator.find(batches, lambda batch: collect([batch])[1], is_lazy=is_lazy)
-        loaded = collect(load_all(batches))
+        with self._context.timing(self._deferral) if self._is_full(batches) else nullcontext():  # (slices)
+            loaded = collect(load_all(batches))
         self._on_loaded(*loaded)
         return loaded
 

@@ -15,7 +15,7 @@ _STEPS: Final = 16
 _LEAST_STEPS: Final = 8
 _OUTLIERS: Final = 3
 """The slowest steps may include an evaluation, a checkpoint or a compilation."""
-_COLD_STEPS: Final = 2
+_FIRST_TIMED: Final = range(2, 8)
 _TIMED_STRIDE: Final = 7
 """Later, the micro-batches of every such step are timed. That waits for the device, which costs a little time."""
 _UNUSUAL: Final = 3
@@ -85,11 +85,13 @@ class MicroBatchTimer:
 
     @property
     def _is_timing(self) -> bool:
-        return self._count >= _COLD_STEPS and (self._count < _STEPS or not self._count % _TIMED_STRIDE)
+        return self._count in _FIRST_TIMED or (self._count > 0 and not self._count % _TIMED_STRIDE)
 
     @contextmanager
     def loading(self) -> Iterator[None]:
         """Inside, the rank loads only its own micro-batches."""
+        if self._is_timing:
+            self._wait_for_device()
         begun = self._clock.now()
         yield
         self._loading += self._clock.now() - begun

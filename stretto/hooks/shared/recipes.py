@@ -49,6 +49,11 @@ class Recipe(Message):
     checkpoint: Literal["", "whole", "divided"] = ""
 
     @property
+    def resumes_whole_epochs(self) -> bool:
+        """Whether shorter epochs would change where the training continues."""
+        return self.checkpoint == "whole" and not self.last_step
+
+    @property
     def shape(self) -> str:
         """Machines can share steps only if this is equal."""
         return f"batch size {self.batch_size or 'unknown'}, accumulation {self.micro_batches}, world size {self.ranks}"

@@ -30,3 +30,12 @@ class SecretFinder:
         with look.open() as file:
             text = file.read(_SEARCHED_BYTES)
         return any(secret in text for secret in self._secrets) or any(form.search(text) for form in _KNOWN_FORMS)
+
+    def hide(self, text: str) -> str:
+        raw = os.fsencode(text)
+        for secret in sorted(self._secrets, key=len, reverse=True):
+            if not secret.startswith(b"--"):  # (an option that follows a flag)
+                raw = raw.replace(secret, b"SECRET")
+        for form in _KNOWN_FORMS:
+            raw = form.sub(b"SECRET", raw)
+        return raw.decode(errors="replace")

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import psutil
 
@@ -27,6 +27,7 @@ from stretto.launch.libraries import with_user_libraries
 
 _STARTUP: Final = Path(__file__).parents[2] / "hooks" / "script" / "startup"
 _KILL_SECONDS: Final = 10.0
+_STDERR: Final = 2
 _CLEARING_OPTIONS: Final = ("-", "-i", "--ignore-environment")
 
 
@@ -111,6 +112,8 @@ def _environment(launch: Launch, settings: Settings, of_user: Mapping[str, str])
     environ[VARIABLE] = encode(settings).decode()
     environ["PYTHONPATH"] = _with_hooks(environ.get("PYTHONPATH"))
     environ.setdefault("PYTHONHASHSEED", str(settings.options.seed))  # (scripts build vocabularies from sets)
+    if settings.is_dry_run:
+        environ["WANDB_MODE"] = "disabled"
     if launch.threads is not None:
         environ["OMP_NUM_THREADS"] = launch.threads
     if launch.gpus:
@@ -134,9 +137,11 @@ class Command:
         """The part of the settings that is unique to this start. The hooks change another part."""
         self._terminated: set[int] | None = None
         """After :meth:`terminate`: the processes that have been asked to end."""
+        # In a dry run, Ctrl-C must not make the script save, and the standard output is for the forecast.
+        options: dict[str, Any] = {"start_new_session": True, "stdout": _STDERR} if settings.is_dry_run else {}
         self._earlier_children = psutil.Process().children()
         try:
-            self._process = subprocess.Popen(_keep_variables(_keep_hooks(words), environ), env=environ)
+            self._process = subprocess.Popen(_keep_variables(_keep_hooks(words), environ), env=environ, **options)
         except OSError as e:
             raise UsageError(f"cannot start {words[0]!r} ({e.strerror}); check the spelling, and PATH") from None
         self._search = EscapeSearch(self._process.pid, _STARTUP)

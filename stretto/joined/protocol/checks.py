@@ -58,10 +58,15 @@ def find_misfit(one: Participant, slots: Collection[Slot], frozen_of_run: bytes)
     return None
 
 
+def count_memory(slots: Collection[Slot]) -> int:
+    """Return the bytes that a machine process needs for these slots."""
+    return count_weights(slots) * _BYTES_PER_WEIGHT
+
+
 def find_lack_of_memory(slots: Collection[Slot], free: int, machines: int) -> str | None:
     """Return a warning if this number of machine processes need more than ``free`` bytes for these slots."""
     weights = count_weights(slots)
-    needed = weights * _BYTES_PER_WEIGHT * machines
+    needed = count_memory(slots) * machines
     if needed <= free:
         return None
     who = f"the {machines} machines of --local need" if machines > 1 else "this machine needs"

@@ -5,6 +5,7 @@ import os
 import re
 import shlex
 import signal
+import sys
 import time
 from dataclasses import replace
 
@@ -12,7 +13,7 @@ import psutil
 import pytest
 from program_inputs import EPOCHS, FIRST_SAMPLE, SAMPLES
 from program_installs import HERE, version
-from program_recipes import has_recipe
+from program_recipes import division, has_recipe
 from program_runs import PATIENCE, Machine, is_acceptable, joining, run_alone, split_epochs, tally, try_joined
 from programs import PROGRAMS
 from support.ssh_hosts import SshHosts, why_unavailable
@@ -52,6 +53,26 @@ def recorded_alone(name):
         return {}
     assert recorded["version"] == version(PROGRAMS[name]), f"record this version: python tests/proofs/joined {name}"
     return recorded["alone"]
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_the_forecast_names_the_division_of_the_recorded_run(name, tmp_path):
+    program = PROGRAMS[name]
+    options, joined = list(json.loads((HERE / "results.json").read_text())[name]["joined"].items())[-1]
+    expected = division(recorded_alone(name), joined)
+    if expected == "epochs":
+        options = ""  # A forecast takes --steps for the length on one machine.
+    machine = Machine(program, tmp_path)
+    code, output = machine.run(
+        f"exec {sys.executable} -m stretto plan {options} --json plan.json -- {program.train}", "plan.log"
+    )
+    print(output)
+    if code:
+        assert joined["verdict"] == "refused" and program.refusal in output
+        return
+    named = json.loads((tmp_path / "plan.json").read_text())["forecasts"][0]["division"]
+    assert {"batches": "steps", "slices": "steps"}.get(named, named) == expected
+    assert not list(tmp_path.glob("out/checkpoint-*"))
 
 
 @pytest.mark.parametrize("name", PROGRAMS)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from stretto.joined.protocol.divisions.balancing import find_workloads as find_workloads
 from stretto.joined.protocol.divisions.choosing import settle_division as settle_division
 from stretto.joined.protocol.divisions.divided_epochs import DividedEpochs
 from stretto.joined.protocol.divisions.interface import Division as Division

@@ -9,7 +9,8 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from stretto.hooks.shared.assignments import fit
+from stretto.hooks.shared.assignments import Assignment, assign_step, fit
+from stretto.hooks.shared.recipes import SLICES, Recipe
 from stretto.joined.protocol.status import Participant
 
 # Other fractions must make a step this many times as fast, and this much shorter. Smaller gains may be noise.
@@ -86,6 +87,17 @@ class Balancer:
         if self.is_synchronous and len(chosen) <= self.micro_batches and len(set(sizes.values())) > 1:
             sizes = _count_out(self.micro_batches, sizes)
         return fit([sizes.get(machine, 0.0) for machine in range(self.machines)], self.micro_batches, self.slices)
+
+
+def find_workloads(recipe: Recipe, division: str, machines: int) -> tuple[float, float]:
+    """Return the largest fraction that one of these equal machines has on average, and in a single step."""
+    count = recipe.micro_batches
+    slices = recipe.slices if division == SLICES else 1
+    balancer = Balancer(micro_batches=count, slices=slices, machines=machines)
+    assignment = Assignment(0, balancer.by_shares(dict.fromkeys(range(machines), 1.0)))
+    parts = (assign_step(assignment, machine, 0, count, count) for machine in range(machines))
+    samples = max(len(part.micro_batches) * len(part.slice(slices, slices, 0)) for part in parts)
+    return max(assignment.fractions), samples / (count * slices)
 
 
 def _count_out(micro_batches: int, speeds: Mapping[int, float]) -> dict[int, float]:

@@ -133,6 +133,12 @@ def can_equalize(slots: Iterable[Slot], statuses: Sequence[Status], step_seconds
     return matrix_elements * _EQUALIZING_SECONDS / cores <= max(1, _EQUALIZING_STEPS * step_seconds)
 
 
+def guess_computing(slots: Sequence[Slot], step_seconds: float) -> float:
+    """Return the seconds that one core computes for an exchange of all weights."""
+    equalizes = can_equalize(slots, [Status(label=0, machine=0, state="waiting", cores=1)], step_seconds)
+    return count_weights(slots) * (_SECONDS_PER_WEIGHT - (0.0 if equalizes else _EQUALIZING_SECONDS))
+
+
 def can_copy_optimizer_state(statuses: Sequence[Status]) -> bool:
     """Return whether that is quick enough. With local steps, a script that has caught up can do without it."""
     return _STATE_EXCHANGES * max(status.exchange_seconds for status in statuses) <= _STATE_SECONDS

@@ -32,6 +32,10 @@ _FIXED_SECONDS: Final = 0.003
 _FIRST_SECONDS: Final = 0.1
 _FIRST_SECONDS_ON_FAST_LINK: Final = 1.0
 _FAST_RATE: Final = 50e6
+CODEC_RATE: Final = 150e6
+"""The bytes of 4-bit tiles that a slow processor encodes, sums and decodes in a second. A probe has none."""
+_MAX_ROUNDINGS: Final = 3
+"""A plain loop that accumulates rounds its sum again after each backward pass. With more passes, it needs 8 bits."""
 
 
 @dataclass(frozen=True)
@@ -54,6 +58,10 @@ class AllReduceCosts:
         waited = max(1e-6, seconds - fixed)
         return cls(sizes, fixed, max(1, nbytes) / min(waited + hidden, waited * BUCKETS), hidden)
 
+    @classmethod
+    def on_link(cls, sizes: Mapping[int, int], rate: float, delay: float, hidden: float = 0.0) -> AllReduceCosts:
+        return cls(sizes, _DELAYS * delay + _FIXED_SECONDS, rate, hidden)
+
     def seconds(self, bits: int) -> float:
         sending = self.sizes[bits] / self.rate
         return self.fixed + max(sending - self.hidden, sending / BUCKETS)
@@ -66,6 +74,16 @@ class AllReduceCosts:
 def count_bytes(offer: Gradients) -> dict[int, int]:
     all_tiles = [tiles for own in offer.tiles for bucket in own for tiles in bucket]
     return {bits: Precision(bits, offer.is_double).count_bytes(*all_tiles) for bits in _TOLERATED}
+
+
+def least_bits(turns: int) -> int:
+    """``turns``: the all-reduces of a step."""
+    return 8 if turns > _MAX_ROUNDINGS else LEAST_BITS
+
+
+def limit_rounding(sizes: Mapping[int, int], turns: int) -> dict[int, int]:
+    """Return sizes by which fewer bits than are allowed save nothing."""
+    return {**sizes, LEAST_BITS: sizes[least_bits(turns)]}
 
 
 def choose(costs: AllReduceCosts, computing: float, margin: float = 1.0) -> int:

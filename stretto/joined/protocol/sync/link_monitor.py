@@ -29,10 +29,6 @@ _PROBE_DELAYS: Final = 10
 _TILE_NUMEL: Final = 64
 _PROBING: Final = 0.01
 """The part of the time of local steps that probes may take."""
-_CODEC_RATE: Final = 150e6
-"""The bytes of 4-bit tiles that a slow processor encodes, sums and decodes in a second. A probe has none."""
-_MAX_ROUNDINGS: Final = 3
-"""A plain loop that accumulates rounds its sum again after each backward pass. With more passes, it needs 8 bits."""
 _HOPELESS_SECONDS: Final = 10.0
 """A longer all-reduce is not tried if even the first step, which is the slowest, is too short for it."""
 
@@ -73,13 +69,12 @@ class LinkMonitor:
         timing = Timing(last.waited + state.delay, {machine: x.seconds for machine, x in offers.items()}, last.hidden)
         state = apply(state, events.AllReduceTimed(timing))
         own = state.all_reduce
-        least = 8 if own.turns > _MAX_ROUNDINGS else LEAST_BITS
-        sizes = own.sizes | {LEAST_BITS: own.sizes[least]}
+        sizes = choosing.limit_rounding(own.sizes, own.turns)
         costs, computing = choosing.estimate(own.timings[-choosing.FEW_TIMINGS :], own.bits, sizes, state.delay)
         bits = self._weights.config.options.gradient_bits or choosing.review(own.timings, own.bits, sizes, state.delay)
         if bits == LOCAL_STEPS:
             return apply(state, _choose(own.bits, costs), _blame_link(costs, computing))
-        return apply(state, _choose(max(bits, least), costs))
+        return apply(state, _choose(max(bits, choosing.least_bits(own.turns)), costs))
 
     def look_for_recovery(self, state: RunState, participants: Sequence[Participant]) -> RunState:
         """Before a round of local steps, probe the link if that is due."""
@@ -92,7 +87,7 @@ class LinkMonitor:
             return state
         costs, seconds = self._probe(own.sizes, state.delay)
         computing = max(1e-6, *(one.report.step_seconds for one in active)) / own.turns
-        if choosing.can_return(replace(costs, rate=1 / (1 / costs.rate + 1 / _CODEC_RATE)), computing):
+        if choosing.can_return(replace(costs, rate=1 / (1 / costs.rate + 1 / choosing.CODEC_RATE)), computing):
             return apply(state, events.LinkRecovered(), _choose(choosing.choose_first(costs), costs))
         pause = min(64 * MIN_INTERVAL, max(MIN_INTERVAL, round(seconds / _PROBING / computing / own.turns)))
         return apply(state, events.ProbePostponed(step + pause))

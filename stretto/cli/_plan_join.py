@@ -1,0 +1,88 @@
+"""``stretto plan -- COMMAND``: forecasts what ``stretto join`` would gain for an unchanged training."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import signal
+import sys
+from collections import defaultdict
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any, Final
+
+import click
+from msgspec.structs import replace
+
+from stretto.cli import _networks, _options, _output
+from stretto.cli._runs_on_hosts import say
+from stretto.cli.join import _make_launch, join
+from stretto.core.quantities import parse_link
+from stretto.errors import UsageError
+from stretto.joined.backup.secret_files import SecretFinder
+from stretto.joined.forecast import text
+from stretto.joined.forecast.advice import recommend
+from stretto.joined.forecast.dry_run import profile_command
+from stretto.joined.forecast.estimates import AssumedLink, estimate
+from stretto.joined.forecast.profile import ScriptProfile
+from stretto.joined.launch import Launch
+from stretto.launch.process_groups import adopt_orphans
+
+_MACHINES: Final = (2, 4, 8)
+_USUAL_LINKS: Final = ("100mbit,20ms", "1gbit,2ms", "10gbit,200us")
+_OPTIONS_OF_RUN: Final = ("divide", "strategy", "data", "trust_data", "steps", "lr_factor", "divide_schedule")
+_SHARED_OPTIONS: Final = [option for option in join.params if option.name in _OPTIONS_OF_RUN]
+
+
+@click.command("plan", params=[*_SHARED_OPTIONS])
+@click.option("--network", metavar="LINK", help="The rate and the one-way delay, such as 100mbit,20ms.")
+@_options.json
+@click.argument("command", nargs=-1)
+def plan_join(command: tuple[str, ...], network: str | None, json: str | None, **given: Any) -> None:
+    """Forecast what stretto join would gain for COMMAND."""
+    _output.check_json(json)
+    links = [*map(_read_link, _USUAL_LINKS if network is None else [network])]
+    launch = _make_launch(command, defaultdict(lambda: None, given))
+    if launch.options.strategy is not None and launch.options.gradient_bits is None:
+        raise UsageError(f"--strategy {given['strategy']}: a forecast knows only the default and allreduce")
+    if launch.options.data == "own":
+        raise UsageError("--data own: a forecast cannot know what each machine would get; plan with all data instead")
+    profile = _profile(replace(launch, threads=os.environ.get("OMP_NUM_THREADS")))
+    rows = [estimate(profile, machines, link) for link in links for machines in _MACHINES]
+    usual = links[len(links) // 2]
+    advice = recommend(profile, [row for row in rows if row.network == usual.name], usual)
+    line = _spell_command(advice.hosts, given, command) if advice.machines else None
+    caveats = list(text.list_caveats(profile, rows))
+    lines = [text.describe_script(profile), "", *text.make_table(rows), "", *caveats, "", advice.text]
+    _output.console(json).print("\n".join([*lines, line] if line else lines))
+    result = {"step": profile.step_seconds or None, "steps": profile.steps, "is_length_known": profile.steps_left > 0}
+    _output.write_json(json, result | {"forecasts": rows, "caveats": caveats, "advice": advice.text, "command": line})
+
+
+def _read_link(name: str) -> AssumedLink:
+    is_file = Path(name).is_file()
+    quality = None if is_file else parse_link(**{"delay": _networks.File().delay} | _networks.link_of(name))
+    if quality is None or quality.loss or not quality.rate:
+        raise UsageError(f"--network {name}: for a command, give only a rate and a delay, such as 100mbit,20ms")
+    return AssumedLink(name, quality.rate, quality.delay or 0.0)
+
+
+def _profile(launch: Launch) -> ScriptProfile:
+    say("the command runs for a few steps, and is then killed. Its own code may write files until then")
+    with ExitStack() as restore:
+        adopt_orphans(True)
+        restore.callback(adopt_orphans, False)
+        restore.callback(click.echo, err=True)  # (ends the line of a progress bar)
+        for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
+            if signal.getsignal(number) is not signal.SIG_IGN:
+                restore.callback(signal.signal, number, signal.signal(number, lambda got, _: sys.exit(128 + got)))
+        return profile_command(launch)
+
+
+def _spell_command(hosts: str, given: dict[str, Any], command: tuple[str, ...]) -> str:
+    words = ["stretto", "join", "--hosts", hosts]
+    for option in _SHARED_OPTIONS:
+        if value := given[option.name or ""]:
+            words += [option.opts[0]] if value is True else [option.opts[0], str(value)]
+    shown = tuple(map(SecretFinder((), os.environ, command).hide, command))
+    return shlex.join([*words, "--", *shown]) + "  # fill in SECRET" * (shown != command)

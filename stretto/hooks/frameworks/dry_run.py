@@ -1,0 +1,122 @@
+"""Keeps a script from saving, tracking and uploading while ``stretto plan`` times a few steps.
+
+A framework's own writers do nothing. A save by the script ends the dry run, since its next lines may delete an older
+checkpoint. The script is no leader, which silences the other trackers of ``Trainer`` and Lightning.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+import torch
+from torch.utils.data import get_worker_info
+
+from ..shared.import_watch import when_imported
+from .context import AdapterContext
+from .patching import replace, skip
+
+_NEVER: Final = dict.fromkeys(("save_steps", "eval_steps"), 10**12)
+_LIGHTNING: Final = ("lightning.pytorch", "pytorch_lightning")
+_LIGHTNING_WRITERS: Final = {
+    "trainer.trainer:Trainer": "save_checkpoint",
+    "callbacks.model_checkpoint:ModelCheckpoint": (
+        "on_train_batch_end on_train_epoch_end on_validation_end on_exception on_train_end"
+    ),
+    "cli:SaveConfigCallback": "setup",
+}
+_FILE_LOGGERS: Final = ("loggers.csv_logs:CSVLogger", "loggers.tensorboard:TensorBoardLogger")
+_SAVES: Final = {
+    "accelerate.accelerator:Accelerator": "save_state save_model",
+    "peft.peft_model:PeftModel": "save_pretrained",
+    "safetensors.torch": "save_file",
+    "transformers.modeling_utils:PreTrainedModel": "save_pretrained",
+    "transformers.trainer:Trainer": "save_model save_state",
+}
+
+
+class _Silent:
+    """Stands for any tracker."""
+
+    def __getattr__(self, name: str) -> _Silent:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        return self
+
+    def __call__(self, *_: object, **__: object) -> _Silent:
+        return self
+
+
+def prevent_writes(context: AdapterContext) -> None:
+    replace(torch, "save", partial(_save_object, context))
+    for path, names in _SAVES.items():
+        _replace_all(path, names, partial(_save, context))
+    _replace_all("transformers.trainer:Trainer", "init_hf_repo", skip)
+    _replace_all("transformers.trainer:Trainer", "_load_callback_state", _postpone_saves)
+    _replace_all("transformers.trainer:Trainer", "train", _train)
+    _replace_all("accelerate.accelerator:Accelerator", "init_trackers", _start_no_trackers)
+    _replace_all("accelerate.accelerator:Accelerator", "get_tracker", _Silent())
+    for package in _LIGHTNING:
+        for path, names in _LIGHTNING_WRITERS.items():
+            _replace_all(f"{package}.{path}", names, skip)
+        for path in _FILE_LOGGERS:
+            _replace_all(f"{package}.{path}", "log_hyperparams log_metrics log_graph save finalize", skip)
+            _when_defined(f"{package}.{path}", lambda kind: setattr(kind, "experiment", _Silent()))
+
+
+def _when_defined(path: str, patch: Callable[[Any], None]) -> None:
+    """``path`` names a module, or a class after a colon."""
+    name, _, kind = path.partition(":")
+
+    def on_import(module: Any) -> None:
+        if (owner := getattr(module, kind, None) if kind else module) is not None:
+            patch(owner)
+
+    when_imported(name, on_import)
+
+
+def _replace_all(path: str, names: str, replacement: Callable[..., Any]) -> None:
+    def patch(owner: Any) -> None:
+        for name in filter(partial(hasattr, owner), names.split()):
+            replace(owner, name, replacement)
+
+    _when_defined(path, patch)
+
+
+def _save_object(context: AdapterContext, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """PyTorch also pickles into memory with this function."""
+    if isinstance(args[1] if len(args) > 1 else kwargs.get("f"), (str, os.PathLike)):
+        return _save(context, original, *args, **kwargs)
+    return original(*args, **kwargs)
+
+
+def _save(context: AdapterContext, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """The set-up and the workers may fill caches. Many loops save after their step 0, where nothing is timed yet."""
+    if not context.controller.global_step or get_worker_info() is not None:
+        return original(*args, **kwargs)
+    if context.controller.has_synced:
+        context.rank.try_before_save()
+    context.say_once(f"{original.__qualname__}() writes nothing under stretto plan")
+    return None
+
+
+def _train(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """A save or an evaluation would end the dry run early. Callbacks insist on the strategies, so those stay."""
+    vars(trainer.args).update(_NEVER, eval_on_start=False)
+    vars(trainer)["_save_checkpoint"] = skip  # (a subclass may have its own)
+    return original(trainer, *args, **kwargs)
+
+
+def _postpone_saves(original: Callable[[Any], None], trainer: Any) -> None:
+    """A checkpoint brings its own intervals."""
+    original(trainer)
+    vars(trainer.state).update(_NEVER)
+
+
+def _start_no_trackers(_: object, accelerator: Any, /, *__: object, **___: object) -> None:
+    accelerator.trackers = [_Silent() for _ in accelerator.log_with]
+    if "wandb" in sys.modules:  # (the script may call wandb.log() itself)
+        sys.modules["wandb"].init(mode="disabled")

@@ -1,0 +1,1 @@
+"""What more machines would gain: times a few steps of a command, and asks the protocol what it would choose."""

@@ -1,0 +1,223 @@
+"""Computes the times that a run would measure, and lets the protocol choose by them. It has no rules of its own."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from statistics import NormalDist
+from typing import Final, Literal, NamedTuple, TypeAlias
+
+from msgspec import Struct
+
+from stretto.hooks.shared.recipes import EPOCHS, SLICES
+from stretto.hooks.shared.tiles import BUCKETS, EXACT
+from stretto.joined.forecast.profile import GradientProfile, ScriptProfile
+from stretto.joined.protocol.checks import count_memory
+from stretto.joined.protocol.divisions import find_workloads, settle_division
+from stretto.joined.protocol.events import KEPT_TIMINGS
+from stretto.joined.protocol.layout import count_weights
+from stretto.joined.protocol.run_state import MIN_INTERVAL, RunConfig, RunState
+from stretto.joined.protocol.sharing import Timing
+from stretto.joined.protocol.status import Participant
+from stretto.joined.protocol.sync import cadence, choosing
+from stretto.joined.protocol.sync.choosing import LEAST_BITS, LOCAL_STEPS, AllReduceCosts
+
+_Model: TypeAlias = Literal["same", "rounded", "may differ", "differs"]
+NOTHING: Final = "nothing"
+"""Stands for the division if each machine makes all steps on batches of its own."""
+REFUSED: Final = "refused"
+_PAYLOAD: Final = 0.9
+"""The part of a link's rate that headers and acknowledgments leave."""
+_MAX_RATE: Final = 400e6
+"""The bytes that one core encrypts, sends and sums in a second."""
+_UPDATE_BYTES: Final = 0.53
+"""For each weight, in an exchange of local steps."""
+_COPY_SECONDS: Final = 2.5e-9
+"""For each weight, to write it and to read it back."""
+_USUAL_LENGTH: Final = 2000
+"""Intervals may grow with the steps of a training. One of unknown length is taken to have so many."""
+_PROCESS_BYTES: Final = 300_000_000
+# The probe of the link and the first round, in seconds and in delays
+_START_SECONDS: Final = 2.0
+_START_DELAYS: Final = 100
+
+
+class AssumedLink(NamedTuple):
+    """Each machine sends ``rate`` bytes in a second, which arrive after ``delay`` seconds."""
+
+    name: str
+    rate: float
+    delay: float
+
+
+class RunEstimate(Struct, frozen=True, kw_only=True):
+    """One row of the forecast. Its numbers are None if no step was timed, or the run would be refused.
+
+    Attributes:
+        bits: of the gradients; None with local steps.
+        interval: the steps between two exchanges.
+        model: beside that of the script alone.
+        is_upper_bound: whether the speedup assumes that a smaller batch is quicker in proportion.
+        traffic: the bytes that all machines send.
+        memory: the bytes of RAM that Stretto adds on each.
+    """
+
+    network: str
+    machines: int
+    division: str
+    bits: int | None = None
+    interval: int | None = None
+    model: _Model | None = None
+    speedup: float | None = None
+    is_upper_bound: bool = False
+    seconds: float | None = None
+    traffic: int | None = None
+    memory: int | None = None
+
+
+class _Outcome(NamedTuple):
+    """``nbytes`` is the size of all that the machines sum."""
+
+    bits: int | None
+    interval: int
+    seconds: float
+    nbytes: float
+
+
+def estimate(profile: ScriptProfile, machines: int, link: AssumedLink) -> RunEstimate:
+    run = _AssumedRun(profile, machines, link)
+    division = run.name_division()
+    if division == REFUSED or not profile.step_seconds:
+        return RunEstimate(network=link.name, machines=machines, division=division)
+    outcome = run.train()
+    return RunEstimate(
+        network=link.name,
+        machines=machines,
+        division=division,
+        bits=outcome.bits,
+        interval=outcome.interval,
+        model=_judge_model(profile, division, outcome.bits),
+        speedup=profile.steps * profile.step_seconds / outcome.seconds,
+        is_upper_bound=division == SLICES or profile.last.data.recipe.generates,
+        seconds=outcome.seconds,
+        traffic=round(2 * (machines - 1) * outcome.nbytes),
+        memory=_PROCESS_BYTES + count_memory(profile.slots),
+    )
+
+
+def _judge_model(profile: ScriptProfile, division: str, bits: int | None) -> _Model:
+    if bits is None or profile.last.deviation:
+        return "differs"
+    if dataclasses.replace(profile.last.data, division=division).slices_unknown_loss:
+        return "may differ"
+    return "same" if bits == EXACT else "rounded"
+
+
+class _AssumedRun:
+    """Equal machines that reach each other, and do not fail."""
+
+    def __init__(self, profile: ScriptProfile, machines: int, link: AssumedLink) -> None:
+        self._profile = profile
+        self._machines = machines
+        self._delay = link.delay
+        # Each machine sends each part of a sum to its owner, and its own part to all others.
+        self._rate = min(_MAX_RATE, _PAYLOAD * link.rate) * machines / (2 * (machines - 1))
+        fixed = EPOCHS if profile.first.data.division == EPOCHS else ""
+        config = RunConfig(options=profile.options, machines=machines, division=fixed)
+        self._division = settle_division(config, [Participant(0, profile.first_step, profile.first)]).division
+        self._round_delays = cadence.delays_of_round(RunState(delay=link.delay))
+
+    def name_division(self) -> str:
+        if self._division != EPOCHS:
+            return self._division
+        recipe = self._profile.last.data.recipe
+        if recipe.generates or (recipe.resumes_whole_epochs and self._shortening > 1):
+            return REFUSED
+        return NOTHING if self._shortening == 1 else EPOCHS
+
+    @property
+    def _shortening(self) -> float:
+        """How many times fewer steps a script makes."""
+        data = self._profile.last.data
+        has_loader = data.is_divided or data.division != EPOCHS
+        if self._division != EPOCHS or self._profile.last_step or not has_loader:
+            return 1
+        steps = min(self._profile.steps_per_epoch, data.max_shortening or math.inf)
+        return steps / math.ceil(steps / self._machines) if steps else self._machines
+
+    def _compute_step(self, *, is_synchronous: bool) -> float:
+        """Return the seconds of the slowest machine."""
+        if self._division == EPOCHS:
+            return self._profile.step_seconds
+        parts = self._profile.parts
+        recipe = self._profile.last.data.recipe
+        on_average, at_most = find_workloads(recipe, self._division, self._machines)
+        if not is_synchronous:
+            return parts.repeated + on_average * parts.divided
+        # Blom's approximation of the largest of several normal values
+        largest = NormalDist().inv_cdf((self._machines - 0.375) / (self._machines + 0.25))
+        batches = at_most * recipe.micro_batches
+        return parts.repeated + at_most * parts.divided + largest * parts.spread * min(batches, math.sqrt(batches))
+
+    def train(self) -> _Outcome:
+        profile = self._profile
+        outcome = None
+        if self._division != EPOCHS and profile.gradients is not None and not profile.last.hides_gradients:
+            outcome = self._all_reduce(profile.gradients)
+        outcome = outcome or self._make_local_steps()
+        start = _START_SECONDS + _START_DELAYS * self._delay if profile.steps_left else 0.0
+        return outcome._replace(seconds=outcome.seconds + start)
+
+    def _all_reduce(self, gradients: GradientProfile) -> _Outcome | None:
+        """Return None if the run would change to local steps."""
+        gradients = dataclasses.replace(gradients, sizes=choosing.limit_rounding(gradients.sizes, gradients.turns))
+        computing = self._compute_step(is_synchronous=True) / gradients.turns
+        bits = self._profile.options.gradient_bits or self._choose_bits(gradients, computing)
+        if bits == LOCAL_STEPS:
+            return None
+        bits = max(bits, choosing.least_bits(gradients.turns))
+        step = gradients.turns * (computing + self._time_all_reduce(gradients, bits))
+        step += self._round_delays / MIN_INTERVAL
+        steps = self._profile.steps
+        return _Outcome(bits, 1, steps * step, steps * gradients.turns * gradients.sizes[bits])
+
+    def _choose_bits(self, gradients: GradientProfile, computing: float) -> int:
+        bits = choosing.choose_first(AllReduceCosts.on_link(gradients.sizes, self._rate, self._delay))
+        tried = {LOCAL_STEPS}
+        while bits not in tried:
+            tried.add(bits)
+            timing = Timing(self._time_all_reduce(gradients, bits), {0: computing}, self._hide(gradients))
+            bits = choosing.review([timing] * KEPT_TIMINGS, bits, gradients.sizes, self._delay)
+        return bits
+
+    def _hide(self, gradients: GradientProfile) -> float:
+        """The backward pass of a slice is shorter."""
+        return gradients.hidden * min(1.0, self._profile.last.data.recipe.micro_batches / self._machines)
+
+    def _time_all_reduce(self, gradients: GradientProfile, bits: int) -> float:
+        """The device encodes, the link sends and the owners sum side by side, so the slowest of them counts."""
+        rate = min(self._rate, gradients.sizes[bits] / max(1e-6, gradients.encoding))
+        if bits != EXACT:
+            rate = min(rate, choosing.CODEC_RATE * bits / LEAST_BITS)
+        costs = AllReduceCosts.on_link(gradients.sizes, rate, self._delay, self._hide(gradients))
+        return gradients.encoding / BUCKETS + costs.seconds(bits) + gradients.decoding
+
+    def _make_local_steps(self) -> _Outcome:
+        profile = self._profile
+        weights = count_weights(profile.slots)
+        nbytes = weights * _UPDATE_BYTES
+        step = self._compute_step(is_synchronous=False) + profile.last.overhead.step
+        costs = cadence.Costs(
+            step=step,
+            exchange=nbytes / self._rate + cadence.guess_computing(profile.slots, step),
+            delays=self._round_delays,
+            sync_point=profile.last.overhead.sync_point,
+            copies=weights * _COPY_SECONDS,
+        )
+        steps = profile.steps / self._shortening
+        allows_short = self._division != EPOCHS and not profile.last.ignores_factor
+        length = steps if profile.steps_left else max(steps, _USUAL_LENGTH)
+        chosen = cadence.choose(costs, steps=round(length / 2), allows_short=allows_short)
+        full_syncs = math.ceil(profile.steps / (profile.steps_per_epoch or profile.steps))
+        seconds = steps * costs.of_step(chosen) + full_syncs * costs.of_round(1)
+        return _Outcome(None, chosen.interval, seconds, (steps / chosen.interval + full_syncs) * nbytes)

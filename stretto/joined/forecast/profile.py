@@ -1,0 +1,82 @@
+"""What a dry run has measured."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from stretto.hooks.messages import StepParts
+from stretto.hooks.settings import Options
+from stretto.hooks.shared.recipes import EPOCHS
+from stretto.joined.protocol.layout import Slot
+from stretto.joined.protocol.status import Report
+
+DRY_RUN_MACHINES: Final = 2
+"""The script takes itself for one of so many. If they would divide its epochs, so would more machines."""
+_UNKNOWN_LENGTH: Final = 1000
+
+
+@dataclass(frozen=True, kw_only=True)
+class GradientProfile:
+    """One all-reduce, of which a step has ``turns``.
+
+    Attributes:
+        sizes: its bytes, by bits.
+        encoding, decoding: the seconds of the script's device.
+        hidden: the seconds of the backward pass in which buckets can travel.
+    """
+
+    sizes: dict[int, int]
+    turns: int
+    encoding: float
+    decoding: float
+    hidden: float
+
+
+@dataclass(frozen=True, kw_only=True)
+class ScriptProfile:
+    """A script on one machine.
+
+    Attributes:
+        first, last: what it has reported at these sync points.
+        first_step: the steps of the checkpoint that it has resumed.
+        step_seconds: the mean of the timed steps, without Stretto; 0 if there were none.
+        is_warm: whether those were enough, and followed the warm-up.
+        gradients: None if it has offered none.
+    """
+
+    options: Options
+    first: Report
+    last: Report
+    slots: tuple[Slot, ...]
+    first_step: int
+    step_seconds: float
+    is_warm: bool
+    gradients: GradientProfile | None
+
+    @property
+    def parts(self) -> StepParts:
+        """A loop without micro-batches counts as divided altogether."""
+        measured = self.last.parts or StepParts(0.0, 0.0)
+        repeated = min(self.step_seconds, measured.repeated)
+        return StepParts(self.step_seconds - repeated, repeated, measured.spread)
+
+    @property
+    def last_step(self) -> int | None:
+        """None unless the training is known to end by steps."""
+        return self.options.last_step or self.last.data.recipe.last_step
+
+    @property
+    def steps_per_epoch(self) -> int:
+        data = self.last.data
+        return data.steps_per_epoch * (DRY_RUN_MACHINES if data.division == EPOCHS and data.is_divided else 1)
+
+    @property
+    def steps_left(self) -> int:
+        """0 if the length of the training is not known."""
+        return max(0, (self.last_step or self.last.data.recipe.steps) - self.first_step)
+
+    @property
+    def steps(self) -> int:
+        """Those that the times of a forecast are for."""
+        return self.steps_left or self.steps_per_epoch or _UNKNOWN_LENGTH

@@ -1,0 +1,77 @@
+"""Words a forecast."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import groupby
+from typing import Final
+
+from stretto.hooks.shared.recipes import EPOCHS
+from stretto.joined.forecast.estimates import REFUSED, RunEstimate
+from stretto.joined.forecast.profile import ScriptProfile
+from stretto.joined.protocol.layout import count_weights
+from stretto.joined.protocol.reporting.reasons import explain
+from stretto.monitoring.overview import format_bytes
+from stretto.monitoring.snapshot import format_duration
+
+_HEADERS: Final = ("machines", "divide", "exchange", "model", "speedup", "time", "traffic", "RAM")
+_TEXT_COLUMNS: Final = range(1, 4)
+
+
+def describe_script(profile: ScriptProfile) -> str:
+    text = f"The script trains {count_weights(profile.slots):,} weights."
+    if not profile.step_seconds:
+        return text
+    span = f"{profile.steps:,} steps take"
+    if profile.steps_left:
+        span = f"its {'remaining ' * bool(profile.first_step)}{span}"
+    elif profile.steps_per_epoch:
+        span = "an epoch takes"
+    alone = format_duration(profile.steps * profile.step_seconds)
+    return f"{text} A step takes {profile.step_seconds:.3g} s, so {span} {alone} alone."
+
+
+def make_table(rows: Sequence[RunEstimate]) -> Iterator[str]:
+    widths = [max(map(len, column)) for column in zip(_HEADERS, *map(_list_cells, rows), strict=True)]
+
+    def align(cells: Sequence[str]) -> str:
+        padded = (x.ljust(widths[i]) if i in _TEXT_COLUMNS else x.rjust(widths[i]) for i, x in enumerate(cells))
+        return "  ".join(padded).rstrip()
+
+    yield align(_HEADERS)
+    for network, alike in groupby(rows, lambda row: row.network):
+        yield f"{network}:"
+        yield from (align(_list_cells(row)) for row in alike)
+
+
+def _list_cells(row: RunEstimate) -> tuple[str, ...]:
+    if row.seconds is None:
+        return str(row.machines), row.division, *[""] * (len(_HEADERS) - 2)
+    return (
+        str(row.machines),
+        row.division,
+        f"{row.bits}-bit all-reduce" if row.bits else f"{row.interval} local steps",
+        row.model or "",
+        f"{'< ' * row.is_upper_bound}{row.speedup:.1f}",
+        format_duration(row.seconds),
+        format_bytes(row.traffic or 0),
+        f"+{(row.memory or 0) / 1e9:.1f} GB",
+    )
+
+
+def list_caveats(profile: ScriptProfile, rows: Sequence[RunEstimate]) -> Iterator[str]:
+    yield "Not measured: the script's start, evaluation and saving. Machines are like this one, and reach each other."
+    divisions = {row.division for row in rows}
+    recipe = profile.last.data.recipe
+    if any(row.is_upper_bound for row in rows):
+        yield "Not measured, where the speedup has <: a smaller batch. On a GPU, it may take almost as long."
+    if EPOCHS in divisions and not recipe.steps:
+        yield "Divided epochs gain only if the script ends by epochs. If it ends after N steps, add --steps N."
+    if REFUSED in divisions and not recipe.generates:
+        yield "Divided epochs cannot resume this checkpoint. For more machines, add --divide steps."
+    elif REFUSED in divisions:
+        yield f"A step has prompts for only {recipe.micro_batches} machines. For more, accumulate more."
+    if profile.last.deviation:
+        yield f"The model differs even with an all-reduce, since {explain(profile.last.deviation)}."
+    if profile.step_seconds and not profile.is_warm:
+        yield "The times are rough: the script came to a save or to the end of an epoch before it was warm."

@@ -1,0 +1,117 @@
+"""Trainings that save and track as often as they can: ``python planned_scripts.py NAME``."""
+
+import os
+import signal
+import sys
+from pathlib import Path
+
+import torch
+from torch.utils.data import DataLoader
+
+
+class Model(torch.nn.Linear):
+    def forward(self, x):
+        return {"loss": super().forward(x).square().mean()}
+
+
+def samples(count=2000):
+    return [{"x": x} for x in torch.randn(count, 4)]
+
+
+def trainer():
+    from transformers import Trainer, TrainingArguments
+
+    arguments = TrainingArguments(
+        "out",
+        gradient_accumulation_steps=4,
+        max_steps=2000,
+        save_steps=1,
+        logging_steps=1,
+        report_to="tensorboard",
+        use_cpu=True,
+    )
+    Trainer(Model(4, 4), arguments, train_dataset=samples()).train()
+
+
+def lightning():
+    import lightning.pytorch as pl
+
+    class Module(pl.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.model = Model(4, 4)
+
+        def training_step(self, batch):
+            self.log("loss", loss := self.model(**batch)["loss"])
+            return loss
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters())
+
+    saver = pl.callbacks.ModelCheckpoint("out", every_n_train_steps=1, save_last=True)
+    fitting = pl.Trainer(max_steps=2000, accumulate_grad_batches=4, callbacks=[saver], log_every_n_steps=1)
+    fitting.fit(Module(), DataLoader(samples()))
+
+
+def accelerate():
+    from accelerate import Accelerator
+
+    accelerator = Accelerator(gradient_accumulation_steps=4, log_with="tensorboard", project_dir="out")
+    accelerator.init_trackers("run")
+    model = Model(4, 4)
+    model, optimizer, loader = accelerator.prepare(model, torch.optim.SGD(model.parameters()), DataLoader(samples()))
+    for _ in range(2):
+        for batch in loader:
+            with accelerator.accumulate(model):
+                accelerator.backward(model(**batch)["loss"])
+                optimizer.step()
+                optimizer.zero_grad()
+            if accelerator.sync_gradients:
+                accelerator.log({"loss": 1.0})
+                accelerator.save_state("out")
+
+
+def plain(interrupts=False):
+    model = Model(4, 4)
+    optimizer = torch.optim.SGD(model.parameters())
+    try:
+        for batch in DataLoader(samples(48), 2, num_workers=1):
+            model(**batch)["loss"].backward()
+            optimizer.step()
+            if interrupts:
+                os.kill(os.getppid(), signal.SIGTERM)
+                signal.pause()
+    finally:
+        Path("model.pt").write_text("barely trained")
+
+
+def rotating():
+    model = Model(4, 4)
+    optimizer = torch.optim.SGD(model.parameters())
+    for step, batch in enumerate(samples()):
+        model(**batch)["loss"].backward()
+        optimizer.step()
+        if step % 10 == 0:
+            torch.save(model.state_dict(), f"{step}.pt")
+            Path(f"{step - 10}.pt").unlink(missing_ok=True)
+
+
+def interrupted():
+    plain(interrupts=True)
+
+
+def failing():
+    sys.exit(3)
+
+
+def idle():
+    pass
+
+
+if __name__ == "__main__":
+    if "FORKED" in os.environ:
+        from stretto.hooks.install import install
+
+        install()
+    print("the script's own output", flush=True)
+    globals()[sys.argv[1]]()

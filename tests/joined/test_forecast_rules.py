@@ -1,0 +1,126 @@
+"""From a script's times, a forecast names what a run would choose, and ends with one piece of advice."""
+
+import pytest
+
+from stretto.hooks.data_messages import DataState, Reading
+from stretto.hooks.messages import StepParts
+from stretto.hooks.settings import Options
+from stretto.hooks.shared.recipes import Recipe, choose
+from stretto.joined.forecast.advice import recommend
+from stretto.joined.forecast.estimates import AssumedLink, estimate
+from stretto.joined.forecast.profile import GradientProfile, ScriptProfile
+from stretto.joined.forecast.text import list_caveats, make_table
+from stretto.joined.protocol.layout import Slot
+from stretto.joined.protocol.status import Report
+from stretto.joined.protocol.sync import choosing
+
+SLOW = AssumedLink("slow", 12.5e6, 0.02)
+GIGABIT = AssumedLink("gigabit", 125e6, 0.002)
+PLAIN = {"framework": "", "micro_batches": 1, "steps": 0}
+
+
+def profile(millions=1, seconds=8.0, repeated=0.0, spread=0.0, turns=1, has_loader=True, options=None, **recipe):
+    options = Options(**{"divide": "auto"} | (options or {}))
+    recipe = Recipe(**{"framework": "Trainer", "micro_batches": 8, "batch_size": 8, "steps": 1600} | recipe)
+    data = DataState(
+        recipe=recipe,
+        division=choose(options.divide, recipe, 2).division,
+        is_divided=has_loader,
+        reading=Reading() if has_loader else None,
+        steps_per_epoch=800 * has_loader,
+    )
+    report = Report(steps=2, data=data, parts=StepParts(seconds - repeated, repeated, spread))
+    sizes = {bits: millions * 125_000 * bits for bits in (32, 8, 4)}
+    return ScriptProfile(
+        options=options,
+        first=report,
+        last=report,
+        slots=(Slot("0.0.0.0", "", (1000 * millions, 1000), "torch.float32"),),
+        first_step=0,
+        step_seconds=seconds,
+        is_warm=True,
+        gradients=GradientProfile(sizes=sizes, turns=turns, encoding=0.0, decoding=0.0, hidden=0.0),
+    )
+
+
+def rows_of(script, link=GIGABIT):
+    return [estimate(script, machines, link) for machines in (2, 4, 8)]
+
+
+@pytest.mark.parametrize(
+    ("given", "divisions"),
+    [
+        ({}, "batches batches batches"),
+        ({"micro_batches": 2}, "batches epochs epochs"),
+        ({"micro_batches": 2, "last_step": 1600}, "batches nothing nothing"),
+        ({"micro_batches": 2, "is_mean": True, "slices": 2}, "batches slices epochs"),
+        ({"micro_batches": 4, "generates": True}, "batches batches refused"),
+        (PLAIN, "epochs epochs epochs"),
+        (PLAIN | {"has_loader": False}, "nothing nothing nothing"),
+    ],
+    ids=str,
+)
+def test_each_number_of_machines_has_its_own_division(given, divisions):
+    assert [row.division for row in rows_of(profile(**given))] == divisions.split()
+
+
+@pytest.mark.parametrize(
+    ("given", "speedup"),
+    [
+        ({}, 4),
+        ({"repeated": 4.0}, 1.6),
+        ({"micro_batches": 5}, 2.5),
+        ({"micro_batches": 4, "spread": 1.0}, 8 / 3.03),
+        ({"micro_batches": 2, "can_slice": False, "options": {"divide": "steps"}}, 2),
+        (PLAIN, 4),
+        (PLAIN | {"options": {"last_step": 500}}, 1),
+    ],
+    ids=str,
+)
+def test_the_slowest_of_four_machines_sets_the_pace(given, speedup):
+    assert estimate(profile(**given), 4, GIGABIT).speedup == pytest.approx(speedup, rel=0.04)
+
+
+def test_larger_gradients_are_rounded_and_then_give_way_to_local_steps():
+    rows = [estimate(profile(millions), 2, SLOW) for millions in (1, 20, 100)]
+    assert estimate(profile(), 2, GIGABIT).model == "same"
+    assert [(row.bits, row.model) for row in rows] == [(8, "rounded"), (4, "rounded"), (None, "differs")]
+    assert rows[1].traffic == 1600 * 2 * 10e6
+
+
+def test_a_forecast_follows_the_rules_of_a_run(monkeypatch):
+    monkeypatch.setitem(choosing._TOLERATED, 4, 5.0)
+    assert estimate(profile(100), 2, SLOW).bits == 4
+    assert estimate(profile(10, turns=4), 2, SLOW).bits == 8
+
+
+def test_a_named_all_reduce_stays_exact_whatever_it_costs():
+    row = estimate(profile(100, options={"strategy": "allreduce", "divide": "steps"}), 2, SLOW)
+    assert row.model == "same" and row.speedup < 0.25
+
+
+@pytest.mark.parametrize(
+    ("given", "machines", "words"),
+    [
+        ({}, 8, "8 machines would be about"),
+        ({"micro_batches": 2}, 2, "2 machines would be about 2.0"),
+        ({"steps": 10}, 0, "too short"),
+        ({"repeated": 6.0}, 0, "Accumulate 4 times as many"),
+        ({"micro_batches": 1, "last_step": 1600}, 0, "accumulate 2 smaller micro-batches"),
+        (PLAIN, 8, "the model may be worse"),
+        (PLAIN | {"options": {"last_step": 500}}, 0, "--divide steps"),
+        (PLAIN | {"has_loader": False}, 0, "Stay on one machine"),
+        (PLAIN | {"millions": 500, "seconds": 0.01}, 0, "Stay on one machine"),
+    ],
+    ids=str,
+)
+def test_the_advice_is_a_command_or_one_change_or_to_stay(given, machines, words):
+    script = profile(**given)
+    advice = recommend(script, rows_of(script), GIGABIT)
+    assert advice.machines == machines and words in advice.text
+
+
+def test_the_speedup_of_slices_is_only_a_bound():
+    script = profile(micro_batches=1, slices=8, is_mean=True)
+    assert "< 2.0" in "".join(make_table(rows_of(script)))
+    assert "a smaller batch" in "".join(list_caveats(script, rows_of(script)))

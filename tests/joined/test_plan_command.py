@@ -1,0 +1,113 @@
+"""``stretto plan -- COMMAND`` times a few steps, and leaves nothing behind."""
+
+import json
+import sys
+from pathlib import Path
+
+import generated_scripts
+import planned_scripts
+import psutil
+import pytest
+from test_joined_runs import join as join
+
+from stretto.cli import main
+from stretto.cli._plan_join import _spell_command, plan_join
+from stretto.cli.plan import plan as plan_command
+
+pytestmark = [pytest.mark.network, pytest.mark.slow]
+
+
+@pytest.fixture
+def plan(join, capfd):
+    transformers = pytest.importorskip("transformers")
+    assert transformers.Trainer and pytest.importorskip("lightning")  # (forks then need not import these)
+
+    def run(*arguments, options=(), file=planned_scripts.__file__, code=0):
+        before = psutil.Process().children(recursive=True)
+        with pytest.raises(SystemExit) as ending:
+            main(["plan", "--json", "-", *options, "--", sys.executable, file, *arguments])
+        out, said = capfd.readouterr()
+        assert (ending.value.code or 0) == code, said
+        assert psutil.Process().children(recursive=True) == before
+        return json.loads(out or "{}") | {"said": said}
+
+    return run
+
+
+def files():
+    return [path for path in Path().rglob("*") if path.is_file()]
+
+
+@pytest.mark.parametrize("script", ["trainer", "lightning", "accelerate"])
+def test_a_framework_writes_no_checkpoint_and_starts_no_tracker(plan, script):
+    pytest.importorskip("tensorboard")
+    found = plan(script)
+    assert not files() and ("rough" in found["said"]) == (script == "accelerate"), "its own save ends it"
+    assert [row["division"] == "batches" for row in found["forecasts"]] == [True, True, False] * 3
+    assert found["said"].splitlines()[-1] == (found["command"] or found["advice"])
+
+
+def test_a_plain_loop_is_ended_before_it_replaces_its_model(plan):
+    found = plan("plain", options=["--network", "50mbit,10ms"])
+    assert not files() and (found["steps"], found["is_length_known"]) == (24, False)
+    assert [(row["network"], row["division"]) for row in found["forecasts"]] == [("50mbit,10ms", "epochs")] * 3
+
+
+def test_the_saves_of_a_loop_neither_replace_nor_delete_a_checkpoint(plan):
+    Path("0.pt").write_text("trained for a week")
+    assert plan("rotating")["step"]
+    assert [path.read_text() for path in files()] == ["trained for a week"]
+
+
+def test_a_signal_ends_the_command_without_a_save(plan):
+    plan("interrupted", code=143)
+    assert not files()
+
+
+@pytest.mark.parametrize(
+    ("script", "options", "code", "error"),
+    [
+        ("failing", [], 6, "exit code 3"),
+        ("idle", [], 2, "before its second optimizer step"),
+        ("plain", ["--network=1gbit,1ms,1%"], 2, "only a rate and a delay"),
+        ("plain", ["--strategy=diloco"], 2, "only the default and allreduce"),
+    ],
+)
+def test_an_error_takes_the_place_of_the_forecast(plan, script, options, code, error):
+    assert error in plan(script, options=options, code=code)["error"]
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("seed", range(1, 25))
+def test_the_forecast_names_the_division_that_the_run_chooses(plan, join, seed):
+    machines = 2 if generated_scripts.draw(seed).machines == 2 else 4
+    rows = plan(str(seed), "0", "failure=''", file=generated_scripts.__file__)["forecasts"]
+    division = next(row["division"] for row in rows if row["machines"] == machines)
+    said = join(str(seed), file=generated_scripts.__file__, machines=machines, failure="").said
+    assert {"batches": "share the micro-batches", "slices": "by slicing"}.get(division, "divide each epoch") in said
+
+
+@pytest.mark.parametrize(
+    ("words", "is_command"),
+    [
+        ("-- python train.py --json x", True),
+        ("--divide steps --network 1gbit --data own -- python train.py", True),
+        ("-- train.py --json x", False),
+        ("--agents 2 train.py -- python", False),
+        ("train.py --steps 3", False),
+        ("-- digits", False),
+    ],
+)
+def test_scripts_and_workloads_keep_their_forms(words, is_command, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").touch()
+    assert (plan_command.make_context("plan", words.split()).command is plan_join) == is_command
+
+
+def test_the_last_line_has_the_options_and_the_quoted_command_but_no_secret():
+    given = plan_join.make_context("plan", ["--divide=steps", "--trust-data"]).params
+    line = _spell_command("A,B", given, ("python", "a b.py", "--hub_token", "0123456789"))
+    assert (
+        line
+        == "stretto join --hosts A,B --divide steps --trust-data -- python 'a b.py' --hub_token SECRET  # fill in SECRET"
+    )
