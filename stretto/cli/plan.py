@@ -84,9 +84,9 @@ class _PlanCommand(click.Command):
 @click.option(
     "--network",
     default="1gbit,200us",
-    show_default=True,
     metavar="LINK|FILE",
-    help="Rate, delay and loss of the network, or a file that describes it (see docs/details/forecasts.md).",
+    help="Rate, delay and loss of the network, or a file that describes it (see docs/details/forecasts.md). "
+    "[default: 1gbit,200us; three usual links for COMMAND]",
 )
 @click.option(
     "--strategies",
@@ -189,7 +189,10 @@ def _program(workload: str, arguments: Sequence[str], agents: int, **workload_op
     if Path(workload).is_file():
         return [workload, *arguments]
     if arguments:
-        raise UsageError(f"{' '.join(arguments)}: only scripts take arguments, and there is no script {workload}")
+        raise UsageError(
+            f"{' '.join(arguments)}: only scripts take arguments, and there is no script {workload}"
+            ". For a command, use: stretto plan -- COMMAND"
+        )
     limits: dict[str, Any] = {"seed": 0, "epochs": None, "seconds": None, "target": None}
     job = _options.build_job(workload, agents, strategy="allreduce", link="auto", **workload_options, **limits)
     job = msgspec.structs.replace(job, folder=tempfile.gettempdir(), tests=False)

@@ -33,7 +33,7 @@ def trainer():
     Trainer(Model(4, 4), arguments, train_dataset=samples()).train()
 
 
-def lightning():
+def lightning(accumulation=4):
     import lightning.pytorch as pl
 
     class Module(pl.LightningModule):
@@ -49,7 +49,13 @@ def lightning():
             return torch.optim.SGD(self.parameters())
 
     saver = pl.callbacks.ModelCheckpoint("out", every_n_train_steps=1, save_last=True)
-    fitting = pl.Trainer(max_steps=2000, accumulate_grad_batches=4, callbacks=[saver], log_every_n_steps=1)
+    fitting = pl.Trainer(
+        max_epochs=3,
+        limit_train_batches=0.5,
+        accumulate_grad_batches=int(accumulation),
+        callbacks=[saver],
+        log_every_n_steps=1,
+    )
     fitting.fit(Module(), DataLoader(samples()))
 
 
@@ -92,7 +98,8 @@ def rotating():
         model(**batch)["loss"].backward()
         optimizer.step()
         if step % 10 == 0:
-            torch.save(model.state_dict(), f"{step}.pt")
+            torch.save(model.state_dict(), "new.tmp")
+            os.replace("new.tmp", f"{step}.pt")
             Path(f"{step - 10}.pt").unlink(missing_ok=True)
 
 
@@ -114,4 +121,4 @@ if __name__ == "__main__":
 
         install()
     print("the script's own output", flush=True)
-    globals()[sys.argv[1]]()
+    globals()[sys.argv[1]](*sys.argv[2:])

@@ -47,6 +47,11 @@ def test_a_framework_writes_no_checkpoint_and_starts_no_tracker(plan, script):
     assert found["said"].splitlines()[-1] == (found["command"] or found["advice"])
 
 
+@pytest.mark.parametrize(("accumulation", "steps"), [("1", 3000), ("4", 750)])
+def test_lightning_tells_its_length_on_one_machine(plan, accumulation, steps):
+    assert plan("lightning", accumulation)["steps"] == steps
+
+
 def test_a_plain_loop_is_ended_before_it_replaces_its_model(plan):
     found = plan("plain", options=["--network", "50mbit,10ms"])
     assert not files() and (found["steps"], found["is_length_known"]) == (24, False)
@@ -107,7 +112,6 @@ def test_scripts_and_workloads_keep_their_forms(words, is_command, tmp_path, mon
 def test_the_last_line_has_the_options_and_the_quoted_command_but_no_secret():
     given = plan_join.make_context("plan", ["--divide=steps", "--trust-data"]).params
     line = _spell_command("A,B", given, ("python", "a b.py", "--hub_token", "0123456789"))
-    assert (
-        line
-        == "stretto join --hosts A,B --divide steps --trust-data -- python 'a b.py' --hub_token SECRET  # fill in SECRET"
-    )
+    start, _, command = line.partition(" -- ")
+    assert start == "stretto join --hosts A,B --divide steps --trust-data"
+    assert command == "python 'a b.py' --hub_token SECRET  # fill in SECRET"

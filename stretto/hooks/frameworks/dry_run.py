@@ -6,6 +6,8 @@ checkpoint. The script is no leader, which silences the other trackers of ``Trai
 
 from __future__ import annotations
 
+import dataclasses
+import math
 import os
 import sys
 from collections.abc import Callable
@@ -51,15 +53,19 @@ class _Silent:
 
 
 def prevent_writes(context: AdapterContext) -> None:
-    replace(torch, "save", partial(_save_object, context))
+    saves = _ScriptSaves(context)
+    replace(torch, "save", saves.save_object)
+    _replace_all("os", "rename replace", saves.rename)
     for path, names in _SAVES.items():
-        _replace_all(path, names, partial(_save, context))
+        _replace_all(path, names, saves.save)
     _replace_all("transformers.trainer:Trainer", "init_hf_repo", skip)
-    _replace_all("transformers.trainer:Trainer", "_load_callback_state", _postpone_saves)
+    _replace_all("transformers.trainer_callback:CallbackHandler", "on_train_begin", _postpone_saves)
     _replace_all("transformers.trainer:Trainer", "train", _train)
     _replace_all("accelerate.accelerator:Accelerator", "init_trackers", _start_no_trackers)
     _replace_all("accelerate.accelerator:Accelerator", "get_tracker", _Silent())
     for package in _LIGHTNING:
+        _replace_all(f"{package}.loops.fit_loop:_FitLoop", "on_run_start", partial(_begin_fitting, context))
+        _replace_all(f"{package}.loops.evaluation_loop:_EvaluationLoop", "run", partial(_end_first, context))
         for path, names in _LIGHTNING_WRITERS.items():
             _replace_all(f"{package}.{path}", names, skip)
         for path in _FILE_LOGGERS:
@@ -86,34 +92,68 @@ def _replace_all(path: str, names: str, replacement: Callable[..., Any]) -> None
     _when_defined(path, patch)
 
 
-def _save_object(context: AdapterContext, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """PyTorch also pickles into memory with this function."""
-    if isinstance(args[1] if len(args) > 1 else kwargs.get("f"), (str, os.PathLike)):
-        return _save(context, original, *args, **kwargs)
-    return original(*args, **kwargs)
+class _ScriptSaves:
+    def __init__(self, context: AdapterContext) -> None:
+        self._context = context
+        self._unwritten: set[str] = set()
 
+    def save(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """The set-up and the workers may fill caches. Many loops save after step 0, where nothing is timed yet."""
+        context = self._context
+        if not context.controller.global_step or get_worker_info() is not None:
+            return original(*args, **kwargs)
+        if context.controller.has_synced:
+            context.rank.try_before_save()
+        context.say_once(
+            f"{original.__qualname__}() writes nothing under stretto plan. If the script needs that file, "
+            "let it save later"
+        )
+        self._unwritten.update(str(x) for x in (*args, *kwargs.values()) if isinstance(x, (str, os.PathLike)))
+        return None
 
-def _save(context: AdapterContext, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """The set-up and the workers may fill caches. Many loops save after their step 0, where nothing is timed yet."""
-    if not context.controller.global_step or get_worker_info() is not None:
+    def save_object(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """PyTorch also pickles into memory with this function."""
+        if isinstance(args[1] if len(args) > 1 else kwargs.get("f"), (str, os.PathLike)):
+            return self.save(original, *args, **kwargs)
         return original(*args, **kwargs)
-    if context.controller.has_synced:
-        context.rank.try_before_save()
-    context.say_once(f"{original.__qualname__}() writes nothing under stretto plan")
-    return None
+
+    def rename(self, original: Callable[..., None], /, src: Any, *args: Any, **kwargs: Any) -> None:
+        """A careful script saves under a temporary name."""
+        if str(src) not in self._unwritten:
+            original(src, *args, **kwargs)
 
 
 def _train(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """A save or an evaluation would end the dry run early. Callbacks insist on the strategies, so those stay."""
-    vars(trainer.args).update(_NEVER, eval_on_start=False)
+    vars(trainer.args)["eval_on_start"] = False
     vars(trainer)["_save_checkpoint"] = skip  # (a subclass may have its own)
     return original(trainer, *args, **kwargs)
 
 
-def _postpone_saves(original: Callable[[Any], None], trainer: Any) -> None:
-    """A checkpoint brings its own intervals."""
-    original(trainer)
-    vars(trainer.state).update(_NEVER)
+def _postpone_saves(
+    original: Callable[..., Any], handler: Any, args: Any, state: Any, /, *rest: Any, **more: Any
+) -> Any:
+    """A save or an evaluation would end the dry run early."""
+    vars(state).update(_NEVER)
+    return original(handler, args, state, *rest, **more)
+
+
+def _begin_fitting(context: AdapterContext, original: Callable[[Any], None], loop: Any) -> None:
+    """Let Lightning validate only after the epoch, and tell the length of its training on one machine."""
+    original(loop)
+    trainer = loop.trainer
+    trainer.val_check_batch = trainer.num_training_batches
+    steps = trainer.estimated_stepping_batches
+    if context.controller.recipe.framework and 0 < steps < math.inf:
+        is_fixed = steps == trainer.max_steps or trainer.limit_train_batches == trainer.num_training_batches
+        if context.data.has_divided_loader and not (is_fixed or context.controller.shares_steps):
+            steps *= context.controller.machines
+        recipe = dataclasses.replace(context.controller.recipe, steps=steps, last_step=steps if is_fixed else None)
+        context.data.on_recipe(recipe)
+
+
+def _end_first(context: AdapterContext, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    context.rank.try_before_save()
+    return original(*args, **kwargs)
 
 
 def _start_no_trackers(_: object, accelerator: Any, /, *__: object, **___: object) -> None:

@@ -19,6 +19,9 @@ _EFFICIENT: Final = 0.6
 """The speedup for each machine, below which fewer machines are advised."""
 _LEAST_SAVING: Final = 60.0
 """Starting the hosts and fetching the result take about so many seconds."""
+_MANY_EPOCHS: Final = 100
+_MOST_WITH_LOCAL_STEPS: Final = 4
+"""On eight machines, local steps have harmed most models."""
 _LARGER_STEPS: Final = (2, 4, 8, 16)
 
 
@@ -37,21 +40,24 @@ def recommend(profile: ScriptProfile, rows: Sequence[RunEstimate], link: Assumed
     """``rows`` are for this link, with the fewest machines first. The script's own model is worth more than speed."""
     if not profile.step_seconds:
         return Recommendation("No step was timed, since the first one ends an epoch. Plan with more data.")
-    alone = profile.steps_left * profile.step_seconds
+    alone = (profile.steps_left or _MANY_EPOCHS * profile.steps_per_epoch) * profile.step_seconds
     if 0 < alone < 2 * _LEAST_SAVING:
         return Recommendation("Stay on one machine: the training is too short to make up for the start of others.")
     gaining = [row for row in rows if (row.speedup or 0) >= _WORTH_RENTING]
+    gaining = [row for row in gaining if row.bits or row.machines <= _MOST_WITH_LOCAL_STEPS]
     if not gaining:
         stay = f"Stay on one machine: on a link of {link.name}, more would gain little or nothing."
         return Recommendation(_find_change(profile, rows[0], link) or stay)
     gaining = [row for row in gaining if row.model != "differs"] or gaining
     gaining = [row for row in gaining if not row.is_upper_bound] or gaining
     best = next((row for row in reversed(gaining) if (row.speedup or 0) >= _EFFICIENT * row.machines), gaining[0])
+    if (best.speedup or 0) < _EFFICIENT * best.machines and (change := _find_change(profile, rows[0], link)):
+        return Recommendation(change)
     text = f"On a link of {link.name}, {best.machines} machines would be {_describe_speedup(best)}"
     if best.model != "differs":
         return Recommendation(f"{text}:", best.machines)
-    sentences = f"{text}, but the model may be worse.", _find_change(profile, best, link), "As it is:"
-    return Recommendation(" ".join(filter(None, sentences)), best.machines)
+    sentences = f"{text}, but the model may be worse.", _find_change(profile, best, link), "To run it unchanged:"
+    return Recommendation("\n".join(filter(None, sentences)), best.machines)
 
 
 def _describe_speedup(row: RunEstimate) -> str:

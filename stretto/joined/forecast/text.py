@@ -7,7 +7,7 @@ from itertools import groupby
 from typing import Final
 
 from stretto.hooks.shared.recipes import EPOCHS
-from stretto.joined.forecast.estimates import REFUSED, RunEstimate
+from stretto.joined.forecast.estimates import NOTHING, REFUSED, RunEstimate
 from stretto.joined.forecast.profile import ScriptProfile
 from stretto.joined.protocol.layout import count_weights
 from stretto.joined.protocol.reporting.reasons import explain
@@ -16,6 +16,7 @@ from stretto.monitoring.snapshot import format_duration
 
 _HEADERS: Final = ("machines", "divide", "exchange", "model", "speedup", "time", "traffic", "RAM")
 _TEXT_COLUMNS: Final = range(1, 4)
+_UNEVEN: Final = 0.3
 
 
 def describe_script(profile: ScriptProfile) -> str:
@@ -71,6 +72,10 @@ def list_caveats(profile: ScriptProfile, rows: Sequence[RunEstimate]) -> Iterato
         yield "Divided epochs cannot resume this checkpoint. For more machines, add --divide steps."
     elif REFUSED in divisions:
         yield f"A step has prompts for only {recipe.micro_batches} machines. For more, accumulate more."
+    if NOTHING in divisions:
+        yield "Nothing is divided where a step has too few micro-batches, and shorter epochs would save no steps."
+    if profile.parts.spread * recipe.micro_batches > _UNEVEN * profile.parts.divided > 0:
+        yield "The micro-batches take uneven times, and each all-reduce waits for the slowest machine."
     if profile.last.deviation:
         yield f"The model differs even with an all-reduce, since {explain(profile.last.deviation)}."
     if profile.step_seconds and not profile.is_warm:
