@@ -49,3 +49,9 @@ def test_a_slow_link_gets_no_uncompressed_gradients_at_the_start():
 
 def test_local_steps_end_only_if_the_all_reduce_would_clearly_last():
     assert [can_return(link(megabits), 1.0) for megabits in (150, 250, 500)] == [False, False, True]
+
+
+@pytest.mark.parametrize(("stall", "bits"), [(2.0, 4), (0.05, LOCAL_STEPS)])
+def test_the_short_steps_between_the_stalls_of_a_loader_cause_no_local_steps(stall, bits):
+    timings = [Timing(0.08, {0: 0.05 if step % 8 else stall}) for step in range(1, 40)]
+    assert min(review(timings[:count][-15:], 4, SIZES, DELAY) for count in range(40)) == bits
