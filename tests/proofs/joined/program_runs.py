@@ -130,7 +130,7 @@ class Machine:
 
 
 def joining(arguments, command):
-    return f"exec {sys.executable} -m stretto join {arguments} -- {command}"
+    return f"exec {sys.executable} -m stretto join --all-output {arguments} -- {command}"
 
 
 def split_epochs(machines):
