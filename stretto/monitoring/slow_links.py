@@ -9,19 +9,13 @@ from stretto.monitoring.snapshot import Snapshot
 
 _HARMFUL: Final = 0.15
 """The part of the time that all must wait, and that the traffic must need on the link."""
-_ALIKE: Final = 2.0
-"""A link that is this many times as fast as the slowest one is no bottleneck."""
 
 
 def find_slow_links(snapshot: Snapshot) -> list[tuple[int, int]]:
+    """One direction suffices. A rate is known once the link was full, and short bursts then make it seem higher."""
     waiting, sent = _measure(snapshot)
-    rates: dict[tuple[int, int], float] = {}
-    for a, b, _, rate, _ in snapshot.ways if waiting >= _HARMFUL else ():
-        pair = min(a, b), max(a, b)
-        rates[pair] = max(rate, rates.get(pair, 0.0))  # (the direction with little traffic seems slow)
-    loads = {pair: max(sent.get(end, 0.0) for end in pair) / rate for pair, rate in rates.items() if rate > 0}
-    least = max(_HARMFUL, max(loads.values(), default=0.0) / _ALIKE)
-    return sorted(pair for pair, load in loads.items() if load >= least)
+    busy = {(min(a, b), max(a, b)) for a, b, _, rate, _ in snapshot.ways if 0 < _HARMFUL * rate <= sent.get(a, 0.0)}
+    return sorted(busy) if waiting >= _HARMFUL else []
 
 
 def _measure(snapshot: Snapshot) -> tuple[float, Mapping[int, float]]:
