@@ -4,6 +4,7 @@ import json
 import os
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
@@ -16,7 +17,7 @@ from stretto.joined.backup.secret_files import SecretFinder
 from stretto.joined.backup.source import BackupSource, StepNote
 from stretto.joined.backup.store import BackupStore
 from stretto.joined.launch import Launch
-from stretto.joined.machine.backup import FoundBackup
+from stretto.joined.machine.backup import FoundBackup, MachineBackup
 from stretto.joined.saved_header import encode_header, read_header
 from stretto.launch.hosts.run_folder import RunFolder
 
@@ -180,3 +181,13 @@ def test_a_bucket_with_several_such_runs_resumes_none_unless_one_continues_the_o
     store.add(replace(later, number=2, resumes=(RUN,)), leader.store.read)
     assert find_run(leader.launch, "train")[0] == later.run
     store.clear()
+
+
+@pytest.mark.parametrize(("leaders", "is_written"), [((0, None), True), ((0, 1, None), False)])
+def test_after_all_scripts_have_failed_the_last_leader_writes_a_last_backup(leader, leaders, is_written):
+    leader.save(1)
+    backup = MachineBackup(replace(leader.launch, is_invited=True), SimpleNamespace(script=None), leader.place)
+    for machine in leaders:
+        backup.follow(machine, 0)
+    backup.close(saves=True)
+    assert (leader.store.find() is not None) == is_written

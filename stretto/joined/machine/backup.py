@@ -65,7 +65,6 @@ class MachineBackup:
     """Works in threads, for which no step and no round waits.
 
     Attributes:
-        leads: whether this machine is the leader.
         identity: that of the bucket, after :meth:`find`. See :meth:`BackupStore.probe`.
     """
 
@@ -75,7 +74,8 @@ class MachineBackup:
         self._place = place
         self._note = StepNote(place)
         self._note.end()
-        self.leads = False
+        self._leads = False
+        self._has_led_last = False
         self._closed = threading.Event()
         self._saves = False
         self._former: list[FoundBackup] = []
@@ -86,6 +86,12 @@ class MachineBackup:
             self._threads.append(threading.Thread(target=self._keep, name="stretto backup", daemon=True))
         for thread in self._threads:
             thread.start()
+
+    def follow(self, leader: int | None, machine: int | None) -> None:
+        """A run whose scripts have failed has no leader. The last one then owes the last backup."""
+        self._leads = leader is not None and leader == machine
+        if leader is not None:
+            self._has_led_last = self._leads
 
     def close(self, *, saves: bool) -> None:
         """Any thread may call it."""
@@ -143,7 +149,7 @@ class MachineBackup:
         while not self._closed.wait(_POLL_SECONDS):
             now = time.time()
             script = self._host.script
-            if not self.leads or script is None or script.exit_code is not None:
+            if not self._leads or script is None or script.exit_code is not None:
                 self._note.end()
                 last = None
                 continue
@@ -161,7 +167,7 @@ class MachineBackup:
             if keeper.is_due and self._note.read() is not None and self._place.has_saved_state:
                 self._upload(keeper, is_last=False)
                 keeper.pause()
-        if self._saves and self.leads and (backup := self._upload(keeper, is_last=True)) is not None:
+        if self._saves and self._has_led_last and (backup := self._upload(keeper, is_last=True)) is not None:
             logger.info(describe_backup(backup, where))
 
     def _upload(self, keeper: BackupKeeper, *, is_last: bool) -> Backup | None:
@@ -189,7 +195,7 @@ class MachineBackup:
 
     def _may_prune(self) -> bool:
         """The next leader may be writing already."""
-        return self.leads and not self._closed.is_set()
+        return self._leads and not self._closed.is_set()
 
 
 def _load_credentials(launch: Launch) -> dict[str, str]:

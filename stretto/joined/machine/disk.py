@@ -113,7 +113,7 @@ class ThisDisk(Disk):
 
     def on_statuses(self, statuses: Sequence[Status], state: RunState) -> None:
         if self._backup is not None:
-            self._backup.leads = self._machine is not None and self._machine == state.leader
+            self._backup.follow(state.leader, self._machine)
         others = {s.machine: s.label for s in statuses if s.machine is not None and s.label != self._group.label}
         order = sorted(others, key=lambda machine: seniority(machine, state, self._model.config))
         if self._host.script is not None:
