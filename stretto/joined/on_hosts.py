@@ -15,6 +15,7 @@ from stretto.joined.backup.reporting import find_at_home
 from stretto.joined.launch import Launch
 from stretto.joined.launcher import check_unambiguous, is_same_training, launch_of, say
 from stretto.joined.result import collecting
+from stretto.joined.result.records import load_ticket
 from stretto.launch.hosts.client import RunClient
 from stretto.launch.hosts.folders import place_of
 from stretto.launch.hosts.launcher import describe_outcome
@@ -80,7 +81,8 @@ def _end_if_lost(run: Run, hosts: Sequence[Host], command: str | None) -> Run:
 
 def can_resume(run: Run) -> bool:
     """Return whether a run has no final model, or one that was lost with its hosts."""
-    return is_unfinished(run) or find_at_home((run.name,)) is not None
+    is_home = load_ticket(run.name).is_whole or RunFolder(run.name, None).final_weights.exists()
+    return is_unfinished(run) or (not is_home and _has_backup(run))
 
 
 def is_unfinished(run: Run) -> bool:

@@ -18,7 +18,9 @@ from stretto.joined.backup.source import BackupSource, StepNote
 from stretto.joined.backup.store import BackupStore
 from stretto.joined.launch import Launch
 from stretto.joined.machine.backup import FoundBackup, MachineBackup
+from stretto.joined.on_hosts import can_resume
 from stretto.joined.saved_header import encode_header, read_header
+from stretto.launch.hosts.run import Outcome
 from stretto.launch.hosts.run_folder import RunFolder
 
 RUN = "20260101-000000-train-0000"
@@ -191,3 +193,12 @@ def test_after_all_scripts_have_failed_the_last_leader_writes_a_last_backup(lead
         backup.follow(machine, 0)
     backup.close(saves=True)
     assert (leader.store.find() is not None) == is_written
+
+
+def test_a_finished_run_can_be_resumed_from_its_bucket_until_its_result_is_home(leader, monkeypatch):
+    monkeypatch.setattr("stretto.joined.on_hosts.launch_of", lambda _: leader.launch)
+    run = SimpleNamespace(name=RUN, outcome=Outcome(kind="finished", exit_code=0, wall=0, first_host=0))
+    assert can_resume(run)
+    (home := RunFolder(RUN, None)).create()
+    home.final_weights.touch()
+    assert not can_resume(run)
