@@ -116,6 +116,7 @@ class TrainingHistory(Message):
         logs: its entries as JSON, from the index ``first_log`` on.
         folders: in which it saves checkpoints.
         checkpoints, removed: those that are there, and those that it has deleted; each with the index of its folder.
+            The best ones count as being there, also if they have yet to come from another machine.
         needed: if it keeps all checkpoints, the names of those that it needs beside the newest one.
     """
 

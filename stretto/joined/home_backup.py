@@ -144,7 +144,7 @@ class _BackupFetcher:
 
     def _remove_superseded(self, backup: Backup) -> None:
         for name in self._launch.resumes:
-            if (former := find_at_home((name,))) is None or former.worth <= backup.worth:
+            if (former := find_at_home((name,))) is None or backup.supersedes(former):
                 RunFolder(name, None).remove_backup()
 
     def _check_room(self, backup: Backup) -> None:

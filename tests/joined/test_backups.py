@@ -202,3 +202,15 @@ def test_a_finished_run_can_be_resumed_from_its_bucket_until_its_result_is_home(
     (home := RunFolder(RUN, None)).create()
     home.final_weights.touch()
     assert not can_resume(run)
+
+
+def test_the_backup_of_a_former_run_is_needed_while_only_it_has_the_best_checkpoint(leader):
+    leader.save(1)
+    leader.back_up()
+    former = leader.store.find()
+    leader.store.clear()
+    leader.save(2)
+    Path("out/checkpoint-1").rename("away")
+    assert leader.back_up() and not leader.store.find().supersedes(former)
+    Path("away").rename("out/checkpoint-1")
+    assert leader.back_up() and leader.store.find().supersedes(former)

@@ -36,6 +36,10 @@ class LightningState:
     def folders(self) -> list[str]:
         return list(dict.fromkeys(os.path.abspath(one.dirpath) for one in self.savers))
 
+    @property
+    def best(self) -> list[str]:
+        return [path for one in self.savers if one.monitor for path in (one.best_model_path, *one.best_k_models)]
+
     def find_needed(self) -> Collection[str] | None:
         if all(one.save_top_k != -1 for one in self.savers):
             return None

@@ -33,6 +33,10 @@ class TrainerState:
         return logs
 
     @property
+    def best(self) -> list[str]:
+        return [self._trainer.state.best_model_checkpoint or ""]
+
+    @property
     def _best(self) -> str:
         return os.path.basename(self._trainer.state.best_model_checkpoint or "")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Protocol
@@ -18,11 +19,15 @@ class FrameworkState(Protocol):
 
     Attributes:
         folders: in which it saves checkpoints.
+        best: the paths of the checkpoints that it keeps for their metrics.
         logs: a list to which it only appends.
     """
 
     @property
     def folders(self) -> Sequence[str]: ...
+
+    @property
+    def best(self) -> Collection[str]: ...
 
     @property
     def logs(self) -> list[Any]: ...
@@ -70,6 +75,8 @@ class RankHistory:
         folders = tuple(framework.folders)
         present = frozenset((index, name) for index, folder in enumerate(folders) for name in list_checkpoints(folder))
         self._seen |= present
+        places = (os.path.split(os.path.abspath(path)) for path in framework.best if path)
+        best = {(folders.index(folder), name) for folder, name in places if folder in folders}
         needed = framework.find_needed()
         return TrainingHistory(
             training=self._leader.training,
@@ -78,8 +85,8 @@ class RankHistory:
             first_log=first,
             logs=tuple(map(_to_json, logs[first:])),
             folders=folders,
-            checkpoints=present,
-            removed=frozenset(self._seen - present),
+            checkpoints=present | best,
+            removed=frozenset(self._seen - present - best),
             needed=None if needed is None else frozenset(needed),
         )
 

@@ -93,6 +93,7 @@ class BackupSource:
         self._held = ExitStack()
         self._looks: dict[str, Look] = {}
         self._gaps: list[str] = []
+        self._lacking: set[bytes] = set()
 
     def __enter__(self) -> Self:
         return self
@@ -124,6 +125,7 @@ class BackupSource:
             state=self._describe(self._place.path, state),
             output=output,
             gaps=tuple(self._gaps),
+            lacking=tuple(sorted(self._lacking)),
             options=self._launch.options,
             machines=self._launch.machines,
             folder=self._launch.output,
@@ -155,6 +157,7 @@ class BackupSource:
         if unsure:
             self._gaps.append(f"it lacks the latest {name_some(unsure)}, which the script may not have written in full")
         kept = {name for name in self._known if name in unsure or checkpoints.is_missed(name)}
+        self._lacking = {os.fsencode(path) for path in checkpoints.missed} - kept
         entries = self._describe_all(folder, [look for look in looks if look.name not in unsure], checkpoints) + [
             self._known[name] for name in kept
         ]
@@ -214,13 +217,14 @@ class _Selection:
 
     Attributes:
         outside: the folders of checkpoints that are not in the output folder.
+        missed: see :meth:`is_missed`.
     """
 
     def __init__(self, output: Path, history: TrainingHistory | None) -> None:
         self.outside: list[Path] = []
         self._folders: set[Path] = set()
         self._chosen: set[Path] = set()
-        self._missed: set[Path] = set()
+        self.missed: set[Path] = set()
         for index, folder in enumerate(Path(os.path.realpath(one)) for one in (history.folders if history else ())):
             if history is not None and folder.is_relative_to(output):
                 self._choose(history, index, folder.relative_to(output), [path.name for path in list_whole(folder)])
@@ -235,7 +239,7 @@ class _Selection:
             needed = {*history.needed, *whole[-1:], *(set(whole) - remembered)}  # (a later one may be the best)
         self._folders.add(inner)
         self._chosen |= {inner / name for name in needed.intersection(whole)}
-        self._missed |= {inner / name for name in needed.difference(whole)}
+        self.missed |= {inner / name for name in needed.difference(whole)}
 
     def find(self, name: bytes) -> Path | None:
         """Return the checkpoint to which an entry belongs."""
@@ -248,4 +252,4 @@ class _Selection:
 
     def is_missed(self, name: bytes) -> bool:
         """Return whether the saved state counts on a checkpoint that this host has deleted since, or has yet to get."""
-        return self.find(name) in self._missed
+        return self.find(name) in self.missed

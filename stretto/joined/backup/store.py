@@ -43,6 +43,7 @@ class Backup(Struct, frozen=True, kw_only=True):
         traffic: the bytes that were sent for all of them.
         state, output: the saved run, and the entries of the output folder.
         gaps: sentences about what it lacks.
+        lacking: the checkpoints that its state counts on and that it lacks, relative to the output folder.
         options, machines, folder, command: what a resume must know. See :func:`hash_command`.
     """
 
@@ -57,6 +58,7 @@ class Backup(Struct, frozen=True, kw_only=True):
     state: FolderEntry
     output: list[FolderEntry]
     gaps: tuple[str, ...] = ()
+    lacking: tuple[bytes, ...] = ()
     options: Options
     machines: int
     folder: str
@@ -65,6 +67,10 @@ class Backup(Struct, frozen=True, kw_only=True):
     @property
     def worth(self) -> Worth:
         return self.is_complete, self.global_step
+
+    def supersedes(self, former: Backup) -> bool:
+        """Return whether the backup of an earlier run has nothing that this one needs."""
+        return former.worth <= self.worth and not any(entry.path in self.lacking for entry in former.output)
 
     @property
     def files(self) -> dict[str, FolderEntry]:

@@ -187,7 +187,7 @@ class MachineBackup:
 
     def _remove_superseded(self, backup: Backup) -> None:
         """A former run whose backup has changed since this one began is still training somewhere."""
-        while self._former and self._former[-1].backup.worth <= backup.worth and self._may_prune():
+        while self._former and backup.supersedes(self._former[-1].backup) and self._may_prune():
             former = self._former.pop().backup
             store = BackupStore.in_bucket(self._launch.bucket, former.run)
             if store.find() == former:
