@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import sys
 import tempfile
@@ -33,6 +34,7 @@ DEFAULT_STRATEGIES: Final = (
     "diloco(codec=int4), streaming_diloco(codec=int4), gossip_sgd, async_gossip, bsp, asp"
 )
 _WORKLOAD_OPTIONS: Final = ("model", "batch_size", "data")
+_IMPORT: Final = re.compile(rb"\b(?:import|from) .*\bstretto\b")
 
 
 class _PlanCommand(click.Command):
@@ -59,8 +61,7 @@ class _PlanCommand(click.Command):
         if isinstance(before, str) and not before.startswith("-"):
             return False
         first = args[at + 1]
-        is_script = Path(first).is_file() and (first.endswith(".py") or shutil.which(first) is None)
-        return not is_script and first not in WORKLOADS
+        return not _is_script(first) and first not in WORKLOADS
 
     def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
         return ["[OPTIONS]", "-- COMMAND... | WORKLOAD | SCRIPT [ARGUMENTS]..."]
@@ -76,6 +77,13 @@ class _PlanCommand(click.Command):
         if ctx.params["workload"] != script:
             raise UsageError(f"{before}: a script chooses model, batches and data itself; write its options after it")
         return rest
+
+
+def _is_script(word: str) -> bool:
+    """An executable file is a command, unless it is Python that calls Stretto itself."""
+    if not Path(word).is_file():
+        return False
+    return shutil.which(word) is None or (word.endswith(".py") and _IMPORT.search(Path(word).read_bytes()) is not None)
 
 
 @click.command(cls=_PlanCommand, context_settings={"ignore_unknown_options": True})

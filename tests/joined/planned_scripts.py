@@ -1,6 +1,8 @@
 """Trainings that save and track as often as they can: ``python planned_scripts.py NAME``."""
 
 import os
+import pickle
+import shutil
 import signal
 import sys
 from pathlib import Path
@@ -101,6 +103,38 @@ def rotating():
             torch.save(model.state_dict(), "new.tmp")
             os.replace("new.tmp", f"{step}.pt")
             Path(f"{step - 10}.pt").unlink(missing_ok=True)
+
+
+def replacing(how, first):
+    """Replaces out/model.pt before step ``first``, and then before every tenth."""
+    model = Model(4, 4)
+    optimizer = torch.optim.SGD(model.parameters())
+    for step, batch in enumerate(samples()):
+        if step % 10 == int(first):
+            REPLACEMENTS[how](model.state_dict())
+        model(**batch)["loss"].backward()
+        optimizer.step()
+
+
+def replace_folder(state):
+    Path("new").mkdir()
+    torch.save(state, "new/model.pt")
+    shutil.rmtree("out", ignore_errors=True)
+    os.rename("new", "out")
+
+
+def replace_open_file(state):
+    with open("new.tmp", "wb") as file:
+        torch.save(state, file)
+    os.replace("new.tmp", "out/model.pt")
+
+
+REPLACEMENTS = {
+    "save": lambda state: torch.save(state, "out/model.pt"),
+    "pickle": lambda state: Path("out/model.pt").write_bytes(pickle.dumps(state)),
+    "folder": replace_folder,
+    "file": replace_open_file,
+}
 
 
 def interrupted():

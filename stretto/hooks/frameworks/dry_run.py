@@ -1,7 +1,7 @@
 """Keeps a script from saving, tracking and uploading while ``stretto plan`` times a few steps.
 
-A framework's own writers do nothing. A save by the script ends the dry run, since its next lines may delete an older
-checkpoint. The script is no leader, which silences the other trackers of ``Trainer`` and Lightning.
+A framework's own writers do nothing. A save by the script ends the dry run, and so does an attempt to replace or
+delete a file from before. The script is no leader, which silences the other trackers of ``Trainer`` and Lightning.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import dataclasses
 import math
 import os
 import sys
+import threading
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
@@ -17,6 +18,8 @@ from typing import Any, Final
 import torch
 from torch.utils.data import get_worker_info
 
+from ..script.earlier_files import EarlierFiles
+from ..shared.errors import UsageError
 from ..shared.import_watch import when_imported
 from .context import AdapterContext
 from .patching import replace, skip
@@ -33,8 +36,11 @@ _LIGHTNING_WRITERS: Final = {
 _FILE_LOGGERS: Final = ("loggers.csv_logs:CSVLogger", "loggers.tensorboard:TensorBoardLogger")
 _SAVES: Final = {
     "accelerate.accelerator:Accelerator": "save_state save_model",
+    "lightning.fabric.fabric:Fabric": "save",
+    "lightning_fabric.fabric:Fabric": "save",
     "peft.peft_model:PeftModel": "save_pretrained",
     "safetensors.torch": "save_file",
+    "torch.distributed.checkpoint": "save async_save",
     "transformers.modeling_utils:PreTrainedModel": "save_pretrained",
     "transformers.trainer:Trainer": "save_model save_state",
 }
@@ -93,29 +99,48 @@ def _replace_all(path: str, names: str, replacement: Callable[..., Any]) -> None
 
 
 class _ScriptSaves:
+    """The user's files are watched from the first step or save on. Before that, a script may write its settings."""
+
     def __init__(self, context: AdapterContext) -> None:
         self._context = context
         self._unwritten: set[str] = set()
+        self._earlier = EarlierFiles(self._keep_file)
+        context.rank.add_step_callback(self._earlier.watch)
 
     def save(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """The set-up and the workers may fill caches. Many loops save after step 0, where nothing is timed yet."""
-        context = self._context
-        if not context.controller.global_step or get_worker_info() is not None:
+        if get_worker_info() is not None:
             return original(*args, **kwargs)
-        if context.controller.has_synced:
-            context.rank.try_before_save()
-        context.say_once(
+        self._earlier.watch()
+        paths = [x for x in (*args, *kwargs.values()) if isinstance(x, (str, os.PathLike))]
+        if paths and not self._context.controller.global_step and not any(map(self._earlier.find, paths)):
+            return original(*args, **kwargs)
+        self._end_if_timed()
+        self._context.say_once(
             f"{original.__qualname__}() writes nothing under stretto plan. If the script needs that file, "
             "let it save later"
         )
-        self._unwritten.update(str(x) for x in (*args, *kwargs.values()) if isinstance(x, (str, os.PathLike)))
+        self._unwritten.update(map(str, paths))
         return None
 
     def save_object(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """PyTorch also pickles into memory with this function."""
+        """PyTorch also pickles into memory with this function. An open file would be left empty."""
         if isinstance(args[1] if len(args) > 1 else kwargs.get("f"), (str, os.PathLike)):
             return self.save(original, *args, **kwargs)
+        self._earlier.watch()
         return original(*args, **kwargs)
+
+    def _end_if_timed(self) -> None:
+        if self._context.controller.has_synced and threading.current_thread() is threading.main_thread():
+            self._context.rank.try_before_save()
+
+    def _keep_file(self, path: str) -> None:
+        if get_worker_info() is None:
+            self._end_if_timed()
+            raise UsageError(
+                f"the script would replace or delete {path}, which a dry run must not do. For stretto plan, give it "
+                "another output folder"
+            )
 
     def rename(self, original: Callable[..., None], /, src: Any, *args: Any, **kwargs: Any) -> None:
         """A careful script saves under a temporary name."""

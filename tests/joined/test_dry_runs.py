@@ -64,6 +64,18 @@ def test_the_saves_of_a_loop_neither_replace_nor_delete_a_checkpoint(plan):
     assert [path.read_text() for path in files()] == ["trained for a week"]
 
 
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize(
+    ("how", "first", "code"), [("save", 0, 0), ("pickle", 9, 0), ("file", 9, 0), ("file", 0, 6), ("folder", 1, 6)]
+)
+def test_a_model_from_before_survives_however_the_script_replaces_it(plan, how, first, code):
+    Path("out").mkdir()
+    Path("out/model.pt").write_text("trained for a week")
+    found = plan("replacing", how, str(first), code=code)
+    assert Path("out/model.pt").read_text() == "trained for a week"
+    assert "would replace or delete out/model.pt" in found["said"] if code else found["step"]
+
+
 def test_a_signal_ends_the_command_without_a_save(plan):
     plan("interrupted", code=143)
     assert not files()
@@ -101,11 +113,16 @@ def test_the_forecast_names_the_division_that_the_run_chooses(plan, join, seed):
         ("--agents 2 train.py -- python", False),
         ("train.py --steps 3", False),
         ("-- digits", False),
+        ("-- ./executable.py", True),
+        ("-- ./calls_stretto.py", False),
     ],
 )
 def test_scripts_and_workloads_keep_their_forms(words, is_command, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("train.py").touch()
+    for name, text in (("executable.py", "import torch"), ("calls_stretto.py", "import torch, stretto")):
+        Path(name).write_text(text)
+        Path(name).chmod(0o755)
     assert (plan_command.make_context("plan", words.split()).command is plan_join) == is_command
 
 
