@@ -173,7 +173,7 @@ class ProcessPoller:
         for line in lines:
             if self.hide_errors and pipe is run.err:
                 self._keep_hidden(line)
-            elif run.selection is None or run.selection.passes(line, pipe is run.err):
+            elif run.selection is None or run.selection.passes(line, pipe is run.err, run.prefix):
                 self.show(line, pipe is run.err)
 
     def _unregister(self, pipe: Pipe) -> None:

@@ -14,7 +14,11 @@ from typing import Final
 
 import msgspec
 
-_ALWAYS_SHOWN: Final = re.compile(r"stretto: |\b(?:ERROR|CRITICAL|FATAL)\b|\w(?:Error|Exception): ")
+_ALWAYS_SHOWN: Final = re.compile(
+    r"stretto: |\b(?:ERROR|CRITICAL|FATAL)\b|\w(?:Error|Exception)(?:: |$)|\berror: |^(?:Error|Exception)\b"
+)
+_COLOR: Final = re.compile(r"\x1b\[[\d;]*m")
+_PLAIN_TRACEBACK: Final = "Traceback (most recent call last):"
 _TRACEBACK: Final = re.compile(r"Traceback.{0,20}\(most recent call last\)|Fatal Python error")
 """Also in colors, as rich prints it."""
 _KEPT_LINES: Final = 1000
@@ -60,6 +64,7 @@ class Selection:
         self._set_aside = set_aside
         self._file = file
         self._hidden = deque[str](maxlen=_KEPT_LINES)
+        self._is_in_traceback = False
         self.role = Role()
         file.save(self.role)
 
@@ -69,17 +74,24 @@ class Selection:
         self.role = self._file.load()
         return self.role.failures > before.failures
 
-    def passes(self, line: str, is_error: bool) -> bool:
+    def passes(self, line: str, is_error: bool, prefix: str) -> bool:
         if self.role.is_shown:
             self._hidden.clear()
-        elif not _ALWAYS_SHOWN.search(line):
+        elif not self._is_error(line.removeprefix(prefix)):
             self._hidden.append(line)
             self._set_aside("quiet-err" if is_error else "quiet-out", line)
             return False
         return True
 
+    def _is_error(self, line: str) -> bool:
+        """A traceback ends with its first line that is not indented."""
+        line = _COLOR.sub("", line)
+        was_in_traceback = self._is_in_traceback
+        self._is_in_traceback = _PLAIN_TRACEBACK in line or (was_in_traceback and line.startswith(" "))
+        return was_in_traceback or self._is_in_traceback or _ALWAYS_SHOWN.search(line) is not None
+
     def recall(self) -> None:
-        """Repeat the last hidden lines. A traceback among them, as on standard output, is whole."""
+        """Repeat the last hidden lines. A traceback among them, as rich prints it, is whole."""
         lines = list(self._hidden)
         self._hidden.clear()
         tracebacks = [at for at, line in enumerate(lines) if _TRACEBACK.search(line)]

@@ -42,7 +42,13 @@ def follow(folder, code, *, fails=False, is_brief=True):
 
 def test_of_another_script_only_errors_and_messages_of_stretto_are_shown(tmp_path):
     lines = ["loss 0.3", "Test Error: 4%", "ERROR:root:no disk", "OSError: no disk", "stretto: a hint"]
+    lines += ["Error saving the model", "AssertionError", "CUDA error: out of memory", "\x1b[31mERROR\x1b[0m no disk"]
     assert follow(tmp_path, f"[*map(print, {lines})]") == lines[2:]
+
+
+def test_a_traceback_that_a_script_logs_and_survives_is_whole(tmp_path):
+    lines = ["loss 0.3", "Traceback (most recent call last):", "  a frame", "BadShard: 7", "loss 0.2"]
+    assert follow(tmp_path, f"[*map(print, {lines})]") == lines[1:-1]
 
 
 @pytest.mark.parametrize("fails", [True, False])
@@ -58,7 +64,7 @@ def test_a_failure_without_a_traceback_shows_the_last_lines(tmp_path):
 
 
 def test_a_failure_shows_a_long_traceback_from_standard_output(tmp_path):
-    lines = ["loss 0.3", "Traceback (most recent call last):", *["  a frame"] * 50]
+    lines = ["loss 0.3", "╭─ Traceback \x1b[2m(most recent call last) ─╮", *["│ a frame"] * 50]
     assert follow(tmp_path, f"[*map(print, {lines})]", fails=True) == lines[1:]
 
 
