@@ -132,7 +132,10 @@ class Overview(Struct, frozen=True, kw_only=True):
         if self.speedup is None:
             return ""
         fastest = "one of the machines that share this computer" if self.is_imitated else "the fastest machine alone"
-        return f"about {self.speedup:.1f} times as fast as {fastest}" + " since the run resumed" * self.is_resumed
+        text = f"about {self.speedup:.1f} times as fast as {fastest}" + " since the run resumed" * self.is_resumed
+        if not self.shares_steps and (self.last_step or self.trained is None):
+            return f"{text}, counted in samples: each script makes all its steps"
+        return text
 
     def describe_fidelity(self) -> tuple[str, str]:
         """Return the verdict, and its reason unless the last lines have that."""

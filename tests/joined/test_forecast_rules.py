@@ -108,6 +108,7 @@ def test_a_named_all_reduce_stays_exact_whatever_it_costs():
         ({"repeated": 6.0}, 0, "Accumulate 4 times as many"),
         ({"micro_batches": 1, "last_step": 1600}, 0, "accumulate 2 smaller micro-batches"),
         (PLAIN, 4, "the model may be worse"),
+        (PLAIN | {"millions": 1, "seconds": 1.0}, 4, "in a training of several minutes or more"),
         (PLAIN | {"options": {"last_step": 500}}, 0, "--divide steps"),
         (PLAIN | {"has_loader": False}, 0, "Stay on one machine"),
         (PLAIN | {"millions": 500, "seconds": 0.01}, 0, "Stay on one machine"),

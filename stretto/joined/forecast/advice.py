@@ -19,7 +19,6 @@ _EFFICIENT: Final = 0.6
 """The speedup for each machine, below which fewer machines are advised."""
 _LEAST_SAVING: Final = 60.0
 """Starting the hosts and fetching the result take about so many seconds."""
-_MANY_EPOCHS: Final = 100
 _MOST_WITH_LOCAL_STEPS: Final = 4
 """On eight machines, local steps have harmed most models."""
 _LARGER_STEPS: Final = (2, 4, 8, 16)
@@ -40,8 +39,7 @@ def recommend(profile: ScriptProfile, rows: Sequence[RunEstimate], link: Assumed
     """``rows`` are for this link, with the fewest machines first. The script's own model is worth more than speed."""
     if not profile.step_seconds:
         return Recommendation("No step was timed, since the first one ends an epoch. Plan with more data.")
-    alone = (profile.steps_left or _MANY_EPOCHS * profile.steps_per_epoch) * profile.step_seconds
-    if 0 < alone < 2 * _LEAST_SAVING:
+    if 0 < profile.steps_left * profile.step_seconds < 2 * _LEAST_SAVING:
         return Recommendation("Stay on one machine: the training is too short to make up for the start of others.")
     gaining = [row for row in rows if (row.speedup or 0) >= _WORTH_RENTING]
     gaining = [row for row in gaining if row.bits or row.machines <= _MOST_WITH_LOCAL_STEPS]
@@ -54,6 +52,8 @@ def recommend(profile: ScriptProfile, rows: Sequence[RunEstimate], link: Assumed
     if (best.speedup or 0) < _EFFICIENT * best.machines and (change := _find_change(profile, rows[0], link)):
         return Recommendation(change)
     text = f"On a link of {link.name}, {best.machines} machines would be {_describe_speedup(best)}"
+    if not profile.steps_left:
+        text += " in a training of several minutes or more"
     if best.model != "differs":
         return Recommendation(f"{text}:", best.machines)
     sentences = f"{text}, but the model may be worse.", _find_change(profile, best, link), "To run it unchanged:"

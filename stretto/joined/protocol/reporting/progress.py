@@ -257,8 +257,6 @@ class Progress:
         lines = list(said)
         if last.speedup is not None and not last.is_imitated:  # (alone, a script would have all the shared cores)
             lines[0] += f"; the training was {last.describe_speedup()}"
-            if not last.shares_steps and (last.last_step or last.trained is None):
-                lines[0] += ", counted in samples: each script has made all its steps"
         reported = [line for line in (*lines, self._summarize(last)) if line]
         last = replace(last, outcome="finished", last_lines=reported, seconds_left=None, advice=advice or last.advice)
         self._publish(last)
