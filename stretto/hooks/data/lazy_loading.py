@@ -110,7 +110,7 @@ class LazyLoading:
         if deferral.evaluates:
             return not deferral.is_lazy
         if not source.follows_indices:
-            self.explain("its samples are random or were not compared, so they may depend on earlier ones")
+            self.explain("its dataset has a generator or a counter of its own, or its samples were not compared")
             return False
         if self._collators_count.get(source):
             self.explain("the collate_fn counts its calls")

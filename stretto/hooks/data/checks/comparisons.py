@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from itertools import pairwise
 from typing import Any, Final
 
 from torch.utils.data import DataLoader
@@ -106,7 +105,7 @@ class Comparisons:
         if has_position(dataset_of(loader)):
             return "it holds an iterator, an open file or a queue"
         try:
-            samples = probe(loader, self._seat.streams)
+            samples, source.follows_indices = probe(loader, self._seat.streams)
         except Exception as e:  # the dataset may need other keys than numbers
             return f"reading them by number raises {type(e).__name__}. If a reading uses a sample up, add --trust-data"
         # The data with which a framework begins its shared steps are no rollouts, whenever the loader was made.
@@ -114,7 +113,6 @@ class Comparisons:
         self._unsent[source] = Probe(
             samples, source.may_be_generated and not is_fixed, split_digest(dataset_of(loader))
         )
-        source.follows_indices = any(one != other for one, other in pairwise(samples.values()))
         if tells_apart(samples):
             self._told_apart.add(source)
         return None if any(samples.values()) else "they are random, or of an unknown type"

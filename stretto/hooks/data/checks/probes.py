@@ -8,13 +8,14 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, is_dataclass
-from itertools import islice
-from typing import Any, Final
+from itertools import islice, pairwise
+from typing import Any, Final, NamedTuple
 
 import torch
-from torch.utils.data import ConcatDataset, DataLoader, Dataset, Subset
+from torch.utils.data import ConcatDataset, DataLoader, Dataset, Subset, get_worker_info
 
 from ...data_messages import Measure
+from ...shared.counters import read_counters
 from ..optional_numpy import HAS_NUMPY, np
 from ..random_streams import CommonState, RandomStreams
 
@@ -28,8 +29,16 @@ _DISTINCT: Final = 3
 _TIMEOUT_SECONDS: Final = 120
 
 
-def probe(loader: DataLoader[Any], streams: RandomStreams) -> dict[int, dict[str, Measure]]:
-    """Return the measures of samples at fixed indices. Call it in the main thread.
+class _Reading(NamedTuple):
+    """``counters`` are those of the dataset afterward. Only ``fields`` can be compared among machines."""
+
+    fields: dict[str, Measure]
+    texts: list[str]
+    counters: list[dict[str, int]]
+
+
+def probe(loader: DataLoader[Any], streams: RandomStreams) -> tuple[dict[int, dict[str, Measure]], bool]:
+    """Return the measures of samples at fixed indices, and whether the index determines a sample. Main thread only.
 
     Augmentation draws the same global random numbers on all machines. A field that still differs between two readings
     has another source of chance, and is left out.
@@ -39,13 +48,16 @@ def probe(loader: DataLoader[Any], streams: RandomStreams) -> dict[int, dict[str
     with CommonState(streams, 0), _refilling([] if loader.num_workers else list(_containers(loader.dataset))):
         read = list(_reader(loader, indices))
     first = read[1 : len(indices) + 1]
-    second = read[len(indices) + 1 :]
-    pairs = zip(first, second, strict=True)
+    second = read[len(indices) + 2 :]
+    pairs = [(one.fields, other.fields) for one, other in zip(first, second, strict=True)]
     varying = {name for one, other in pairs for name in one | other if one.get(name) != other.get(name)}
-    return {
-        index: {name: measure for name, measure in fields.items() if name not in varying}
-        for index, fields in zip(indices, first, strict=True)
+    samples = {
+        index: {name: measure for name, measure in one.fields.items() if name not in varying}
+        for index, one in zip(indices, first, strict=True)
     }
+    repeats = not varying and [one.texts for one in first] == [one.texts for one in second]
+    counts = first[-1].counters != second[-1].counters  # (until then, it may have filled a cache)
+    return samples, repeats and not counts and any(one != other for one, other in pairwise(samples.values()))
 
 
 def tells_apart(samples: dict[int, dict[str, Measure]]) -> bool:
@@ -65,15 +77,20 @@ def has_position(dataset: object) -> bool:
     return any(isinstance(x, Iterator) or hasattr(type(x), "get_nowait") for x in attributes)
 
 
-def _containers(dataset: object, depth: int = _DEPTH) -> Iterator[Any]:
+def _layers(dataset: object, depth: int = _DEPTH) -> Iterator[object]:
+    """Yield a dataset, and those that it wraps."""
+    yield dataset
+    for value in dataset.datasets if isinstance(dataset, ConcatDataset) else getattr(dataset, "__dict__", {}).values():
+        if depth and (isinstance(value, Dataset) or isinstance(dataset, Subset | ConcatDataset)):
+            yield from _layers(value, depth - 1)
+
+
+def _containers(dataset: object) -> Iterator[Any]:
     """Yield the attributes of a dataset, the containers among them, and those of the datasets that it wraps."""
-    attributes = getattr(dataset, "__dict__", {})
-    yield attributes
-    for value in dataset.datasets if isinstance(dataset, ConcatDataset) else attributes.values():
-        if type(value) in (list, deque, dict, set):
-            yield value
-        elif depth and (isinstance(value, Dataset) or isinstance(dataset, Subset | ConcatDataset)):
-            yield from _containers(value, depth - 1)
+    for layer in _layers(dataset):
+        attributes = getattr(layer, "__dict__", {})
+        yield attributes
+        yield from (value for value in (layer, *attributes.values()) if type(value) in (list, deque, dict, set))
 
 
 @contextmanager
@@ -90,16 +107,18 @@ def _refilling(containers: list[Any]) -> Iterator[None]:
 
 
 def _reader(loader: DataLoader[Any], indices: list[int]) -> DataLoader[Any]:
-    """Read the samples twice, after one that lets the dataset set itself up.
+    """Read the samples twice, each time after one that lets the dataset set itself up.
 
+    The two readings are thus a prime number apart, which shows a dataset that takes turns among a few sources.
     If the loader has workers, one of them reads. A file that the dataset opened here would be shared by later workers.
     """
     options: dict[str, Any] = {}
     if loader.num_workers:
         options = {name: getattr(loader, name) for name in ("worker_init_fn", "multiprocessing_context")}
         options |= {"num_workers": 1, "timeout": _TIMEOUT_SECONDS}
-    collate = _Collate(len(indices))
-    return DataLoader(loader.dataset, sampler=[indices[0], *indices, *indices], collate_fn=collate, **options)
+    order = [indices[0], *indices]
+    collate = _Collate(len(order), None if loader.num_workers else loader.dataset)
+    return DataLoader(loader.dataset, sampler=2 * order, collate_fn=collate, **options)
 
 
 @dataclass
@@ -107,16 +126,21 @@ class _Collate:
     """Measures a sample, and seeds the reading of the next one in the same way with and without a worker."""
 
     period: int
+    dataset: object
+    """None if a worker reads its own copy."""
     calls: int = 0
 
-    def __call__(self, batch: Any) -> dict[str, Measure]:
+    def __call__(self, batch: Any) -> _Reading:
         seed = self.calls % self.period
         self.calls = self.calls + 1
         random.seed(seed)
         if HAS_NUMPY:
             np.random.seed(seed)
         torch.default_generator.manual_seed(seed)
-        return _measure_sample(batch[0] if isinstance(batch, list) and len(batch) == 1 else batch)
+        sample = batch[0] if isinstance(batch, list) and len(batch) == 1 else batch
+        texts = [x for _, x in _fields(sample, "sample") if isinstance(x, str)]
+        dataset = getattr(get_worker_info(), "dataset", None) if self.dataset is None else self.dataset
+        return _Reading(_measure_sample(sample), texts, [*map(read_counters, _layers(dataset))])
 
 
 def _measure_sample(sample: object) -> dict[str, Measure]:
