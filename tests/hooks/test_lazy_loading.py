@@ -1,12 +1,14 @@
 """A machine leaves batches out only if that changes none of the others."""
 
 import random
+from functools import partial
 
 import numpy as np
 import pytest
 import torch
 from torch.utils.data import DataLoader, Dataset, Subset
 
+from stretto.hooks.data import RankData
 from stretto.hooks.data.checks.probes import probe
 from stretto.hooks.data.random_streams import RandomStreams
 
@@ -67,3 +69,37 @@ def test_a_dataset_with_a_cache_or_with_augmentation_from_the_global_generators_
 @pytest.mark.proof
 def test_a_worker_shows_a_counter_in_its_copy_of_the_dataset():
     assert _follows_indices(_augment, workers=1) and not _follows_indices(_count, workers=1)
+
+
+class _Collator:
+    def __init__(self, **attributes):
+        vars(self).update(attributes)
+
+    def __call__(self, rows, **_):
+        return rows
+
+
+def _prepare(collator, *, evaluates):
+    loader = DataLoader(range(8), collate_fn=collator)
+    return RankData(0, 2, 0, "auto", print).loading.prepare(loader, evaluates=evaluates)
+
+
+@pytest.mark.parametrize("evaluates", [False, True])
+@pytest.mark.parametrize(
+    "collator",
+    [
+        _Collator(data_collator=_Collator(seed=0, generator=None)),
+        _Collator(rng=np.random.default_rng(0)),
+        _Collator(rng=random.Random(0)).__call__,
+        partial(_Collator(), generator=torch.Generator()),
+    ],
+    ids=["wrapped seed", "attribute", "method", "partial"],
+)
+def test_a_collator_with_a_generator_of_its_own_gets_all_batches(collator, evaluates):
+    deferral = _prepare(collator, evaluates=evaluates)
+    assert deferral.source is None and "generator" in deferral.obstacle
+
+
+@pytest.mark.parametrize("collator", [None, _Collator(seed=None, choose=random.choice, draw=np.random.rand)])
+def test_a_collator_that_draws_from_the_global_generators_gets_only_its_own_batches(collator):
+    assert _prepare(collator, evaluates=False).source is not None

@@ -6,14 +6,17 @@ A pass becomes lazy only when an adapter draws from it inside :meth:`LazyLoading
 
 from __future__ import annotations
 
+import random
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, TypeAlias
+from numbers import Integral
+from typing import Any, Final, TypeAlias
 from weakref import WeakSet
 
+import torch
 from torch.utils.data import DataLoader
 
 from ..shared.counters import read_counters
@@ -21,10 +24,18 @@ from ..shared.recipes import BATCHES
 from ..step.controller import StepController
 from .checks.probes import has_position
 from .lazy_batches import LazyBatch, LazyIterator, can_defer
+from .optional_numpy import HAS_NUMPY, np
 from .passes import Pass
 from .sources import Source, Sources
 
 _Choose: TypeAlias = Callable[[int], range | None]
+_GENERATORS: Final = (
+    random.Random,
+    torch.Generator,
+    *((np.random.Generator, np.random.RandomState) if HAS_NUMPY else ()),
+)
+_WRAPPERS: Final = 3
+"""How deep a collator may be wrapped."""
 
 
 @dataclass
@@ -32,6 +43,7 @@ class Deferral:
     """An adapter draws from the passes over this source.
 
     Attributes:
+        obstacle: why all batches must be loaded. There is no source then.
         choose: gets the number of batches in a step, and returns those to load; None for the assigned ones.
         per_step: the batches in a whole step; 0 for those of the recipe.
         evaluates: whether no batch is wanted in advance. ``batches`` then has all of them.
@@ -39,6 +51,7 @@ class Deferral:
     """
 
     source: Source | None
+    obstacle: str
     place: Callable[[Any], Any]
     choose: _Choose
     per_step: int
@@ -64,15 +77,18 @@ class LazyLoading:
         is_prepared = (type(loader).__module__, type(loader).__name__) == ("accelerate.data_loader", "DataLoaderShard")
         inner = getattr(loader, "base_dataloader", None) if is_prepared else loader
         source = self._sources.of(inner) if isinstance(inner, DataLoader) and can_defer(inner) else None
+        obstacle = ""
         if source is None or source.is_stream or has_position(loader.dataset):
-            source = None
+            obstacle = "the data is a stream, or the loader or its dataset keeps a position of its own"
+        elif _has_generator(getattr(inner, "collate_fn", None)):
+            obstacle = "the collator has a seed or a generator of its own"
         place = partial(_place, loader.device if is_prepared else None)
-        return Deferral(source, place, choose, per_step, evaluates)
+        return Deferral(None if obstacle else source, obstacle, place, choose, per_step, evaluates)
 
     @contextmanager
     def deferring(self, deferral: Deferral) -> Iterator[None]:
-        if deferral.source is None and not deferral.evaluates:
-            self.explain("the data is a stream, or the loader or its dataset keeps a position of its own")
+        if deferral.obstacle and not deferral.evaluates:
+            self.explain(deferral.obstacle)
         outer = self._deferral
         self._deferral = deferral
         try:
@@ -185,6 +201,16 @@ class _PassIterator:
         if "inner" not in vars(self):  # while it is copied
             raise AttributeError(name)
         return getattr(self.inner, name)
+
+
+def _has_generator(collator: object, depth: int = _WRAPPERS) -> bool:
+    """Each machine's copy would draw the same numbers for other batches. With a seed, only a worker may create it."""
+    if isinstance(getattr(collator, "seed", None), Integral):
+        return True
+    parts = [*getattr(getattr(collator, "__self__", collator), "__dict__", {}).values()]
+    if isinstance(collator, partial):
+        parts += [collator.func, *collator.args, *collator.keywords.values()]
+    return any(isinstance(x, _GENERATORS) or (depth and callable(x) and _has_generator(x, depth - 1)) for x in parts)
 
 
 def _place(device: object, batch: Any) -> Any:

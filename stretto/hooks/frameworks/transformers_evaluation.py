@@ -52,9 +52,9 @@ def divide_evaluation(
         return original(trainer, *args, **kwargs)
     deferral = context.data.loading.prepare(loader, evaluates=True)
     obstacle = find_obstacle(trainer, is_prediction="Prediction" in (*args[1:2], kwargs.get("description")))
-    if obstacle or deferral.source is None:
-        _explain(context, obstacle or "the data is a stream, or keeps a position of its own")
-    if obstacle or deferral.source is None or (length_of(loader) or 0) < _LEAST_BATCHES:
+    if obstacle := obstacle or deferral.obstacle:
+        _explain(context, obstacle)
+    if obstacle or (length_of(loader) or 0) < _LEAST_BATCHES:
         return original(trainer, *args, **kwargs)
     evaluation = _Evaluation(context, trainer, loader, deferral)
     with (

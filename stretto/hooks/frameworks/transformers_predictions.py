@@ -118,8 +118,6 @@ def find_obstacle(trainer: Any, *, is_prediction: bool) -> str:
     args = trainer.args
     if "inputs" in getattr(args, "include_for_metrics", ()) or getattr(args, "include_inputs_for_metrics", False):
         return "compute_metrics gets the inputs"
-    if getattr(trainer.data_collator, "seed", None) is not None:
-        return "the collator draws from a seeded generator"
     if not _is_known(trainer.prediction_step):
         return f"{type(trainer).__name__} has its own prediction_step"
     modules = trainer.model.modules() if is_prediction else ()
