@@ -42,7 +42,7 @@ class Gradients(Message):
         norm: that of its unscaled gradients, as a mean over its own samples or tokens.
         scaler: None without a ``GradScaler``. The rank writes unscaled gradients.
         loss: its summand of the step's loss.
-        seconds: how long it has computed since the last exchange.
+        seconds: how long it has computed since the last exchange. An early offer expects as long as the last one.
         deviation: why it does not train as it does alone.
         is_early: whether the last backward pass has only begun. The rank writes each bucket once it is finished, reads
             nothing, and makes another offer afterward.

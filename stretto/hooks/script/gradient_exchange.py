@@ -62,6 +62,8 @@ class GradientExchange:
         self._early: EarlySend | None = None
         self.is_sending = False
         self._pause = self._pause_left = _FIRST_PAUSE
+        self._lap_seconds = 0.0
+        self._lap_begun = clock.now()
         self._withheld: list[tuple[Tensor, Tensor | None]] = []
 
     @property
@@ -77,7 +79,13 @@ class GradientExchange:
             return
         tiled = TiledGradients(self._optimizers, self._kernels)
         if len(tiled.tiles) > 1 and all(p.is_leaf and has_addresses(p.device) for p in tiled.parameters):
-            offer = contribution.to_message(norm=0.0, tiles=(tiled.tiles,), is_double=tiled.is_double, is_early=True)
+            offer = contribution.to_message(
+                norm=0.0,
+                tiles=(tiled.tiles,),
+                is_double=tiled.is_double,
+                seconds=max(self._lap_seconds, self._clock.now() - self._lap_begun),
+                is_early=True,
+            )
             weight = contribution.weight / _find_scale(self._overflows.describe())
             self._early = EarlySend(self._connect(), tiled, offer, weight)
             self.is_sending = True
@@ -147,16 +155,21 @@ class GradientExchange:
                 overlap=self._confirm_early(tiled, contribution.weight / scale),
                 loss=loss * contribution.weight if contribution.weight else 0.0,
                 deviation=self._controller.deviation,
-                seconds=self._clock.lap(),
+                seconds=self._end_lap(),
                 origin=self._find_origin(tiled),
                 content=tiled.digest_gradients() if connection.ranks > 1 else 0,
             )
             answer = connection.offer(offer, obey)
+        self._lap_begun = self._clock.now()
         if answer.scaler is not None and answer.scaler != scaler:
             self._overflows.adopt(answer.scaler)
         if not answer.recompute:
             self._reduced = (self._reduced or set()) | {id(p) for p in tiled.parameters if p.grad is not None}
         return answer
+
+    def _end_lap(self) -> float:
+        self._lap_seconds = self._clock.lap()
+        return self._lap_seconds
 
     def _measure_norm(self, tiled: TiledGradients) -> float:
         """A rare reward gives a large gradient that no other machine could confirm. There, only NaN is suspect."""

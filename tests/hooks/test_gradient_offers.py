@@ -1,0 +1,26 @@
+"""What a rank tells the other machines about its gradients."""
+
+import pytest
+import torch
+from support.offering_rank import OfferingRank
+from torch import nn
+
+from stretto.hooks.script.gradient_layout import find_layout
+
+
+@pytest.fixture
+def rank(monkeypatch):
+    """It has several buckets."""
+    monkeypatch.setattr("stretto.hooks.shared.tiles._MIN_BUCKET_NUMEL", 4096)
+    find_layout.cache_clear()
+    torch.manual_seed(0)
+    yield OfferingRank([nn.Parameter(torch.randn(90, 70)) for _ in range(4)])
+    find_layout.cache_clear()
+
+
+def test_an_early_offer_tells_how_long_a_step_takes(rank):
+    for _ in range(3):
+        rank.step(seconds=80.0)
+    rank.now += 500.0
+    rank.step(seconds=80.0)
+    assert [offer.seconds for offer in rank.offers if offer.is_early] == [80.0, 500.0]

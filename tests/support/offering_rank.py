@@ -1,0 +1,60 @@
+"""The gradient exchange of one rank. Its machine process gives it back what it has written."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+import torch
+
+from stretto.core import native
+from stretto.hooks.gradient_messages import Proceed, ReadGradients, WriteGradients
+from stretto.hooks.script.gradient_exchange import GradientExchange
+from stretto.hooks.script.work import WorkClock
+from stretto.hooks.shared.tiles import Precision
+from stretto.hooks.step.values import Contribution
+
+
+class OfferingRank:
+    """Its first two steps send nothing early. ``offers``: all that it has made. ``now``: the time on its clock."""
+
+    def __init__(self, weights, bits=32):
+        self.weights = weights
+        self.offers = []
+        self.now = 0.0
+        self._step = 0
+        self._precision = Precision(bits)
+        self._memory = torch.zeros(8 * sum(p.numel() + 2 for p in weights), dtype=torch.uint8)
+        self._optimizer = torch.optim.SGD(weights)
+        self._controller = Mock(deviation=None, **{"recipe.generates": False, "on_reduced.return_value": 1.0})
+        clock = WorkClock()
+        clock.now = lambda: self.now
+        clock.lap()
+        data = Mock(controller=self._controller, **{"recipe.shape": ""})
+        connection = Mock(rank=0, ranks=1, offer=self._follow)
+        overflows = Mock(describe=lambda: None)
+        kernels = str(native.library_path())
+        self._exchange = GradientExchange(data, [self._optimizer], overflows, clock, lambda: connection, kernels)
+
+    def _follow(self, offer, obey):
+        self.offers.append(offer)
+        for bucket in () if offer.overlap else reversed(range(len(offer.tiles[0]))):
+            obey(WriteGradients(0, self._precision, bucket), self._memory)
+        if not offer.is_early:
+            obey(ReadGradients(0, self._precision, 1.0), self._memory)
+        return Proceed(is_reduced=not offer.is_early)
+
+    def step(self, *, seconds=0.0, passes=1, edit=lambda: None):
+        """Each pass adds the weights to their gradients, and ``edit`` follows it. Return the last offer."""
+        self._step += 1
+        self._optimizer.zero_grad()
+        for turn in range(passes):
+            contribution = Contribution(self._step, turn, weight=1.0, fraction=1.0)
+            self._controller.foresee_contribution.return_value = contribution
+            self._controller.contribute.return_value = contribution
+            self._exchange.begin_backward()
+            (sum(p.square().sum() for p in self.weights) / 2).backward()
+            self.now += seconds
+            self._exchange.end_backward()
+            edit()
+            self._exchange.complete()
+        return self.offers[-1]
