@@ -36,6 +36,7 @@ class Gradients(Message):
     Attributes:
         global_step, turn: the number of the step, and of the all-reduce within that step.
         tiles, is_double: what the rank would write. A machine has tiles for each of its ranks, unless they are equal.
+        positions: a checksum of which of the optimizers' parameters these are. Layers of one shape have equal tiles.
         origin: in its first all-reduce, a checksum of the shape of its steps, and ``sketch_weights()``.
         content: a checksum of its gradients, if the machine has several ranks.
         fraction, tokens, micro_batches, count, can_recompute, checks: see ``Contribution`` in ``step/values.py``.
@@ -55,6 +56,7 @@ class Gradients(Message):
     turn: int = 0
     tiles: tuple[TileLayout, ...]
     is_double: bool = False
+    positions: int = 0
     origin: tuple[float, ...] = ()
     content: int = 0
     fraction: float

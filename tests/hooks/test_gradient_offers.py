@@ -24,3 +24,12 @@ def test_an_early_offer_tells_how_long_a_step_takes(rank):
     rank.now += 500.0
     rank.step(seconds=80.0)
     assert [offer.seconds for offer in rank.offers if offer.is_early] == [80.0, 500.0]
+
+
+def test_the_offers_tell_frozen_layers_of_one_shape_apart(rank):
+    for frozen in (0, 0, 0, 1):
+        for position, p in enumerate(rank.weights):
+            p.requires_grad_(position != frozen)
+        rank.step()
+    *_, before, early, final = rank.offers
+    assert early.is_early and before.tiles == final.tiles and before.positions != early.positions == final.positions

@@ -83,6 +83,7 @@ class GradientExchange:
                 norm=0.0,
                 tiles=(tiled.tiles,),
                 is_double=tiled.is_double,
+                positions=tiled.positions,
                 seconds=max(self._lap_seconds, self._clock.now() - self._lap_begun),
                 is_early=True,
             )
@@ -150,6 +151,7 @@ class GradientExchange:
                 ranks=connection.ranks,
                 tiles=(tiled.tiles,),
                 is_double=tiled.is_double,
+                positions=tiled.positions,
                 norm=self._measure_norm(tiled) / scale,
                 scaler=scaler,
                 overlap=self._confirm_early(tiled, contribution.weight / scale),

@@ -41,7 +41,9 @@ class TiledGradients:
     """
 
     def __init__(self, optimizers: Iterable[Optimizer], kernels: CDLL | None = None) -> None:
-        self.parameters = [p for p in parameters_of(optimizers) if p.requires_grad]
+        held = parameters_of(optimizers)
+        self.parameters = [p for p in held if p.requires_grad]
+        self.positions = crc32(array("q", [position for position, p in enumerate(held) if p.requires_grad]))
         self._kernels = kernels
         self._dense: dict[int, Tensor] = {}  # The latest sparse gradient, which may fill many buckets.
         self._weights = [local_part(p) for p in self.parameters]

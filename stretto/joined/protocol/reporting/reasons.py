@@ -28,7 +28,7 @@ _SENTENCES: Final = {
     Cause.GPU_COUNTS: "the numbers of GPUs",
     Cause.SLOW_LINK: "even a rounded all-reduce would make a step take {:.3g} times as long",
     Cause.HIDDEN_GRADIENTS: "the optimizer's gradients cannot be reached",
-    Cause.UNEQUAL_PARAMETERS: "the optimizers of the machines hold different parameters in step {:,}",
+    Cause.UNEQUAL_PARAMETERS: "the optimizers of the machines train different parameters in step {:,}",
     Cause.UNEQUAL_PRECISION: "machine {} trains in float16 with a GradScaler, and machine {} has none",
     Cause.UNEQUAL_START: "the scripts began with different weights or steps",
     Cause.UNEQUAL_RATES: "the scripts chose different learning rates",

@@ -133,11 +133,11 @@ class GradientReducer:
             return [events.LocalStepsBegun()]
         if not state.round and (not _start_alike(waiting) or any(status.report for status in statuses)):
             return [events.DeviationFound(because(Cause.UNEQUAL_START), optimizers_differ=True)]
-        if not _have_same_tiles(waiting):
+        if not _have_same_parameters(waiting):
             step = next(iter(waiting.values())).global_step
             if self._is_required:
                 raise Disagreement(
-                    f"the optimizers of the machines hold different parameters in step {step:,}, so their gradients "
+                    f"the optimizers of the machines train different parameters in step {step:,}, so their gradients "
                     "cannot be all-reduced; leave --strategy out"
                 )
             return [events.ObstacleFound(because(Cause.UNEQUAL_PARAMETERS, step))]
@@ -169,7 +169,7 @@ class GradientReducer:
     def _sum_early(self, state: RunState, machines: int, waiting: Offers, script: Script | None) -> None:
         """Sum during the backward passes, if the step looks ordinary. The final offers decide whether that counts."""
         are_alike = len({(x.global_step, x.turn, x.is_early) for x in waiting.values()}) == 1
-        is_whole = are_alike and _have_same_tiles(waiting) and contributions.add_fractions(waiting) == 1
+        is_whole = are_alike and _have_same_parameters(waiting) and contributions.add_fractions(waiting) == 1
         self._early = {}
         if is_whole and not self._link.must_begin(state, waiting):
             self._early[_identify(state, waiting)] = self._sum(state, machines, waiting, script)
@@ -203,16 +203,17 @@ def _count(state: RunState, verdict: contributions.Verdict) -> RunState:
     return apply(state, *map(events.DeviationFound, reasons), reduced)
 
 
-def _have_same_tiles(offers: Offers) -> bool:
+def _have_same_parameters(offers: Offers) -> bool:
     """A machine whose ranks have equal gradients names their tiles only once."""
     longest = max((offer.tiles for offer in offers.values()), key=len)
     are_equal = all(longest in (offer.tiles, offer.tiles * offer.ranks) for offer in offers.values())
-    return are_equal and len({offer.is_double for offer in offers.values()}) == 1
+    return are_equal and len({(offer.is_double, offer.positions) for offer in offers.values()}) == 1
 
 
 def _start_alike(offers: Offers) -> bool:
     """In step 1, weights may differ in last bits. The optimizers then stay equal, and only these weights travel."""
-    if len({(offer.global_step, offer.origin[:1]) for offer in offers.values()}) > 1 or not _have_same_tiles(offers):
+    starts = {(offer.global_step, offer.origin[:1]) for offer in offers.values()}
+    if len(starts) > 1 or not _have_same_parameters(offers):
         return False
     origins = {offer.origin for offer in offers.values()}
     if len({origin[:2] for origin in origins}) == 1:

@@ -1,0 +1,72 @@
+"""Which gradients the machines sum, and with how many bits."""
+
+from dataclasses import replace
+from unittest.mock import Mock
+
+import pytest
+
+from stretto.errors import Disagreement
+from stretto.hooks.gradient_messages import Gradients, Overlap
+from stretto.hooks.settings import Options
+from stretto.hooks.shared.reasons import Cause
+from stretto.hooks.shared.tiles import Tiles
+from stretto.joined.protocol.run_state import RunState
+from stretto.joined.protocol.status import Status
+from stretto.joined.protocol.sync.link_monitor import LinkMonitor
+from stretto.joined.protocol.sync.reducer import GradientReducer
+
+OFFER = Gradients(global_step=0, tiles=(((Tiles(256, 512, 64),),),), fraction=0.5, norm=1.0, seconds=5.0)
+"""It has 32 MiB."""
+EARLY = {"is_early": True, "norm": 0.0}
+SENT = {"overlap": Overlap(0.0, 0.0)}
+
+
+class Machines:
+    """Their link carries 100 Mbit/s. ``bits``: those of each sum of gradients."""
+
+    def __init__(self, strategy=None):
+        self.state = RunState(round=1)
+        self.bits = []
+        self._now = 0.0
+        self._step = 0
+        host = Mock(now=lambda: self._now)
+        self._group = Mock(gather=lambda own: {0: own})
+        weights = Mock(**{"config.options": Options(strategy=strategy), "gradients.all_reduce": self._sum})
+        link = LinkMonitor(host, self._group, weights)
+        self._reducer = GradientReducer(host, self._group, weights, link, Mock())
+
+    def _sum(self, script, tiles, precision, machines):
+        self._now += precision.count_bytes(*tiles[0][0]) / 12.5e6 * (machines > 1)
+        if script is not None:
+            self.bits.append(precision.bits)
+        return [0]
+
+    def offer(self, *changes, turn=0):
+        """Each machine makes the usual offer of the present step, with its changes."""
+        self._group.labels = range(len(changes))
+        usual = replace(OFFER, global_step=self._step, turn=turn, fraction=1 / len(changes))
+        statuses = [
+            Status(
+                label=machine,
+                machine=machine,
+                state="stepping",
+                gradients=replace(usual, **own),
+                all_reduce_seconds=self._reducer.seconds,
+            )
+            for machine, own in enumerate(changes)
+        ]
+        self.state = self._reducer.run(self.state, statuses, Mock(machine=0))
+
+    def step(self, *changes):
+        self._step += 1
+        self.offer(*changes)
+
+
+def test_gradients_of_different_parameters_with_equal_shapes_are_not_summed():
+    machines = Machines()
+    machines.step({}, {})
+    machines.step(EARLY, EARLY | {"positions": 1})
+    machines.offer({}, {"positions": 1})
+    assert len(machines.bits) == 1 and machines.state.all_reduce.obstacle.cause is Cause.UNEQUAL_PARAMETERS
+    with pytest.raises(Disagreement, match="train different parameters"):
+        Machines("allreduce").step({}, {"positions": 1})
