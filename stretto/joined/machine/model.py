@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import zlib
 from collections.abc import Iterable, Sequence
 from itertools import accumulate
@@ -37,6 +38,8 @@ from stretto.training.peers import MAX_BYTES
 _CALL: Final = "the first weights of stretto join"
 _LOST_WITH_RUN: Final = "a machine was lost while it sent the saved run; start the run again with --resume"
 _RECORD_SECONDS: Final = 30.0
+_LAST_BITS: Final = 2.0**-22
+"""Weights that differ by this fraction are only rounded differently, however small their update is."""
 
 
 class Model:
@@ -50,6 +53,7 @@ class Model:
 
     Attributes:
         slots: their tensors.
+        drift: how far a machine was from the mean in the last exact exchange, as a fraction of the update's norm.
     """
 
     def __init__(self, agent: Agent, memory: SharedMemory, host: Host, config: RunConfig, *, has_gpu: bool) -> None:
@@ -65,6 +69,7 @@ class Model:
         self._parameters: dict[Block, nn.Parameter] = {}
         self._blocks: dict[int, Block] = {}
         """The blocks, by the ``id`` of their parameters."""
+        self.drift = 0.0
         self._stages = 0
         self._has_returned = False
         """Whether the last exchange has already done what :meth:`join` does."""
@@ -332,10 +337,25 @@ class Model:
         digests = zip(*gather(self._group, own, list[int]).values(), strict=True)
         return [slot for slot, found in zip(self.slots, digests, strict=True) if len(set(found)) > 1]
 
+    def _measure_drift(self, exchange: Exchange, unequal: set[Slot]) -> float:
+        """Sketches keep distances, so all machines find the same number without a copy of their weights."""
+        are_comparable = len(exchange.written) > 1 and len(set(exchange.written.values())) == 1
+        if not (exchange.is_exact and are_comparable and unequal):
+            return 0.0
+        own = []
+        if self._agent.label in exchange.written:
+            sketch = self.updates.sketch([block for block in self._parameters if block.slot in unequal])
+            size = math.hypot(*(float(x.norm()) for slot, x in self.slots.items() if slot in unequal))
+            own.append((sketch, self.updates.measure(list(self._parameters)), size))
+        found = gather(self._group, own, list[tuple[list[float], float, float]])
+        return _find_drift([one for sent in found.values() for one in sent])
+
     def _unite_written(self, exchange: Exchange) -> list[Tensor]:
         """Give all machines the mean of what scripts have written, and return these parameters."""
         by_sources: dict[tuple[int, ...], list[Slot]] = {}
-        for slot in self._find_unequal(exchange):
+        unequal = self._find_unequal(exchange)
+        self.drift = self._measure_drift(exchange, set(unequal))
+        for slot in unequal:
             if sources := tuple(label for label, tensors in exchange.written.items() if slot.tensor in tensors):
                 by_sources.setdefault(sources, []).append(slot)
         for sources, slots in by_sources.items():
@@ -381,3 +401,13 @@ class Model:
         finally:
             if (kind := accelerator_in_use()) is not None:
                 torch.get_device_module(kind).empty_cache()  # (the script cannot use what this process keeps)
+
+
+def _find_drift(machines: Sequence[tuple[list[float], float, float]]) -> float:
+    """Each machine has a sketch of its update, the norm of that update, and that of its weights."""
+    if not machines:
+        return 0.0
+    sketches, updates, sizes = zip(*machines, strict=True)
+    mean = [sum(column) / len(column) for column in zip(*sketches, strict=True)]
+    distance = max(math.dist(sketch, mean) for sketch in sketches)
+    return distance / max(updates) if max(updates) and distance > _LAST_BITS * max(sizes) else 0.0

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import replace
 
+import numpy as np
 import pytest
 from joined_clusters import FAR, run
 
@@ -14,6 +16,7 @@ from stretto.joined.protocol.state_transfer import StateTransfer
 from stretto.simulation import Fault, InvariantError
 from stretto.simulation.joined.script import ToyScript
 from stretto.simulation.joined.shared_samples import ONE_MACHINE, ROUNDED, count_samples
+from stretto.simulation.joined.step_loop import StepLoop
 from stretto.simulation.joined.training import ROUNDING, ToySteps, ToyTraining
 
 pytestmark = pytest.mark.slow
@@ -118,6 +121,23 @@ def test_equal_weights_do_not_travel(monkeypatch):
     assert ONE_MACHINE in said(run(sharing(2, steps=20)))
 
 
+@pytest.mark.parametrize(("error", "has_drifted"), [(1e-6, False), (0.5, True)])
+def test_updates_of_equal_norms_that_differ_beyond_last_bits_end_the_claim(monkeypatch, error, has_drifted):
+    update = StepLoop._update
+
+    def err(loop, step):
+        """The mean of the machines stays right."""
+        update(loop, step)
+        command = loop._command
+        if step == 10:
+            cells = command.gradient.nonzero()[0]
+            command.weights[1, cells] += np.array([error, -error]) * (-1) ** command.machine
+
+    monkeypatch.setattr(StepLoop, "_update", err)
+    with pytest.raises(InvariantError, match=r"not quite.*had drifted apart") if has_drifted else nullcontext():
+        assert ONE_MACHINE in said(run(sharing(2, steps=12)))
+
+
 def test_a_spare_that_ends_last_does_not_spoil_the_result():
     two_batches = replace(TRAINER, recipe=replace(TRAINER.recipe, micro_batches=2))
     assert ONE_MACHINE in said(run(sharing(3, two_batches, steps=6)))
@@ -207,6 +227,7 @@ def test_the_longest_history_leads_and_a_restarted_script_gets_it():
 def test_a_planted_fault_is_found(monkeypatch, target, planted, training, kind, finding):
     monkeypatch.setattr(f"stretto.joined.protocol.{target}", planted)
     monkeypatch.setattr("stretto.joined.protocol.sync.AllReduce.check_updates", lambda _, plan, __: plan)
+    monkeypatch.setattr("stretto.joined.protocol.sync.all_reduce._DISTANCE", np.inf)
     with pytest.raises(InvariantError, match=finding):
         run(training, Fault(1.5, kind, (1,)))
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Final
+from typing import Final, Protocol, cast
 
 from stretto.hooks.shared.reasons import Cause, because
 from stretto.joined.protocol import events
@@ -24,6 +24,14 @@ from stretto.joined.protocol.sync.reducer import unchecked_suspect
 
 _DRIFT: Final = 0.001
 """Updates whose norms differ by this fraction are not just rounded differently."""
+_DISTANCE: Final = 0.03
+"""Nor are those that lie this fraction of their norm from their mean. Muon's arithmetic has only eight bits."""
+
+
+class _ComparedWeights(Protocol):
+    """See :class:`stretto.joined.machine.model.Model`."""
+
+    drift: float
 
 
 class AllReduce:
@@ -61,8 +69,7 @@ class AllReduce:
         are_comparable = len(set(plan.written.values())) == 1
         if len(finite) == len(norms) and (not are_comparable or min(finite) >= (1 - _DRIFT) * max(finite)):
             return plan
-        reason = because(Cause.WEIGHTS_DRIFTED, plan.state.global_step)
-        return plan.after(events.DeviationFound(reason, optimizers_differ=True))
+        return plan.after(_blame_drift(plan.state))
 
     def find_receivers(self, state: RunState, plan: Plan, statuses: Sequence[Status]) -> Collection[int]:
         if state.all_reduce.optimizers_differ:
@@ -72,6 +79,9 @@ class AllReduce:
     def adapt(
         self, state: RunState, plan: Plan, statuses: Sequence[Status], weights: Weights, *, may_switch: bool
     ) -> RunState:
+        """Adam gives updates of any direction nearly equal norms, so only their exchange shows that they differ."""
+        if plan.weights and not state.all_reduce.deviation and cast("_ComparedWeights", weights).drift > _DISTANCE:
+            return apply(state, _blame_drift(state))
         return state
 
     def steps_to_next_round(self, state: RunState, plan: Plan, weights: Weights) -> int:
@@ -85,6 +95,10 @@ def give_up_early(state: RunState, participants: Sequence[Participant]) -> RunSt
     if any(one.report.hides_gradients for one in participants):
         state = apply(state, events.ObstacleFound(because(Cause.HIDDEN_GRADIENTS)))
     return apply(state, events.LocalStepsBegun()) if state.all_reduce.obstacle else state
+
+
+def _blame_drift(state: RunState) -> events.DeviationFound:
+    return events.DeviationFound(because(Cause.WEIGHTS_DRIFTED, state.global_step), optimizers_differ=True)
 
 
 def _find_common_tensors(plan: Plan) -> dict[int, frozenset[str]]:
