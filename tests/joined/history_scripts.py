@@ -147,7 +147,7 @@ def trainer(patience=99, steps=40, stops_at=None, saves_at=None, notice_at=None,
     return join_ranks() if ranks > 1 else None
 
 
-def lightning(patience=99, steps=40, stops_at=None, notice_at=None, **more):
+def lightning(patience=99, steps=40, stops_at=None, notice_at=None, has_versions=False, **more):
     import lightning.pytorch as pl
     from lightning.fabric.plugins.environments import LightningEnvironment
 
@@ -182,14 +182,17 @@ def lightning(patience=99, steps=40, stops_at=None, notice_at=None, **more):
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     module = Module()
     module.model = model = Net(**more)
-    saver = pl.callbacks.ModelCheckpoint(f"out-{MACHINE}", "checkpoint-{step}", monitor="loss", save_top_k=2)
+    folder = f"out-{MACHINE}"
+    saver = pl.callbacks.ModelCheckpoint(
+        None if has_versions else folder, "checkpoint-{step}", monitor="loss", save_top_k=2
+    )
     training = pl.Trainer(
         accelerator="cpu",
         max_steps=steps,
         accumulate_grad_batches=2,
         val_check_interval=10,
         callbacks=[saver, pl.callbacks.EarlyStopping("loss", patience=patience)],
-        logger=Tracker(),
+        logger=pl.loggers.CSVLogger(folder) if has_versions else Tracker(),
         plugins=[LightningEnvironment()],
         enable_progress_bar=False,
         enable_model_summary=False,

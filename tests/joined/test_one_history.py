@@ -196,3 +196,12 @@ def test_a_leader_that_handles_ctrl_c_or_a_fault_of_its_machine_does_not_finish_
 @pytest.mark.proof
 def test_lightning_sees_the_training_metrics_of_the_epoch_that_has_just_ended(train):
     assert train("lightning", ALL_REDUCE).code == 0 and notes("epochs")[0] == [0, 1, 2, 3]
+
+
+@pytest.mark.proof
+def test_the_best_checkpoint_follows_lightning_into_its_next_version(train, saved_runs):
+    arguments = {"steps": 80, "patience": 6, "has_versions": True}
+    assert train("lightning", ALL_REDUCE, "--restarts=0", ends_at=29, **arguments).code == 1
+    ended = train("lightning", ALL_REDUCE, **arguments)
+    assert ended.code == 0
+    assert_same_history(ended.saved(0), alone("lightning", **arguments), "weights")

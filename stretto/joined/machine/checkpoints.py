@@ -92,6 +92,31 @@ class Checkpoints:
             self._service.fetch(choose_source, folder, request=request, may_replace=may_replace)
 
 
+def take_from(former: Path, folder: Path, name: str) -> None:
+    """Give a folder a checkpoint of another one on this machine, if it lacks it. That appears whole or not at all."""
+    if not is_checkpoint_name(name) or not is_whole(former / name) or (folder / name).exists():
+        return
+    unfinished = folder / f".{name}.part"
+    _remove(unfinished)
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        if (former / name).is_dir():
+            shutil.copytree(former / name, unfinished, copy_function=_link_or_copy)
+        else:
+            _link_or_copy(former / name, unfinished)
+        unfinished.rename(folder / name)
+    except OSError as e:
+        _remove(unfinished)
+        logger.warning(f"this machine cannot copy {former / name} to {folder} ({e}). It trains on")
+
+
+def _link_or_copy(source: str | Path, target: str | Path) -> None:
+    try:
+        os.link(os.path.realpath(source), target)
+    except OSError:
+        shutil.copy2(source, target)
+
+
 def _is_inside(checkpoints: set[bytes], name: bytes) -> bool:
     return name.partition(b"/")[0] in checkpoints
 

@@ -23,7 +23,7 @@ from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.model import Model
 from stretto.joined.machine.result import MachineResult
 from stretto.joined.machine.saving import Saver
-from stretto.joined.machine.script_state import ScriptState, without_present
+from stretto.joined.machine.script_state import ScriptState
 from stretto.joined.protocol.attendance import reach
 from stretto.joined.protocol.disk import Disk, Extras, Saved
 from stretto.joined.protocol.gathering import gather
@@ -132,7 +132,7 @@ class ThisDisk(Disk):
         return self._kept.history
 
     def restore_history(self, script: Script, history: TrainingHistory) -> None:
-        script.adopt_history(without_present(history, script))
+        self._kept.restore_history(script, history)
 
     def restore_optimizer(self, script: Script, global_step: int) -> bool:
         return self._kept.restore_optimizer(script, global_step)
@@ -162,6 +162,10 @@ class ThisDisk(Disk):
                 "with that number. With --min-machines, fewer of them may begin"
             )
         self._machine = own.header.machine if own is not None else None
+        # Another machine's folder may have a namesake here, with the checkpoints of another run.
+        of_this_disk = own or (self._found if self._launch.output else None)
+        if of_this_disk is not None and of_this_disk.header.history is not None:
+            self._kept.folders = of_this_disk.header.history.folders
         source = self._find_newest_files(own)
         if source.label != self._group.label and (own is None or header.config.shares_steps):
             self._resume_source = source

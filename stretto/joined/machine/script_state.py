@@ -11,7 +11,7 @@ from typing import Final
 from stretto.hooks.leader_messages import TrainingHistory
 from stretto.hooks.shared.checkpoints import list_whole
 from stretto.joined.machine import optimizer_state
-from stretto.joined.machine.checkpoints import Checkpoints
+from stretto.joined.machine.checkpoints import Checkpoints, take_from
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.script import RunningScript
 from stretto.joined.protocol.ports import Script
@@ -26,6 +26,7 @@ class ScriptState:
 
     Attributes:
         history, optimizer: each names its step.
+        folders: in which a script of this run has last saved its checkpoints on this disk.
         has_skipped: whether the optimizer state of the last round was not worth a copy.
     """
 
@@ -36,6 +37,7 @@ class ScriptState:
         self._round_at = time.monotonic()
         self._copy_seconds = 0.0
         self.history: TrainingHistory | None = None
+        self.folders: Sequence[str] = ()
         self.optimizer: OptimizerState | None = None
         self.has_skipped = False
 
@@ -54,8 +56,18 @@ class ScriptState:
         """The script is at the run's step, or has just been admitted with the history of that step."""
         adopted = script.pop_adopted()
         self.history = adopted or script.history
+        self.folders = self.history.folders if self.history is not None else ()
         if adopted is not None and self._checkpoints is not None:
             self._checkpoints.catch_up(adopted)
+
+    def restore_history(self, script: Script, history: TrainingHistory) -> None:
+        """Each start of a script may choose new folders, as Lightning does with its versions."""
+        own = script.history
+        if own is not None and own.training == history.training:
+            for index, (former, folder) in enumerate(zip(self.folders, own.folders, strict=False)):
+                for name in (name for at, name in history.checkpoints if at == index):
+                    take_from(Path(former), Path(folder), name)
+        script.adopt_history(_without_present(history, script))
 
     def keep_optimizer(self, script: Script, global_step: int, *, is_needed: bool) -> None:
         begun = time.monotonic()
@@ -78,7 +90,7 @@ class ScriptState:
         return optimizer_state.copy_to(script, self._memory, state)
 
 
-def without_present(history: TrainingHistory, script: Script) -> TrainingHistory:
+def _without_present(history: TrainingHistory, script: Script) -> TrainingHistory:
     """Return the history with only the checkpoints that this script lacks. No other machine has better ones."""
     folders = script.history.folders if script.history is not None else ()
     present = {(index, path.name) for index, folder in enumerate(folders) for path in list_whole(Path(folder))}
