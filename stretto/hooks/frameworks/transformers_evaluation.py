@@ -134,7 +134,7 @@ class _Evaluation:
             wait_for(self._trainer.args.device)
         self._known |= own
         sizes = [one.nbytes for one in own.values()]
-        changed = [name for name, x in self._predictor.read_state().items() if before.get(name, x) != x]
+        changed = self._predictor.find_changes(before)
         obstacle = f"{changed[0]} changes with each of them" if changed else ""
         if None in sizes:
             obstacle = "the model returns other objects than tensors"

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import base64
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
+from numbers import Number
 from typing import Any, Final
 from zlib import crc32
 
@@ -33,9 +34,9 @@ _LIBRARIES: Final = (
 )
 _WITHOUT_EFFECT: Final = ("_logs", "_last_loaded_step", "_modules", "_parameters")
 """Attributes that only feed TRL's table of completions, or that sharding swaps."""
-# How far the attributes of the script's objects are compared
+# How far an attribute is compared. The values at one depth share the width and the elements.
 _DEPTH: Final = 3
-_WIDTH: Final = 64
+_WIDTH: Final = 1 << 13
 _ARRAY_NUMEL: Final = 1 << 20
 
 
@@ -102,15 +103,21 @@ class Predictor:
     def read_state(self) -> dict[str, object]:
         """Return what a batch must not change, since other machines would miss that."""
         trainer = self._trainer
-        owners = {type(trainer).__name__: trainer}
-        owners |= {name or "model": one for name, one in trainer.model.named_modules() if not _is_known(type(one))}
-        owners["preprocess_logits_for_metrics"] = getattr(self._preprocess, "__self__", self._preprocess)
+        owners = {type(trainer).__name__: _read_attributes(trainer)}
+        owners |= {name or "model": _read_module(one) for name, one in trainer.model.named_modules()}
+        owners["preprocess_logits_for_metrics"] = _read_attributes(
+            getattr(self._preprocess, "__self__", self._preprocess)
+        )
         return {
-            f"{label}.{name}": [*_summarize(value, _DEPTH)]
-            for label, owner in owners.items()
-            for name, value in getattr(owner, "__dict__", {}).items()
-            if name not in _WITHOUT_EFFECT
+            f"{label}.{name}": summary
+            for label, attributes in owners.items()
+            for name, value in attributes.items()
+            if (summary := _summarize(value))
         }
+
+    def find_changes(self, before: dict[str, object]) -> list[str]:
+        """Return the attributes that differ from this state, or are new."""
+        return [name for name, summary in self.read_state().items() if before.get(name) != summary]
 
 
 def find_obstacle(trainer: Any, *, is_prediction: bool) -> str:
@@ -130,19 +137,46 @@ def _is_known(code: object) -> bool:
     return module.partition(".")[0] in _LIBRARIES
 
 
-def _summarize(value: object, depth: int) -> Iterator[object]:
-    if type(value) in (int, float):
+def _read_attributes(owner: object) -> dict[str, object]:
+    return {name: x for name, x in getattr(owner, "__dict__", {}).items() if name not in _WITHOUT_EFFECT}
+
+
+def _read_module(module: torch.nn.Module) -> dict[str, object]:
+    """A library keeps its caches under private names, or in tensors that it replaces. The rest may be the script's."""
+    if not _is_known(type(module)):
+        return _read_attributes(module)
+    public = {name: x for name, x in vars(module).items() if not name.startswith("_")}
+    return {name: x for name, x in public.items() if not isinstance(x, Tensor) or count_writes(x)}
+
+
+def _summarize(value: object) -> list[object]:
+    """It goes level by level, so that a long list does not hide a counter beside it."""
+    summary: list[object] = []
+    level = [value]
+    for _ in range(_DEPTH + 1):
+        summary += [mark for one in level for mark in _describe(one, _ARRAY_NUMEL // len(level))]
+        groups = [parts for parts in map(_list_parts, level) if parts]
+        level = [part for parts in groups for part in islice(parts, max(1, _WIDTH // len(groups)))]
+    return summary
+
+
+def _describe(value: object, numel: int) -> Iterator[object]:
+    if isinstance(value, Number) and not isinstance(value, bool):
         yield repr(value)
     elif isinstance(value, Tensor):
         yield id(value), count_writes(value)
     elif isinstance(value, (dict, list, set, deque)):
         yield len(value)
-        for item in islice(value.values(), _WIDTH) if isinstance(value, dict) and depth else ():
-            yield from _summarize(item, depth - 1)
     elif isinstance(value, np.ndarray):
-        yield crc32(value.flat[:_ARRAY_NUMEL].tobytes())
-    elif depth and not _is_known(type(value)):
-        yield from _summarize(getattr(value, "__dict__", None), depth - 1)
+        yield crc32(value.flat[:numel].tobytes())
+
+
+def _list_parts(value: object) -> Collection[object]:
+    if isinstance(value, dict):
+        return value.values()
+    if isinstance(value, (list, tuple, deque)):
+        return value
+    return () if _is_known(type(value)) else _read_attributes(value).values()
 
 
 def _map_tensors(x: Any, function: Callable[[Any], Any]) -> Any:
