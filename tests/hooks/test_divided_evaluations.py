@@ -1,11 +1,15 @@
-"""What an evaluation batch may change, if the machines are to divide the batches."""
+"""What the batches of a divided evaluation may change, and how they show that a script lives."""
 
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
 import torch
+from torch.utils.data import DataLoader
 
+from stretto.hooks.data import RankData
+from stretto.hooks.data.lazy_batches import LazyIterator
+from stretto.hooks.frameworks.transformers_evaluation import _Evaluation
 from stretto.hooks.frameworks.transformers_predictions import Predictor
 
 
@@ -58,3 +62,22 @@ def test_flags_and_the_caches_of_a_stock_model_are_no_change():
         trainer.has_warned = True
 
     assert not _find_changes(trainer, batch)
+
+
+def test_each_batch_of_a_turn_is_a_sign_of_life(monkeypatch):
+    data = RankData(0, 2, 0, "auto", print)
+    loader = DataLoader(range(3))
+    batches = LazyIterator(iter(loader), 0, lambda _: False, 1, lambda x: x).list_rest()
+    evaluation = _Evaluation(SimpleNamespace(data=data), _make_trainer(), loader, SimpleNamespace(batches=batches))
+    counts = []
+
+    def step(*_):
+        counts.append(data.batches)
+        return None, None, None
+
+    def take_turn(_, compute):
+        evaluation._known = {number: compute(number) for number in range(3)}
+
+    monkeypatch.setattr(evaluation, "_take_turn", take_turn)
+    evaluation.predict(step, None, batches[0])
+    assert counts == [0, 1, 2]

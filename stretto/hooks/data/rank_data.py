@@ -75,6 +75,7 @@ class RankData:
         )
         self._sources = Sources(self._choice, self._seat.streams)
         self._progress = DataProgress()
+        self._evaluated = 0
         self._bookmark = Bookmark(self._progress, shard)
         self.slices = Slices(self.controller, self._progress)
         self.loading = LazyLoading(self.controller, self._sources, say)
@@ -158,8 +159,12 @@ class RankData:
 
     @property
     def batches(self) -> int:
-        """Those that all loaders have yielded."""
-        return self._progress.batches
+        """Those that all loaders have yielded, and those that divided evaluations have computed."""
+        return self._progress.batches + self._evaluated
+
+    def on_evaluated_batch(self) -> None:
+        """A divided evaluation computes many batches between two that its loader yields."""
+        self._evaluated += 1
 
     def on_step(self) -> None:
         """Note an optimizer step. The first one ends the set-up, and gives this machine its own random stream.
