@@ -360,12 +360,16 @@ def trainer(model):
                 self.collected += [None] * (not model.training)
                 return super().compute_loss(model, *args, **kwargs)
 
-        def training_step(self, *args):
-            self.calls += T.twist in ("counts", "repeats")
-            loss = super().training_step(*args)
-            if T.twist == "edits gradients":
-                model[2].weight.grad.data[:4] = 0
-            return loss
+        if T.twist in ("counts", "repeats", "edits gradients", "penalty"):
+
+            def training_step(self, *args):
+                self.calls += T.twist in ("counts", "repeats")
+                loss = super().training_step(*args)
+                if T.twist == "edits gradients":
+                    model[2].weight.grad.data[:4] = 0
+                if T.twist == "penalty":
+                    self.accelerator.backward(0.1 * model.lm_head.weight.square().sum())
+                return loss
 
     strategy = "steps" if T.evaluates else "no"
     arguments = transformers.TrainingArguments(

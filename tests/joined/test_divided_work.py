@@ -38,6 +38,11 @@ def test_a_machine_loads_only_its_own_micro_batches(compare, changes):
 
 
 @pytest.mark.proof
+def test_a_further_backward_pass_in_an_own_training_step_keeps_its_weight(compare):
+    compare(**TOKENS, twist="penalty").assert_equal()
+
+
+@pytest.mark.proof
 @pytest.mark.parametrize("twist", ["", "further loss"])
 def test_the_others_load_for_a_lost_machine_which_catches_up_without_loading(compare, twist):
     both = compare(**TOKENS, twist=twist, workers=2, samples=400, failure="restart", failure_at=120)

@@ -21,6 +21,7 @@ from torch import Tensor
 from ..data.lazy_batches import load_all
 from .context import AdapterContext
 from .patching import replaced
+from .transformers_predictions import is_from_library
 from .transformers_recipe import has_mean_loss
 from .transformers_tokens import LoadedTokens
 
@@ -40,7 +41,9 @@ class Denominator:
         self._losses = sys.modules.get("transformers.loss.loss_utils")
         is_equal_on_ranks = args.world_size == 1 or args.average_tokens_across_devices
         can_observe = hasattr(self._losses, "fixed_cross_entropy") and not args.torch_compile and args.n_gpu <= 1
-        self._divides_loss = None if is_equal_on_ranks and can_observe and has_mean_loss(trainer) else False
+        # The script's own training_step may make further backward passes, which its result does not show.
+        is_plain = has_mean_loss(trainer) and is_from_library(trainer.training_step)
+        self._divides_loss = None if is_equal_on_ranks and can_observe and is_plain else False
         """None until a micro-batch has shown it."""
         self.end_step()
 

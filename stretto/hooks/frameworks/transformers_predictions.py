@@ -125,14 +125,15 @@ def find_obstacle(trainer: Any, *, is_prediction: bool) -> str:
     args = trainer.args
     if "inputs" in getattr(args, "include_for_metrics", ()) or getattr(args, "include_inputs_for_metrics", False):
         return "compute_metrics gets the inputs"
-    if not _is_known(trainer.prediction_step):
+    if not is_from_library(trainer.prediction_step):
         return f"{type(trainer).__name__} has its own prediction_step"
     modules = trainer.model.modules() if is_prediction else ()
     hooks = (hook for one in modules for hook in (*one._forward_pre_hooks.values(), *one._forward_hooks.values()))
-    return "" if all(map(_is_known, hooks)) else "a hook may collect the activations of predict()"
+    return "" if all(map(is_from_library, hooks)) else "a hook may collect the activations of predict()"
 
 
-def _is_known(code: object) -> bool:
+def is_from_library(code: object) -> bool:
+    """Return whether a class or a function is that of a known library, and not the script's."""
     module = getattr(getattr(code, "func", code), "__module__", None) or ""
     return module.partition(".")[0] in _LIBRARIES
 
@@ -143,7 +144,7 @@ def _read_attributes(owner: object) -> dict[str, object]:
 
 def _read_module(module: torch.nn.Module) -> dict[str, object]:
     """A library keeps its caches under private names, or in tensors that it replaces. The rest may be the script's."""
-    if not _is_known(type(module)):
+    if not is_from_library(type(module)):
         return _read_attributes(module)
     public = {name: x for name, x in vars(module).items() if not name.startswith("_")}
     return {name: x for name, x in public.items() if not isinstance(x, Tensor) or count_writes(x)}
@@ -176,7 +177,7 @@ def _list_parts(value: object) -> Collection[object]:
         return value.values()
     if isinstance(value, (list, tuple, deque)):
         return value
-    return () if _is_known(type(value)) else _read_attributes(value).values()
+    return () if is_from_library(type(value)) else _read_attributes(value).values()
 
 
 def _map_tensors(x: Any, function: Callable[[Any], Any]) -> Any:
