@@ -26,7 +26,16 @@ from .patching import assigned, has, replaced
 from .transformers_step import TrainerStep
 
 _MODULE: Final = "trl.trainer.grpo_trainer"
-_NEEDED: Final = ("_step", "_buffered_inputs", "_metrics", "_compute_loss", "args.steps_per_generation")
+_METHODS: Final = (
+    "get_batch_samples",
+    "_prepare_inputs",
+    "_generate_and_score_completions",
+    "_calculate_rewards",
+    "compute_loss",
+    "_compute_loss",
+)
+"""They get only this machine's prompts, or are bypassed. Those of a subclass may need all prompts of a step."""
+_NEEDED: Final = ("_step", "_buffered_inputs", "_metrics", "args.steps_per_generation", *_METHODS)
 _MEANS_OVER_TOKENS: Final = ("dapo", "cispo", "vespo")
 _SETTINGS: Final[dict[str, tuple[object, ...]]] = {
     "loss_type": (*_MEANS_OVER_TOKENS, "grpo", "dr_grpo", "sapo", "luspo"),
@@ -88,8 +97,8 @@ def _find_remedy(trainer: Any) -> str:
         "set router_aux_loss_coef=0": getattr(trainer, "aux_loss_enabled", False),
         "start a process for each GPU, with torchrun": args.n_gpu > 1,
     }
-    for name in ("_prepare_inputs", "compute_loss", "_compute_loss"):
-        remedies[f"use TRL's own {name}"] = getattr(trainer, name).__module__ != _MODULE
+    for name in _METHODS:
+        remedies[f"use TRL's own {name}"] = getattr(trainer, name).__module__ not in (_MODULE, "transformers.trainer")
     for name in ("use_liger_loss", "use_liger_kernel"):
         remedies[f"set {name}=False"] = hasattr(trainer, "compute_liger_loss") and getattr(trainer, name, False)
     return next((remedy for remedy, is_needed in remedies.items() if is_needed), "")

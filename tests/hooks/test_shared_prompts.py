@@ -1,0 +1,40 @@
+"""Which GRPO trainings the machines share, and what they say of the others."""
+
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from stretto.hooks.frameworks import grpo
+from stretto.hooks.shared.errors import UsageError
+from stretto.hooks.shared.recipes import BATCHES, Recipe
+
+_OVERRIDDEN = ("get_batch_samples", "_generate_and_score_completions", "_calculate_rewards")
+
+
+def _make_trainer(**settings):
+    """It has two prompts in a step."""
+    method = SimpleNamespace(__module__="trl.trainer.grpo_trainer")
+    methods = dict.fromkeys((*_OVERRIDDEN, "_prepare_inputs", "compute_loss", "_compute_loss"), method)
+    trainer = type("GRPOTrainer", (), methods | vars(method))()
+    trainer._step = trainer._buffered_inputs = trainer._metrics = None
+    trainer.accelerator = SimpleNamespace(distributed_type="NO")
+    sizes = dict.fromkeys(("train_batch_size", "gradient_accumulation_steps", "steps_per_generation"), 2)
+    trainer.args = SimpleNamespace(**sizes, num_generations=2, n_gpu=1, **{"loss_type": "dapo"} | settings)
+    return trainer
+
+
+def _share(trainer, machines=2):
+    """Return what is said."""
+    context = Mock(controller=SimpleNamespace(machines=machines, has_synced=True, division=BATCHES, shares_steps=True))
+    assert grpo.share_prompts(context, trainer, None, Recipe(), None)
+    return [call.args[0] for call in context.say_once.call_args_list]
+
+
+@pytest.mark.parametrize("name", _OVERRIDDEN)
+def test_a_trainer_that_samples_or_scores_in_its_own_way_is_refused(name):
+    trainer = _make_trainer()
+    assert not _share(trainer)
+    setattr(trainer, name, lambda: None)
+    with pytest.raises(UsageError, match=f"use TRL's own {name}"):
+        _share(trainer)
