@@ -1,5 +1,6 @@
 """Which GRPO trainings the machines share, and what they say of the others."""
 
+import sys
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -38,3 +39,14 @@ def test_a_trainer_that_samples_or_scores_in_its_own_way_is_refused(name):
     setattr(trainer, name, lambda: None)
     with pytest.raises(UsageError, match=f"use TRL's own {name}"):
         _share(trainer)
+
+
+@pytest.mark.parametrize("settings", [{"importance_sampling_level": "token"}, {"beta": 0.1}], ids=str)
+def test_luspo_is_refused_only_where_it_is_a_mean_over_the_padding(monkeypatch, settings):
+    usual = {"loss_type": "luspo", "importance_sampling_level": "sequence", "beta": 0.0}
+    monkeypatch.setitem(sys.modules, "trl", SimpleNamespace(__version__="1.20.0"))
+    assert not _share(_make_trainer(**usual | settings))
+    sys.modules["trl"].__version__ = "1.9.0"
+    assert not _share(_make_trainer(**usual))
+    with pytest.raises(UsageError, match="ignores the padding"):
+        _share(_make_trainer(**usual | settings))

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import math
+import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -17,6 +18,7 @@ from itertools import islice
 from typing import Any, Final
 
 from torch import Tensor
+from torch.torch_version import TorchVersion
 
 from ..data.lazy_batches import load
 from ..shared.errors import UsageError
@@ -94,6 +96,7 @@ def _find_remedy(trainer: Any) -> str:
         "make per_device_train_batch_size times gradient_accumulation_steps a multiple of num_generations": (
             args.train_batch_size * args.gradient_accumulation_steps % args.num_generations
         ),
+        "use TRL 1.20, whose luspo loss ignores the padding": _counts_padding(args),
         "set router_aux_loss_coef=0": getattr(trainer, "aux_loss_enabled", False),
         "start a process for each GPU, with torchrun": args.n_gpu > 1,
     }
@@ -102,6 +105,13 @@ def _find_remedy(trainer: Any) -> str:
     for name in ("use_liger_loss", "use_liger_kernel"):
         remedies[f"set {name}=False"] = hasattr(trainer, "compute_liger_loss") and getattr(trainer, name, False)
     return next((remedy for remedy, is_needed in remedies.items() if is_needed), "")
+
+
+def _counts_padding(args: Any) -> bool:
+    """Return whether the loss is a mean over the padded length, which depends on the other prompts."""
+    if args.loss_type != "luspo" or TorchVersion(sys.modules["trl"].__version__) >= "1.20":
+        return False
+    return bool(args.importance_sampling_level != "sequence" or args.beta)
 
 
 def _find_last(count: int) -> range:
