@@ -33,3 +33,17 @@ def test_the_offers_tell_frozen_layers_of_one_shape_apart(rank):
         rank.step()
     *_, before, early, final = rank.offers
     assert early.is_early and before.tiles == final.tiles and before.positions != early.positions == final.positions
+
+
+@pytest.mark.parametrize(
+    "edit",
+    [lambda x: x.mul_(-1), lambda x: x[-1].zero_(), lambda x: x[:2, 1].neg_(), lambda x: x.copy_(x.flip(0))],
+    ids=["signs", "a tiny row", "two signs", "order"],
+)
+def test_any_write_through_data_after_an_early_send_counts(rank, edit):
+    p = rank.weights[-1]
+    p.data[-1] *= 1e-8
+    assert [rank.step().overlap is not None for _ in range(3)] == [False, False, True]
+    assert rank.step(edit=lambda: edit(p.grad.data)).overlap is None
+    edit(wanted := p.detach().clone())
+    assert p.grad.equal(wanted)

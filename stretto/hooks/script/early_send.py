@@ -64,8 +64,7 @@ class EarlySend:
             return
         self._begun = min(self._begun, time.monotonic())
         try:
-            parameters = self._tiled.parameters_in(order.bucket)
-            self._sent[order.bucket] = _describe(parameters, self._tiled.measure_norms(parameters))
+            self._sent[order.bucket] = _describe(self._tiled, order.bucket)
             self._tiled.write(memory, order, self._weight, has_samples=self._has_samples)
         except Exception:  # Memory may be short beside the activations. Any other error recurs in the ordinary send.
             self._has_failed = True
@@ -97,12 +96,11 @@ class EarlySend:
         is_whole = len(self._sent) == len(self._is_ready) and not self._has_failed
         if not is_whole or weight != self._weight or [*map(id, final.parameters)] != [*map(id, self._tiled.parameters)]:
             return None
-        are_equal = all(
-            sent == _describe(final.parameters_in(bucket), final.norms) for bucket, sent in self._sent.items()
-        )
+        are_equal = all(sent == _describe(final, bucket) for bucket, sent in self._sent.items())
         return self._overlap if are_equal else None
 
 
-def _describe(parameters: list[Tensor], norms: dict[int, float]) -> list[object]:
-    """The norms show writes through ``.data``, which PyTorch does not count. As text, NaN equals itself."""
-    return [None if p.grad is None else (id(p.grad), count_writes(p.grad), str(norms.get(id(p)))) for p in parameters]
+def _describe(tiled: TiledGradients, bucket: int) -> list[object]:
+    """The checksum shows writes through ``.data``, which PyTorch does not count."""
+    gradients = [p.grad for p in tiled.parameters_in(bucket)]
+    return [*(None if x is None else (id(x), count_writes(x)) for x in gradients), tiled.checksum_of(bucket)]

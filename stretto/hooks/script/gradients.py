@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from ..gradient_messages import ReadGradients, WriteGradients
-from ..shared.checksum import checksum
+from ..shared.checksum import checksum, checksum_all
 from ..shared.devices import wait_for
 from ..shared.rounding import TileCodec
 from ..shared.tiles import TileBucket, Tiles
@@ -63,24 +63,26 @@ class TiledGradients:
         return [self.parameters[number - 1] for number in sorted(numbers) if number]
 
     @cached_property
-    def norms(self) -> dict[int, float]:
-        return self.measure_norms(self.parameters)
+    def _norms(self) -> list[float]:
+        gradients = [p.grad for p in self.parameters if p.grad is not None]
+        norms = self._measure([local_part(x.coalesce().values() if x.is_sparse else x) for x in gradients])
+        return norms.tolist()[: len(gradients)]
 
-    def measure_norms(self, parameters: Iterable[Tensor]) -> dict[int, float]:
-        """Return the norm of each gradient, by the ``id`` of its parameter."""
-        gradients = {id(p): p.grad for p in parameters if p.grad is not None}
-        norms = self._measure([local_part(x.coalesce().values() if x.is_sparse else x) for x in gradients.values()])
-        return dict(zip(gradients, norms.tolist(), strict=False))
+    def checksum_of(self, bucket: int) -> int:
+        """Return a checksum of the values that :meth:`write` encodes."""
+        pieces = self._layout.pieces[bucket]
+        device = self._find_device(pieces)
+        return checksum_all([self._fetch(piece, device) for alike in pieces for piece in alike])
 
     def _measure(self, tensors: list[Tensor]) -> Tensor:
         return _to_cpu(norm_all(tensors, torch.float64 if self.is_double else torch.float32))
 
     def digest_gradients(self) -> int:
         """The ranks of DDP get the same number, and shards do not."""
-        return crc32(array("d", self.norms.values()))
+        return crc32(array("d", self._norms))
 
     def measure_norm(self) -> float:
-        return math.hypot(*self.norms.values())
+        return math.hypot(*self._norms)
 
     # Writing
 

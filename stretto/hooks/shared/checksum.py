@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from array import array
+from collections.abc import Sequence
+from ctypes import c_char
 from functools import cache
 from hashlib import shake_128
 from typing import Final
@@ -38,6 +40,19 @@ def checksum(x: Tensor) -> int:
     factors = _factors(x.device)
     sums = torch.cat([block.long().mul_(factors[: block.shape[1]]).sum(1) for block in blocks])
     return crc32(array("q", sums.tolist()))
+
+
+def checksum_all(vectors: Sequence[Tensor]) -> int:
+    """Return 32 bits that depend on each element of these vectors, which are on one device.
+
+    A GPU needs few kernels, and one wait. A CPU takes a CRC instead, which is four times as fast, and gives other bits.
+    """
+    if not all(type(x) is Tensor and x.is_cpu for x in vectors):
+        return checksum(torch.cat(list(vectors)))
+    total = 0
+    for dense in (x.contiguous() for x in vectors if x.numel()):
+        total = crc32((c_char * dense.nbytes).from_address(dense.data_ptr()), total)
+    return total
 
 
 def inner_tensors(x: Tensor) -> dict[str, Tensor]:
