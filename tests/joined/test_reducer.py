@@ -1,12 +1,13 @@
 """Which gradients the machines sum, and with how many bits."""
 
+import math
 from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
 
 from stretto.errors import Disagreement
-from stretto.hooks.gradient_messages import Gradients, Overlap
+from stretto.hooks.gradient_messages import Gradients, Overlap, ScalerState
 from stretto.hooks.settings import Options
 from stretto.hooks.shared.reasons import Cause
 from stretto.hooks.shared.tiles import Tiles
@@ -70,3 +71,14 @@ def test_gradients_of_different_parameters_with_equal_shapes_are_not_summed():
     assert len(machines.bits) == 1 and machines.state.all_reduce.obstacle.cause is Cause.UNEQUAL_PARAMETERS
     with pytest.raises(Disagreement, match="train different parameters"):
         Machines("allreduce").step({}, {"positions": 1})
+
+
+@pytest.mark.parametrize(("scaler", "bits"), [(None, [4, 4, 32, 4]), (ScalerState(8.0, 0), [4, 4, 4])])
+def test_gradients_that_are_not_finite_travel_exactly_unless_a_scaler_skips_them(scaler, bits):
+    machines = Machines()
+    usual = {"scaler": scaler}
+    machines.step(usual, usual)
+    machines.step(EARLY, EARLY)
+    machines.offer(usual | SENT, usual | SENT | {"norm": math.inf})
+    machines.step(usual, usual)
+    assert machines.bits == bits

@@ -11,7 +11,7 @@ from msgspec import structs
 from stretto.errors import Disagreement
 from stretto.hooks.gradient_messages import Gradients, Overlap, Proceed
 from stretto.hooks.shared.reasons import Cause, Reason, because
-from stretto.hooks.shared.tiles import Precision
+from stretto.hooks.shared.tiles import EXACT, Precision
 from stretto.joined.protocol import events
 from stretto.joined.protocol.attendance import can_catch_up, find_done, is_active
 from stretto.joined.protocol.events import apply
@@ -183,13 +183,17 @@ class GradientReducer:
 
 
 def _find_precision(state: RunState, offers: Offers) -> Precision:
-    return Precision(state.all_reduce.bits, any(offer.is_double for offer in offers.values()))
+    """Rounding spreads an infinity. A ``GradScaler`` skips such a step, but any other script may repair it."""
+    may_be_repaired = any(offer.scaler is None and not math.isfinite(offer.norm) for offer in offers.values())
+    return Precision(
+        EXACT if may_be_repaired else state.all_reduce.bits, any(offer.is_double for offer in offers.values())
+    )
 
 
 def _identify(state: RunState, offers: Offers) -> object:
     """A machine process that joins knows of no early sum, but it joins only in a round."""
     summands = frozenset((machine, x.global_step, x.turn, x.micro_batches) for machine, x in offers.items())
-    return state.round, state.all_reduce.bits, summands
+    return state.round, _find_precision(state, offers), summands
 
 
 def _count(state: RunState, verdict: contributions.Verdict) -> RunState:
