@@ -35,6 +35,7 @@ class Gradients(Message):
 
     Attributes:
         global_step, turn: the number of the step, and of the all-reduce within that step.
+        turns: how many all-reduces its latest steps usually had.
         tiles, is_double: what the rank would write. A machine has tiles for each of its ranks, unless they are equal.
         positions: a checksum of which of the optimizers' parameters these are. Layers of one shape have equal tiles.
         origin: in its first all-reduce, a checksum of the shape of its steps, and ``sketch_weights()``.
@@ -54,6 +55,7 @@ class Gradients(Message):
     ranks: int = 1
     global_step: int
     turn: int = 0
+    turns: int = 1
     tiles: tuple[TileLayout, ...]
     is_double: bool = False
     positions: int = 0

@@ -82,3 +82,16 @@ def test_gradients_that_are_not_finite_travel_exactly_unless_a_scaler_skips_them
     machines.offer(usual | SENT, usual | SENT | {"norm": math.inf})
     machines.step(usual, usual)
     assert machines.bits == bits
+
+
+@pytest.mark.parametrize(("turns", "bits"), [(1, 4), (6, 8)])
+def test_many_backward_passes_rule_out_4_bits_only_while_they_last(turns, bits):
+    machines = Machines("allreduce(codec=scaled_int4)")
+    usual = {"turns": turns}
+    machines.step({}, {})
+    for turn in range(1, 6):
+        machines.offer({}, {}, turn=turn)
+    assert machines.bits == [4, 4, 4, 8, 8, 8]
+    machines.step(usual, usual)
+    machines.step(usual, usual)
+    assert machines.bits[-1] == bits and machines.state.all_reduce.turns == turns

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from ctypes import CDLL
+from statistics import median_high
 from typing import Final
 from zlib import crc32
 
@@ -24,6 +25,7 @@ from .work import WorkClock
 
 _FIRST_PAUSE: Final = 2
 """So many all-reduces are not overlapped: the first steps may compile, and they show what the link takes."""
+_RECENT_STEPS: Final = 8
 _SMALLEST_SCALE: Final = 2.0**-100
 """The scale of a training that keeps overflowing sinks to 0."""
 
@@ -62,6 +64,8 @@ class GradientExchange:
         self._early: EarlySend | None = None
         self.is_sending = False
         self._pause = self._pause_left = _FIRST_PAUSE
+        self._turns: dict[int, int] = {}
+        """The all-reduces of each recent step."""
         self._lap_seconds = 0.0
         self._lap_begun = clock.now()
         self._withheld: list[tuple[Tensor, Tensor | None]] = []
@@ -149,6 +153,7 @@ class GradientExchange:
             offer = contribution.to_message(
                 rank=connection.rank,
                 ranks=connection.ranks,
+                turns=self._count_turns(contribution),
                 tiles=(tiled.tiles,),
                 is_double=tiled.is_double,
                 positions=tiled.positions,
@@ -168,6 +173,13 @@ class GradientExchange:
         if not answer.recompute:
             self._reduced = (self._reduced or set()) | {id(p) for p in tiled.parameters if p.grad is not None}
         return answer
+
+    def _count_turns(self, contribution: Contribution) -> int:
+        """Return the usual number. A single step may have many backward passes, as for a Fisher matrix."""
+        self._turns[contribution.global_step] = contribution.turn + 1
+        if len(self._turns) > _RECENT_STEPS:
+            del self._turns[next(iter(self._turns))]
+        return median_high(self._turns.values())
 
     def _end_lap(self) -> float:
         self._lap_seconds = self._clock.lap()

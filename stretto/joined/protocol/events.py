@@ -143,10 +143,10 @@ class CountRestarted(NamedTuple):
 
 
 class StepReduced(NamedTuple):
-    """An all-reduce has had this ``fraction`` of the samples of its step."""
+    """An all-reduce has had this ``fraction`` of the samples of its step. Recent steps had ``turns`` of them."""
 
     step: int
-    turn: int
+    turns: int
     fraction: float
 
 
@@ -379,7 +379,7 @@ def _count_all_reduce(state: RunState, event: StepReduced) -> RunState:
     own = state.all_reduce
     if event.step != own.step and own.rounds:
         own = replace(own, rounded_steps=own.rounded_steps | {own.bits: own.rounded_steps.get(own.bits, 0) + 1})
-    own = replace(own, step=event.step, turns=max(own.turns, event.turn + 1))
+    own = replace(own, step=event.step, turns=event.turns)
     # A step with several backward passes has several all-reduces, but lacks its samples only once.
     if event.fraction == 1 or event.step == own.short_step:
         return replace(state, all_reduce=own)

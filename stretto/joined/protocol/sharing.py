@@ -89,7 +89,7 @@ class AllReduceState(Struct, frozen=True, kw_only=True):
         deviation: the first reason why the model is not the one that the script trains alone.
         optimizers_differ: whether the replicas may have different optimizer states.
         step: the latest step with an all-reduce.
-        turns: the most all-reduces that one step has had. A plain loop has one for each backward pass.
+        turns: the usual all-reduces of a recent step. A plain loop has one for each backward pass.
         short_step: the latest step that lacked some of its samples.
         usual_norm: the largest norm of a trusted contribution lately.
         suspects: by machine.

@@ -74,7 +74,8 @@ class LinkMonitor:
         bits = self._weights.config.options.gradient_bits or choosing.review(own.timings, own.bits, sizes, state.delay)
         if bits == LOCAL_STEPS:
             return apply(state, _choose(own.bits, costs), _blame_link(costs, computing))
-        return apply(state, _choose(max(bits, choosing.least_bits(own.turns)), costs))
+        turns = max(own.turns, *(offer.turn + 1 for offer in offers.values()))
+        return apply(state, _choose(max(bits, choosing.least_bits(turns)), costs))
 
     def look_for_recovery(self, state: RunState, participants: Sequence[Participant]) -> RunState:
         """Before a round of local steps, probe the link if that is due."""

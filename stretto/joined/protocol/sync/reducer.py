@@ -203,7 +203,9 @@ def _count(state: RunState, verdict: contributions.Verdict) -> RunState:
     reasons += [because(Cause.DOUBTFUL_GRADIENTS, machine, step) for machine in verdict.doubtful]
     if not contributions.is_each_once(offers):
         reasons.append(because(Cause.MISMATCHED_MICRO_BATCHES, step))
-    reduced = events.StepReduced(step, next(iter(offers.values())).turn, contributions.add_fractions(offers))
+    reduced = events.StepReduced(
+        step, max(offer.turns for offer in offers.values()), contributions.add_fractions(offers)
+    )
     return apply(state, *map(events.DeviationFound, reasons), reduced)
 
 
