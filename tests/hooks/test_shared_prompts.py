@@ -50,3 +50,8 @@ def test_luspo_is_refused_only_where_it_is_a_mean_over_the_padding(monkeypatch, 
     assert not _share(_make_trainer(**usual))
     with pytest.raises(UsageError, match="ignores the padding"):
         _share(_make_trainer(**usual | settings))
+
+
+def test_machines_without_a_prompt_are_told_what_to_raise():
+    [said] = _share(_make_trainer(), machines=3)
+    assert "spares; raise gradient_accumulation_steps to at least 3" in said

@@ -73,6 +73,8 @@ def share_prompts(
     context.data.on_recipe(recipe, loader)
     division = controller.division if controller.has_synced else controller.wanted_division
     if recipe.generates and division != EPOCHS:
+        if recipe.micro_batches < controller.machines:
+            context.say_once(f"a step has fewer prompts than there are machines, so some are spares; {remedy}")
         return SharedPrompts(context, trainer, step, loader)
     problem = f"the machines cannot share the prompts of each step of {type(trainer).__name__}; {remedy}"
     repeats = getattr(args, "steps_per_generation", 1) * getattr(args, "num_iterations", 1)
