@@ -95,3 +95,14 @@ def test_many_backward_passes_rule_out_4_bits_only_while_they_last(turns, bits):
     machines.step(usual, usual)
     machines.step(usual, usual)
     assert machines.bits[-1] == bits and machines.state.all_reduce.turns == turns
+
+
+@pytest.mark.parametrize(
+    ("strategy", "counts", "bits"),
+    [(None, (2, 1, 1, 2), [4, 32, 32, 4]), (None, (1, 2), [32, 4]), ("allreduce(codec=scaled_int8)", (2, 1), [8, 8])],
+)
+def test_the_default_rounds_only_while_a_slow_link_has_a_second_machine(strategy, counts, bits):
+    machines = Machines(strategy)
+    for count in counts:
+        machines.step(*[{}] * count)
+    assert machines.bits == bits

@@ -39,16 +39,23 @@ class LinkMonitor:
         self._group = group
         self._weights = weights
 
-    def must_begin(self, state: RunState, offers: Offers) -> bool:
-        """Return whether a run is new or resumed, or has unfrozen so much that its measurements say nothing."""
-        own = state.all_reduce
-        return not own.bits or _count_bytes(offers)[EXACT] > 2 * own.sizes[EXACT]
+    def must_begin(self, state: RunState, offers: Offers, machines: int) -> bool:
+        """Return whether the measurements say nothing.
 
-    def begin(self, state: RunState, offers: Offers) -> RunState:
-        """Choose the bits without timings."""
+        So it is if a run is new or resumed, has unfrozen much, or has lost or regained its only link.
+        """
+        own = state.all_reduce
+        if not own.bits or _count_bytes(offers)[EXACT] > 2 * own.sizes[EXACT]:
+            return True
+        if self._weights.config.options.gradient_bits is not None:
+            return False
+        return bool(own.seconds) if machines == 1 else not own.seconds and own.sizes[EXACT] > _UNPROBED_BYTES
+
+    def begin(self, state: RunState, offers: Offers, machines: int) -> RunState:
+        """Choose the bits without timings. A lone machine sends nothing."""
         sizes = _count_bytes(offers)
         bits = self._weights.config.options.gradient_bits
-        if bits is not None or sizes[EXACT] <= _UNPROBED_BYTES:
+        if bits is not None or machines == 1 or sizes[EXACT] <= _UNPROBED_BYTES:
             return apply(state, events.BitsChosen(bits or EXACT, sizes, {}))
         costs, _ = self._probe(sizes, state.delay)
         self._weights.gradients.note_link(state.delay, costs.rate)

@@ -71,8 +71,8 @@ class GradientReducer:
             return state
         if state.round and self._is_required and self._dismiss_other_precision(state, waiting):
             return state
-        if self._link.must_begin(state, waiting):
-            state = self._link.begin(state, waiting)
+        if self._link.must_begin(state, waiting, len(statuses)):
+            state = self._link.begin(state, waiting, len(statuses))
         if objections := self._find_objections(state, statuses, waiting):
             _answer(_if_among(script, waiting), _DECLINED)
             return apply(state, *objections)
@@ -171,7 +171,7 @@ class GradientReducer:
         are_alike = len({(x.global_step, x.turn, x.is_early) for x in waiting.values()}) == 1
         is_whole = are_alike and _have_same_parameters(waiting) and contributions.add_fractions(waiting) == 1
         self._early = {}
-        if is_whole and not self._link.must_begin(state, waiting):
+        if is_whole and not self._link.must_begin(state, waiting, machines):
             self._early[_identify(state, waiting)] = self._sum(state, machines, waiting, script)
         if script is not None and waiting[script.machine].is_early:
             script.proceed(Proceed(is_reduced=False))
