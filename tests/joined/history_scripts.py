@@ -83,7 +83,7 @@ def trainer(patience=99, steps=40, stops_at=None, saves_at=None, notice_at=None,
                 signal.raise_signal(signal.Signals[notice])
             control.should_epoch_stop |= state.global_step % epoch_steps == 0
             control.should_training_stop |= state.global_step == stops_at or bool(notices)
-            control.should_save |= state.global_step == saves_at
+            control.should_save |= state.global_step == saves_at or bool(notices)
 
     def upload(**_):
         if dies_in_upload:
@@ -147,7 +147,7 @@ def trainer(patience=99, steps=40, stops_at=None, saves_at=None, notice_at=None,
     return join_ranks() if ranks > 1 else None
 
 
-def lightning(patience=99, steps=40, stops_at=None, notice_at=None, has_versions=False, **more):
+def lightning(patience=99, steps=40, stops_at=None, notice_at=None, has_versions=False, saves_on_notice=False, **more):
     import lightning.pytorch as pl
     from lightning.fabric.plugins.environments import LightningEnvironment
 
@@ -186,12 +186,13 @@ def lightning(patience=99, steps=40, stops_at=None, notice_at=None, has_versions
     saver = pl.callbacks.ModelCheckpoint(
         None if has_versions else folder, "checkpoint-{step}", monitor="loss", save_top_k=2
     )
+    rescuers = [pl.callbacks.OnExceptionCheckpoint(folder, "checkpoint-notice")] * saves_on_notice
     training = pl.Trainer(
         accelerator="cpu",
         max_steps=steps,
         accumulate_grad_batches=2,
         val_check_interval=10,
-        callbacks=[saver, pl.callbacks.EarlyStopping("loss", patience=patience)],
+        callbacks=[saver, pl.callbacks.EarlyStopping("loss", patience=patience), *rescuers],
         logger=pl.loggers.CSVLogger(folder) if has_versions else Tracker(),
         plugins=[LightningEnvironment()],
         enable_progress_bar=False,

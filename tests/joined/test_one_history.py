@@ -205,3 +205,12 @@ def test_the_best_checkpoint_follows_lightning_into_its_next_version(train, save
     ended = train("lightning", ALL_REDUCE, **arguments)
     assert ended.code == 0
     assert_same_history(ended.saved(0), alone("lightning", **arguments), "weights")
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize(("loop", "arguments"), [("trainer", {}), ("lightning", {"saves_on_notice": True})])
+def test_a_notice_saves_no_checkpoint_while_the_script_fast_forwards(train, saved_runs, loop, arguments):
+    assert train(loop, ALL_REDUCE, "--restarts=0", ends_at=29, **arguments).code == 1
+    before = set(Path("out-1").glob("checkpoint*"))
+    train(loop, ALL_REDUCE, "--restarts=0", notice_at=(None, 10), **arguments)
+    assert Path("noticed").exists() and set(Path("out-1").glob("checkpoint*")) == before

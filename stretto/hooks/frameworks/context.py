@@ -93,6 +93,20 @@ class AdapterContext:
 
     # The history
 
+    @property
+    def lacks_weights(self) -> bool:
+        """Whether the script has yet to catch up, so that its checkpoint would be wrong, and displace true ones."""
+        controller = self.controller
+        return not controller.may_save or (self.rank.leader.is_restarted and not controller.has_synced)
+
+    @property
+    def must_ignore_notice(self) -> bool:
+        """Whether a signal may have asked for such a checkpoint."""
+        return self.rank.leader.has_notice and self.lacks_weights
+
+    def save_if_true(self, save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        return None if self.must_ignore_notice else save(*args, **kwargs)
+
     def note_skipped_evaluation(self) -> None:
         self._skipped_step = self.controller.global_step
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace as replace_fields
 from functools import partial
 from typing import Any, Final
@@ -19,7 +19,7 @@ from .lightning_batches import LightningBatches
 from .lightning_control import LightningControl
 from .lightning_loggers import Loggers
 from .lightning_state import MONITORS, LightningState, is_one_of
-from .patching import replace, replaced
+from .patching import assigned, has, replace, replaced
 
 _NAME: Final = "Lightning"
 _NEEDED: Final = (
@@ -47,6 +47,13 @@ class LightningAdapter:
             self._calls = module.call
             self._loggers = Loggers(self._context.rank.leader, _package_of(module.call))
             replace(module.Trainer, "_run", self._run)
+            if has(module.call, "_interrupt"):
+                replace(module.call, "_interrupt", self._interrupt)
+
+    def _interrupt(self, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """After an exception or SIGTERM has ended ``_run``, callbacks may save."""
+        with _without_monitors(trainer) if self._context.lacks_weights else nullcontext():
+            return original(trainer, *args, **kwargs)
 
     def _run(self, original: Callable[..., Any], trainer: Any, model: Any, /, *args: Any, **kwargs: Any) -> Any:
         self._loggers.patch(map(type, trainer.loggers))
@@ -70,6 +77,10 @@ class LightningAdapter:
 
 def _package_of(calls: Any) -> str:
     return str(calls.__name__).removesuffix(".trainer.call")
+
+
+def _without_monitors(trainer: Any) -> AbstractContextManager[None]:
+    return assigned(trainer, "callbacks", [one for one in trainer.callbacks if not is_one_of(one, MONITORS)])
 
 
 def _list_accumulations(trainer: Any) -> list[int]:
@@ -111,6 +122,7 @@ class _Fitting:
             replaced(type(epochs.val_loop), run=self._sync_first),
             replaced(type(trainer.fit_loop), on_run_end=self._end),
             replaced(type(trainer), save_checkpoint=self._sync_first),
+            replaced(type(trainer), save_checkpoint=self._context.save_if_true),
             replaced(calls, _call_callback_hooks=self._call_callbacks, _call_lightning_module_hook=self._call_hook),
             self._control.follow(_package_of(calls)),
             self._context.rank.history.following(self._state),
@@ -234,18 +246,12 @@ class _Fitting:
             if self._computed is None:
                 return None
             args = (*self._computed, *args[2:])
-        if not self._is_quiet():
+        with _without_monitors(trainer) if self._is_quiet() else nullcontext():
             return original(trainer, name, *args, **kwargs)
-        callbacks = trainer.callbacks
-        trainer.callbacks = [one for one in callbacks if not is_one_of(one, MONITORS)]
-        try:
-            return original(trainer, name, *args, **kwargs)
-        finally:
-            trainer.callbacks = callbacks
 
     def _is_quiet(self) -> bool:
         trainer = self._trainer
-        if self._context.rank.history.is_past():
+        if self._context.rank.history.is_past() or self._context.must_ignore_notice:
             return True
         is_last_epoch = 0 < (trainer.max_epochs or 0) <= trainer.current_epoch + trainer.is_last_batch
         return not self._controller.may_save and trainer.global_step != trainer.max_steps and not is_last_epoch

@@ -29,6 +29,7 @@ _NEEDED: Final = (
     "_maybe_log_save_evaluate",
     "_load_callback_state",
     "_load_best_model",
+    "_save_checkpoint",
     "_get_output_dir",
 )
 
@@ -98,6 +99,7 @@ class _Training:
             _maybe_log_save_evaluate=self._end_step,
             _load_callback_state=self._load_callbacks,
             _load_best_model=self._load_best,
+            _save_checkpoint=self._context.save_if_true,
         )
         control = SharedControl(self._context, self._trainer, args[0] if args else kwargs.get("batch_size", 0))
         history = self._context.rank.history.following(self._state)
@@ -217,7 +219,7 @@ class _Training:
         if context.adopt_history():
             self._adopted_step = trainer.state.global_step
             args = (args[0].fill_(self._state.unlogged_loss), None, *args[2:])  # (it has no norm of the gradients)
-        if not self._controller.may_save and not control.should_training_stop:
+        if context.must_ignore_notice or not (self._controller.may_save or control.should_training_stop):
             control.should_save = False
             # A trial must report the metrics that the run has kept, since they decide whether it is pruned.
             if control.should_evaluate and not trainer.state.is_hyper_param_search:

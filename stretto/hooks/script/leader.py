@@ -86,9 +86,13 @@ class Leader:
         self._noticed_at = time.monotonic()
         handler(*args)
 
+    @property
+    def has_notice(self) -> bool:
+        return time.monotonic() - self._noticed_at < _NOTICE_SECONDS
+
     def on_own_stop(self) -> None:
         """The script wants to stop, or has raised an error. After a notice, it leaves the others to train on."""
-        self.is_leaving |= time.monotonic() - self._noticed_at < _NOTICE_SECONDS
+        self.is_leaving |= self.has_notice
 
     # Decisions
 
