@@ -14,7 +14,11 @@ from .encoding import Message
 STOP: Final = "stop"
 RETRY: Final = "retry"
 ENDING: Final = "end of training"
-"""Begins the topic under which the run keeps the last state of a training."""
+"""Begins the topic under which the run keeps the last state of a training. The step ends it."""
+
+
+def step_of_ending(topic: str) -> int:
+    return int(topic.rpartition(" ")[2])
 
 
 @dataclass(frozen=True)

@@ -95,6 +95,7 @@ def trainer(patience=99, steps=40, stops_at=None, saves_at=None, notice_at=None,
         os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(ranks), LOCAL_WORLD_SIZE=str(ranks))
     dies_in_upload, notices = more.pop("dies_in_upload", False), []
     notice = more.pop("notice", "SIGTERM")
+    fails_at_end = more.pop("fails_at_end", False)
     epoch_steps = more.pop("epoch_steps", 10**6)
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: notices.append(True))
@@ -131,6 +132,8 @@ def trainer(patience=99, steps=40, stops_at=None, saves_at=None, notice_at=None,
         if notice != "error":
             raise
         return None
+    if fails_at_end:
+        os._exit(1)
     hub = MagicMock(upload_folder=upload)
     vars(transformers.trainer).update(hf_api=lambda: hub, upload_folder=upload, create_repo=hub.create_repo)
     training.create_model_card = MagicMock()

@@ -214,3 +214,15 @@ def test_a_notice_saves_no_checkpoint_while_the_script_fast_forwards(train, save
     before = set(Path("out-1").glob("checkpoint*"))
     train(loop, ALL_REDUCE, "--restarts=0", notice_at=(None, 10), **arguments)
     assert Path("noticed").exists() and set(Path("out-1").glob("checkpoint*")) == before
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("has_optimizer", [True, False])
+def test_a_resume_after_an_early_stop_does_not_train_on(train, saved_runs, monkeypatch, has_optimizer):
+    if not has_optimizer:
+        monkeypatch.setattr("stretto.joined.machine.script_state.ScriptState.optimizer_at", lambda *_: None)
+    arguments = {"steps": 80, "patience": 2, "resumes": True}
+    assert train("trainer", ALL_REDUCE, "--restarts=0", fails_at_end=True, **arguments).code == 1
+    ended = train("trainer", ALL_REDUCE, **arguments)
+    assert ended.code == 0
+    assert_same_history(ended.saved(0), alone("trainer", **arguments), "weights")

@@ -7,9 +7,14 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from stretto.hooks.frameworks.context import AdapterContext
 from stretto.hooks.frameworks.transformers_state import TrainerState
-from stretto.hooks.leader_messages import TrainingHistory
+from stretto.hooks.leader_messages import ENDING, STOP, Briefing, Decision, TrainingHistory
 from stretto.hooks.script.history import RankHistory
+from stretto.hooks.script.leader import Leader
+from stretto.hooks.settings import Options, Settings
+from stretto.hooks.shared.recipes import BATCHES
+from stretto.hooks.step.controller import StepController
 from stretto.joined.machine.script_state import ScriptState
 
 
@@ -48,3 +53,36 @@ def test_scripts_that_all_restart_in_new_folders_get_the_checkpoints_of_the_form
     kept.restore_history(restarted, history)
     assert {path.name for path in Path("new").iterdir()} == {"best.ckpt", "checkpoint-4"}
     assert adopted[0].checkpoints == {(0, "lost.ckpt")}
+
+
+def restart(**known):
+    """Return the context of a restarted script whose first training begins."""
+    briefing = Briefing(has_begun=True, **known)
+    options = Options(divide="steps")
+    settings = Settings(machine=0, machines=2, options=options, address="", division=BATCHES, briefing=briefing)
+    controller = StepController(settings)
+    leader = Leader(settings, controller, None)
+    leader.begin_training()
+    return AdapterContext(SimpleNamespace(leader=leader), SimpleNamespace(controller=controller), options, print)
+
+
+@pytest.mark.parametrize(
+    ("known", "chosen"),
+    [
+        ({"decisions": (Decision(STOP, 1, 8),)}, "out/checkpoint-4"),
+        ({"decisions": (Decision(STOP, 1, 4),)}, None),
+        ({"decisions": (Decision(STOP, 1, 9), Decision(STOP, 2, 8))}, "out/checkpoint-8"),
+        ({"endings": (f"{ENDING} 1 after step 8",)}, "out/checkpoint-4"),
+        ({"endings": (f"{ENDING} 1 after step 0", f"{ENDING} 11 after step 8")}, "out/checkpoint-8"),
+    ],
+)
+def test_a_restarted_script_loads_no_checkpoint_after_which_it_would_train_past_the_end(known, chosen):
+    save(4, 8)
+    assert restart(**known).choose_checkpoint("out/checkpoint-8") == chosen
+
+
+def test_the_step_of_a_checkpoint_of_lightning_counts_whatever_its_name():
+    Path("out").mkdir()
+    for name, step in (("best", 300), ("last", 70_000)):
+        torch.save({"epoch": 1, "global_step": step, "state_dict": {"weight": torch.ones(2)}}, f"out/{name}.ckpt")
+    assert restart(decisions=(Decision(STOP, 1, 70_000),)).choose_checkpoint("out/last.ckpt") == "out/best.ckpt"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import math
 import os
 import sys
 from collections.abc import Callable, Iterator
@@ -14,7 +15,7 @@ from ..data import RankData
 from ..data.lazy_loading import Deferral
 from ..script.rank import Rank
 from ..settings import Options
-from ..shared.checkpoints import is_checkpoint_name, is_whole, list_whole
+from ..shared.checkpoints import is_checkpoint_name, is_whole, list_whole, read_step
 from ..shared.errors import UsageError
 from ..shared.recipes import Recipe
 from ..step.values import StepPlan
@@ -147,15 +148,23 @@ class AdapterContext:
             )
 
     def choose_checkpoint(self, named: Any) -> Any:
-        """In a restarted script, replace a half-written checkpoint by an earlier one, or by None."""
+        """In a restarted script, replace a half-written or too late checkpoint by an earlier one, or by None."""
         if not (self.rank.leader.is_restarted and isinstance(named, (str, os.PathLike))):
             return named
         path = Path(named)
-        if not is_checkpoint_name(path.name) or not path.exists() or is_whole(path):
+        limit = self._find_checkpoint_limit()
+        if not is_checkpoint_name(path.name) or not path.exists() or (is_whole(path) and read_step(path) < limit):
             return named
-        whole = next(map(str, reversed(list_whole(path.parent))), None)
-        self.say_once(f"{path} was not written to its end, so this script starts from {whole or 'its first step'}")
-        return whole
+        earlier = next((str(one) for one in reversed(list_whole(path.parent)) if read_step(one) < limit), None)
+        flaw = "is too late for the run to take it up" if is_whole(path) else "was not written to its end"
+        self.say_once(f"{path} {flaw}, so this script starts from {earlier or 'its first step'}")
+        return earlier
+
+    def _find_checkpoint_limit(self) -> float:
+        """A framework makes a step after any checkpoint, so it would train past the end of a training."""
+        if not self.controller.shares_steps:
+            return math.inf
+        return self.rank.leader.find_end() - self.controller.completed_steps
 
 
 class MicroBatchQueue:

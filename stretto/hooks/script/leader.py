@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import torch.distributed as dist
 
-from ..leader_messages import ENDING, RETRY, STOP, Answer, Briefing, Decision, Question
+from ..leader_messages import ENDING, RETRY, STOP, Answer, Briefing, Decision, Question, step_of_ending
 from ..settings import Settings
 from ..shared.torch_internals import has_process_group
 from ..step.controller import StepController
@@ -170,6 +170,12 @@ class Leader:
     @property
     def _ending(self) -> str:
         return f"{ENDING} {self.training} after step {self._controller.global_step}"
+
+    def find_end(self) -> float:
+        """Return the step after which the run has stopped or ended the training that begins now; infinity if none."""
+        endings = (topic for topic in self._briefing.endings if topic.startswith(f"{ENDING} {self.training} "))
+        steps = [*map(step_of_ending, endings), *(one.global_step for one in self._decisions if one.action == STOP)]
+        return min((step for step in steps if step > self._controller.global_step), default=math.inf)
 
     def share_ending(self, own: str) -> str:
         """Let the run keep the leader's last state of this training, and return that. All ranks must call it."""

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import json
 import os
+import pickletools
 import re
 import zipfile
 from contextlib import suppress
+from itertools import dropwhile
 from pathlib import Path
 from typing import Final
 
@@ -28,6 +30,18 @@ def step_of(name: str) -> int:
     """Return the step of a checkpoint of ``Trainer``; 0 for any other name."""
     found = _NAME.fullmatch(name)
     return int(found[1] or 0) if found else 0
+
+
+def read_step(path: Path) -> int:
+    """Return the step of a checkpoint of either framework; 0 if it is unknown. Nothing is unpickled."""
+    if step := step_of(path.name):
+        return step
+    file = path / "meta.pt" if path.is_dir() else path
+    with suppress(OSError, ValueError, StopIteration, zipfile.BadZipFile), zipfile.ZipFile(file) as archive:
+        pickled = archive.read(next(name for name in archive.namelist() if name.endswith("/data.pkl")))
+        codes = dropwhile(lambda code: code[1] != "global_step", pickletools.genops(pickled))
+        return next(int(value or 0) for code, value, _ in codes if code.name.startswith("BININT"))
+    return 0
 
 
 def is_whole(path: Path) -> bool:

@@ -29,6 +29,7 @@ from stretto.joined.protocol.disk import Disk, Extras, Saved
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.leadership import seniority
 from stretto.joined.protocol.ports import Group, Script
+from stretto.joined.protocol.resuming import is_at_end
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Status
 from stretto.joined.protocol.sync import sync_mode_of
@@ -94,6 +95,10 @@ class ThisDisk(Disk):
     def advance(self, change: Callable[[], RunState]) -> RunState:
         return change() if self._saver is None else self._saver.advance(change)
 
+    def amend(self, change: Callable[[RunState], RunState]) -> None:
+        if self._saver is not None:
+            self._saver.amend(change)
+
     def _snapshot(self, state: RunState) -> SavedRun | None:
         if self._model.is_growing:
             return None
@@ -103,9 +108,9 @@ class ThisDisk(Disk):
         return SavedRun(header, saved.tensors).with_optimizer_state(self._kept.optimizer_at(state.global_step))
 
     def _snapshot_if_better(self, state: RunState) -> SavedRun | None:
-        """A slightly older state that is complete is worth more."""
+        """A slightly older state that is complete is worth more, unless it does not know that a training has ended."""
         saved = self._snapshot(state)
-        if saved is None or saved.header.is_complete:
+        if saved is None or saved.header.is_complete or is_at_end(state):
             return saved
         is_training = self._kept.has_skipped and not state.of(self._machine).is_behind
         is_recent = is_training or time.monotonic() - self._kept_at < _KEEP_SECONDS

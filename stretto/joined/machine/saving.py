@@ -1,7 +1,8 @@
 """Saves the run behind the rounds.
 
 The interval is 1% of the time so far, from one second to ten minutes. It is longer if saving would take over 2% of the
-time. A machine also saves when it is stopped or blocked. An unfinished round is trained again.
+time. A machine also saves when it is stopped or blocked, and when a training ends.
+An unfinished round is trained again.
 """
 
 from __future__ import annotations
@@ -79,6 +80,12 @@ class Saver:
         self._blocked_at = now + max(_BLOCKED_SECONDS, _BLOCKED_ROUNDS * (now - self._changed_at))
         self._changed_at = now
         return state
+
+    def amend(self, change: Callable[[RunState], RunState]) -> None:
+        """Change the state, but not the weights. It is saved at once, like that of a blocked run."""
+        with self._weights:
+            self._state = change(self._state)
+            self._blocked_at = time.monotonic()
 
     @property
     def is_due(self) -> bool:

@@ -75,6 +75,9 @@ class Disk:
         """Return ``change()``, which changes the shared weights. They may be saved with that state afterward."""
         return change()
 
+    def amend(self, change: Callable[[RunState], RunState]) -> None:
+        """Change the state of the last round, and save it soon. No further round may follow."""
+
     def has_output(self, machine: int, leader: Status | None) -> bool:
         """Return whether the command for this shard may start. It may need the files of the leader first."""
         return True

@@ -318,6 +318,8 @@ class Machine:
             self._notices.on_decision(decision, ruling.answers.keys())
             has_reports = any(status.report for status in statuses)
             self._has_missed_retry |= decision.action == RETRY and has_reports and not self.state.round
+        if (ends := resuming.list_ends(ruling.state)) != resuming.list_ends(self.state):
+            self._disk.amend(lambda saved: apply(saved, *ends))
         self.state = ruling.state
         if (script := self.script) is not None:
             script.briefing = leadership.brief(script.machine, self.state, self._weights.config)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from stretto.hooks.leader_messages import TrainingHistory
+from stretto.hooks.leader_messages import ENDING, STOP, TrainingHistory, step_of_ending
 from stretto.hooks.shared.reasons import Cause, because
 from stretto.joined.protocol import checks, events
 from stretto.joined.protocol.disk import Disk, Saved
@@ -26,6 +26,18 @@ def begin_again(saved: Saved) -> RunState:
     if sync_mode_of(saved.config, saved.state).is_synchronous:
         return state
     return apply(state, events.DeviationFound(because(Cause.EARLIER_LOCAL_STEPS)))
+
+
+def list_ends(state: RunState) -> list[events.Event]:
+    """Return what tells a restarted script where its trainings end. Its checkpoints do not."""
+    stops = [events.Decided(one) for one in state.decisions if one.action == STOP]
+    return [*stops, *(events.ValueKept(*kept) for kept in state.values.items() if kept[0].startswith(ENDING))]
+
+
+def is_at_end(state: RunState) -> bool:
+    """Return whether a training ends after the last round."""
+    steps = {one.global_step for one in state.decisions if one.action == STOP}
+    return state.global_step in steps.union(step_of_ending(topic) for topic in state.values if topic.startswith(ENDING))
 
 
 def prefers_checkpoint(saved: Saved, participants: Sequence[Participant]) -> bool:
