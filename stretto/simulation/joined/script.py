@@ -17,7 +17,7 @@ from stretto.hooks.gradient_messages import Gradients, Proceed, WriteGradients
 from stretto.hooks.leader_messages import Answer, Briefing, Question, TrainingHistory
 from stretto.hooks.messages import Resume, StateTensor
 from stretto.hooks.shared.rounding import TileCodec
-from stretto.hooks.shared.tiles import Precision
+from stretto.hooks.shared.tiles import Precision, lay_out
 from stretto.joined.machine.life_cycle import LifeCycle
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.protocol.layout import Slot
@@ -209,15 +209,19 @@ class ToyScript:
 
     def write_gradients(self, orders: Mapping[int, WriteGradients]) -> None:
         [order] = orders.values()
-        tiles = self.command.training.tiles
-        gradient = torch.from_numpy(self.command.gradient).repeat_interleave(tiles.columns)
+        training = self.command.training
+        bucket = list(lay_out(training.tiles, order.precision))[order.bucket]
+        [tiles] = bucket.tiles
+        cells = torch.from_numpy(self.command.gradient)[training.bucket_cells[order.bucket]]
         raw = torch.empty(order.precision.count_bytes(tiles), dtype=torch.uint8)
-        TileCodec(order.precision, native.library()).encode(gradient, tiles, raw)
-        self._copy([(raw.numpy(), order.offset)], writes=True)
+        TileCodec(order.precision, native.library()).encode(cells.repeat_interleave(tiles.columns), tiles, raw)
+        self._copy([(raw.numpy(), order.offset + bucket.start)], writes=True)
 
     def read_gradients(self, offsets: Sequence[int], precision: Precision, factor: float) -> None:
-        tiles = self.command.training.tiles
-        for row, offset in self._order([(self.command.gradient, offsets[0])]):
+        training = self.command.training
+        buckets = zip(training.bucket_cells, lay_out(training.tiles, precision), strict=True)
+        pairs = [(self.command.gradient[cells], offsets[0] + bucket.start) for cells, bucket in buckets]
+        for (row, offset), [tiles] in zip(self._order(pairs), training.tiles, strict=False):
             raw = bytearray(os.pread(self._memory.file, precision.count_bytes(tiles), offset))
             codec = TileCodec(precision, native.library())
             codec.decode(torch.frombuffer(raw, dtype=torch.uint8), tiles, total := torch.empty(tiles.numel))

@@ -164,7 +164,7 @@ class StepLoop:
         command = self._command
         controller = self._controller
         seconds = self._work[-1].seconds
-        tiles = (((self._training.tiles,),),)
+        tiles = (self._training.tiles,)
         overlap = None
         if self._toy.sends_early and not self._origin and (foreseen := controller.foresee_contribution()):
             # Now and then, a gradient changes after it was sent.

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from stretto.hooks.settings import ALLREDUCE, ALLREDUCE_BY_BITS, Options
 from stretto.hooks.shared.recipes import Recipe
-from stretto.hooks.shared.tiles import Tiles
+from stretto.hooks.shared.tiles import TileLayout, Tiles
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import MIN_INTERVAL, RunConfig
 from stretto.joined.protocol.sync.cadence import FRAGMENTS
@@ -24,6 +24,7 @@ ROUNDING: Final = 1e-4
 """A cell with less than this is empty."""
 _EXACT: Final = f"streaming_diloco({MIN_INTERVAL}, {FRAGMENTS}, 0, outer=mean, codec=identity)"
 _COLUMNS: Final = 8
+_EARLY_BUCKETS: Final = 2
 _SPARE_SCRIPTS: Final = 8
 
 
@@ -48,7 +49,7 @@ class ToySteps:
 
     Attributes:
         recomputes: whether it can compute the micro-batches of a lost machine, as ``Trainer`` can.
-        sends_early: whether it offers its gradients before they are final.
+        sends_early: whether it offers its gradients before they are final. It then has several buckets.
         read_ahead: the steps whose slices its loader cuts in advance.
         fast_forward_seconds: for a step that the run has made.
         saves_only_weights: whether it begins with its first step again when it resumes.
@@ -107,9 +108,15 @@ class ToyTraining:
         return self.epochs * (3 * sum(self.batches) + _SPARE_SCRIPTS * max(self.batches))
 
     @property
-    def tiles(self) -> Tiles:
-        """The gradient as a matrix. Each cell fills a row."""
-        return Tiles(self.cells, _COLUMNS)
+    def bucket_cells(self) -> list[slice]:
+        """The cells of each bucket of the gradient. They take turns, so that a step has cells in several buckets."""
+        count = _EARLY_BUCKETS if self.shared and self.shared.sends_early else 1
+        return [slice(first, None, count) for first in range(count)]
+
+    @property
+    def tiles(self) -> TileLayout:
+        """Each bucket is a matrix, in which each cell fills a row."""
+        return tuple((Tiles(len(range(self.cells)[cells]), _COLUMNS),) for cells in self.bucket_cells)
 
     @property
     def slots(self) -> list[Slot]:
