@@ -262,6 +262,8 @@ class _Fitting:
         trainer = self._trainer
         if not (is_due and self._is_quiet()):
             return is_due
+        if trainer.fit_loop.epoch_loop.restarting:  # (Lightning would otherwise train a batch in its place)
+            return True
         if any(getattr(callback, "monitor", None) for callback in trainer.callbacks):
             self._context.note_skipped_evaluation()
         if any(config.reduce_on_plateau for config in trainer.lr_scheduler_configs):
