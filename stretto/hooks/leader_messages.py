@@ -15,6 +15,8 @@ STOP: Final = "stop"
 RETRY: Final = "retry"
 ENDING: Final = "end of training"
 """Begins the topic under which the run keeps the last state of a training. The step ends it."""
+OFFSET: Final = "offset of training"
+"""The same for what a later training adds to its framework's step, to get that of the run."""
 
 
 def step_of_ending(topic: str) -> int:
@@ -47,12 +49,14 @@ class Briefing(Message):
         decisions: those that lie ahead, and the earlier stops and retries, which a restarted script must repeat.
         has_begun: whether the run has trained.
         endings: the topics of the trainings that have ended.
+        offsets: by topic, those of the later trainings that have begun.
     """
 
     leads: bool = True
     decisions: tuple[Decision, ...] = ()
     has_begun: bool = False
     endings: tuple[str, ...] = ()
+    offsets: dict[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -150,7 +150,16 @@ def trainer(patience=99, steps=40, stops_at=None, saves_at=None, notice_at=None,
     return join_ranks() if ranks > 1 else None
 
 
-def lightning(patience=99, steps=40, stops_at=None, notice_at=None, has_versions=False, saves_on_notice=False, **more):
+def lightning(
+    patience=99,
+    steps=40,
+    stops_at=None,
+    notice_at=None,
+    resumes=False,
+    has_versions=False,
+    saves_on_notice=False,
+    **more,
+):
     import lightning.pytorch as pl
     from lightning.fabric.plugins.environments import LightningEnvironment
 
@@ -169,7 +178,8 @@ def lightning(patience=99, steps=40, stops_at=None, notice_at=None, has_versions
             return model(index)
 
         def on_train_epoch_end(self):
-            note("epochs", round(training.callback_metrics["number"].item()))
+            if not resumes:  # (then the first epoch may have no batch)
+                note("epochs", round(training.callback_metrics["number"].item()))
 
         def validation_step(self, index):
             self.log("loss", model(index)["loss"])
@@ -202,18 +212,19 @@ def lightning(patience=99, steps=40, stops_at=None, notice_at=None, has_versions
         enable_model_summary=False,
     )
     model.step = lambda: training.global_step
-    training.fit(module, DataLoader(range(80), 4), DataLoader(range(80, 280), 200))
+    latest = max(Path(folder).glob("*.ckpt"), key=os.path.getmtime, default=None) if resumes else None
+    training.fit(module, DataLoader(range(80), 4), DataLoader(range(80, 280), 200), ckpt_path=latest)
     module.load_state_dict(torch.load(saver.best_model_path)["state_dict"])
     evaluations = {Path(path).name: float(loss) for path, loss in saver.best_k_models.items()}
     model.save(steps=training.global_step, best=Path(saver.best_model_path).name, evaluations=evaluations)
 
 
-def twice(framework, ends_at=None):
+def twice(framework, ends_at=None, steps=20, **more):
     """Two trainings in folders of their own, of which the second may end early."""
-    for name, arguments in (("first", {"steps": 20}), ("second", {"steps": 20, "ends_at": ends_at})):
+    for name, arguments in (("first", {"steps": 20}), ("second", {"steps": steps, "ends_at": ends_at})):
         os.makedirs(name, exist_ok=True)
         os.chdir(name)
-        globals()[framework](**arguments)
+        globals()[framework](**arguments, **more)
         os.chdir("..")
 
 

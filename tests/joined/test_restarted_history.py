@@ -9,11 +9,13 @@ import torch
 
 from stretto.hooks.frameworks.context import AdapterContext
 from stretto.hooks.frameworks.transformers_state import TrainerState
-from stretto.hooks.leader_messages import ENDING, STOP, Briefing, Decision, TrainingHistory
+from stretto.hooks.leader_messages import ENDING, OFFSET, STOP, Answer, Briefing, Decision, TrainingHistory
+from stretto.hooks.messages import Resume
 from stretto.hooks.script.history import RankHistory
 from stretto.hooks.script.leader import Leader
 from stretto.hooks.settings import Options, Settings
-from stretto.hooks.shared.recipes import BATCHES
+from stretto.hooks.shared.errors import UsageError
+from stretto.hooks.shared.recipes import BATCHES, Recipe
 from stretto.hooks.step.controller import StepController
 from stretto.joined.machine.script_state import ScriptState
 
@@ -86,3 +88,28 @@ def test_the_step_of_a_checkpoint_of_lightning_counts_whatever_its_name():
     for name, step in (("best", 300), ("last", 70_000)):
         torch.save({"epoch": 1, "global_step": step, "state_dict": {"weight": torch.ones(2)}}, f"out/{name}.ckpt")
     assert restart(decisions=(Decision(STOP, 1, 70_000),)).choose_checkpoint("out/last.ckpt") == "out/best.ckpt"
+
+
+def begin_second_training(*, offset):
+    """The first one has had 100 steps, and the run is at step 160."""
+    context = restart(offsets={} if offset is None else {f"{OFFSET} 2 after step 100": offset})
+    context.controller.end_sync(Resume(60, 100, fast_forward_until=160, is_active=False))
+    context.controller.adopt_recipe(Recipe(counts_steps=True), has_told_length=False)
+    context.rank.leader.begin_training()
+    context.rank.leader._ask = lambda _: Answer(value=offset and str(offset))
+    return context
+
+
+def test_a_later_training_counts_the_steps_of_its_checkpoint_as_the_run_does():
+    save(50, 60, 70)
+    context = begin_second_training(offset=100)
+    assert context.choose_checkpoint("out/checkpoint-70") == "out/checkpoint-50"
+    context.count_loaded_steps(50)
+    context.controller.announce_step(51, needs_full_sync=False)
+    assert context.controller.completed_steps == 150 and context.controller.is_fast_forwarding
+
+
+@pytest.mark.parametrize(("offset", "loaded"), [(None, 50), (100, 60), (70, 20)], ids=["unknown", "late", "early"])
+def test_a_later_training_that_cannot_reach_the_step_of_the_run_fails(offset, loaded):
+    with pytest.raises(UsageError, match="cannot catch up"):
+        begin_second_training(offset=offset).count_loaded_steps(loaded)

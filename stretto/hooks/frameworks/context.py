@@ -66,6 +66,33 @@ class AdapterContext:
             self.controller.leave_trainer()
             self.data.on_recipe(Recipe())
 
+    def count_loaded_steps(self, loaded: int) -> None:
+        """A training begins after these steps of a checkpoint. Skip those of them that are steps of this run.
+
+        Raises:
+            UsageError: the script cannot reach the run's step from there.
+        """
+        controller = self.controller
+        before = controller.completed_steps
+        if not (before and controller.shares_steps) or self.rank.leader.is_leaving:
+            return
+        offset = self.rank.leader.share_offset(before - loaded)
+        if offset is None and not (loaded and controller.is_fast_forwarding):
+            return
+        if offset is None or not self._can_skip_to(offset + loaded):
+            raise UsageError(
+                f"training {self.rank.leader.training} of this script begins after its step {loaded:,}, from which it "
+                "cannot catch up with the run. Let it begin as it did the first time, or start anew without --resume"
+            )
+        controller.count_on_from(offset + loaded)
+
+    def _can_skip_to(self, step: int) -> bool:
+        controller = self.controller
+        if step <= controller.completed_steps:
+            return step == controller.completed_steps
+        passes_run = controller.is_fast_forwarding and not controller.fast_forwards(step + 1)
+        return controller.recipe.counts_steps and not passes_run
+
     def locate(self, ended_epoch: int | None) -> str:
         """Name the script's place in its training. Divided epochs may end after other steps on each machine."""
         if ended_epoch is None or self.controller.shares_steps:
@@ -161,10 +188,18 @@ class AdapterContext:
         return earlier
 
     def _find_checkpoint_limit(self) -> float:
-        """A framework makes a step after any checkpoint, so it would train past the end of a training."""
-        if not self.controller.shares_steps:
+        """A framework makes a step after any checkpoint, so it would train past the end of a training.
+
+        In a later training, it must not pass the step either at which it is to get the run's weights.
+        """
+        controller = self.controller
+        if not controller.shares_steps:
             return math.inf
-        return self.rank.leader.find_end() - self.controller.completed_steps
+        end = self.rank.leader.find_end()
+        offset = self.rank.leader.find_offset() if controller.completed_steps else None
+        if offset is None:
+            return end - controller.completed_steps
+        return min(end, controller.orders.fast_forward_until if controller.is_fast_forwarding else math.inf) - offset
 
 
 class MicroBatchQueue:

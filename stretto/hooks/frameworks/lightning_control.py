@@ -57,6 +57,8 @@ class LightningControl:
     # Metrics
 
     def before_callbacks(self, hook: str, *, has_monitors: bool) -> None:
+        if hook == "on_train_start":
+            self._context.count_loaded_steps(self._trainer.global_step)
         if hook in ("on_train_batch_start", "on_validation_start", "on_train_epoch_end"):
             self._metrics = {}
         if has_monitors and self._is_monitored(hook) and self._context.controller.may_save:

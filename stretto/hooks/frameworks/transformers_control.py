@@ -60,6 +60,7 @@ class SharedControl:
         if event == "on_step_begin":  # (the loader has then drawn what it has drawn elsewhere)
             self._check_retry()
         if event == "on_train_begin":
+            self._context.count_loaded_steps(state.global_step)
             self._leader.watch_signals()
         due = self._leader.find_due() if event == "on_step_end" else frozenset()
         wished = _read(control) - before - due

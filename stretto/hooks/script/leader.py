@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import torch.distributed as dist
 
-from ..leader_messages import ENDING, RETRY, STOP, Answer, Briefing, Decision, Question, step_of_ending
+from ..leader_messages import ENDING, OFFSET, RETRY, STOP, Answer, Briefing, Decision, Question, step_of_ending
 from ..settings import Settings
 from ..shared.torch_internals import has_process_group
 from ..step.controller import StepController
@@ -181,6 +181,20 @@ class Leader:
         """Let the run keep the leader's last state of this training, and return that. All ranks must call it."""
         question = Question(topic=self._ending, global_step=self._controller.global_step, value=own, is_kept=True)
         return self._ask_together(question).value or own
+
+    def find_offset(self) -> int | None:
+        """Return that of this training, or of its last attempt, if the run is known to have begun it."""
+        offsets = self._briefing.offsets.items()
+        return max(
+            (offset for topic, offset in offsets if topic.startswith(f"{OFFSET} {self.training} ")), default=None
+        )
+
+    def share_offset(self, own: int) -> int | None:
+        """Let the run keep the leader's offset of the training that begins, and return that. All ranks must call it."""
+        step = self._controller.global_step
+        topic = f"{OFFSET} {self.training} after step {step}"
+        value = self._ask_together(Question(topic=topic, global_step=step, value=str(own), is_kept=True)).value
+        return None if value is None else int(value)
 
     def gather(self, place: str, own: str) -> dict[int, tuple[str, ...]]:
         """Return the text of each rank, by machine, of the active scripts at this place. All ranks must call it."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from stretto.hooks.leader_messages import ENDING, RETRY, STOP, Answer, Briefing, Decision, Question
+from stretto.hooks.leader_messages import ENDING, OFFSET, RETRY, STOP, Answer, Briefing, Decision, Question
 from stretto.joined.protocol import events
 from stretto.joined.protocol.attendance import find_awaited, is_active
 from stretto.joined.protocol.events import apply
@@ -40,7 +40,8 @@ def brief(machine: int, state: RunState, config: RunConfig) -> Briefing:
     pace = state.of(machine).pace
     decisions = tuple(one.at(round(one.global_step * pace)) for one in state.decisions)
     endings = tuple(topic for topic in state.values if topic.startswith(ENDING))
-    return Briefing(machine == leader, decisions, has_begun=state.has_begun, endings=endings)
+    offsets = {topic: int(value) for topic, value in state.values.items() if topic.startswith(OFFSET)}
+    return Briefing(machine == leader, decisions, has_begun=state.has_begun, endings=endings, offsets=offsets)
 
 
 def find_shown(statuses: Sequence[Status], state: RunState, config: RunConfig) -> Status:
