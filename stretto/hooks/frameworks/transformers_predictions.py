@@ -162,7 +162,7 @@ def _summarize(value: object) -> list[object]:
 
 
 def _describe(value: object, numel: int) -> Iterator[object]:
-    if isinstance(value, Number) and not isinstance(value, bool):
+    if type(value) is not bool and isinstance(value, Number):
         yield repr(value)
     elif isinstance(value, Tensor):
         yield id(value), count_writes(value)
