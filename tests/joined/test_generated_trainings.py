@@ -8,6 +8,7 @@ import re
 import shlex
 import sys
 from dataclasses import replace
+from pathlib import Path
 
 import generated_scripts
 import pytest
@@ -103,6 +104,17 @@ def test_after_local_steps_the_machines_all_reduce_one_model_again(compare, seed
     assert re.search("they make local steps.*on, they all-reduce.*were local steps", both.said, re.DOTALL)
     assert WARNING not in both.said and CLAIM not in both.said and "missed no sample" in both.said
     assert both.ended.has_one_model(both.training.machines)
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("failure_at", [4, 7, 30], ids=["rounded", "local steps", "after the return"])
+def test_the_all_reduce_also_returns_if_a_script_is_lost(compare, failure_at, monkeypatch):
+    changing_link.fail_and_recover(monkeypatch.setattr)
+    changes = {"failure": "loss", "failure_at": failure_at, "machines": 3, "victim": 2}
+    both = compare("--divide=steps", epochs=20, last_step=60, **changes)
+    assert both.ended.code == 0 and Path("died").exists()
+    assert re.search("they make local steps.*on, they all-reduce.*were local steps", both.said, re.DOTALL)
+    assert CLAIM not in both.said and "drifted" not in both.said and both.ended.has_one_model(2)
 
 
 @pytest.mark.sampled(1)
