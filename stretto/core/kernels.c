@@ -398,3 +398,14 @@ VECTORIZED int add_tiles(float *out, uint8_t *raw, int64_t count, int64_t rows, 
                          float factor) {
     return decode_tiles(out, raw, count, rows, columns, bits, factor, 1);
 }
+
+/* Continues a checksum with n 32-bit words. Each has a factor that depends on its position, as in checksum.py. */
+VECTORIZED int hash_words(const uint32_t *words, int64_t n, int64_t before) {
+    uint64_t total = 0;
+    for (int64_t i = 0; i < n; i++) {
+        uint32_t factor = (uint32_t)i * 0x9e3779b1u + (uint32_t)before;
+        total += (uint64_t)words[i] * ((factor ^ factor >> 15) | 1);
+    }
+    total = (total ^ total >> 32 ^ (uint32_t)before) * 0x9e3779b97f4a7c15u;
+    return (int)(total >> 33);
+}

@@ -5,7 +5,9 @@ import torch
 from support.offering_rank import OfferingRank
 from torch import nn
 
+from stretto.core import native
 from stretto.hooks.script.gradient_layout import find_layout
+from stretto.hooks.shared.checksum import checksum_all
 
 
 @pytest.fixture
@@ -35,11 +37,25 @@ def test_the_offers_tell_frozen_layers_of_one_shape_apart(rank):
     assert early.is_early and before.tiles == final.tiles and before.positions != early.positions == final.positions
 
 
-@pytest.mark.parametrize(
+each_edit = pytest.mark.parametrize(
     "edit",
     [lambda x: x.mul_(-1), lambda x: x[-1].zero_(), lambda x: x[:2, 1].neg_(), lambda x: x.copy_(x.flip(0))],
     ids=["signs", "a tiny row", "two signs", "order"],
 )
+
+
+@each_edit
+def test_the_compiled_checksum_sees_each_edit_and_the_order_of_the_tensors(edit):
+    if (kernels := native.library()) is None:
+        pytest.skip(f"the kernels are not in use: {native.why_unused()}")
+    a, b = torch.randn(2, 90, 70, generator=torch.Generator().manual_seed(0))
+    before = checksum_all([a, b], kernels)
+    assert checksum_all([a.clone(), b], kernels) == before != checksum_all([b, a], kernels)
+    edit(a)
+    assert checksum_all([a, b], kernels) != before
+
+
+@each_edit
 def test_any_write_through_data_after_an_early_send_counts(rank, edit):
     p = rank.weights[-1]
     p.data[-1] *= 1e-8

@@ -72,7 +72,7 @@ class TiledGradients:
         """Return a checksum of the values that :meth:`write` encodes."""
         pieces = self._layout.pieces[bucket]
         device = self._find_device(pieces)
-        return checksum_all([self._fetch(piece, device) for alike in pieces for piece in alike])
+        return checksum_all([self._fetch(piece, device) for alike in pieces for piece in alike], self._kernels)
 
     def _measure(self, tensors: list[Tensor]) -> Tensor:
         return _to_cpu(norm_all(tensors, torch.float64 if self.is_double else torch.float32))

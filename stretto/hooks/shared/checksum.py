@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Sequence
-from ctypes import c_char
+from ctypes import CDLL, c_char, c_int64, c_void_p
 from functools import cache
 from hashlib import shake_128
 from typing import Final
@@ -42,16 +42,20 @@ def checksum(x: Tensor) -> int:
     return crc32(array("q", sums.tolist()))
 
 
-def checksum_all(vectors: Sequence[Tensor]) -> int:
+def checksum_all(vectors: Sequence[Tensor], kernels: CDLL | None = None) -> int:
     """Return 32 bits that depend on each element of these vectors, which are on one device.
 
-    A GPU needs few kernels, and one wait. A CPU takes a CRC instead, which is four times as fast, and gives other bits.
+    A GPU needs few kernels, and one wait. A CPU takes the compiled ``core/kernels.c``, or else a CRC. Both are several
+    times as fast there, and give other bits.
     """
     if not all(type(x) is Tensor and x.is_cpu for x in vectors):
         return checksum(torch.cat(list(vectors)))
     total = 0
     for dense in (x.contiguous() for x in vectors if x.numel()):
-        total = crc32((c_char * dense.nbytes).from_address(dense.data_ptr()), total)
+        if kernels is not None and not (dense.nbytes % 4 or dense.data_ptr() % 4):
+            total = kernels.hash_words(c_void_p(dense.data_ptr()), c_int64(dense.nbytes // 4), c_int64(total))
+        else:
+            total = crc32((c_char * dense.nbytes).from_address(dense.data_ptr()), total)
     return total
 
 
