@@ -201,7 +201,7 @@ class _Evaluation:
         turns = {machine: ranks[0] for machine, ranks in machines.items() if ranks[0].predictions}
         seconds = min((turn.seconds / turn.batches for turn in turns.values()), default=0.0)
         turns.pop(self._context.controller.machine, None)
-        self._context.rank.clock.spared += seconds * sum(turn.batches for turn in turns.values())
+        self._context.rank.clock.spare(seconds * sum(turn.batches for turn in turns.values()))
 
     def _pays(self, turns: list[EvaluationTurn], nbytes: float, machines: int) -> bool:
         """Return whether a batch with a result of this size travels in less time than its division saves."""

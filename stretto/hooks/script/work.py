@@ -45,6 +45,9 @@ class WorkClock:
         finally:
             self.waited += time.monotonic() - begun
 
+    def spare(self, seconds: float) -> None:
+        self.spared += seconds
+
     def lap(self) -> float:
         """Return the seconds since the last call."""
         begun = self._lap_begun

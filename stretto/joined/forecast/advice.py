@@ -98,8 +98,8 @@ def _find_accumulation(profile: ScriptProfile, machines: int, link: AssumedLink)
 
 
 def _accumulate_more(profile: ScriptProfile, factor: int) -> ScriptProfile:
-    data = profile.last.data
-    recipe = dataclasses.replace(data.recipe, micro_batches=factor * data.recipe.micro_batches)
-    report = replace(profile.last, data=dataclasses.replace(data, recipe=recipe))
+    report = profile.last
+    recipe = dataclasses.replace(report.data.recipe, micro_batches=factor * report.data.recipe.micro_batches)
+    report = replace(report, data=dataclasses.replace(report.data, recipe=recipe))
     seconds = profile.parts.repeated + factor * profile.parts.divided
     return dataclasses.replace(profile, first=report, last=report, step_seconds=seconds)

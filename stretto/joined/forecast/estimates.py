@@ -16,7 +16,7 @@ from stretto.joined.protocol.checks import count_memory
 from stretto.joined.protocol.divisions import find_workloads, settle_division
 from stretto.joined.protocol.events import KEPT_TIMINGS
 from stretto.joined.protocol.layout import count_weights
-from stretto.joined.protocol.run_state import MIN_INTERVAL, RunConfig, RunState
+from stretto.joined.protocol.run_state import MIN_INTERVAL, RunConfig
 from stretto.joined.protocol.sharing import Timing
 from stretto.joined.protocol.status import Participant
 from stretto.joined.protocol.sync import cadence, choosing
@@ -125,7 +125,7 @@ class _AssumedRun:
         fixed = EPOCHS if profile.first.data.division == EPOCHS else ""
         config = RunConfig(options=profile.options, machines=machines, division=fixed)
         self._division = settle_division(config, [Participant(0, profile.first_step, profile.first)]).division
-        self._round_delays = cadence.delays_of_round(RunState(delay=link.delay))
+        self._round_delays = cadence.delays_of_round(link.delay)
 
     def name_division(self) -> str:
         if self._division != EPOCHS:
@@ -170,7 +170,6 @@ class _AssumedRun:
 
     def _all_reduce(self, gradients: GradientProfile) -> _Outcome | None:
         """Return None if the run would change to local steps."""
-        gradients = dataclasses.replace(gradients, sizes=choosing.limit_rounding(gradients.sizes, gradients.turns))
         computing = self._compute_step(is_synchronous=True) / gradients.turns
         bits = self._profile.options.gradient_bits or self._choose_bits(gradients, computing)
         if bits == LOCAL_STEPS:
@@ -179,15 +178,15 @@ class _AssumedRun:
         step = gradients.turns * (computing + self._time_all_reduce(gradients, bits))
         step += self._round_delays / MIN_INTERVAL
         steps = self._profile.steps
-        return _Outcome(bits, 1, steps * step, steps * gradients.turns * gradients.sizes[bits])
+        return _Outcome(bits, 1, steps * step, steps * gradients.turns * gradients.allowed_sizes[bits])
 
     def _choose_bits(self, gradients: GradientProfile, computing: float) -> int:
-        bits = choosing.choose_first(AllReduceCosts.on_link(gradients.sizes, self._rate, self._delay))
+        bits = choosing.choose_first(AllReduceCosts.on_link(gradients.allowed_sizes, self._rate, self._delay))
         tried = {LOCAL_STEPS}
         while bits not in tried:
             tried.add(bits)
             timing = Timing(self._time_all_reduce(gradients, bits), {0: computing}, self._hide(gradients))
-            bits = choosing.review([timing] * KEPT_TIMINGS, bits, gradients.sizes, self._delay)
+            bits = choosing.review([timing] * KEPT_TIMINGS, bits, gradients.allowed_sizes, self._delay)
         return bits
 
     def _hide(self, gradients: GradientProfile) -> float:
@@ -196,10 +195,10 @@ class _AssumedRun:
 
     def _time_all_reduce(self, gradients: GradientProfile, bits: int) -> float:
         """The device encodes, the link sends and the owners sum side by side, so the slowest of them counts."""
-        rate = min(self._rate, gradients.sizes[bits] / max(1e-6, gradients.encoding))
+        rate = min(self._rate, gradients.allowed_sizes[bits] / max(1e-6, gradients.encoding))
         if bits != EXACT:
             rate = min(rate, choosing.CODEC_RATE * bits / LEAST_BITS)
-        costs = AllReduceCosts.on_link(gradients.sizes, rate, self._delay, self._hide(gradients))
+        costs = AllReduceCosts.on_link(gradients.allowed_sizes, rate, self._delay, self._hide(gradients))
         return gradients.encoding / BUCKETS + costs.seconds(bits) + gradients.decoding
 
     def _make_local_steps(self) -> _Outcome:

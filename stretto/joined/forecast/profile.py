@@ -10,6 +10,7 @@ from stretto.hooks.settings import Options
 from stretto.hooks.shared.recipes import EPOCHS
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.status import Report
+from stretto.joined.protocol.sync import choosing
 
 DRY_RUN_MACHINES: Final = 2
 """The script takes itself for one of so many. If they would divide its epochs, so would more machines."""
@@ -31,6 +32,10 @@ class GradientProfile:
     encoding: float
     decoding: float
     hidden: float
+
+    @property
+    def allowed_sizes(self) -> dict[int, int]:
+        return choosing.limit_rounding(self.sizes, self.turns)
 
 
 @dataclass(frozen=True, kw_only=True)

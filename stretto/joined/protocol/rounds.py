@@ -194,7 +194,7 @@ class Rounds:
             is_together = self._weights.exchange(exchange)
             is_typical = (state.cadence.is_short or len(exchange.outer) == len(fragments)) and not plan.written
             if fragments and is_typical:
-                seconds = max(1e-6, self._host.now() - begun + state.delay - cadence.delays_of_round(state))
+                seconds = max(1e-6, self._host.now() - begun + state.delay - cadence.delays_of_round(state.delay))
                 self._exchange_seconds.append(seconds * total / len(fragments))
         labels = self._group.labels if is_together else self._weights.contributors
         survivors = {status.machine for status in statuses if status.label in labels}

@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Final, Protocol, cast
+from typing import Final
 
 from stretto.hooks.shared.reasons import Cause, because
 from stretto.joined.protocol import events
@@ -26,12 +26,6 @@ _DRIFT: Final = 0.001
 """Updates whose norms differ by this fraction are not just rounded differently."""
 _DISTANCE: Final = 0.03
 """Nor are those that lie this fraction of their norm from their mean. Muon's arithmetic has only eight bits."""
-
-
-class _ComparedWeights(Protocol):
-    """See :class:`stretto.joined.machine.model.Model`."""
-
-    drift: float
 
 
 class AllReduce:
@@ -80,7 +74,7 @@ class AllReduce:
         self, state: RunState, plan: Plan, statuses: Sequence[Status], weights: Weights, *, may_switch: bool
     ) -> RunState:
         """Adam gives updates of any direction nearly equal norms, so only their exchange shows that they differ."""
-        if plan.weights and not state.all_reduce.deviation and cast("_ComparedWeights", weights).drift > _DISTANCE:
+        if plan.weights and not state.all_reduce.deviation and weights.drift > _DISTANCE:
             return apply(state, _blame_drift(state))
         return state
 

@@ -73,8 +73,8 @@ class Costs:
         return pause + (self.step + exchange if cadence.parts == 1 else max(self.step, _JITTER * exchange))
 
 
-def delays_of_round(state: RunState) -> float:
-    return _GATHERS_IN_ROUND * state.delay + _ROUND_SECONDS
+def delays_of_round(delay: float) -> float:
+    return _GATHERS_IN_ROUND * delay + _ROUND_SECONDS
 
 
 def measure(state: RunState, statuses: Sequence[Status], participants: Sequence[Participant], weights: int) -> Costs:
@@ -83,7 +83,7 @@ def measure(state: RunState, statuses: Sequence[Status], participants: Sequence[
     exchange = max(status.exchange_seconds for status in statuses) or _guess_exchange(state, weights)
     sync_point = max(one.report.overhead.sync_point for one in participants)
     copies = max(one.report.overhead.copies for one in participants)
-    return Costs(max(step, 1e-6), exchange, delays_of_round(state), sync_point, copies)
+    return Costs(max(step, 1e-6), exchange, delays_of_round(state.delay), sync_point, copies)
 
 
 def _guess_exchange(state: RunState, weights: int) -> float:
