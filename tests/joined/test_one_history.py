@@ -230,9 +230,12 @@ def test_a_resume_after_an_early_stop_does_not_train_on(train, saved_runs, monke
 
 @pytest.mark.proof
 @EACH_LOOP
-def test_a_later_training_that_resumes_from_its_own_checkpoint_trains_all_its_steps(train, saved_runs, loop):
-    arguments = {"framework": loop, "resumes": True, "steps": 60}
-    assert train("twice", ALL_REDUCE, "--restarts=0", ends_at=47, **arguments).code == 1
+@pytest.mark.parametrize(("steps", "ends_at"), [(60, 47), (20, 17)])
+def test_a_later_training_that_resumes_from_its_own_checkpoint_trains_all_its_steps(
+    train, saved_runs, loop, steps, ends_at
+):
+    arguments = {"framework": loop, "resumes": True, "steps": steps}
+    assert train("twice", ALL_REDUCE, "--restarts=0", ends_at=ends_at, **arguments).code == 1
     ended = train("twice", ALL_REDUCE, **arguments)
     assert ended.code == 0 and SAME_MODEL in ended.said
-    assert_same_history(torch.load("second/0.pt"), alone(loop, steps=60), "weights")
+    assert_same_history(torch.load("second/0.pt"), alone(loop, steps=steps), "weights")

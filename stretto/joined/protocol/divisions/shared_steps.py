@@ -17,6 +17,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from stretto.hooks.data_messages import DataOrder
+from stretto.hooks.leader_messages import ENDING, step_of_ending
 from stretto.hooks.messages import Resume
 from stretto.hooks.shared.assignments import Assignment, assignment_at
 from stretto.hooks.shared.recipes import BATCHES, SLICES
@@ -279,7 +280,14 @@ def _find_ready(state: RunState, statuses: Sequence[Status], plan: Plan, active:
         # A round that lets a new machine process in ends before any optimizer state could be copied.
         return [one for one in plan.participants if one.machine in active]
     max_lag = _NEAR * max(MIN_INTERVAL, plan.steps)
-    return [one for one in plan.participants if one.machine in active or global_step - one.global_step <= max_lag]
+    earliest = max(global_step - max_lag, _find_first_step(state, global_step))
+    return [one for one in plan.participants if one.machine in active or one.global_step >= earliest]
+
+
+def _find_first_step(state: RunState, global_step: int) -> int:
+    """Return that of the present training. A script in an earlier one would put the weights into the wrong model."""
+    ends = (step_of_ending(topic) for topic in state.values if topic.startswith(ENDING))
+    return max((end + 1 for end in ends if end < global_step), default=0)
 
 
 def _has_work(sharing: Sharing, machine: int, global_step: int, active: set[int]) -> bool:
