@@ -11,6 +11,7 @@ from stretto.hooks.settings import Options
 from stretto.joined.protocol.leadership import find_shown
 from stretto.joined.protocol.reporting.notices import Notices
 from stretto.joined.protocol.run_state import RunConfig, RunState
+from stretto.joined.protocol.sharing import AllReduceState
 from stretto.joined.protocol.status import Status
 from stretto.launch.display import Display
 from stretto.launch.hosts.client import Contact
@@ -92,6 +93,16 @@ def test_each_loss_and_return_of_a_machine_or_a_spare_has_one_line():
         "d has joined the run as a spare",
         "the spare d has left the run or is lost",
     ]
+
+
+def test_a_resumed_run_says_once_how_it_all_reduces():
+    said = []
+    notices = Notices(said.append)
+    notices.on_resume(80)
+    state = RunState(round=5, all_reduce=AllReduceState(bits=4, sizes={32: 8000, 4: 1000}, step=81))
+    for _ in range(2):
+        notices.on_state(state, RunConfig(options=Options(), machines=3, division="batches"))
+    assert len(said) == 2 and said[1].startswith("from step 81 on") and "rounded to 4 bits" in said[1]
 
 
 def test_the_bar_stays_below_the_lines_and_is_erased_at_the_end(monkeypatch, capsys):

@@ -126,7 +126,7 @@ class Machine:
         self._disk.settle_saved(loads=loads)
         if loads:
             self._host.remove_mark()
-            self._say(f"the run continues from its saved state, after step {saved.state.global_step:,}")
+            self._notices.on_resume(saved.state.global_step)
             self.state = self._disk.advance(lambda: saved.state)
 
     def run(self) -> int | None:

@@ -37,6 +37,7 @@ class Notices:
         self._slow_steps: dict[int, int] = {}
         self._said: set[object] = set()
         self._modes: set[tuple[int, int | None]] = set()
+        self._is_resumed = False
         self._has_peaked = False
         self._present: dict[int, Status] | None = None
         self._spares: dict[int, Status] = {}
@@ -121,6 +122,10 @@ class Notices:
     def on_different_weights(self, source: int) -> None:
         self._say(f"the scripts begin with different weights; all get those of machine {self._name(source)}")
 
+    def on_resume(self, step: int) -> None:
+        self._is_resumed = True
+        self._say(f"the run continues from its saved state, after step {step:,}")
+
     def on_start(self, present: int, config: RunConfig, weights: int, state: RunState) -> None:
         count = f"{present} of {config.machines}" if present < config.machines else present
         strategy = "" if config.is_default else f", with {config.strategy}"
@@ -166,7 +171,7 @@ class Notices:
         """Each number of bits is named once between two phases of local steps. The last lines count them all."""
         own = state.all_reduce
         mode = own.returns, own.bits if own.until is None else None
-        if self._modes and mode not in self._modes:
+        if (self._modes or self._is_resumed) and mode not in self._modes:
             self._say(f"from step {max(own.step, state.global_step + 1):,} on, {describe_sync_mode(state, config)}")
         self._modes.add(mode)
 
