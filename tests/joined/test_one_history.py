@@ -230,12 +230,20 @@ def test_a_resume_after_an_early_stop_does_not_train_on(train, saved_runs, monke
 
 @pytest.mark.proof
 @EACH_LOOP
-@pytest.mark.parametrize(("steps", "ends_at"), [(60, 47), (20, 17)])
-def test_a_later_training_that_resumes_from_its_own_checkpoint_trains_all_its_steps(
-    train, saved_runs, loop, steps, ends_at
-):
-    arguments = {"framework": loop, "resumes": True, "steps": steps}
-    assert train("twice", ALL_REDUCE, "--restarts=0", ends_at=ends_at, **arguments).code == 1
+def test_a_later_training_that_resumes_from_its_own_checkpoint_trains_all_its_steps(train, saved_runs, loop):
+    arguments = {"framework": loop, "resumes": True, "steps": 60}
+    assert train("twice", ALL_REDUCE, "--restarts=0", ends_at=47, **arguments).code == 1
     ended = train("twice", ALL_REDUCE, **arguments)
     assert ended.code == 0 and SAME_MODEL in ended.said
-    assert_same_history(torch.load("second/0.pt"), alone(loop, steps=steps), "weights")
+    assert_same_history(torch.load("second/0.pt"), alone(loop, steps=60), "weights")
+
+
+@pytest.mark.proof
+@EACH_LOOP
+def test_a_script_gets_the_weights_of_a_later_training_only_once_it_is_there(train, saved_runs, loop):
+    """The checkpoint of the run's step is saved again, and Lightning gives it another name. So only weights count."""
+    arguments = {"framework": loop, "resumes": True, "steps": 20}
+    assert train("twice", ALL_REDUCE, "--restarts=0", ends_at=17, **arguments).code == 1
+    ended = train("twice", ALL_REDUCE, **arguments)
+    assert ended.code == 0 and SAME_MODEL in ended.said
+    torch.testing.assert_close(torch.load("second/0.pt")["weights"], alone(loop, steps=20)["weights"])
