@@ -55,3 +55,9 @@ def test_local_steps_end_only_if_the_all_reduce_would_clearly_last():
 def test_the_short_steps_between_the_stalls_of_a_loader_cause_no_local_steps(stall, bits):
     timings = [Timing(0.08, {0: 0.05 if step % 8 else stall}) for step in range(1, 40)]
     assert min(review(timings[:count][-15:], 4, SIZES, DELAY) for count in range(40)) == bits
+
+
+@pytest.mark.parametrize(("first_step", "bits"), [(0.13, LOCAL_STEPS), (2.0, 4)])
+def test_three_timings_end_an_all_reduce_that_takes_longer_than_the_steps_unless_one_has_stalled(first_step, bits):
+    timings = [Timing(0.18, {0: seconds}) for seconds in (first_step, 0.13, 0.13)]
+    assert review(timings, 4, SIZES, DELAY) == bits

@@ -25,8 +25,8 @@ FEW_TIMINGS: Final = 3
 # Factors on the tolerances: to round more after only a few timings, and to round less.
 _CLEARLY_SLOWER: Final = 1.5
 _CLEARLY_FASTER: Final = 0.6
-_URGENT_SECONDS: Final = 0.25
-"""With a shorter all-reduce, it costs little to see more timings before local steps change the model."""
+_URGENT_SECONDS: Final = 0.125
+"""If sending takes less, it costs little to see more timings before local steps change the model."""
 _DELAYS: Final = 3
 """Those of the statuses, of the way to the owner of a tile, and of the way back."""
 _FIXED_SECONDS: Final = 0.003
@@ -122,14 +122,15 @@ def review(timings: Sequence[Timing], bits: int, sizes: Mapping[int, int], delay
     costs, computing = estimate(timings, bits, sizes, delay)
     recent = estimate(timings[-FEW_TIMINGS:], bits, sizes, delay)[1]
     at_best = AllReduceCosts.from_timing(sizes, sizes[bits], best.exchange, delay, best.hidden)
+    # A loader's workers deliver in bursts. Most steps are then short, but local steps would wait for data too.
+    on_average = fmean(max(timing.computing.values()) for timing in timings)
     if (chosen := choose(at_best, recent, _CLEARLY_SLOWER)) < bits:
-        if chosen == LOCAL_STEPS and at_best.seconds(LEAST_BITS) > _URGENT_SECONDS:
+        is_urgent = sizes[LEAST_BITS] / at_best.rate > _URGENT_SECONDS
+        if chosen == LOCAL_STEPS and is_urgent and choose(at_best, on_average) == LOCAL_STEPS:
             return LOCAL_STEPS
         if bits > LEAST_BITS:
             return max(LEAST_BITS, choose(at_best, recent))
     if len(timings) == KEPT_TIMINGS and (chosen := choose(costs, computing)) < bits:
-        # A loader's workers deliver in bursts. Most steps are then short, but local steps would wait for data too.
-        on_average = fmean(max(timing.computing.values()) for timing in timings)
         return max(chosen, min(LEAST_BITS, choose(costs, on_average)))
     at_worst = AllReduceCosts.from_timing(sizes, sizes[bits], worst.exchange, delay, worst.hidden)
     return max(bits, choose(at_worst, min(max(timing.computing.values()) for timing in timings), _CLEARLY_FASTER))
