@@ -9,7 +9,7 @@ class LaggingDevice:
     """A clock that advances only when the script waits for the device."""
 
     def __init__(self):
-        self.time = self.queued = 0.0
+        self.time = self.queued = self.waited = 0.0
         self.waits = 0
         self.timer = MicroBatchTimer(self, self.wait)
 
@@ -36,6 +36,19 @@ class LaggingDevice:
 def test_the_work_of_a_device_counts_where_it_was_queued():
     parts = LaggingDevice().train(*[1] * 8)
     assert (parts.divided, parts.repeated, parts.spread) == (4, 0.25, 0)
+
+
+def test_work_that_ends_during_an_early_send_still_counts():
+    device = LaggingDevice()
+    for _ in range(8):
+        for seconds, waited in (1, 0), (0.25, 0.75):
+            device.timer.begin()
+            device.queued += seconds
+            device.waited += waited
+            device.timer.extend()
+        device.timer.end_step(0.5)
+    parts = device.timer.describe()
+    assert (parts.divided, parts.repeated, parts.spread) == (4, 0, 0)
 
 
 def test_cold_steps_and_a_late_compilation_do_not_count():

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from statistics import fmean, median_low, stdev
-from typing import Final
+from typing import Final, NamedTuple
 
 from ..messages import StepParts, Work
 
@@ -68,8 +68,17 @@ class WorkClock:
         return Work(fmean(step.fraction for step in usual), fmean(step.seconds for step in usual))
 
 
+class _Batch(NamedTuple):
+    seconds: float
+    has_waited: bool
+
+
 class MicroBatchTimer:
-    """Finds out which part of a warm step the machines divide. A device may lag behind its script."""
+    """Finds out which part of a warm step the machines divide. A device may lag behind its script.
+
+    Work may go on in the background while the rank waits for other machines, and the clock misses that work. So a
+    micro-batch with such a wait counts as much as the others of its step.
+    """
 
     def __init__(self, clock: WorkClock, wait_for_device: Callable[[], object]) -> None:
         self._clock = clock
@@ -78,8 +87,9 @@ class MicroBatchTimer:
         self._count = 0
         self._step_begun = 0.0
         self._batch_begun = 0.0
+        self._waited_before_batch = 0.0
         self._loading = 0.0
-        self._batches: list[float] = []
+        self._batches: list[_Batch] = []
 
     def restart(self) -> None:
         """A later training has other steps."""
@@ -103,20 +113,28 @@ class MicroBatchTimer:
         if self._is_timing:
             self._wait_for_device()
             self._batch_begun = self._clock.now()
-            self._batches.append(0.0)
+            self._waited_before_batch = self._clock.waited
+            self._batches.append(_Batch(0.0, has_waited=False))
 
     def extend(self) -> None:
         """The micro-batch has lasted at least until now."""
         if self._batches:
             self._wait_for_device()
-            self._batches[-1] = self._clock.now() - self._batch_begun
+            has_waited = self._clock.waited > self._waited_before_batch
+            self._batches[-1] = _Batch(self._clock.now() - self._batch_begun, has_waited)
 
     def end_step(self, fraction: float) -> None:
         now = self._clock.now()
         if fraction and self._batches:
-            own = sum(self._batches) + self._loading
-            spread = stdev(self._batches) if len(self._batches) > 1 else 0.0
-            self._steps.append(StepParts(own / fraction, max(0.0, now - self._step_begun - own), spread))
+            measured = [batch.seconds for batch in self._batches]
+            usual = [batch.seconds for batch in self._batches if not batch.has_waited] or measured
+            self._steps.append(
+                StepParts(
+                    divided=(fmean(usual) * len(measured) + self._loading) / fraction,
+                    repeated=max(0.0, now - self._step_begun - sum(measured) - self._loading),
+                    spread=stdev(usual) if len(usual) > 1 else 0.0,
+                )
+            )
         self._count += bool(fraction)
         self._step_begun = now
         self._loading = 0.0

@@ -244,7 +244,7 @@ class SharedSteps:
         joined = units * work.fraction / work.seconds
         if report.data.division != BATCHES or report.parts is None:
             return Pace(joined, None)
-        alone = work.seconds - report.overhead.step + (1 - work.fraction) * report.parts.divided
+        alone = report.parts.divided + report.parts.repeated - report.overhead.step
         return Pace(joined, units / alone if alone > 0 else None)
 
     def fraction_of(self, state: RunState, machine: int) -> float:
