@@ -229,6 +229,17 @@ def test_a_resume_after_an_early_stop_does_not_train_on(train, saved_runs, monke
 
 
 @pytest.mark.proof
+def test_the_state_after_an_early_stop_is_complete_however_long_the_optimizer_takes_to_copy(
+    train, saved_runs, monkeypatch
+):
+    monkeypatch.setattr("stretto.joined.machine.script_state._BUSY", 0)
+    monkeypatch.setattr("stretto.joined.machine.saving.Saver.is_due", False)
+    assert train("trainer", ALL_REDUCE, "--restarts=0", fails_at_end=True, steps=80, patience=2).code == 1
+    ended = train("trainer", ALL_REDUCE, steps=80, patience=2)
+    assert ended.code == 0 and SAME_MODEL in ended.said
+
+
+@pytest.mark.proof
 @EACH_LOOP
 def test_a_later_training_that_resumes_from_its_own_checkpoint_trains_all_its_steps(train, saved_runs, loop):
     arguments = {"framework": loop, "resumes": True, "steps": 60}

@@ -130,7 +130,9 @@ class ThisDisk(Disk):
         self._kept.keep_history(self._host.script)
         self._kept_at = time.monotonic()
         if self._saver is not None and script.is_waiting and sync_mode_of(self._model.config, state).is_synchronous:
-            self._kept.keep_optimizer(script, state.global_step, is_needed=self._saver.is_due or self.is_stopping)
+            may_end = state.sharing.last_full_sync == state.global_step  # (the state after a training is always saved)
+            is_needed = may_end or self._saver.is_due or self.is_stopping
+            self._kept.keep_optimizer(script, state.global_step, is_needed=is_needed)
 
     @property
     def history(self) -> TrainingHistory | None:
