@@ -77,8 +77,8 @@ class AdapterContext:
         if not (before and controller.shares_steps) or self.rank.leader.is_leaving:
             return
         offset = self.rank.leader.share_offset(before - loaded)
-        if offset is None and not (loaded and controller.is_fast_forwarding):
-            return
+        if offset is None and (loaded in (0, before) or not controller.is_fast_forwarding):
+            return  # (a run that an earlier release has saved knows no offsets)
         if offset is None or not self._can_skip_to(offset + loaded):
             raise UsageError(
                 f"training {self.rank.leader.training} of this script begins after its step {loaded:,}, from which it "
