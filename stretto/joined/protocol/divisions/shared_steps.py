@@ -17,7 +17,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from stretto.hooks.data_messages import DataOrder
-from stretto.hooks.leader_messages import ENDING, step_of_ending
+from stretto.hooks.leader_messages import ENDING, OFFSET, step_of_ending
 from stretto.hooks.messages import Resume
 from stretto.hooks.shared.assignments import Assignment, assignment_at
 from stretto.hooks.shared.recipes import BATCHES, SLICES
@@ -285,8 +285,11 @@ def _find_ready(state: RunState, statuses: Sequence[Status], plan: Plan, active:
 
 
 def _find_first_step(state: RunState, global_step: int) -> int:
-    """Return that of the present training. A script in an earlier one would put the weights into the wrong model."""
-    ends = (step_of_ending(topic) for topic in state.values if topic.startswith(ENDING))
+    """Return that of the present training. A script in an earlier one would put the weights into the wrong model.
+
+    A training that an exception has ended, such as a pruned trial, is known only by the offset of the next one.
+    """
+    ends = (step_of_ending(topic) for topic in state.values if topic.startswith((ENDING, OFFSET)))
     return max((end + 1 for end in ends if end < global_step), default=0)
 
 
