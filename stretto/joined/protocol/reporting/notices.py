@@ -203,7 +203,8 @@ class Notices:
         else:
             self._find_slow_machines(plan, speeds)
             self._find_long_warm_up(before, plan)
-        self._find_separate_models([one for one in plan.participants if one.report.steps > 1])
+        training = [one for one in plan.participants if one.machine in plan.weights or not config.shares_steps]
+        self._find_separate_models([one for one in training if one.report.steps > 1])
 
     def _describe_rates(self, one: Participant, before: RunState, plan: Plan) -> None:
         state = plan.state
