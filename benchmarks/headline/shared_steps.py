@@ -21,16 +21,12 @@ _HOSTS: Final = {
     Task(96, 0.25, millions=1, work=LOADING): 4,
     Task(20, 0.25, millions=5, work=GENERATION): 4,
     Task(640, 0.25, millions=3, work=EPOCHS): 4,
+    Task(64, 0.25, millions=1, work=EVALUATION): 4,
 }
-_EVALUATING: Final = Task(64, 0.25, millions=1, work=EVALUATION)
-SETTINGS: Final = (
-    *(
-        setting
-        for task, hosts in _HOSTS.items()
-        for setting in (Setting(task), Setting(task, JOINED, hosts), Setting(task, JOINED, hosts, GIGABIT))
-    ),
-    Setting(_EVALUATING),
-    Setting(_EVALUATING, JOINED, 4, GIGABIT),
+SETTINGS: Final = tuple(
+    setting
+    for task, hosts in _HOSTS.items()
+    for setting in (Setting(task), Setting(task, JOINED, hosts), Setting(task, JOINED, hosts, GIGABIT))
 )
 _ABOUT: Final = (
     "A `Trainer` accumulates eight batches, which sleep in place of a GPU's work. The loss is that of a small "
