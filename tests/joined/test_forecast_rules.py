@@ -88,6 +88,13 @@ def test_larger_gradients_are_rounded_and_then_give_way_to_local_steps():
     assert rows[1].traffic == 1600 * 2 * 10e6
 
 
+def test_the_all_reduces_before_local_steps_count_in_a_short_training():
+    """They make a step 1.7 times as long, which takes the run all its timings to confirm."""
+    short, brief, long = (estimate(profile(16, seconds=2.0, steps=steps), 2, SLOW) for steps in (12, 64, 6400))
+    assert (short.bits, brief.bits, long.bits) == (4, None, None)
+    assert brief.seconds - 64 * long.seconds / 6400 > 10
+
+
 def test_a_forecast_follows_the_rules_of_a_run(monkeypatch):
     monkeypatch.setitem(choosing._TOLERATED, 4, 5.0)
     assert estimate(profile(100), 2, SLOW).bits == 4

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from statistics import NormalDist
+from collections.abc import Sequence
+from statistics import NormalDist, fmean
 from typing import Final, Literal, NamedTuple, TypeAlias
 
 from msgspec import Struct
@@ -161,33 +162,61 @@ class _AssumedRun:
 
     def train(self) -> _Outcome:
         profile = self._profile
-        outcome = None
-        if self._division != EPOCHS and profile.gradients is not None and not profile.last.hides_gradients:
-            outcome = self._all_reduce(profile.gradients)
-        outcome = outcome or self._make_local_steps()
+        gradients = profile.gradients
+        if self._division == EPOCHS or gradients is None or profile.last.hides_gradients:
+            outcome = self._make_local_steps(profile.steps)
+        else:
+            outcome = self._share_steps(gradients)
         start = _START_SECONDS + _START_DELAYS * self._delay if profile.steps_left else 0.0
         return outcome._replace(seconds=outcome.seconds + start)
 
-    def _all_reduce(self, gradients: GradientProfile) -> _Outcome | None:
-        """Return None if the run would change to local steps."""
+    def _share_steps(self, gradients: GradientProfile) -> _Outcome:
+        """A run all-reduces until it is sure that it needs local steps. In a short training, that counts."""
+        profile = self._profile
         computing = self._compute_step(is_synchronous=True) / gradients.turns
-        bits = self._profile.options.gradient_bits or self._choose_bits(gradients, computing)
-        if bits == LOCAL_STEPS:
-            return None
-        bits = max(bits, choosing.least_bits(gradients.turns))
-        step = gradients.turns * (computing + self._time_all_reduce(gradients, bits))
-        step += self._round_delays / MIN_INTERVAL
-        steps = self._profile.steps
-        return _Outcome(bits, 1, steps * step, steps * gradients.turns * gradients.allowed_sizes[bits])
+        bits = profile.options.gradient_bits
+        trials: list[int] = []
+        if bits is None:
+            *trials, bits = self._choose_bits(gradients, computing)
+        if bits != LOCAL_STEPS:
+            return self._all_reduce(gradients, computing, [bits], profile.steps)
+        steps = min(profile.steps_left, len(trials) // gradients.turns)
+        if not steps:
+            return self._make_local_steps(profile.steps)
+        tried = self._all_reduce(gradients, computing, trials, steps)
+        if steps == profile.steps:
+            return tried
+        local = self._make_local_steps(profile.steps - steps)
+        return local._replace(seconds=tried.seconds + local.seconds, nbytes=tried.nbytes + local.nbytes)
 
-    def _choose_bits(self, gradients: GradientProfile, computing: float) -> int:
-        bits = choosing.choose_first(AllReduceCosts.on_link(gradients.allowed_sizes, self._rate, self._delay))
-        tried = {LOCAL_STEPS}
-        while bits not in tried:
-            tried.add(bits)
+    def _all_reduce(self, gradients: GradientProfile, computing: float, chosen: Sequence[int], steps: int) -> _Outcome:
+        """These steps use the ``chosen`` bits in equal parts."""
+        used = [max(bits, choosing.least_bits(gradients.turns)) for bits in chosen]
+        step = gradients.turns * (computing + fmean(self._time_all_reduce(gradients, bits) for bits in used))
+        step += self._round_delays / MIN_INTERVAL
+        nbytes = gradients.turns * fmean(gradients.allowed_sizes[bits] for bits in used)
+        return _Outcome(used[-1], 1, steps * step, steps * nbytes)
+
+    def _choose_bits(self, gradients: GradientProfile, computing: float) -> list[int]:
+        """Return the bits of each of the first all-reduces. The last choice stays."""
+        sizes = gradients.allowed_sizes
+        costs = AllReduceCosts.on_link(sizes, self._rate, self._delay)
+        if choosing.is_hopeless(costs, computing):
+            return [LOCAL_STEPS]
+        bits = choosing.choose_first(costs)
+        chosen = [bits]
+        count = 0
+        while bits != LOCAL_STEPS and count < KEPT_TIMINGS:
+            count += 1
             timing = Timing(self._time_all_reduce(gradients, bits), {0: computing}, self._hide(gradients))
-            bits = choosing.review([timing] * KEPT_TIMINGS, bits, gradients.allowed_sizes, self._delay)
-        return bits
+            reviewed = choosing.review([timing] * count, bits, sizes, self._delay)
+            if reviewed != bits and reviewed in chosen:
+                return [*chosen, reviewed]
+            if reviewed != bits:
+                bits = reviewed
+                count = 0
+            chosen.append(bits)
+        return chosen
 
     def _hide(self, gradients: GradientProfile) -> float:
         """The backward pass of a slice is shorter."""
@@ -201,7 +230,7 @@ class _AssumedRun:
         costs = AllReduceCosts.on_link(gradients.allowed_sizes, rate, self._delay, self._hide(gradients))
         return gradients.encoding / BUCKETS + costs.seconds(bits) + gradients.decoding
 
-    def _make_local_steps(self) -> _Outcome:
+    def _make_local_steps(self, steps_alone: int) -> _Outcome:
         profile = self._profile
         weights = count_weights(profile.slots)
         nbytes = weights * _UPDATE_BYTES
@@ -213,10 +242,10 @@ class _AssumedRun:
             sync_point=profile.last.overhead.sync_point,
             copies=weights * _COPY_SECONDS,
         )
-        steps = profile.steps / self._shortening
+        steps = steps_alone / self._shortening
         allows_short = self._division != EPOCHS and not profile.last.ignores_factor
         length = steps if profile.steps_left else max(steps, _USUAL_LENGTH)
         chosen = cadence.choose(costs, steps=round(length / 2), allows_short=allows_short)
-        full_syncs = math.ceil(profile.steps / (profile.steps_per_epoch or profile.steps))
+        full_syncs = math.ceil(steps_alone / (profile.steps_per_epoch or steps_alone))
         seconds = steps * costs.of_step(chosen) + full_syncs * costs.of_round(1)
         return _Outcome(None, chosen.interval, seconds, (steps / chosen.interval + full_syncs) * nbytes)

@@ -27,6 +27,7 @@ _CLEARLY_SLOWER: Final = 1.5
 _CLEARLY_FASTER: Final = 0.6
 _URGENT_SECONDS: Final = 0.125
 """If sending takes less, it costs little to see more timings before local steps change the model."""
+_HOPELESS_SECONDS: Final = 10.0
 _DELAYS: Final = 3
 """Those of the statuses, of the way to the owner of a tile, and of the way back."""
 _FIXED_SECONDS: Final = 0.003
@@ -107,6 +108,11 @@ def choose_first(costs: AllReduceCosts) -> int:
     """A first step warms up, and its time says nothing about later ones. So only the link decides."""
     limit = _FIRST_SECONDS_ON_FAST_LINK if costs.rate >= _FAST_RATE else _FIRST_SECONDS
     return EXACT if costs.seconds(EXACT) - costs.seconds(LEAST_BITS) <= limit else LEAST_BITS
+
+
+def is_hopeless(costs: AllReduceCosts, computing: float) -> bool:
+    """A long all-reduce is not tried if even the first step, which is the slowest, is too short for it."""
+    return costs.seconds(LEAST_BITS) > _HOPELESS_SECONDS and choose(costs, computing) == LOCAL_STEPS
 
 
 def can_return(costs: AllReduceCosts, computing: float) -> bool:

@@ -29,8 +29,6 @@ _PROBE_DELAYS: Final = 10
 _TILE_NUMEL: Final = 64
 _PROBING: Final = 0.01
 """The part of the time of local steps that probes may take."""
-_HOPELESS_SECONDS: Final = 10.0
-"""A longer all-reduce is not tried if even the first step, which is the slowest, is too short for it."""
 
 
 class LinkMonitor:
@@ -61,7 +59,7 @@ class LinkMonitor:
         self._weights.gradients.note_link(state.delay, costs.rate)
         state = apply(state, _choose(choosing.choose_first(costs), costs))
         computing = max(offer.seconds for offer in offers.values())
-        if costs.seconds(LEAST_BITS) > _HOPELESS_SECONDS and choosing.choose(costs, computing) == LOCAL_STEPS:
+        if choosing.is_hopeless(costs, computing):
             return apply(state, _blame_link(costs, computing))
         return state
 
