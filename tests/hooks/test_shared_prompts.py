@@ -52,6 +52,11 @@ def test_luspo_is_refused_only_where_it_is_a_mean_over_the_padding(monkeypatch, 
         _share(_make_trainer(**usual | settings))
 
 
+def test_all_settings_that_must_change_are_named_at_once():
+    with pytest.raises(UsageError, match="set num_iterations=1, and set scale_rewards='group'"):
+        _share(_make_trainer(num_iterations=2, scale_rewards="batch"))
+
+
 def test_machines_without_a_prompt_are_told_what_to_raise():
     [said] = _share(_make_trainer(), machines=3)
     assert "spares; raise gradient_accumulation_steps to at least 3" in said

@@ -88,10 +88,11 @@ def _find_remedy(trainer: Any) -> str:
     args = trainer.args
     if not all(has(trainer, need) for need in _NEEDED) or counts_batches_itself(trainer.accelerator):
         return "use TRL 0.24 to 1.20, and a recent Accelerate"
-    for name, allowed in _SETTINGS.items():
-        if getattr(args, name, allowed[0]) not in allowed:
-            return f"set {name}={allowed[0]!r}"
     remedies = {
+        f"set {name}={allowed[0]!r}": getattr(args, name, allowed[0]) not in allowed
+        for name, allowed in _SETTINGS.items()
+    }
+    remedies |= {
         "leave out generation_batch_size and steps_per_generation": (
             args.steps_per_generation != args.gradient_accumulation_steps
         ),
@@ -106,7 +107,7 @@ def _find_remedy(trainer: Any) -> str:
         remedies[f"use TRL's own {name}"] = getattr(trainer, name).__module__ not in (_MODULE, "transformers.trainer")
     for name in ("use_liger_loss", "use_liger_kernel"):
         remedies[f"set {name}=False"] = hasattr(trainer, "compute_liger_loss") and getattr(trainer, name, False)
-    return next((remedy for remedy, is_needed in remedies.items() if is_needed), "")
+    return ", and ".join(remedy for remedy, is_needed in remedies.items() if is_needed)
 
 
 def _counts_padding(args: Any) -> bool:

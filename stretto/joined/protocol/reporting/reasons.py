@@ -8,7 +8,7 @@ from stretto.hooks.shared.reasons import Cause, Reason
 
 _SENTENCES: Final = {
     Cause.ACCUMULATES: "{} accumulates {} micro-batches",
-    Cause.HAS_PROMPTS: "{} has {} of them for each GPU",
+    Cause.HAS_PROMPTS: "{} has {} of them in a step, for each of its GPUs",
     Cause.NO_FRAMEWORK: "no framework accumulates gradients",
     Cause.FEW_MICRO_BATCHES: "{} accumulates fewer micro-batches than there are machines",
     Cause.UNKNOWN_LOSS: (
