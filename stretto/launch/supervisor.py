@@ -532,8 +532,10 @@ class Supervisor:
                 self._poller.show_traceback(agent.run)
         if labels and self._failed_agent is not None and self._failed_agent.run.outcome is not Outcome.DISCONNECTED:
             run = self._failed_agent.run
-            event = run.description if (run.exit_code or 0) - 128 in (signal.SIGINT, signal.SIGTERM) else "failed"
-            self._print(f"{describe_members(labels)} ended because {self._failed_agent.name} {event}")
+            is_stopped = (run.exit_code or 0) - 128 in (signal.SIGINT, signal.SIGTERM)
+            if is_stopped or not self._runs_commands or run.outcome is not Outcome.FAILED:  # (or they have said why)
+                event = run.description if is_stopped else "failed"
+                self._print(f"{describe_members(labels)} ended because {self._failed_agent.name} {event}")
 
     def _on_signal(self, number: int) -> None:
         now = time.monotonic()

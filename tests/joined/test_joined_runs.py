@@ -201,7 +201,7 @@ def test_after_a_stop_the_furthest_checkpoint_wins(join, strategy):
         ("sharded", {"ranks": (2, 3)}, 4, "split into 2 shards"),
         ("no_training", {}, 2, "before its second optimizer step"),
         ("no_training", {"exit_code": 17}, 17, "ended with exit code 17"),
-        ("regression", {"exit_code": 18}, 18, "no script has finished"),
+        ("regression", {"exit_code": 18}, 18, "failed with exit code 18"),
     ],
     ids=str,
 )

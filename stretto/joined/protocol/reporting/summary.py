@@ -20,7 +20,10 @@ def find_holders(statuses: Sequence[Status], final: Status) -> list[Status]:
 def describe_end(statuses: Sequence[Status], state: RunState, config: RunConfig) -> list[str]:
     final = find_final(statuses, state)
     if final is None:
-        return [f"no script has finished; the furthest one made {_steps(state.global_step)}"]
+        return [
+            *_describe_failures(statuses),
+            f"no script has finished; the furthest one made at least {_steps(state.global_step)}",
+        ]
     finished = sorted((s for s in statuses if s.state == "finished"), key=lambda status: status.machine or 0)
     holders = [status for status in finished if status in find_holders(statuses, final)]
     others = [status for status in finished if status not in holders]
@@ -33,6 +36,15 @@ def describe_end(statuses: Sequence[Status], state: RunState, config: RunConfig)
     if others or (len(holders) < config.machines and _has_unnamed_end(final, state, config)):
         lines.append(_explain(final, others, config))
     return [*lines, *_describe_early_end(final, state)]
+
+
+def _describe_failures(statuses: Sequence[Status]) -> Iterator[str]:
+    """A script that is killed leaves no traceback."""
+    failed = sorted((s for s in statuses if s.state == "failed" and s.exit_code), key=lambda s: s.machine or 0)
+    for code in dict.fromkeys(status.exit_code for status in failed):
+        names = [status.name for status in failed if status.exit_code == code]
+        whose = "commands of machines" if len(names) > 1 else "command of machine"
+        yield f"the {whose} {', '.join(names)} failed with exit code {code}"
 
 
 def _name_holders(final: Status, holders: Sequence[Status], finished: Sequence[Status], config: RunConfig) -> str:
