@@ -76,6 +76,18 @@ def test_the_benchmarks_have_the_measured_times_and_losses() -> None:
         assert f"| {title} | {' | '.join(cells)} |" in text
 
 
+def test_the_speedups_of_shared_steps_are_the_measured_ones_and_near_their_forecasts() -> None:
+    text = (README.parent / "docs/benchmarks.md").read_text(encoding="utf-8")
+    trainings = FinishedRuns(README.parent / "benchmarks/headline/results/shared-steps.jsonl", Training).all
+    alone = {one.setting.task: one.result.seconds for one in trainings if one.setting.system == ALONE}
+    joined = [(one.result, alone[one.setting.task]) for one in trainings if one.setting.system == JOINED]
+    assert len(joined) == 10
+    for result, seconds in joined:
+        speedup = seconds / result.seconds
+        assert f"| {speedup:.2f} ({result.forecast:.2f}, {result.estimate}) |" in text
+        assert [result.forecast, result.estimate] == pytest.approx([speedup] * 2, rel=0.15)
+
+
 def describe_speedup(result: Result | None, alone: Result) -> str:
     if result is None:
         return "not run"
