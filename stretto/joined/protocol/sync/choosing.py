@@ -25,8 +25,9 @@ FEW_TIMINGS: Final = 3
 # Factors on the tolerances: to round more after only a few timings, and to round less.
 _CLEARLY_SLOWER: Final = 1.5
 _CLEARLY_FASTER: Final = 0.6
-_URGENT_SECONDS: Final = 0.125
-"""If sending takes less, it costs little to see more timings before local steps change the model."""
+# Below these seconds of an all-reduce and of its sending, it costs little to see more timings before local steps.
+_URGENT_SECONDS: Final = 0.25
+_URGENT_SENDING_SECONDS: Final = 0.125
 _HOPELESS_SECONDS: Final = 10.0
 _DELAYS: Final = 3
 """Those of the statuses, of the way to the owner of a tile, and of the way back."""
@@ -131,8 +132,7 @@ def review(timings: Sequence[Timing], bits: int, sizes: Mapping[int, int], delay
     # A loader's workers deliver in bursts. Most steps are then short, but local steps would wait for data too.
     on_average = fmean(max(timing.computing.values()) for timing in timings)
     if (chosen := choose(at_best, recent, _CLEARLY_SLOWER)) < bits:
-        is_urgent = sizes[LEAST_BITS] / at_best.rate > _URGENT_SECONDS
-        if chosen == LOCAL_STEPS and is_urgent and choose(at_best, on_average) == LOCAL_STEPS:
+        if chosen == LOCAL_STEPS and _is_urgent(at_best) and choose(at_best, on_average) == LOCAL_STEPS:
             return LOCAL_STEPS
         if bits > LEAST_BITS:
             return max(LEAST_BITS, choose(at_best, recent))
@@ -140,6 +140,11 @@ def review(timings: Sequence[Timing], bits: int, sizes: Mapping[int, int], delay
         return max(chosen, min(LEAST_BITS, choose(costs, on_average)))
     at_worst = AllReduceCosts.from_timing(sizes, sizes[bits], worst.exchange, delay, worst.hidden)
     return max(bits, choose(at_worst, min(max(timing.computing.values()) for timing in timings), _CLEARLY_FASTER))
+
+
+def _is_urgent(costs: AllReduceCosts) -> bool:
+    sending = costs.sizes[LEAST_BITS] / costs.rate
+    return costs.seconds(LEAST_BITS) > _URGENT_SECONDS or sending > _URGENT_SENDING_SECONDS
 
 
 def estimate(
