@@ -533,7 +533,8 @@ class Supervisor:
         if labels and self._failed_agent is not None and self._failed_agent.run.outcome is not Outcome.DISCONNECTED:
             run = self._failed_agent.run
             is_stopped = (run.exit_code or 0) - 128 in (signal.SIGINT, signal.SIGTERM)
-            if is_stopped or not self._runs_commands or run.outcome is not Outcome.FAILED:  # (or they have said why)
+            # Joined machines name a failed command themselves, and the first one to exit need not be the cause.
+            if is_stopped or not self._runs_commands or run.outcome is not Outcome.FAILED:
                 event = run.description if is_stopped else "failed"
                 self._print(f"{describe_members(labels)} ended because {self._failed_agent.name} {event}")
 

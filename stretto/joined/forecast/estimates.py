@@ -171,7 +171,7 @@ class _AssumedRun:
         return outcome._replace(seconds=outcome.seconds + start)
 
     def _share_steps(self, gradients: GradientProfile) -> _Outcome:
-        """A run all-reduces until it is sure that it needs local steps. In a short training, that counts."""
+        """A run times some all-reduces before it changes to local steps. They slow a short training noticeably."""
         profile = self._profile
         computing = self._compute_step(is_synchronous=True) / gradients.turns
         bits = profile.options.gradient_bits
@@ -198,7 +198,7 @@ class _AssumedRun:
         return _Outcome(used[-1], 1, steps * step, steps * nbytes)
 
     def _choose_bits(self, gradients: GradientProfile, computing: float) -> list[int]:
-        """Return the bits of each of the first all-reduces. The last choice stays."""
+        """Return the bits of each all-reduce until the choice settles. The last item holds for all later steps."""
         sizes = gradients.allowed_sizes
         costs = AllReduceCosts.on_link(sizes, self._rate, self._delay)
         if choosing.is_hopeless(costs, computing):

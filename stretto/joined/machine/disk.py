@@ -130,7 +130,8 @@ class ThisDisk(Disk):
         self._kept.keep_history(self._host.script)
         self._kept_at = time.monotonic()
         if self._saver is not None and script.is_waiting and sync_mode_of(self._model.config, state).is_synchronous:
-            may_end = state.sharing.last_full_sync == state.global_step  # (the state after a training is always saved)
+            # A training may end after any full sync. That state is always saved, so it needs the optimizer's part.
+            may_end = state.sharing.last_full_sync == state.global_step
             is_needed = may_end or self._saver.is_due or self.is_stopping
             self._kept.keep_optimizer(script, state.global_step, is_needed=is_needed)
 

@@ -39,7 +39,7 @@ def describe_end(statuses: Sequence[Status], state: RunState, config: RunConfig)
 
 
 def _describe_failures(statuses: Sequence[Status]) -> Iterator[str]:
-    """A script that is killed leaves no traceback."""
+    """Name the exit codes, since a script that is killed leaves no traceback."""
     failed = sorted((s for s in statuses if s.state == "failed" and s.exit_code), key=lambda s: s.machine or 0)
     for code in dict.fromkeys(status.exit_code for status in failed):
         names = [status.name for status in failed if status.exit_code == code]

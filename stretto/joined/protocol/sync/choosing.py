@@ -25,7 +25,7 @@ FEW_TIMINGS: Final = 3
 # Factors on the tolerances: to round more after only a few timings, and to round less.
 _CLEARLY_SLOWER: Final = 1.5
 _CLEARLY_FASTER: Final = 0.6
-# Below these seconds of an all-reduce and of its sending, it costs little to see more timings before local steps.
+# Local steps begin after only a few timings if a whole all-reduce, or just its sending, takes longer than this.
 _URGENT_SECONDS: Final = 0.25
 _URGENT_SENDING_SECONDS: Final = 0.125
 _HOPELESS_SECONDS: Final = 10.0
