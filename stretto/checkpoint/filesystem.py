@@ -232,21 +232,56 @@ class RemoteStore:
     def remove(self, path: str) -> None:
         folder, _, name = path.rpartition("/")
         size = self.list_folder(folder).get(name)
-        if size is not None:
-            with self._request("remove", path), suppress(FileNotFoundError):
+        if size is None:
+            return
+        with self._request("remove", path), suppress(FileNotFoundError):
+            if self._is_s3:
+                self._remove_from_s3(self._full_path(path), is_folder=size < 0)
+            else:
                 self.fs.rm(self._full_path(path), recursive=size < 0)  # (FTP would take a file for a folder)
 
     def abort_uploads(self, is_abandoned: Callable[[str], bool]) -> None:
         """S3 keeps, and bills, the pieces of a multipart upload until somebody aborts it."""
-        if not hasattr(self.fs, "call_s3"):
+        if not self._is_s3:
             return
         bucket, _, prefix = f"{self.root}/".partition("/")
         with self._request("abort the unfinished uploads in", ""):
-            for upload in self.fs.call_s3("list_multipart_uploads", Bucket=bucket, Prefix=prefix).get("Uploads", []):
+            for upload in self._list_uploads(bucket, prefix):
                 key = upload["Key"]
                 if key.startswith(prefix) and is_abandoned(key.removeprefix(prefix)):
                     with suppress(FileNotFoundError):
                         self.fs.call_s3("abort_multipart_upload", Bucket=bucket, Key=key, UploadId=upload["UploadId"])
+
+    def is_versioned(self) -> bool:
+        """Return whether this is an S3 bucket that is known to keep removed files as noncurrent versions."""
+        if not self._is_s3:
+            return False
+        with self._request("read", ""):
+            with suppress(PermissionError):  # (a key that may only use objects still sees their versions)
+                return bool(self.fs.is_bucket_versioned(self.root.partition("/")[0]))
+            name = next((name for name, size in self.list_folder("").items() if size >= 0), None)
+            version = name and self.fs.info(self._full_path(name), refresh=True).get("VersionId")
+            return version not in (None, "", "null")
+
+    @property
+    def _is_s3(self) -> bool:
+        return hasattr(self.fs, "call_s3")
+
+    def _remove_from_s3(self, at: str, *, is_folder: bool) -> None:
+        """S3 refuses a bulk deletion with status 200 and a list of errors, which s3fs drops. A single one raises."""
+        if is_folder:
+            self.fs.rm(at, recursive=True)
+            self.fs.invalidate_cache()
+        for file in self.fs.find(at) if is_folder else [at]:
+            self.fs.rm_file(file)
+
+    def _list_uploads(self, bucket: str, prefix: str) -> list[dict[str, Any]]:
+        """The list may include other prefixes. MinIO takes a prefix for a whole key, and so finds nothing with it."""
+        uploads = self.fs.call_s3("list_multipart_uploads", Bucket=bucket, Prefix=prefix).get("Uploads")
+        if not uploads:
+            with suppress(PermissionError):
+                uploads = self.fs.call_s3("list_multipart_uploads", Bucket=bucket).get("Uploads")
+        return uploads or []
 
     def _connect(self) -> str:
         """Create a client, and return the root. It is not shared: that of FTP, for one, serves only one thread."""

@@ -121,7 +121,8 @@ class CheckpointStorage:
         """Raise :class:`DataError` now, and not at the first checkpoint, if agent ``part`` cannot write here."""
         path = f"{self._run_name()}/writable-{part}"
         self.file_system.write(path, [b"stretto\n"])
-        self.file_system.remove(path)
+        with suppress(StoreFailure):  # (a store that refuses deletions can keep checkpoints, and prune() reports it)
+            self.file_system.remove(path)
 
     @retried
     def record_origin(self, before: CheckpointName | None, lineage: Lineage | None = None) -> None:

@@ -71,9 +71,16 @@ class FederationStorage:
         }
         try:
             self._storage.write(create_part(len(federation.history), 0, 1, shared=flatten(tree), own=flatten({})))
-            self._storage.prune()
         except DataError as e:
             logger.warning("round %d is not saved, and the next one will be tried: %s", len(federation.history), e)
+        else:
+            self._prune()
+
+    def _prune(self) -> None:
+        try:
+            self._storage.prune()
+        except DataError as e:
+            logger.warning("old checkpoints take more space than they need: %s", e)
 
 
 def _decode_history(text: str) -> list[Round]:
