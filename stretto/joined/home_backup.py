@@ -109,11 +109,17 @@ class _BackupFetcher:
                 return
 
     def _keep(self) -> None:
+        self._keeper.forget_age()
+        threading.Thread(target=self._watch_age, name="stretto backup age", daemon=True).start()
         while not self._ending.wait(_POLL_SECONDS):
-            if self._keeper.is_due:
+            if self._keeper.pacing.is_due:
                 self._fetch(is_last=False)
-                self._keeper.pause()
+                self._keeper.pacing.pause()
         self._fetch(is_last=True)
+
+    def _watch_age(self) -> None:
+        while not self._ending.wait(_NOTICE_SECONDS):
+            self._keeper.check_age()
 
     def _fetch(self, *, is_last: bool) -> None:
         run = self._hosts.run = self._place.load() or self._hosts.run
@@ -125,20 +131,23 @@ class _BackupFetcher:
             except StrettoError as e:
                 problems.append(str(e))
                 if isinstance(e, HostError) and e.is_refusal:
-                    self._keeper.pause(_REFUSED_SECONDS)
+                    self._keeper.pacing.pause(_REFUSED_SECONDS)
         if problems:
             self._keeper.on_failure(". ".join(problems), is_last=is_last)
 
     def _fetch_from(self, index: int, *, is_last: bool) -> bool:
         """Return whether this host had a backup to give."""
-        request = SendBackup(self._place.name, index, self._launch, self._store.find(), is_last)
-        with self._hosts.open_backup(request) as (backup, read):
+        request = SendBackup(
+            self._place.name, index, self._launch, self._store.find(), is_last, self._keeper.pacing.budget
+        )
+        with self._hosts.open_backup(request) as (backup, read, confirm):
             if backup is None:
                 return False
             self._leader = index
             self._store.prune(backup)
             self._check_room(backup)
             if self._keeper.write(self._store, backup, read, is_last=is_last, may_prune=lambda: True) and not is_last:
+                confirm()
                 self._remove_superseded(backup)
             return True
 

@@ -134,9 +134,9 @@ def test_files_are_sent_once_and_a_backup_waits_until_the_limit_allows_it(leader
     leader.save(2, size=900_000)
     assert not leader.back_up() and "only on the hosts" in leader.said[-1]
     leader.now = 0.6 * 3600
-    assert not leader.keeper.is_due
+    assert not leader.keeper.pacing.is_due
     leader.now = 0.7 * 3600
-    assert leader.keeper.is_due and leader.back_up()
+    assert leader.keeper.pacing.is_due and leader.back_up()
     assert leader.said[-1] == "the work up to step 2 is safe there (1.6 MB; all backups have sent 1.6 MB)"
 
 

@@ -1,4 +1,4 @@
-"""Decides when the next backup is made, keeps its traffic within the limit, and tells the user."""
+"""Writes each backup that the limit allows, and tells the user what to expect and what is safe."""
 
 from __future__ import annotations
 
@@ -9,17 +9,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from stretto.joined.backup.pacing import MAX_AGE, Pacing
 from stretto.joined.backup.store import Backup, BackupStore, ReadFile
 from stretto.joined.output_files import megabytes
 from stretto.joined.output_folder import FolderEntry
 
-_HOUR: Final = 3600.0
-_MIN_SECONDS: Final = 10.0
-_MAX_SECONDS: Final = 1800.0
-_AT_RISK: Final = 0.05
-"""Between these limits, this part of the time so far lies between two backups."""
-_BUSY: Final = 0.1
-"""The part of the time in which a backup may compete with the training for the leader's link."""
 _QUIET_SECONDS: Final = 600.0
 _MAX_GAPS: Final = 10
 _SILENT_FAILURES: Final = 2
@@ -27,11 +21,14 @@ _SILENT_FAILURES: Final = 2
 
 
 class BackupKeeper:
-    """Writes the backups of one run. It begins with the traffic of one hour in hand.
+    """Writes the backups of one run.
 
     Args:
         where: the place, as words for the user.
         limit: in gigabytes an hour.
+
+    Attributes:
+        pacing: says when to call :meth:`write`.
     """
 
     def __init__(
@@ -41,24 +38,34 @@ class BackupKeeper:
         self._limit = limit
         self._say = say
         self._now = now
-        self._begun = now()
-        self._due_at = self._begun + _MIN_SECONDS
+        self.pacing = Pacing(limit, now)
+        self._safe_at = now()
+        """When the state of the newest backup was saved."""
+        self._warned_at = -math.inf
+        self._announced = 0
+        self._obstacle = ""
         self._told_at = -math.inf
         self._said: set[str] = set()
         self._failures = 0
         self._sent = 0
         """Since the last whole backup."""
 
-    @property
-    def is_due(self) -> bool:
-        return self._now() >= self._due_at
+    def check_age(self) -> None:
+        """Warn if much work is at risk. Call it from another thread than :meth:`write`, since a copy may stall."""
+        now = self._now()
+        if now - max(self._safe_at, self._warned_at) > MAX_AGE:
+            self._warned_at = now
+            self._told_at = -math.inf
+            obstacle = self._obstacle or "no later state has arrived; see stretto status"
+            self._say(f"the work of the last {minutes(now - self._safe_at)} is only on the hosts: {obstacle}")
 
-    def pause(self, at_least: float = 0.0) -> None:
-        usual = min(_MAX_SECONDS, max(_MIN_SECONDS, _AT_RISK * (self._now() - self._begun)))
-        self._due_at = max(self._due_at, self._now() + max(usual, at_least))
+    def forget_age(self) -> None:
+        """Call it while another machine writes the backups."""
+        self._safe_at = self._now()
 
     def on_failure(self, reason: str, *, is_last: bool) -> None:
         self._failures += 1
+        self._obstacle = f"the backup fails ({reason})"
         if is_last:
             self._say(f"the last backup has failed ({reason})")
         elif self._failures == _SILENT_FAILURES + 1:
@@ -76,41 +83,62 @@ class BackupKeeper:
             return False
         size = sum(entry.size for entry in store.find_missing(backup))
         backup = replace(backup, traffic=(previous.traffic if previous else 0) + self._sent + size)
-        if not self._can_afford(backup, size, is_last=is_last):
+        if not is_last:
+            self._announce(size)
+        can_afford = self._can_afford(backup, size, is_last=is_last)
+        if previous is not None:
+            self._safe_at = self._now() - previous.age_at(backup.wall)
+        if not can_afford:
             return False
         if self._failures and may_prune():
             store.prune(backup)
-        self._copy(store, backup, read)
+        self._copy(store, backup, read, size)
         if may_prune():
             store.prune()
         self._tell(backup, is_last=is_last)
         return True
 
+    def _announce(self, size: int) -> None:
+        """Say what to expect, and say it again if the backups have grown enough to matter."""
+        if not self._announced or size > max(2 * self._announced, self.pacing.budget):
+            self._announced = max(1, size)
+            self._say(
+                f"the next backup takes {megabytes(size)}. Expect one at least every "
+                f"{minutes(self.pacing.longest_interval(size))}, with a --backup-limit of {self._limit:g} GB an hour "
+                "and a link that keeps up"
+            )
+
     def _can_afford(self, backup: Backup, size: int, *, is_last: bool) -> bool:
-        """The last backup may take the traffic of a further hour."""
-        earned = max(self._now() - self._begun, backup.wall - backup.begun) + _HOUR * (1 + is_last)
-        wait = _HOUR * backup.traffic / (self._limit * 1e9) - earned
+        wait = self.pacing.time_to_afford(backup, is_last=is_last)
+        limit = f"--backup-limit allows {self._limit:g} GB an hour"
+        self._obstacle = f"the next backup takes {megabytes(size)}, and {limit}"
         if wait > 0:
-            self.pause(wait)
-            if is_last or backup.number == 1 or wait > _MAX_SECONDS:
-                fate = "is left out" if is_last else f"waits for {math.ceil(wait / 60):,} minutes"
+            self.pacing.pause(wait)
+            if is_last or backup.number == 1 or wait > MAX_AGE:
+                fate = "is left out" if is_last else f"waits for {minutes(wait)}"
                 self._say(
-                    f"the next backup takes {megabytes(size)}, so it {fate}, and new work is only on the hosts. "
-                    f"--backup-limit allows {self._limit:g} GB an hour"
+                    f"the next backup takes {megabytes(size)}, so it {fate}, and new work is only on the hosts. {limit}"
                 )
         return wait <= 0
 
-    def _copy(self, store: BackupStore, backup: Backup, read: ReadFile) -> None:
+    def _copy(self, store: BackupStore, backup: Backup, read: ReadFile, size: int) -> None:
         def count(entry: FolderEntry) -> Iterator[bytes]:
             for chunk in read(entry):
                 self._sent += len(chunk)
+                self._obstacle = (
+                    f"{megabytes(self._sent - before)} of the next backup's {megabytes(size)} have arrived. A faster "
+                    "link, as to a bucket with --backup URL, or a higher --backup-limit would help"
+                )
                 yield chunk
 
         begun = self._now()
-        try:
-            store.add(backup, count)
-        finally:
-            self.pause((self._now() - begun) * (1 / _BUSY - 1))
+        before = self._sent
+        store.add(backup, count)
+        self._safe_at = begun - backup.age_at(backup.wall)
+        self.pacing.on_copy(
+            size, self._now() - begun, size=max(self._sent, backup.state.size), age=self._now() - self._safe_at
+        )
+        self._obstacle = ""
         self._sent = 0
         self._failures = 0
 
@@ -121,6 +149,16 @@ class BackupKeeper:
         for gap in (gap for gap in backup.gaps if gap not in self._said and len(self._said) < _MAX_GAPS):
             self._said.add(gap)
             self._say(f"the backup is partial: {gap}")
+
+
+def minutes(seconds: float) -> str:
+    """Return a duration for a message.
+
+    >>> minutes(5), minutes(70), minutes(1790)
+    ('under a minute', '1 minute', '30 minutes')
+    """
+    count = round(seconds / 60)
+    return "under a minute" if seconds < 60 else f"{count:,} minute{'s' * (count > 1)}"
 
 
 def describe_backup(backup: Backup | None, where: str) -> str:

@@ -3,22 +3,27 @@
 from __future__ import annotations
 
 import dataclasses
+import hashlib
+import math
 import os
 import shutil
 import stat
-import tempfile
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final, Self
 
-from stretto.hooks.leader_messages import TrainingHistory
-from stretto.hooks.shared.checkpoints import is_checkpoint_name, list_checkpoints, list_whole
+from msgspec.structs import replace
+
+from stretto.joined.backup.outgoing import Outgoing
+from stretto.joined.backup.selection import Selection
 from stretto.joined.backup.store import Backup, hash_command
 from stretto.joined.launch import Launch
 from stretto.joined.output_files import Look, look_at_all, look_between_checkpoints, name_some
 from stretto.joined.output_folder import FolderEntry, describe_entry, read_chunks
+from stretto.joined.protocol.resuming import is_at_end
 from stretto.joined.saved_header import Header, read_header
 from stretto.launch.hosts.run_folder import RunFolder
 
@@ -26,6 +31,12 @@ _POLL_SECONDS: Final = 0.1
 _MAX_OPEN: Final = 256
 _ROOM: Final = 4
 """A file is copied aside only if the disk has room for this many, since the script must still be able to save."""
+_RECENT_SECONDS: Final = 60.0
+"""If its saved state is older, the leader is asked for a new one."""
+_SAVE_SECONDS: Final = 240.0
+"""How long a backup waits for that."""
+_PIECE_BYTES: Final = 1 << 24
+_MAX_PIECES: Final = 128
 
 
 class StepNote:
@@ -89,41 +100,83 @@ class BackupSource:
         self._place = place
         self._previous = previous
         self._has_secret = has_secret
-        self._known = {entry.path: entry for entry in previous.output} if previous else {}
+        self._known = {entry.path: entry for entry in (previous.state, *previous.output)} if previous else {}
         self._held = ExitStack()
         self._looks: dict[str, Look] = {}
         self._gaps: list[str] = []
         self._lacking: set[bytes] = set()
+        self._outgoing = Outgoing(place)
+        self._stored = {entry.digest for entry in (*previous.output, previous.state)} if previous else set()
+        self._offsets: dict[str, tuple[Look, int]] = {}
+        """Where each piece begins, by its digest."""
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
         self._held.close()
+        if not self._outgoing.has_begun:
+            self._outgoing.clear()
 
-    def take(self) -> Backup | None:
-        """Return None unless this machine has led and saved. The files may be later than the state.
+    def take(self, budget: float = math.inf, *, is_last: bool = False) -> Backup | None:
+        """Return the backup whose copy was interrupted, or a new one; None unless this machine has led and saved.
+
+        Args:
+            budget: periodic checkpoints are left out if the backup would send more bytes.
 
         Raises:
             OSError: a file has changed meanwhile.
         """
         if not self._place.has_saved_state or StepNote(self._place).read_last() is None:
             return None
+        number = self._previous.number + 1 if self._previous else 1
+        if not is_last and (found := self._outgoing.find(number)):
+            backup, self._looks = found
+            self._hold_largest()
+        else:
+            self._outgoing.clear()
+            self._wait_for_recent_state()
+            backup = self._take_new(number, budget)
+            if not is_last:
+                self._keep(backup)
+        self._locate_pieces(backup)
+        return replace(backup, wall=time.time())
+
+    def release(self) -> None:
+        """Call it when the backup has arrived."""
+        self._outgoing.clear()
+
+    def _wait_for_recent_state(self) -> None:
+        """A save of a large model delays the training, so the regular ones are rare."""
+        saved = self._place.saved_state.stat().st_mtime
+        note = StepNote(self._place)
+        if (note.read() or 0.0) - saved < _RECENT_SECONDS:
+            return
+        deadline = time.monotonic() + _SAVE_SECONDS
+        with suppress(OSError):  # (on a full disk, the old state is all there is)
+            self._place.save_request.touch()
+        while self._place.save_request.exists() and note.read() is not None and time.monotonic() < deadline:
+            time.sleep(_POLL_SECONDS)
+
+    def _take_new(self, number: int, budget: float) -> Backup:
+        """The files may be later than the state."""
         path = self._hold(self._place.saved_state)
         status = path.stat()
         header = read_header(path)
-        output = self._take_output(header)
-        state = Look(b"the saved state", path, status.st_mode, status.st_size, status.st_mtime_ns)
+        output = self._take_output(header, budget - status.st_size)
+        look = Look(b"the saved state", path, status.st_mode, status.st_size, status.st_mtime_ns)
+        state = self._describe(self._place.path, look)
         return Backup(
             run=self._place.name,
-            number=self._previous.number + 1 if self._previous else 1,
+            number=number,
             global_step=header.state.global_step,
             is_complete=header.is_complete,
             resumes=self._launch.resumes,
             begun=self._previous.begun if self._previous else time.time(),
             wall=time.time(),
-            state=self._describe(self._place.path, state),
+            state=state,
             output=output,
+            pieces={entry.digest: pieces for entry in (state, *output) if (pieces := self._split(entry))},
             gaps=tuple(self._gaps),
             lacking=tuple(sorted(self._lacking)),
             options=self._launch.options,
@@ -132,25 +185,62 @@ class BackupSource:
             command=hash_command(self._launch.command, self._place.name),
         )
 
+    def _split(self, entry: FolderEntry) -> list[tuple[str, int]]:
+        """Return the pieces of a large file. One that the store has stays as it is."""
+        if self._previous is not None and entry.digest in self._stored:
+            return self._previous.pieces.get(entry.digest, [])
+        return _hash_pieces(self._looks[entry.digest]) if entry.size > _PIECE_BYTES else []
+
+    def _keep(self, backup: Backup) -> None:
+        new = {digest: look for digest, look in self._looks.items() if look.size and digest not in self._stored}
+        if self._has_room(max((look.size for look in new.values()), default=0)):
+            self._outgoing.keep(backup, new)
+
+    def _has_room(self, size: int) -> bool:
+        return shutil.disk_usage(self._place.path).free >= _ROOM * size
+
+    def _locate_pieces(self, backup: Backup) -> None:
+        for entry in (entry for entry in (*backup.output, backup.state) if entry.digest in self._looks):
+            offset = 0
+            for piece in backup.split(entry):
+                self._offsets[piece.digest] = (self._looks[entry.digest], offset)
+                offset += piece.size
+
     def read(self, entry: FolderEntry) -> Iterator[bytes]:
-        if entry.digest not in self._looks:
+        """Yield one of :attr:`Backup.files`. If it is lost or has changed, the next attempt takes a new backup."""
+        if entry.digest not in self._offsets:
+            self._outgoing.clear()
             raise OSError("the host no longer has it")
-        with self._looks[entry.digest].open() as file:
-            yield from read_chunks(file, entry.size)
+        look, offset = self._offsets[entry.digest]
+        self._outgoing.note_progress()
+        digest = hashlib.sha256()
+        with look.open() as file:
+            file.seek(offset)
+            for chunk in read_chunks(file, entry.size):
+                digest.update(chunk)
+                yield chunk
+        if digest.hexdigest() != entry.digest:
+            self._outgoing.clear()
+
+    def _hold_largest(self) -> None:
+        for digest, look in sorted(self._looks.items(), key=lambda item: -item[1].size)[:_MAX_OPEN]:
+            self._looks[digest] = dataclasses.replace(look, path=self._hold(look.path))
 
     def _hold(self, path: Path) -> Path:
         return Path(f"/proc/self/fd/{self._held.enter_context(path.open('rb')).fileno()}")
 
-    def _take_output(self, header: Header) -> list[FolderEntry]:
+    def _take_output(self, header: Header, budget: float) -> list[FolderEntry]:
         if not self._launch.output:
             self._gaps.append("it has none of the script's files or checkpoints, since the run has no --output")
             return []
         folder = Path(os.path.realpath(os.path.expanduser(self._launch.output_of(header.machine or 0))))
         settled = self._look_between_checkpoints(folder)
-        checkpoints = _Selection(folder, header.history)
+        checkpoints = Selection(folder, header.history)
         self._gaps += [f"it lacks the checkpoints in {one}, which is outside --output" for one in checkpoints.outside]
         stepped = StepNote(self._place).read_last() or 0.0
-        found = look_at_all(folder, lambda _: True).values() if settled is None else settled
+        found = list(look_at_all(folder, lambda _: True).values()) if settled is None else settled
+        if _replaces_checkpoints(header):
+            self._fit(checkpoints, found, header, budget)
         looks = [look for look in found if checkpoints.is_chosen(look.name) or not checkpoints.find(look.name)]
         others = [look for look in looks if not checkpoints.find(look.name)]
         unsure = {look.name for look in others if settled is None and look.modified >= stepped * 1e9}
@@ -163,13 +253,24 @@ class BackupSource:
         ]
         return sorted(entries, key=lambda entry: entry.path)
 
+    def _fit(self, checkpoints: Selection, looks: list[Look], header: Header, budget: float) -> None:
+        costs = Counter[Path | None]()
+        for look in (look for look in looks if not (look.is_small or self._find_unchanged(look))):
+            costs[checkpoints.find(look.name)] += look.size
+        if checkpoints.fit(costs, budget):
+            loss = ", without the latest optimizer state" if header.optimizer is None else ""
+            self._gaps.append(
+                "it leaves out periodic checkpoints, which are too large for the link or for --backup-limit, but "
+                f"never the best one. A resume continues from the saved state{loss}"
+            )
+
     def _look_between_checkpoints(self, folder: Path) -> list[Look] | None:
         """Return None if the script has ended, or writes all the time."""
         with suppress(OSError, _NotTraining):
             return look_between_checkpoints(folder, StepNote(self._place).wait_for_step, lambda _: True)
         return None
 
-    def _describe_all(self, folder: Path, looks: list[Look], checkpoints: _Selection) -> list[FolderEntry]:
+    def _describe_all(self, folder: Path, looks: list[Look], checkpoints: Selection) -> list[FolderEntry]:
         looks = sorted(looks, key=lambda look: -look.modified)
         large = [index for index, look in enumerate(looks) if not look.is_small][:_MAX_OPEN]
         for index in large:
@@ -184,9 +285,9 @@ class BackupSource:
 
     def _copy_aside(self, look: Look) -> Look:
         """``torch.save`` overwrites a file in place, perhaps more often than a slow link can send it."""
-        if shutil.disk_usage(self._place.path).free < _ROOM * look.size:
+        if not self._has_room(look.size):
             return look
-        file = self._held.enter_context(tempfile.TemporaryFile(dir=self._place.path))  # noqa: SIM115
+        file = self._held.enter_context(self._outgoing.create_file())
         with look.open() as source:
             file.writelines(read_chunks(source, look.size))
         file.flush()
@@ -212,44 +313,20 @@ class BackupSource:
         return entry
 
 
-class _Selection:
-    """The checkpoints of ``Trainer`` or Lightning that a resume needs. Names are relative to the output folder.
+def _replaces_checkpoints(header: Header) -> bool:
+    """Return whether a resume needs no periodic checkpoint. At the end of a training, the last one is a result."""
+    return header.is_complete and header.config.shares_steps and not is_at_end(header.state)
 
-    Attributes:
-        outside: the folders of checkpoints that are not in the output folder.
-        missed: see :meth:`is_missed`.
-    """
 
-    def __init__(self, output: Path, history: TrainingHistory | None) -> None:
-        self.outside: list[Path] = []
-        self._folders: set[Path] = set()
-        self._chosen: set[Path] = set()
-        self.missed: set[Path] = set()
-        for index, folder in enumerate(Path(os.path.realpath(one)) for one in (history.folders if history else ())):
-            if history is not None and folder.is_relative_to(output):
-                self._choose(history, index, folder.relative_to(output), [path.name for path in list_whole(folder)])
-            elif list_checkpoints(folder):
-                self.outside.append(folder)
-
-    def _choose(self, history: TrainingHistory, index: int, inner: Path, whole: list[str]) -> None:
-        """A script that keeps all its checkpoints needs only some."""
-        remembered = {name for at, name in history.checkpoints if at == index}
-        needed = {*whole, *remembered}
-        if history.needed is not None:
-            needed = {*history.needed, *whole[-1:], *(set(whole) - remembered)}  # (a later one may be the best)
-        self._folders.add(inner)
-        self._chosen |= {inner / name for name in needed.intersection(whole)}
-        self.missed |= {inner / name for name in needed.difference(whole)}
-
-    def find(self, name: bytes) -> Path | None:
-        """Return the checkpoint to which an entry belongs."""
-        path = Path(os.fsdecode(name))
-        found = (one for one in (path, *path.parents) if one.parent in self._folders and is_checkpoint_name(one.name))
-        return next(found, None)
-
-    def is_chosen(self, name: bytes) -> bool:
-        return self.find(name) in self._chosen
-
-    def is_missed(self, name: bytes) -> bool:
-        """Return whether the saved state counts on a checkpoint that this host has deleted since, or has yet to get."""
-        return self.find(name) in self.missed
+def _hash_pieces(look: Look) -> list[tuple[str, int]]:
+    length = _PIECE_BYTES * math.ceil(look.size / (_PIECE_BYTES * _MAX_PIECES))
+    pieces = []
+    with look.open() as file:
+        for size in (min(length, look.size - offset) for offset in range(0, look.size, length)):
+            digest = hashlib.sha256()
+            for chunk in read_chunks(file, size):
+                digest.update(chunk)
+            pieces.append((digest.hexdigest(), size))
+    if not look.is_valid():
+        raise OSError(f"{os.fsdecode(look.name)} has changed")
+    return pieces

@@ -1,6 +1,6 @@
 """The backup of one run, in a folder or a bucket.
 
-    files/DIGEST-RANDOM     the content of a file, which later backups reuse
+    files/DIGEST-RANDOM     the content of a file or of a piece of it, which later backups reuse
     NUMBER-RANDOM.json      a :class:`Backup`, which is written after its files
 
 Nothing is overwritten, and a backup counts only if all its files have their sizes. So a writer may die at any moment.
@@ -19,6 +19,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from stretto.checkpoint.filesystem import LocalFolder, open_file_system
 from stretto.checkpoint.retries import StoreFailure
@@ -42,6 +43,7 @@ class Backup(Struct, frozen=True, kw_only=True):
         begun, wall: when the first backup and this one were taken, in seconds since 1970.
         traffic: the bytes that were sent for all of them.
         state, output: the saved run, and the entries of the output folder.
+        pieces: the digests and sizes of the pieces in which a large file is stored, by its digest.
         gaps: sentences about what it lacks.
         lacking: the checkpoints that its state counts on and that it lacks, relative to the output folder.
         options, machines, folder, command: what a resume must know. See :func:`hash_command`.
@@ -57,6 +59,7 @@ class Backup(Struct, frozen=True, kw_only=True):
     traffic: int = 0
     state: FolderEntry
     output: list[FolderEntry]
+    pieces: dict[str, list[tuple[str, int]]] = {}
     gaps: tuple[str, ...] = ()
     lacking: tuple[bytes, ...] = ()
     options: Options
@@ -74,8 +77,17 @@ class Backup(Struct, frozen=True, kw_only=True):
 
     @property
     def files(self) -> dict[str, FolderEntry]:
-        """By their digests."""
-        return {entry.digest: entry for entry in (*self.output, self.state) if entry.size}
+        """What is stored and sent, by digests: small files, and the pieces of large ones."""
+        return {piece.digest: piece for entry in (*self.output, self.state) for piece in self.split(entry)}
+
+    def split(self, entry: FolderEntry) -> list[FolderEntry]:
+        """Return the pieces of a file, in order."""
+        pieces = self.pieces.get(entry.digest, [(entry.digest, entry.size)])
+        return [replace(entry, digest=digest, size=size) for digest, size in pieces if size]
+
+    def age_at(self, wall: float) -> float:
+        """Return the seconds since its state was saved."""
+        return max(0.0, wall - self.state.modified / 1e9)
 
 
 def hash_command(command: Sequence[str], run: str) -> str:
@@ -89,6 +101,7 @@ class BackupStore:
     def __init__(self, location: str | Path) -> None:
         self._system = open_file_system(location)
         self._names: dict[tuple[str, int], str] = {}
+        self._found: Backup | None = None
 
     @classmethod
     def in_bucket(cls, url: str, run: str) -> BackupStore:
@@ -112,7 +125,8 @@ class BackupStore:
             manifests = self._read_manifests()
             whole = [one for one in manifests.values() if one is not None and not self.find_missing(one)]
             if whole or self._list_manifests() == manifests.keys():  # (otherwise a writer has just replaced it)
-                return max(whole, key=lambda one: (one.number, one.global_step), default=None)
+                self._found = max(whole, key=lambda one: (one.number, one.global_step), default=None)
+                return self._found
 
     def _list_manifests(self) -> set[str]:
         return set(filter(_MANIFEST.fullmatch, self._system.list_folder("")))
@@ -136,10 +150,12 @@ class BackupStore:
         return [entry for entry in backup.files.values() if (entry.digest, entry.size) not in self._names]
 
     def read(self, entry: FolderEntry) -> Iterator[bytes]:
-        """Yield a file of the backup that was found last."""
-        if entry.size:
-            with self._system.open(f"{_FILES}/{self._names[entry.digest, entry.size]}") as file:
-                yield from _checked(entry, read_chunks(file, entry.size), f"is damaged in {self}")
+        """Yield a file or a piece of the backup that was found last."""
+        if self._found is None:
+            raise DataError(f"the backup in {self} was deleted")
+        for piece in self._found.split(entry):
+            with self._system.open(f"{_FILES}/{self._names[piece.digest, piece.size]}") as file:
+                yield from _checked(piece, read_chunks(file, piece.size), f"is damaged in {self}")
 
     def add(self, backup: Backup, read: ReadFile) -> None:
         """Only the files that the store lacks are read."""

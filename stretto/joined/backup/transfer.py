@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 
 from stretto.joined import output_folder
 from stretto.joined.backup.store import Backup, ReadFile
@@ -19,3 +20,9 @@ def serve_files(backup: Backup, read: ReadFile, reader: Stream, writer: Stream) 
 def request_file(reader: Stream, writer: Stream, entry: FolderEntry) -> Iterator[bytes]:
     output_folder.greet(writer, entry.digest.encode())
     yield from output_folder.receive_chunks(reader, entry.size)
+
+
+def confirm(writer: Stream) -> None:
+    """Tell the sender that all files have arrived. They count even if it is gone by now."""
+    with suppress(OSError):
+        output_folder.greet(writer, b"")

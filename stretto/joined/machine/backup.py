@@ -16,6 +16,7 @@ from stretto.core.redaction import redact
 from stretto.errors import DataError, StrettoError, UsageError
 from stretto.joined import output_folder
 from stretto.joined.backup.keeper import BackupKeeper, describe_backup
+from stretto.joined.backup.outgoing import Outgoing
 from stretto.joined.backup.secret_files import SecretFinder
 from stretto.joined.backup.source import BackupSource, StepNote
 from stretto.joined.backup.store import Backup, BackupStore
@@ -81,6 +82,8 @@ class MachineBackup:
         self._former: list[FoundBackup] = []
         self.identity = ""
         self._environ = _load_credentials(launch)
+        self._where = f"in {redact(launch.bucket)}"
+        self._keeper = BackupKeeper(self._where, launch.backup_limit, logger.info)
         self._threads = [threading.Thread(target=self._show_steps, name="stretto steps", daemon=True)]
         if launch.bucket:
             self._threads.append(threading.Thread(target=self._keep, name="stretto backup", daemon=True))
@@ -97,6 +100,7 @@ class MachineBackup:
         """Any thread may call it."""
         if self._place.has_saved_state or not saves:
             self._place.remove_backup()
+        Outgoing(self._place).clear()
         self._saves = saves
         self._closed.set()
         for thread in self._threads if saves else self._threads[:1]:
@@ -147,6 +151,7 @@ class MachineBackup:
         last: int | None = None
         seen_at = 0.0
         while not self._closed.wait(_POLL_SECONDS):
+            self._check_age()
             now = time.time()
             script = self._host.script
             if not self._leads or script is None or script.exit_code is not None:
@@ -160,15 +165,20 @@ class MachineBackup:
             seen_at = now
         self._note.end()
 
+    def _check_age(self) -> None:
+        if self._launch.bucket and self._leads:
+            self._keeper.check_age()
+        else:
+            self._keeper.forget_age()
+
     def _keep(self) -> None:
-        where = f"in {redact(self._launch.bucket)}"
-        keeper = BackupKeeper(where, self._launch.backup_limit, logger.info)
+        keeper = self._keeper
         while not self._closed.wait(_POLL_SECONDS):
-            if keeper.is_due and self._note.read() is not None and self._place.has_saved_state:
+            if keeper.pacing.is_due and self._note.read() is not None and self._place.has_saved_state:
                 self._upload(keeper, is_last=False)
-                keeper.pause()
+                keeper.pacing.pause()
         if self._saves and self._has_led_last and (backup := self._upload(keeper, is_last=True)) is not None:
-            logger.info(describe_backup(backup, where))
+            logger.info(describe_backup(backup, self._where))
 
     def _upload(self, keeper: BackupKeeper, *, is_last: bool) -> Backup | None:
         """Return what the bucket has afterward, unless it fails."""
@@ -177,8 +187,9 @@ class MachineBackup:
         try:
             store = BackupStore.in_bucket(self._launch.bucket, self._place.name)
             with BackupSource(self._launch, self._place, store.find(), finder.has_secret) as source:
-                backup = source.take()
+                backup = source.take(keeper.pacing.budget, is_last=is_last)
                 if backup and keeper.write(store, backup, source.read, is_last=is_last, may_prune=self._may_prune):
+                    source.release()
                     self._remove_superseded(backup)
             return store.find()
         except (OSError, StrettoError) as e:

@@ -1,13 +1,15 @@
 """Saves the run behind the rounds.
 
-The interval is 1% of the time so far, from one second to ten minutes. It is longer if saving would take over 2% of the
-time. A machine also saves when it is stopped or blocked, and when a training ends.
+The interval is 1% of the time so far, and at least a second. It is longer if saving would take over 2% of the time, but
+over ten minutes only if saving would take over 10%. A machine also saves when it is stopped or blocked, when a training
+ends, and when a backup asks for it.
 An unfinished round is trained again.
 """
 
 from __future__ import annotations
 
 import math
+import os
 import threading
 import time
 from collections.abc import Callable
@@ -20,6 +22,7 @@ from stretto.checkpoint import checksum
 from stretto.core.logging import logger
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.saved_run import SavedRun, write_run
+from stretto.launch.hosts.run_folder import SAVE_REQUEST
 
 _POLL_SECONDS: Final = 0.25
 _MIN_SECONDS: Final = 1.0
@@ -28,6 +31,8 @@ _AT_RISK: Final = 0.01
 """Between these limits, this part of the time so far lies between two saves."""
 _BUSY: Final = 0.02
 """The part of the time that regular saves may take."""
+_MAX_BUSY: Final = 0.1
+"""The same, if the interval would otherwise exceed its limit."""
 # The run counts as blocked when it has made no round for the longer of these.
 _BLOCKED_SECONDS: Final = 5.0
 _BLOCKED_ROUNDS: Final = 3
@@ -44,6 +49,16 @@ def _check_unchanged(saved: SavedRun, before: str) -> None:
         raise _Changed
 
 
+def pause_after_save(seconds: float, time_so_far: float) -> float:
+    """Return the seconds until the next regular save, after one that took ``seconds``.
+
+    >>> pause_after_save(0.01, 10), pause_after_save(2, 10), pause_after_save(30, 10), pause_after_save(100, 10)
+    (1.0, 100.0, 600.0, 1000.0)
+    """
+    usual = max(_MIN_SECONDS, _AT_RISK * time_so_far, seconds / _BUSY)
+    return max(min(usual, _MAX_SECONDS), seconds / _MAX_BUSY)
+
+
 class Saver:
     """Writes one file again and again, in a thread of its own.
 
@@ -56,6 +71,7 @@ class Saver:
 
     def __init__(self, path: Path, snapshot: Callable[[RunState], SavedRun | None]) -> None:
         self._path = path
+        self._request = path.with_name(SAVE_REQUEST)
         self._snapshot = snapshot
         self.former: Path | None = None
         self._weights = threading.Lock()
@@ -101,6 +117,8 @@ class Saver:
 
     def _save_when_due(self) -> None:
         while not self._closed.wait(_POLL_SECONDS):
+            if os.path.exists(self._request):
+                self._due_at = time.monotonic()
             if time.monotonic() >= min(self._due_at, self._blocked_at):
                 self._save()
 
@@ -121,8 +139,9 @@ class Saver:
             else:
                 self._write(saved, partial(_check_unchanged, saved, checksum(b"", saved.tensors)))
             now = time.monotonic()
-            pause = min(_MAX_SECONDS, max(_MIN_SECONDS, _AT_RISK * (now - self._begun)))
-            self._due_at = now + max(pause, (now - begun) / _BUSY)
+            self._due_at = now + pause_after_save(now - begun, now - self._begun)
+            with suppress(OSError):
+                self._request.unlink()
 
     def _write(self, saved: SavedRun, on_read: Callable[[], None]) -> None:
         try:

@@ -15,7 +15,7 @@ import msgspec
 
 from stretto.joined import output_folder
 from stretto.joined.backup.store import Backup, BackupStore, ReadFile
-from stretto.joined.backup.transfer import request_file, serve_files
+from stretto.joined.backup.transfer import confirm, request_file, serve_files
 from stretto.joined.copy_progress import CopyProgress
 from stretto.joined.launcher import say
 from stretto.joined.output_folder import Copy, Stream
@@ -92,10 +92,11 @@ class Hosts:
                 staged.unlink(missing_ok=True)
 
     @contextmanager
-    def open_backup(self, request: SendBackup) -> Iterator[tuple[Backup | None, ReadFile]]:
+    def open_backup(self, request: SendBackup) -> Iterator[tuple[Backup | None, ReadFile, Callable[[], None]]]:
+        """Yield the host's backup, a function that reads its files, and one that confirms their arrival."""
         with self._call(request.index, request) as (reader, writer):
             backup = msgspec.json.decode(output_folder.read_greeting(reader), type=Backup | None)
-            yield backup, partial(request_file, reader, writer)
+            yield backup, partial(request_file, reader, writer), partial(confirm, writer)
 
     def send_backup(self, index: int, backup: Backup, store: BackupStore) -> None:
         progress = CopyProgress(f"sending the backup to {self.run.hosts[index].name}", say)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import sys
 from contextlib import suppress
@@ -74,6 +75,7 @@ class SendBackup(Struct, frozen=True, tag=True):
     launch: Launch
     previous: Backup | None
     is_last: bool
+    budget: float | None = None
 
 
 class TakeBackup(Struct, frozen=True, tag=True):
@@ -156,11 +158,15 @@ def serve(reader: Stream, writer: Stream) -> None:
 
 def _send_backup(request: SendBackup, reader: Stream, writer: Stream) -> None:
     place = RunFolder(request.run, request.index)
+    if not request.is_last and StepNote(place).read() is None:
+        output_folder.greet(writer, msgspec.json.encode(None))
+        return
     with BackupSource(request.launch, place, request.previous) as source:
-        backup = source.take() if request.is_last or StepNote(place).read() is not None else None
+        backup = source.take(request.budget or math.inf, is_last=request.is_last)
         output_folder.greet(writer, msgspec.json.encode(backup))
         if backup is not None:
             serve_files(backup, source.read, reader, writer)
+            source.release()
 
 
 def _take_backup(request: TakeBackup, reader: Stream, writer: Stream) -> None:

@@ -11,6 +11,8 @@
     holding.json    what the host has of the result
     stepped         on the leader, while its script trains: a time after which that has made a step
     backup/         what a launcher has sent for a resume
+    outgoing/       on the leader: the files of a backup that has yet to arrive
+    save-request    on the leader, while a backup waits for a new saved state
     terminal        held by the command that shows the output of an invited machine
 
 and the notes that :data:`Note` lists.
@@ -50,6 +52,8 @@ KEPT_STATES: Final = 3
 _SAVED_STATE: Final = "saved.safetensors"
 _FINAL_WEIGHTS: Final = "final.safetensors"
 _BACKUP: Final = "backup"
+_OUTGOING: Final = "outgoing"
+SAVE_REQUEST: Final = "save-request"
 RUN_VARIABLE: Final = "STRETTO_RUN_NAME"
 """Tells a machine process of ``stretto join`` in which run's folder it saves."""
 FIND_RUNS: Final = 'cat "${XDG_STATE_HOME:-$HOME/.local/state}"/stretto/hosts/*/*/run.json 2>/dev/null; true'
@@ -195,6 +199,14 @@ class RunFolder:
     @property
     def backup(self) -> Path:
         return self.path / _BACKUP
+
+    @property
+    def outgoing(self) -> Path:
+        return self.path / _OUTGOING
+
+    @property
+    def save_request(self) -> Path:
+        return self.path / SAVE_REQUEST
 
     def remove_backup(self) -> None:
         shutil.rmtree(self.backup, ignore_errors=True)
@@ -348,6 +360,7 @@ def remove_old_weights(but: Container[str] = ()) -> None:
         for name in sorted((name for name in idle if name not in but), reverse=True)[KEPT_STATES:]:
             for path in files[name]:
                 _remove_weights(path)
+                shutil.rmtree(path.with_name(_OUTGOING), ignore_errors=True)
                 with contextlib.suppress(OSError):  # (a run of --local has nothing else)
                     path.parent.rmdir()
                     path.parent.parent.rmdir()
