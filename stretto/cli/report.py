@@ -8,6 +8,7 @@ from pathlib import Path
 import click
 
 from stretto.cli import _output, _runs_on_hosts, _tracking
+from stretto.cli._safety import SafetyNote
 from stretto.errors import DataError, NetworkError, UsageError
 from stretto.monitoring import Run, Snapshot, Tail, page
 from stretto.monitoring.export import chrome_trace, send_opentelemetry, write_tensorboard
@@ -55,7 +56,8 @@ def report(run: str | None, out: Path | None, kind: str, track: str | None, host
                 "STRETTO_TRACE=run.jsonl"
             )
         if not track:
-            _write(state.snapshot(damaged=tail.damaged), path, kind, out or Path(name + FORMATS[kind]))
+            snapshot = SafetyNote(name).add_to(state.snapshot(damaged=tail.damaged))
+            _write(snapshot, path, kind, out or Path(name + FORMATS[kind]))
         elif not _tracking.send_log(path, track, name):
             raise NetworkError(f"not all metrics of {name} were written; remove the cause above, and try again")
 

@@ -13,13 +13,12 @@ from rich.table import Table
 
 from stretto.cli import _options, _output, _runs_on_hosts
 from stretto.cli._machine_table import describe_training, draw_loss, show_machines
-from stretto.joined.backup.reporting import describe_safety
-from stretto.joined.launcher import launch_of
+from stretto.cli._safety import safety_of
 from stretto.joined.result.collecting import describe_whereabouts
 from stretto.launch.hosts import launcher
 from stretto.launch.hosts.client import Contact, RunClient
 from stretto.launch.hosts.run import Run
-from stretto.launch.hosts.run_folder import Line, RunFolder, known_runs, may_be_running
+from stretto.launch.hosts.run_folder import Line, known_runs, may_be_running
 from stretto.monitoring.events import Event, Host, HostBack, HostLost, Pulse, Training
 from stretto.monitoring.host_changes import HostChanges
 from stretto.monitoring.joined_run import JoinedRun, end_machines
@@ -71,7 +70,8 @@ def status(run: str | None, hosts: str | None, ssh: str | None, json: str | None
         )
         table.add_row(row["name"], agents or row["state"])
     console.print(table)
-    safe_step = _show_backup(console, found) if found.job.command and state != "finished" else None
+    if (safety := safety_of(found)) is not None:
+        console.print(safety.text, style=None if safety.is_recent else "yellow", soft_wrap=True)
     if whereabouts := describe_whereabouts(found):
         console.print(whereabouts, soft_wrap=True)
     for line in _explain_waiting(found, ssh, stepped_at) if state == "running" and found.has_begun else ():
@@ -84,21 +84,12 @@ def status(run: str | None, hosts: str | None, ssh: str | None, json: str | None
             "name": found.name,
             "state": state,
             "step": step,
-            "safe_step": safe_step,
+            "safe_step": safety.step if safety else None,
+            "backup_age": safety.age if safety else None,
             "model": now.fidelity,
             "hosts": rows,
         },
     )
-
-
-def _show_backup(console: Console, run: Run) -> int | None:
-    """Returns the step up to which the work would outlive the hosts."""
-    launch = launch_of(run)
-    step, text = describe_safety(run.name, launch)
-    if launch.has_backup_at_home and run.outcome is None and not RunFolder(run.name, None).is_backed_up:
-        text += ". This machine makes backups only during stretto attach"
-    console.print(text, soft_wrap=True)
-    return step
 
 
 def _name_machine_states(rows: list[dict[str, Any]], events: list[Event]) -> None:

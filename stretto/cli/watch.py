@@ -17,6 +17,7 @@ from rich.text import Text
 
 from stretto.cli import _output, _runs_on_hosts
 from stretto.cli._machine_table import describe_training, draw_loss, show_machines
+from stretto.cli._safety import SafetyNote
 from stretto.core.redaction import redact
 from stretto.errors import DataError, NetworkError
 from stretto.monitoring import AgentSnapshot, Run, RunServer, Snapshot, Tail, serve
@@ -48,8 +49,8 @@ def watch(run: str | None, web: bool, host: str, port: int, hosts: str | None, s
     if run is not None and run.startswith(("http://", "https://")):
         _show(console, lambda: _fetch(run))
         return
-    with _runs_on_hosts.event_log(run, hosts, ssh) as (name, path):
-        source = RunServer(Run(name), Tail(path))
+    with _runs_on_hosts.event_log(run, hosts, ssh) as (name, path), SafetyNote(name).following() as note:
+        source = RunServer(Run(name), Tail(path), amend=note.add_to)
         if not web:
             _show(console, source.snapshot)
             return
@@ -103,6 +104,8 @@ def _print_lines(console: Console, read: Callable[[], Snapshot]) -> None:
             console.print(f"{snapshot.seconds:8.1f} s  {_summary(snapshot)}")
             if snapshot.joined is not None and (is_first or snapshot.ended):
                 console.print(show_machines(snapshot.joined.now))
+                if snapshot.joined.safety:
+                    console.print(snapshot.joined.safety)
             if snapshot.slow:
                 console.print(f"{'':12}slowed down: {snapshot.slow}")
         if snapshot.ended:
@@ -136,6 +139,8 @@ def screen(snapshot: Snapshot, width: int) -> Group:
     below = [Text(f"{event.at:7.1f} s  {event.what}", style="dim") for event in snapshot.happenings[-4:]]
     if snapshot.joined is not None:
         below.insert(0, Text(draw_loss(snapshot.loss)))
+        if snapshot.joined.safety:
+            below.insert(0, Text(snapshot.joined.safety, style="" if snapshot.joined.has_recent_backup else "yellow"))
     if snapshot.damaged:
         below.append(Text(f"skipped {snapshot.damaged} damaged lines of the event log", style="red"))
     return Group(title, Text(_summary(snapshot)), members, *below)

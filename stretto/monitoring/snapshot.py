@@ -120,7 +120,12 @@ class Period(Struct, frozen=True):
 
 
 class JoinedSnapshot(Struct, frozen=True, kw_only=True):
-    """The machines of ``stretto join``. ``silent_seconds``: the age of ``now`` if the next one is overdue, else 0."""
+    """The machines of ``stretto join``.
+
+    Attributes:
+        silent_seconds: the age of ``now`` if the next one is overdue, else 0.
+        safety: a sentence about what would outlive the machines; empty if that does not apply.
+    """
 
     now: Overview
     traffic: str = ""
@@ -128,6 +133,8 @@ class JoinedSnapshot(Struct, frozen=True, kw_only=True):
     speedup: str
     periods: list[Period]
     silent_seconds: float
+    safety: str = ""
+    has_recent_backup: bool = False
 
 
 class Snapshot(Struct, frozen=True, kw_only=True):

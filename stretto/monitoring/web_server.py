@@ -72,9 +72,19 @@ class RunServer:
         tail: reads the event log of this machine.
         live: agents may still write to it.
         keeps_in: the file that ``tail`` reads. Events of other machines are appended to it, so a report has them too.
+        amend: adds to each snapshot what no event tells.
     """
 
-    def __init__(self, run: Run, tail: Tail | None, *, live: bool = True, keeps_in: Path | None = None) -> None:
+    def __init__(
+        self,
+        run: Run,
+        tail: Tail | None,
+        *,
+        live: bool = True,
+        keeps_in: Path | None = None,
+        amend: Callable[[Snapshot], Snapshot] | None = None,
+    ) -> None:
+        self._amend = amend
         self._run, self._tail, self._live, self._keeps_in = run, tail, live, keeps_in
         self._lock = threading.Lock()
 
@@ -84,7 +94,8 @@ class RunServer:
             for line in self._tail.read_lines() if self._tail is not None else ():
                 self._run.add_line(line)
             damaged = self._tail.damaged if self._tail is not None else 0
-            return self._run.snapshot(now=time.time() if self._live else None, damaged=damaged)
+            snapshot = self._run.snapshot(now=time.time() if self._live else None, damaged=damaged)
+        return self._amend(snapshot) if self._amend else snapshot
 
     def add_lines(self, lines: bytes) -> None:
         """Add lines of another machine's event log."""

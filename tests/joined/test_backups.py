@@ -1,27 +1,36 @@
 """A backup is whole or absent, has what a resume needs, and stays within its traffic."""
 
 import json
+import math
 import os
 import shutil
+import zipfile
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
+from stretto.cli._safety import SafetyNote
 from stretto.errors import DataError, UsageError
 from stretto.hooks.leader_messages import TrainingHistory
 from stretto.joined.backup.buckets import check_url, find_run
 from stretto.joined.backup.keeper import BackupKeeper
 from stretto.joined.backup.secret_files import SecretFinder
+from stretto.joined.backup.selection import Selection
 from stretto.joined.backup.source import BackupSource, StepNote
 from stretto.joined.backup.store import BackupStore
 from stretto.joined.launch import Launch
 from stretto.joined.machine.backup import FoundBackup, MachineBackup
+from stretto.joined.machine.saving import Saver
 from stretto.joined.on_hosts import can_resume
 from stretto.joined.saved_header import encode_header, read_header
+from stretto.joined.saved_run import read_run
 from stretto.launch.hosts.run import Outcome
 from stretto.launch.hosts.run_folder import RunFolder
+from stretto.monitoring import Run
+from stretto.monitoring.overview import Overview
+from stretto.monitoring.snapshot import JoinedSnapshot
 
 RUN = "20260101-000000-train-0000"
 WAIT_FOR_STEP = StepNote.wait_for_step
@@ -36,30 +45,45 @@ class Leader:
         self.place.create()
         StepNote(self.place).write(100.0)
         self.store = BackupStore.in_bucket(url, RUN)
+        self.division = "steps"
         self.now, self.said = 0.0, []
         self.keeper = BackupKeeper("there", 0.001, self.said.append, lambda: self.now)
 
-    def save(self, step, *, needed=None, size=5000):
+    def save(self, step, *, needed=None, size=5000, best="", recorded=None):
         (folder := Path(f"out/checkpoint-{step}")).mkdir(parents=True)
         (folder / "model").write_bytes(bytes([step]) * size)
-        (folder / "trainer_state.json").write_text("{}")
+        record = {"best_model_checkpoint": best, "log_history": [], "save_steps": 1, "epoch": 0.5}
+        (folder / "trainer_state.json").write_text(json.dumps(record | (recorded or {})))
         header = read_header(Path(__file__).with_name("format-1.safetensors"))
         present = frozenset((0, path.name) for path in Path("out").glob("checkpoint-*"))
         history = TrainingHistory(
-            training=1, global_step=step, state="{}", folders=("out",), checkpoints=present, needed=needed
+            training=1,
+            global_step=step,
+            state=json.dumps({"best": best}),
+            folders=("out",),
+            checkpoints=present,
+            needed=needed,
         )
         header = replace(header, history=history, state=replace(header.state, global_step=step))
+        header = replace(header, config=replace(header.config, division=self.division))
         text = json.dumps({"__metadata__": {"header": encode_header(header).decode()}}).encode()
         self.place.saved_state.write_bytes(len(text).to_bytes(8, "little") + text)
 
-    def back_up(self, meanwhile=lambda: None, *, is_last=False):
+    def back_up(self, meanwhile=lambda: None, *, is_last=False, budget=math.inf, breaks_after=None):
+        def read(entry):
+            if len(self.sent) == breaks_after:
+                raise OSError("the link is down")
+            self.sent.append(entry)
+            yield from source.read(entry)
+
+        self.sent = []
         finder = SecretFinder(
             ["of-the-run"], {"WANDB_API_KEY": "of-a-tracker", "USER": "somebody"}, self.launch.command
         )
         with BackupSource(self.launch, self.place, self.store.find(), finder.has_secret) as source:
-            backup = source.take()
+            backup = source.take(budget, is_last=is_last)
             meanwhile()
-            return self.keeper.write(self.store, backup, source.read, is_last=is_last, may_prune=lambda: True)
+            return self.keeper.write(self.store, backup, read, is_last=is_last, may_prune=lambda: True)
 
     def restore(self):
         shutil.rmtree("new", ignore_errors=True)
@@ -87,6 +111,114 @@ def test_an_interrupted_copy_never_replaces_a_whole_one(leader, content):
     assert leader.restore() == (1, ["checkpoint-1"])
     Path("out/checkpoint-2/model").write_bytes(bytes([2]) * 5000)
     assert leader.back_up() and leader.restore() == (2, ["checkpoint-1", "checkpoint-2"])
+
+
+@pytest.fixture
+def interrupted(leader, monkeypatch):
+    """Six of the ten pieces of this content have arrived, and the leader has moved on."""
+    monkeypatch.setattr("stretto.joined.backup.source._PIECE_BYTES", 1000)
+    leader.save(1)
+    Path("out/checkpoint-1/model").write_bytes(content := b"".join(bytes([n]) * 1000 for n in range(10)))
+    Path("out/last.pt").write_text("a" * 5500)
+    with pytest.raises(DataError, match="the link is down"):
+        leader.back_up(breaks_after=6)
+    leader.place.saved_state.unlink()
+    Path("out/last.pt").write_text("b")
+    Path("out/checkpoint-1").rename("old")
+    leader.save(2)
+    return content
+
+
+def test_an_interrupted_copy_continues_although_the_leader_has_replaced_its_files(leader, interrupted):
+    shutil.rmtree("old")
+    assert leader.back_up() and leader.restore() == (1, ["checkpoint-1", "last.pt"])
+    assert sum(entry.path == b"checkpoint-1/model" for entry in leader.sent) == 4
+    assert Path("new/checkpoint-1/model").read_bytes() == interrupted and Path("new/last.pt").read_text() == "a" * 5500
+    assert leader.back_up() and leader.restore() == (2, ["checkpoint-2", "last.pt"])
+
+
+@pytest.mark.parametrize("reason", ["long ago", "overwritten", "last"])
+def test_a_recent_state_replaces_an_interrupted_copy_that_is_outdated(leader, interrupted, reason):
+    if reason != "last":
+        os.utime(leader.place.outgoing / "progress" if reason == "long ago" else "old/model", (1, 1))
+    assert leader.back_up(is_last=reason == "last") and leader.restore() == (2, ["checkpoint-2", "last.pt"])
+
+
+def test_a_file_that_an_earlier_release_has_stored_whole_is_not_sent_again(leader, monkeypatch):
+    leader.save(1)
+    leader.back_up()
+    monkeypatch.setattr("stretto.joined.backup.source._PIECE_BYTES", 1000)
+    assert leader.back_up() and not leader.sent and leader.restore() == (1, ["checkpoint-1"])
+
+
+def test_the_leader_saves_for_a_backup_if_its_state_is_old(leader, monkeypatch):
+    leader.save(1)
+    os.utime(leader.place.saved_state, (1, 1))
+    monkeypatch.setattr(RunFolder, "is_running", True)
+    saved = read_run(Path(__file__).with_name("format-1.safetensors"))
+    saver = Saver(leader.place.saved_state, lambda _: saved)
+    saver._due_at = math.inf
+    saver.advance(lambda: saved.header.state)
+    saver._blocked_at = math.inf
+    try:
+        leader.back_up()
+    finally:
+        saver.close(saves=False)
+    assert leader.store.find().global_step == saved.header.state.global_step != 1
+
+
+EVALUATED = {"save_steps": 500, "epoch": 1.0, "log_history": [{"eval_loss": 1.0}]}
+
+
+@pytest.mark.parametrize(
+    ("script", "budget", "kept"),
+    [
+        ({}, 0, []),
+        ({}, 150_000, [3]),
+        ({"best": "checkpoint-1"}, 0, [1]),
+        ({"best": "checkpoint-1", "recorded": {"best_model_checkpoint": "out/checkpoint-3"}}, 0, [1, 3]),
+        ({"recorded": EVALUATED}, 0, [1, 2, 3]),
+    ],
+    ids=["periodic", "one fits", "best", "best after the state", "saved by a callback"],
+)
+def test_a_large_backup_leaves_out_periodic_checkpoints_but_never_a_best_one(leader, script, budget, kept):
+    for step in (1, 2, 3):
+        leader.save(step, size=100_000, **script)
+    assert leader.back_up(budget=budget) and leader.restore() == (3, [f"checkpoint-{step}" for step in kept])
+    assert ("leaves out periodic" in leader.said[-1]) == (len(kept) < 3)
+
+
+def test_with_divided_epochs_a_large_backup_keeps_its_checkpoints(leader):
+    leader.division = "epochs"
+    leader.save(1)
+    assert leader.back_up(budget=0) and leader.restore() == (1, ["checkpoint-1"])
+
+
+@pytest.mark.parametrize(("monitor", "kept"), [("loss", ["epoch=1.ckpt", "own.ckpt"]), (None, ["own.ckpt"])])
+def test_lightning_keeps_the_checkpoints_of_a_metric_and_those_of_the_script(tmp_path, monitor, kept):
+    names = ["epoch=1.ckpt", "last.ckpt", "own.ckpt"]
+    for name in names:
+        zipfile.ZipFile(tmp_path / name, "w").close()
+    saver = {"monitor": monitor, "best_model_path": "x/epoch=1.ckpt", "last_model_path": "x/last.ckpt"}
+    state = json.dumps({"callbacks": {"ModelCheckpoint": saver | {"best_k_models": {}}}})
+    selection = Selection(tmp_path, TrainingHistory(training=1, global_step=1, state=state, folders=(str(tmp_path),)))
+    selection.fit(dict.fromkeys(map(Path, names), 1), 0)
+    assert [name for name in names if selection.is_chosen(name.encode())] == kept
+
+
+@pytest.mark.parametrize(("age", "is_recent"), [(20, True), (40, False)])
+def test_status_and_the_page_know_the_safe_step_and_its_age(leader, monkeypatch, age, is_recent):
+    leader.save(7)
+    os.utime(leader.place.saved_state, (1000, 1000))
+    leader.back_up()
+    run = SimpleNamespace(name=RUN, outcome=None, job=leader.launch)
+    monkeypatch.setattr("stretto.cli._safety.known_runs", lambda: [run])
+    monkeypatch.setattr("stretto.cli._safety.launch_of", lambda _: leader.launch)
+    monkeypatch.setattr("stretto.joined.backup.reporting.time", SimpleNamespace(time=lambda: 1000 + 60 * age))
+    joined = JoinedSnapshot(now=Overview(), speedup="", periods=[], silent_seconds=0)
+    shown = SafetyNote(RUN).add_to(replace(Run(RUN).snapshot(), joined=joined)).joined
+    assert "step 7 is safe" in shown.safety and f"{age} minutes old" in shown.safety
+    assert shown.has_recent_backup == is_recent
 
 
 def test_a_checkpoint_that_is_deleted_during_the_copy_still_arrives(leader):

@@ -103,9 +103,9 @@ class BackupKeeper:
         if not self._announced or size > max(2 * self._announced, self.pacing.budget):
             self._announced = max(1, size)
             self._say(
-                f"the next backup takes {megabytes(size)}. Expect one at least every "
-                f"{minutes(self.pacing.longest_interval(size))}, with a --backup-limit of {self._limit:g} GB an hour "
-                "and a link that keeps up"
+                f"the next backup takes {megabytes(size)}. Expect one about every "
+                f"{minutes(self.pacing.longest_interval(size))} or sooner, if the link keeps up; --backup-limit "
+                f"allows {self._limit:g} GB an hour"
             )
 
     def _can_afford(self, backup: Backup, size: int, *, is_last: bool) -> bool:

@@ -3,17 +3,35 @@
 from __future__ import annotations
 
 import threading
-from typing import Final
+import time
+from typing import Final, NamedTuple
 
 from stretto.core.redaction import redact
 from stretto.errors import StrettoError
-from stretto.joined.backup.keeper import describe_backup
+from stretto.joined.backup.keeper import describe_backup, minutes
+from stretto.joined.backup.pacing import MAX_AGE
 from stretto.joined.backup.store import Backup, BackupStore
 from stretto.joined.launch import OFF, Launch
 from stretto.launch.hosts.run_folder import RunFolder
 
 AT_HOME: Final = "on this machine"
 _ANSWER_SECONDS: Final = 10.0
+
+
+class Safety(NamedTuple):
+    """What would outlive the hosts. Without a known backup, there is only the sentence.
+
+    Attributes:
+        age: the seconds since the state of that step was saved.
+    """
+
+    text: str
+    step: int | None = None
+    age: float | None = None
+
+    @property
+    def is_recent(self) -> bool:
+        return self.age is not None and self.age <= MAX_AGE
 
 
 def describe_plan(launch: Launch, *, is_attached: bool) -> str:
@@ -37,30 +55,39 @@ def find_at_home(runs: tuple[str, ...]) -> Backup | None:
 
 def describe_safety(run: str, launch: Launch) -> tuple[int | None, str]:
     """Return the step up to which the work is known to be safe, and a sentence about that."""
+    safety = find_safety(run, launch)
+    return safety.step, safety.text
+
+
+def find_safety(run: str, launch: Launch) -> Safety:
     runs = (run, *launch.resumes)
     if launch.bucket:
         return _ask_bucket(launch.bucket, runs)
     if not launch.has_backup_at_home:
-        return None, describe_plan(launch, is_attached=False)
+        return Safety(describe_plan(launch, is_attached=False))
     return _describe(find_at_home(runs), AT_HOME)
 
 
-def _describe(backup: Backup | None, where: str) -> tuple[int | None, str]:
-    gaps = "".join(f"; {gap}" for gap in backup.gaps) if backup else ""
-    return backup.global_step if backup else None, describe_backup(backup, where) + gaps
+def _describe(backup: Backup | None, where: str) -> Safety:
+    text = describe_backup(backup, where)
+    if backup is None:
+        return Safety(text)
+    age = backup.age_at(time.time())
+    gaps = "".join(f"; {gap}" for gap in backup.gaps)
+    return Safety(f"{text}. That backup is {minutes(age)} old{gaps}", backup.global_step, age)
 
 
-def _ask_bucket(url: str, runs: tuple[str, ...]) -> tuple[int | None, str]:
+def _ask_bucket(url: str, runs: tuple[str, ...]) -> Safety:
     """Clients of object stores may try for minutes."""
     unknown = "this machine cannot read the backup ({}); stretto logs shows what the leader has saved"
-    answers: list[tuple[int | None, str]] = [(None, unknown.format(f"{redact(url)} does not answer"))]
+    answers = [Safety(unknown.format(f"{redact(url)} does not answer"))]
 
     def ask() -> None:
         try:
             backup = next(filter(None, (BackupStore.in_bucket(url, run).find() for run in runs)), None)
             answers.append(_describe(backup, f"in {redact(url)}"))
         except StrettoError as e:
-            answers.append((None, unknown.format(e)))
+            answers.append(Safety(unknown.format(e)))
 
     thread = threading.Thread(target=ask, name="stretto backup", daemon=True)
     thread.start()

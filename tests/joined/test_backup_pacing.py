@@ -1,0 +1,120 @@
+"""In virtual time, backups of 102 M weights with AdamW keep the work at risk below half an hour."""
+
+from itertools import pairwise
+
+import pytest
+
+from stretto.errors import DataError
+from stretto.hooks.settings import Options
+from stretto.joined.backup.keeper import BackupKeeper
+from stretto.joined.backup.store import Backup
+from stretto.joined.launch import BACKUP_LIMIT
+from stretto.joined.output_folder import FolderEntry
+
+STATE = 1_229_500_000
+"""The bytes of the saved state. A checkpoint of ``Trainer`` has as many."""
+PIECE = 1 << 24
+HOUR = 3600
+
+
+class Laptop:
+    """Drives the real keeper as a launcher does. It is also its store, of files that have only a size."""
+
+    def __init__(self, *, mbits=20, limit=BACKUP_LIMIT, outage=(0, 0)):
+        self.rate = 0.95 * mbits * 1e6 / 8  # (the rest is for headers)
+        self.outage = outage
+        self.now = 0.0
+        self.said = []
+        self.keeper = BackupKeeper("here", limit, self.said.append, lambda: self.now)
+        self.arrivals = []
+        self.stored = set()
+
+    def run(self, seconds):
+        coming = None
+        while self.now < seconds:
+            self.sleep(5)
+            if self.keeper.pacing.is_due:
+                coming = coming or self.take()
+                try:
+                    backup = Backup(**coming, wall=self.now)
+                    self.keeper.write(self, backup, self.read, is_last=False, may_prune=lambda: False)
+                    coming = None
+                except DataError as e:
+                    self.keeper.on_failure(str(e), is_last=False)
+                self.keeper.pacing.pause()
+        return self
+
+    def sleep(self, seconds):
+        self.now += seconds
+        self.keeper.check_age()
+
+    def take(self):
+        """The leader takes a minute to end its step and save, and 15 seconds for the checksums."""
+        self.sleep(60)
+        state = FolderEntry(b"state", STATE, int(self.now * 1e9), digest=f"state {self.now}")
+        fits = self.keeper.pacing.budget >= 2 * STATE
+        output = [FolderEntry(b"checkpoint", STATE, digest=f"checkpoint {self.now}")] * fits
+        sizes = [PIECE] * (STATE // PIECE) + [STATE % PIECE]
+        pieces = {x.digest: [(f"{x.digest} {n}", size) for n, size in enumerate(sizes)] for x in (state, *output)}
+        self.sleep(15)
+        run = {
+            "run": "",
+            "global_step": 0,
+            "begun": 0,
+            "options": Options(),
+            "machines": 2,
+            "folder": "",
+            "command": "",
+        }
+        return run | {"number": len(self.arrivals) + 1, "state": state, "output": output, "pieces": pieces}
+
+    def read(self, entry):
+        if self.outage[0] <= self.now < self.outage[1]:
+            self.sleep(60)
+            raise DataError("ssh has timed out")
+        self.sleep(entry.size / self.rate)
+        yield range(entry.size)
+
+    def find(self):
+        return self.arrivals[-1][1] if self.arrivals else None
+
+    def find_missing(self, backup):
+        return [entry for digest, entry in backup.files.items() if digest not in self.stored]
+
+    def add(self, backup, read):
+        for entry in self.find_missing(backup):
+            list(read(entry))
+            self.stored.add(entry.digest)
+        self.arrivals.append((self.now, backup))
+
+    @property
+    def minutes_at_risk(self):
+        ages = [backup.age_at(until) for (_, backup), (until, _) in pairwise([*self.arrivals, (self.now, None)])]
+        return max(self.arrivals[0][0], *ages) / 60
+
+    @property
+    def warnings(self):
+        return [line for line in self.said if line.startswith("the work of the last")]
+
+
+@pytest.mark.parametrize("mbits", [20, 100, 1000])
+def test_at_most_half_an_hour_is_at_risk_for_a_day_within_the_default_limit(mbits):
+    laptop = Laptop(mbits=mbits).run(24 * HOUR)
+    print(f"{laptop.minutes_at_risk:.1f} minutes at risk, {laptop.find().traffic / 24e9:.1f} GB an hour")
+    assert laptop.minutes_at_risk <= 30 and not laptop.warnings
+    assert all(backup.traffic <= BACKUP_LIMIT * 1e9 * (at / HOUR + 1) for at, backup in laptop.arrivals)
+    assert laptop.said[0].startswith("the next backup takes 1,229.5 MB. Expect one about every 24 minutes")
+
+
+@pytest.mark.parametrize("begin", range(HOUR, HOUR + 1000, 200))
+def test_an_interrupted_copy_earns_no_pause(begin):
+    assert Laptop(outage=(begin, begin + 80)).run(3 * HOUR).minutes_at_risk <= 30
+
+
+@pytest.mark.parametrize(
+    ("trouble", "reason"),
+    [({"mbits": 2}, "have arrived"), ({"limit": 1}, "allows 1 GB"), ({"outage": (HOUR, 3 * HOUR)}, "timed out")],
+)
+def test_an_old_backup_causes_a_warning_with_its_reason_at_most_every_half_hour(trouble, reason):
+    warnings = Laptop(**trouble).run(2.5 * HOUR).warnings
+    assert 0 < len(warnings) <= 6 and "30 minutes" in warnings[0] and reason in warnings[0]
