@@ -45,8 +45,11 @@ class Laptop:
         return self
 
     def sleep(self, seconds):
-        self.now += seconds
-        self.keeper.check_age()
+        """Meanwhile another thread looks at the age."""
+        end = self.now + seconds
+        while self.now < end:
+            self.now = min(end, self.now + 5)
+            self.keeper.check_age()
 
     def take(self):
         """The leader takes a minute to end its step and save, and 15 seconds for the checksums."""
@@ -116,5 +119,6 @@ def test_an_interrupted_copy_earns_no_pause(begin):
     [({"mbits": 2}, "have arrived"), ({"limit": 1}, "allows 1 GB"), ({"outage": (HOUR, 3 * HOUR)}, "timed out")],
 )
 def test_an_old_backup_causes_a_warning_with_its_reason_at_most_every_half_hour(trouble, reason):
-    warnings = Laptop(**trouble).run(2.5 * HOUR).warnings
-    assert 0 < len(warnings) <= 6 and "30 minutes" in warnings[0] and reason in warnings[0]
+    laptop = Laptop(**trouble).run(2.5 * HOUR)
+    warnings = laptop.warnings
+    assert 0 < len(warnings) <= laptop.now / 1800 and "30 minutes" in warnings[0] and reason in warnings[0]

@@ -65,7 +65,7 @@ class Leader:
             needed=needed,
         )
         header = replace(header, history=history, state=replace(header.state, global_step=step))
-        header = replace(header, config=replace(header.config, division=self.division))
+        header = replace(header, optimizer=[], config=replace(header.config, division=self.division))
         text = json.dumps({"__metadata__": {"header": encode_header(header).decode()}}).encode()
         self.place.saved_state.write_bytes(len(text).to_bytes(8, "little") + text)
 

@@ -14,6 +14,7 @@ import re
 import secrets
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from itertools import groupby
 from pathlib import Path
 from typing import Final, TypeAlias
 
@@ -25,6 +26,7 @@ from stretto.checkpoint.filesystem import LocalFolder, open_file_system
 from stretto.checkpoint.retries import StoreFailure
 from stretto.errors import DataError
 from stretto.hooks.settings import Options
+from stretto.joined.backup.upkeep import remove_unneeded
 from stretto.joined.output_folder import FolderEntry, read_chunks
 from stretto.joined.saved_header import Worth
 
@@ -116,23 +118,27 @@ class BackupStore:
             return self._system.claim("shared")
         name = f"probe-{secrets.token_hex(4)}"
         self._system.write(name, [b"probe"])
-        self._system.remove(name)
+        remove_unneeded(self._system, [name])
         return ""
 
     def find(self) -> Backup | None:
         """Return the newest whole backup."""
+        self._found = self._find_newest()[1]
+        return self._found
+
+    def _find_newest(self) -> tuple[str, Backup | None]:
+        """Also return the name of its manifest. A bucket that refuses deletions has hundreds, so few are read."""
         while True:
-            manifests = self._read_manifests()
-            whole = [one for one in manifests.values() if one is not None and not self.find_missing(one)]
-            if whole or self._list_manifests() == manifests.keys():  # (otherwise a writer has just replaced it)
-                self._found = max(whole, key=lambda one: (one.number, one.global_step), default=None)
-                return self._found
+            names = self._list_manifests()
+            for _, alike in groupby(sorted(names, key=_number_of, reverse=True), _number_of):
+                read = [(name, self._read_manifest(name)) for name in sorted(alike)]
+                if whole := [(name, one) for name, one in read if one is not None and not self.find_missing(one)]:
+                    return max(whole, key=lambda found: found[1].global_step)
+            if self._list_manifests() == names:  # (otherwise a writer has just replaced it)
+                return "", None
 
     def _list_manifests(self) -> set[str]:
         return set(filter(_MANIFEST.fullmatch, self._system.list_folder("")))
-
-    def _read_manifests(self) -> dict[str, Backup | None]:
-        return {name: self._read_manifest(name) for name in self._list_manifests()}
 
     def _read_manifest(self, name: str) -> Backup | None:
         try:
@@ -168,20 +174,22 @@ class BackupStore:
 
     def prune(self, coming: Backup | None = None) -> None:
         """Delete what neither the newest whole backup nor the ``coming`` one needs. Only one writer may do that."""
-        newest = self.find()
-        for name, backup in self._read_manifests().items():
-            if backup is None or backup != newest:
-                self._system.remove(name)
+        manifests = self._list_manifests()
+        kept, newest = self._find_newest()
+        remove_unneeded(self._system, sorted(manifests - {kept}))
         needed = {(entry.digest, entry.size) for one in (newest, coming) if one for entry in one.files.values()}
-        for name, size in self._system.list_folder(_FILES).items():
-            if (name.partition("-")[0], size) not in needed:
-                self._system.remove(f"{_FILES}/{name}")
+        listed = self._system.list_folder(_FILES).items()
+        unneeded = [f"{_FILES}/{name}" for name, size in listed if (name.partition("-")[0], size) not in needed]
+        remove_unneeded(self._system, unneeded)
         with suppress(StoreFailure):  # (that needs a permission of its own)
             self._system.abort_uploads(lambda _: True)
 
     def clear(self) -> None:
-        for name in (*self._list_manifests(), _FILES):
-            self._system.remove(name)
+        remove_unneeded(self._system, [*self._list_manifests(), _FILES])
+
+
+def _number_of(manifest: str) -> int:
+    return int(manifest.partition("-")[0])
 
 
 def _checked(entry: FolderEntry, chunks: Iterable[bytes], flaw: str) -> Iterator[bytes]:

@@ -20,6 +20,7 @@ from stretto.joined.backup.outgoing import Outgoing
 from stretto.joined.backup.secret_files import SecretFinder
 from stretto.joined.backup.source import BackupSource, StepNote
 from stretto.joined.backup.store import Backup, BackupStore
+from stretto.joined.backup.upkeep import BucketUpkeep
 from stretto.joined.copy_progress import CopyProgress
 from stretto.joined.launch import Launch
 from stretto.joined.machine.host import ThisHost
@@ -84,6 +85,7 @@ class MachineBackup:
         self._environ = _load_credentials(launch)
         self._where = f"in {redact(launch.bucket)}"
         self._keeper = BackupKeeper(self._where, launch.backup_limit, logger.info)
+        self._upkeep = BucketUpkeep(launch, place.name)
         self._threads = [threading.Thread(target=self._show_steps, name="stretto steps", daemon=True)]
         if launch.bucket:
             self._threads.append(threading.Thread(target=self._keep, name="stretto backup", daemon=True))
@@ -110,6 +112,8 @@ class MachineBackup:
             thread.join(_LAST_SECONDS)
             if thread.is_alive():
                 logger.warning(f"the last backup takes over {_LAST_SECONDS:g} s, so the bucket keeps the one before")
+        if self._has_led_last:
+            self._upkeep.close(is_finished=not saves)
 
     def find(self, *, is_needed: bool) -> FoundBackup | None:
         """Return the latest backup that this machine can read.
@@ -191,6 +195,8 @@ class MachineBackup:
                 if backup and keeper.write(store, backup, source.read, is_last=is_last, may_prune=self._may_prune):
                     source.release()
                     self._remove_superseded(backup)
+                    if self._may_prune():
+                        self._upkeep.after_backup()
             return store.find()
         except (OSError, StrettoError) as e:
             keeper.on_failure(str(e), is_last=is_last)
