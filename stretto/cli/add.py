@@ -8,6 +8,7 @@ import click
 
 from stretto.cli import _options, _runs_on_hosts
 from stretto.errors import UsageError
+from stretto.joined.backup.buckets import list_requirements
 from stretto.joined.launcher import launch_of
 from stretto.joined.result.preparing import check_added
 from stretto.launch.gpus import with_counts
@@ -57,8 +58,15 @@ def add(
     counted = with_counts(new, pythons, folders, ssh or found.ssh)
     added = launcher.parse_hosts(counted, pythons, folders, outer, say=_runs_on_hosts.say)
     if install:
-        needs_gpu = launch_of(found).exchange_gpu is not None
-        added = install_where_missing(added, ssh or found.ssh, needs_gpu=needs_gpu, copies=copy, say=_runs_on_hosts.say)
+        launch = launch_of(found)
+        added = install_where_missing(
+            added,
+            ssh or found.ssh,
+            needs_gpu=launch.exchange_gpu is not None,
+            copies=copy,
+            requirements=list_requirements(launch),
+            say=_runs_on_hosts.say,
+        )
     check_added(found, added, ssh)
     found = launcher.add_hosts(found, added, ssh, copies=copy, say=_runs_on_hosts.say)
     size = sum(found.hosts[index].agents for index in {*found.present, *range(len(found.hosts))[-len(added) :]})

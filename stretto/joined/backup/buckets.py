@@ -3,15 +3,28 @@
 from __future__ import annotations
 
 import re
+import sys
+from collections.abc import Iterator
 from typing import Final
 
 from stretto.checkpoint.filesystem import open_file_system
 from stretto.core.redaction import redact
-from stretto.errors import UsageError
-from stretto.joined.backup.store import BackupStore, hash_command
+from stretto.errors import StrettoError, UsageError
+from stretto.joined.backup.store import Backup, BackupStore, hash_command
 from stretto.joined.launch import OFF, Launch
 
 _RUN_NAME: Final = re.compile(r"\d{8}-\d{6}-[\w.-]+")
+_PROTOCOLS_OF_PACKAGE: Final = {
+    "s3fs>=2024.6": ("s3", "s3a"),
+    "gcsfs>=2024.6": ("gs", "gcs"),
+    "adlfs": ("abfs", "abfss", "az"),
+    "huggingface_hub": ("hf",),
+    "ocifs": ("oci",),
+    "ossfs": ("oss",),
+    "paramiko": ("sftp", "ssh"),
+    "smbprotocol": ("smb",),
+}
+"""s3fs and gcsfs pin fsspec. Without a lower bound, a newer fsspec would get their releases from before that pin."""
 
 
 def check_url(text: str) -> str:
@@ -28,10 +41,35 @@ def check_url(text: str) -> str:
     return text.rstrip("/")
 
 
+def list_requirements(launch: Launch) -> list[str]:
+    """Return the packages that a host needs for the bucket of a run, and for those of the runs that it continues."""
+    used = {url.partition("://")[0] for url in (launch.bucket, *launch.former_buckets)}
+    return [package for package, protocols in _PROTOCOLS_OF_PACKAGE.items() if not used.isdisjoint(protocols)]
+
+
+def read_backups(url: str) -> Iterator[Backup]:
+    """Yield the last backup of each run in a bucket, the newest run first."""
+    for name in sorted(filter(_RUN_NAME.fullmatch, open_file_system(url).list_folder("")), reverse=True):
+        if backup := BackupStore.in_bucket(url, name).find():
+            yield backup
+
+
+def launch_in(backup: Backup) -> Launch:
+    """Return what a backup records of the launch of its run."""
+    return Launch(
+        command=(), options=backup.options, machines=backup.machines, output=backup.folder, resumes=backup.resumes
+    )
+
+
 def find_run(launch: Launch, part: str) -> tuple[str, Launch]:
     """Return the name and the launch of the bucket's only run with this command, or with ``part`` in its name."""
-    names = sorted(filter(_RUN_NAME.fullmatch, open_file_system(launch.bucket).list_folder("")), reverse=True)
-    backups = list(filter(None, (BackupStore.in_bucket(launch.bucket, name).find() for name in names)))
+    try:
+        backups = list(read_backups(launch.bucket))
+    except StrettoError as e:
+        raise UsageError(
+            f"--resume: {e}. To find the run, this machine needs the credentials, and the package for this kind of URL "
+            f"in {sys.executable}"
+        ) from None
     meant = [
         one for one in backups if (part in one.run if part else one.command == hash_command(launch.command, one.run))
     ]
@@ -43,9 +81,7 @@ def find_run(launch: Launch, part: str) -> tuple[str, Launch]:
             f"--resume: {redact(launch.bucket)} has several such runs; name one with --resume-from: {listed}"
         )
     for one in meant:
-        return one.run, Launch(
-            command=(), options=one.options, machines=one.machines, output=one.folder, resumes=one.resumes
-        )
+        return one.run, launch_in(one)
     advice = (
         f"name one with --resume-from, such as {backups[0].run}"
         if backups

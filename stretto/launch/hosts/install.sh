@@ -1,5 +1,5 @@
 # Functions that give Stretto an environment of its own, for --install and for the install.sh of a clone.
-# The caller sets python, torch, backend, root and place.
+# The caller sets python, torch, backend, root and place. It may set requirements: further packages, separated by spaces.
 
 fail() {
     echo "$1" >&2
@@ -43,7 +43,8 @@ find_uv() {
 }
 
 install_with_torch() {
-    uv pip install --python "$place/bin/python" --reinstall-package stretto "$@" "torch==$torch" "$source" >>"$log" 2>&1
+    uv pip install --python "$place/bin/python" --reinstall-package stretto "$@" "torch==$torch" $requirements \
+        "$source" >>"$log" 2>&1
 }
 
 enter_root() {
@@ -54,7 +55,7 @@ enter_root() {
 
 # Installs $1, a wheel or a clone. The caller's function `note` gets what the user should know.
 install_stretto() {
-    source=$1 log="$root/install.log"
+    source=$1 log="$root/install.log" wanted="Stretto with PyTorch $torch${requirements:+ and $requirements}"
     unset UV_CONSTRAINT UV_OVERRIDE UV_TORCH_BACKEND  # an image pins the packages of its training with these
     find_uv >"$log" 2>&1 || fail "there is no uv, and pip cannot fetch it (see $log$there); install uv or pip$there"
     "$place/bin/python" -V >>"$log" 2>&1 ||
@@ -62,10 +63,10 @@ install_stretto() {
         fail "uv cannot set up Python 3.11 to 3.14 (see $log$there); install such a Python$there"
     if pip_setting no-index | grep -Eqix '1|y|yes|t|true|on'; then
         install_with_torch --no-index ||
-            fail "pip has no-index, and uv cannot install Stretto with PyTorch $torch from its find-links; see $log$there"
+            fail "pip has no-index, and uv cannot install $wanted from its find-links; see $log$there"
     elif ! install_with_torch --torch-backend "$backend"; then
         note "the index of PyTorch has failed, so Stretto gets the default build"
-        install_with_torch || fail "uv cannot install Stretto with PyTorch $torch; see $log$there"
+        install_with_torch || fail "uv cannot install $wanted; see $log$there"
     fi
     touch "$place/stretto-installed"
 }

@@ -6,6 +6,7 @@ import base64
 import hashlib
 import importlib.metadata
 import io
+import re
 import shlex
 import subprocess
 import zipfile
@@ -27,18 +28,25 @@ _SECONDS: Final = 3600.0
 """PyTorch with CUDA has several gigabytes."""
 _PRINT_VERSIONS: Final = (
     "from importlib.metadata import version as v; from stretto.transport.handshake import VERSION; "
+    "import sys; [v(package) for package in sys.argv[1:]]; "
     "print(v('stretto'), v('torch').split('+')[0], VERSION)"
 )
 _FIND: Final = """
 cd {folder} 2>/dev/null
-if [ "$("$python" -P -c {code} 2>/dev/null)" = {versions} ]; then printf '\\0%s' "$python"
+if [ "$("$python" -P -c {code} {packages} 2>/dev/null)" = {versions} ]; then printf '\\0%s' "$python"
 elif [ -e "$place/stretto-installed" ]; then printf '\\0%s' "$place/bin/python"
 fi
 """
 
 
 def install_where_missing(
-    hosts: Sequence[Host], command: str, *, needs_gpu: bool, copies: bool = False, say: Callable[[str], None]
+    hosts: Sequence[Host],
+    command: str,
+    *,
+    needs_gpu: bool,
+    copies: bool = False,
+    requirements: Sequence[str] = (),
+    say: Callable[[str], None],
 ) -> tuple[Host, ...]:
     """Return the hosts, each with a Python that has the Stretto and the release of PyTorch of this machine.
 
@@ -46,6 +54,7 @@ def install_where_missing(
         command: the ssh command.
         needs_gpu: whether Stretto itself computes on a GPU. If not, it gets the small CPU build of PyTorch.
         copies: whether a copy of the project follows. That must not fail only after minutes of downloads.
+        requirements: further packages that this Python needs, such as ``s3fs>=2024.6``.
 
     Raises:
         UsageError: the installation fails on some hosts.
@@ -53,22 +62,25 @@ def install_where_missing(
     confirm_new_keys(command, [host.name for host in hosts])
     if copies:
         check_can_copy(hosts, command)
-    return tuple(ssh.for_all(_Installer(command, "auto" if needs_gpu else "cpu", say).provide, hosts))
+    return tuple(ssh.for_all(_Installer(command, "auto" if needs_gpu else "cpu", requirements, say).provide, hosts))
 
 
 class _Installer:
-    def __init__(self, command: str, backend: str, say: Callable[[str], None]) -> None:
+    def __init__(self, command: str, backend: str, requirements: Sequence[str], say: Callable[[str], None]) -> None:
         self._command, self._backend, self._say = command, backend, say
+        self._requirements = requirements
+        self._packages = [re.split("[<=>]", requirement)[0] for requirement in requirements]
         self._version = importlib.metadata.version("stretto")
         self._torch = importlib.metadata.version("torch").partition("+")[0]
         self._wheel = _pack_wheel()
-        digest = hashlib.sha256(self._wheel + f"{self._torch} {backend}".encode()).hexdigest()[:12]
+        digest = hashlib.sha256(self._wheel + " ".join([self._torch, backend, *requirements]).encode()).hexdigest()[:12]
         self._name = f"{self._version}-{digest}"
-        """Other code gets another folder, so no installation changes the files of a run."""
+        """Other code or packages get another folder, so no installation changes the files of a run."""
 
     def provide(self, host: Host) -> Host:
         if not (python := self._find(host)):
-            self._say(f"installing Stretto {self._version} on {host.name}; the downloads may take some minutes")
+            what = " and ".join([f"Stretto {self._version}", *self._packages])
+            self._say(f"installing {what} on {host.name}; the downloads may take some minutes")
             *notes, python = self._install(host)
             self._say("; ".join([f"{host.name} has Stretto in {Path(python).parents[1]}", *notes]))
         return replace(host, python=python)
@@ -76,12 +88,18 @@ class _Installer:
     def _variables(self, host: Host) -> str:
         return (
             f"python={ssh.quote(host.python)} version={self._version} torch={self._torch} backend={self._backend}\n"
+            f"requirements={shlex.quote(' '.join(self._requirements))}\n"
             f'root="${{XDG_DATA_HOME:-$HOME/.local/share}}/stretto/$(uname -m)"; place="$root/{self._name}"\n'
         )
 
     def _find(self, host: Host) -> str:
         versions = shlex.quote(f"{self._version} {self._torch} {VERSION}")
-        script = _FIND.format(folder=ssh.quote(host.folder), code=shlex.quote(_PRINT_VERSIONS), versions=versions)
+        script = _FIND.format(
+            folder=ssh.quote(host.folder),
+            code=shlex.quote(_PRINT_VERSIONS),
+            packages=shlex.join(self._packages),
+            versions=versions,
+        )
         return ssh.run_script(self._command, host.name, self._variables(host) + script).partition(b"\0")[2].decode()
 
     def _install(self, host: Host) -> list[str]:

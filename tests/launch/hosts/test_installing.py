@@ -44,10 +44,13 @@ def _hosts_with_one_home(tmp_path, monkeypatch):
     Path("uv").chmod(0o755)
 
 
-def install(hosts):
+def install(hosts, *requirements):
     said, parsed = [], launcher.parse_hosts(f"{hosts},ready", ["/no/python", f"ready={sys.executable}"])
     return [
-        one.python for one in installing.install_where_missing(parsed, "sh shell", needs_gpu=False, say=said.append)
+        one.python
+        for one in installing.install_where_missing(
+            parsed, "sh shell", needs_gpu=False, requirements=requirements, say=said.append
+        )
     ], said
 
 
@@ -65,6 +68,14 @@ def test_hosts_that_lack_stretto_get_it_once_and_the_training_does_not_run_in_it
     assert str(Path(first).parent) in program_path(["python"], {})
     monkeypatch.setattr(sys, "prefix", str(Path(first).parents[1]))
     assert str(Path(first).parent) not in program_path(["python"], {})
+
+
+def test_a_python_that_lacks_the_package_of_the_bucket_is_left_alone_for_one_that_has_it():
+    (without, _), _ = install("a")
+    (first, second), _ = install("a", "absentfs>=1")
+    assert first == second and first not in (without, sys.executable)
+    assert [" absentfs>=1 " in call for call in Path("installs").read_text().splitlines()] == [False, True]
+    assert install("a", "fsspec>=1")[0][1] == sys.executable
 
 
 def test_a_failed_installation_names_its_log_and_is_tried_again(monkeypatch):
