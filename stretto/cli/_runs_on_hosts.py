@@ -17,6 +17,7 @@ import click
 from stretto.cli import _event_logs, _progress_line, _tracking
 from stretto.errors import DataError
 from stretto.joined.home_backup import follow_with_backup
+from stretto.joined.unfinished import describe_resuming
 from stretto.launch.display import Display, has_terminal
 from stretto.launch.hosts.client import RunClient
 from stretto.launch.hosts.launcher import attach, find_run
@@ -108,7 +109,10 @@ def follow(
             if serve is not None:
                 readers.enter_context(serve(events))
         return follow_with_backup(
-            run, ssh, lambda: attach(run, display, ssh, is_new=is_new), lambda text: show(f"stretto: {text}", True)
+            run,
+            ssh,
+            lambda: attach(run, display, ssh, is_new=is_new, advise=describe_resuming),
+            lambda text: show(f"stretto: {text}", True),
         )
 
 

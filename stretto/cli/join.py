@@ -23,8 +23,8 @@ from stretto.errors import UsageError
 from stretto.hooks.data import check_choice
 from stretto.hooks.settings import ALLREDUCE, ALLREDUCE_BY_BITS, Options
 from stretto.joined import invitation as invitations
-from stretto.joined import invited, on_hosts
-from stretto.joined.backup.buckets import check_url
+from stretto.joined import invited, on_hosts, unfinished
+from stretto.joined.backup.buckets import check_url, list_requirements
 from stretto.joined.backup.reporting import describe_plan
 from stretto.joined.home_backup import mention_old_backups, send_backup
 from stretto.joined.invitation import read_invitation
@@ -414,6 +414,8 @@ def _run_on_hosts(launch: Launch, given: dict[str, Any]) -> int:
     former = on_hosts.find_former_run(
         launch, hosts, given["ssh"], resumes=given["resume"], name=given["resume_from"] or ""
     )
+    if former is not None and given["resume"] and not given["resume_from"] and on_hosts.is_unfinished(former):
+        unfinished.check_resumed(former, launch)
     if former is not None and former.outcome is None:
         return _return_to(former, launch, given)
     if former is not None and former.outcome is not None and on_hosts.is_awaited(former, launch):
@@ -423,32 +425,46 @@ def _run_on_hosts(launch: Launch, given: dict[str, Any]) -> int:
             return former.outcome.exit_code
     if given["resume"]:
         launch = _resume_on_hosts(former, launch, given["resume_from"] or "")
-    elif former is not None and former.outcome is not None and former.outcome.kind == "stopped":
-        mention_unfinished(former)
+    needed = launch.resumes if given["resume"] else _mention_unfinished(former, launch)
     on_hosts.finish_others(hosts, given["ssh"], but=launch.resumes)
     job = replace(make_job(launch, options), outputs=preparing.find_outputs(launch, hosts, destination))
     if given["copy"]:
         preparing.mention_other_outputs(job, hosts)
     if given["install"]:
         hosts = install_where_missing(
-            hosts, given["ssh"] or "ssh", needs_gpu=launch.exchange_gpu is not None, copies=given["copy"], say=say
+            hosts,
+            given["ssh"] or "ssh",
+            needs_gpu=launch.exchange_gpu is not None,
+            copies=given["copy"],
+            requirements=list_requirements(launch),
+            say=say,
         )
     planned = launcher.plan_run(job, hosts, given["ssh"] or "ssh", copies=given["copy"], say=say)
     preparing.prepare(planned, destination, copies=given["copy"])
     if former is not None and given["resume"]:
         send_backup(planned)
         RunFolder(former.name, None).save(former)  # (only now it is certain that a lost run has a successor)
-    mention_old_backups(but=launch.resumes)
+    mention_old_backups(but=needed)
     say(describe_plan(launch, is_attached=not given["detach"]))
+    unfinished.mention_resuming(launch)
     if (tie := launcher.describe_tie(planned, is_attached=not given["detach"])) is not None:
         say(tie)
     return _follow(replace(planned, launcher_files=checksums_of_command(launch.command)), given, is_new=True)
+
+
+def _mention_unfinished(former: Run | None, launch: Launch) -> tuple[str, ...]:
+    """Returns the runs whose backups the user may still want to continue."""
+    named = unfinished.mention_before_new_run(launch)
+    if former is not None and former.name not in named and former.outcome and former.outcome.kind == "stopped":
+        mention_unfinished(former)
+    return named
 
 
 def _resume_on_hosts(former: Run | None, launch: Launch, name: str) -> Launch:
     if former is None and launch.bucket:
         return resuming_from_bucket(launch, name)
     if former is None or not on_hosts.can_resume(former):
+        unfinished.check_none_left(launch)
         raise UsageError(
             "--resume: this machine knows no such unfinished run on these hosts, and has no backup of this command. "
             "Name the run with --resume-from or its bucket with --backup, or leave the option out"

@@ -22,6 +22,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from stretto.errors import NetworkError, Refused, ScriptFailed, UsageError
+from stretto.joined import unfinished
 from stretto.joined.backup.reporting import describe_plan
 from stretto.joined.invitation import VARIABLE, Invitation, read_invitation, with_port
 from stretto.joined.launch import Launch
@@ -234,6 +235,8 @@ def _choose_place(request: Request, former: _Place | None) -> _Place:
         answer = _find_run(request.invitation, waits=not can_return and request.index != 0)
         if answer is not None:
             return _enter(request, former, *answer)
+    if former is not None and request.resumes and not request.run_name and request.chooses_options:
+        unfinished.check_resumed(former.run, request.launch)
     if former is not None and can_return:
         if not request.resumes:
             check_unchanged(former.run, request.launch.command)
@@ -241,15 +244,17 @@ def _choose_place(request: Request, former: _Place | None) -> _Place:
     if request.resumes and (former is None or not former.folder.has_saved_state):
         if request.launch.bucket:
             return _begin(request, resuming_from_bucket(request.launch, request.run_name))
+        unfinished.check_none_left(request.launch)
         named = request.run_name and f" named {request.run_name!r}"
         raise UsageError(
             f"--resume: this machine has no saved run{named} for this working folder; name its bucket with "
             "--backup, or leave the option out"
         )
-    if not request.resumes and former is not None and former.folder.has_saved_state:
-        mention_unfinished(former.run)
     if former is not None and request.resumes:
         return _begin(request, resuming(former.run, request.launch), former.run)
+    mentioned = unfinished.mention_before_new_run(request.launch)
+    if former is not None and former.folder.has_saved_state and former.run.name not in mentioned:
+        mention_unfinished(former.run)
     return _begin(request, request.launch)
 
 
@@ -284,6 +289,7 @@ def _begin(request: Request, launch: Launch, resumed: Run | None = None) -> _Pla
     launch = replace(launch, is_home=True)
     _check_output(launch, 0, launch.resumes)
     say(describe_plan(launch, is_attached=True))
+    unfinished.mention_resuming(launch)
     job = make_job(launch, request.options)
     given = request.invitation
     named = tuple(given.addresses.split(",")) if given else ()

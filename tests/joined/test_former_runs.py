@@ -1,19 +1,32 @@
 """Which run a command continues. No supervisor starts: each run is interrupted once it has a saved state."""
 
 import itertools
+import re
+import shutil
+import signal
+import threading
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import MagicMock
 
 import pytest
 from msgspec.structs import replace
+from support.backups import write_backup
 from support.ports import free_port
 
 from stretto.cli import main
 from stretto.errors import DataError, UsageError
+from stretto.joined.backup.store import BackupStore
+from stretto.joined.backup.upkeep import BucketUpkeep
 from stretto.joined.invitation import VARIABLE, Invitation
-from stretto.launch.hosts import remote
+from stretto.joined.launcher import launch_of
+from stretto.joined.unfinished import describe_resuming
+from stretto.launch.display import Display
+from stretto.launch.hosts import launcher, remote
+from stretto.launch.hosts.client import Contact
 from stretto.launch.hosts.run import Outcome
 from stretto.launch.hosts.run_folder import KEPT_STATES, RunFolder, known_runs
+from stretto.launch.hosts.ssh import NoAnswer
 
 pytestmark = pytest.mark.network
 WAYS = pytest.mark.parametrize("way", ["--machines=2", "--hosts=a,b"])
@@ -57,6 +70,8 @@ def join(tmp_path, monkeypatch, capfd):
     monkeypatch.setattr("stretto.joined.on_hosts._ask_hosts", lambda run, _: run)
     monkeypatch.setattr("stretto.joined.result.preparing._inspect_all", lambda _: {})
     monkeypatch.setattr("stretto.joined.result.calls.Hosts.gather_offers", lambda _: ({}, {}))
+    monkeypatch.setattr("stretto.cli.join.send_backup", lambda _: None)
+    monkeypatch.setattr("stretto.joined.backup.buckets._RUN_NAME", re.compile(r"run-\d+"))
     return run
 
 
@@ -159,3 +174,136 @@ def test_a_restarted_first_machine_does_not_train_a_finished_command_again(join,
 def test_a_first_machine_takes_the_variable_that_was_made_for_its_address(join, invitation, monkeypatch):
     monkeypatch.setenv(VARIABLE, invitation.text)
     assert invitation.text in join(f"--machines=2 --address={invitation.addresses} -- sh")
+
+
+def back_up(step):
+    run = known_runs()[0]
+    launch = launch_of(run)
+    location = f"{launch.bucket}/{run.name}" if launch.bucket else RunFolder(run.name, None).backup
+    write_backup(BackupStore(location), run.name, launch, step)
+
+
+@pytest.fixture(params=["at home", "in a bucket", "with an invitation", "from another machine"])
+def lost(request, join, tmp_path):
+    """run-0 has a backup of step 20, and no hosts. Returns the options of the same command for new machines."""
+    bucket = "" if request.param == "at home" else f"--backup=file://{tmp_path}/bucket"
+    old, new = ("--machines=2",) * 2 if request.param == "with an invitation" else ("--hosts=a,b", "--hosts=c,d")
+    join(f"{old} {bucket} -- sh")
+    back_up(20)
+    stop()
+    if request.param in ("with an invitation", "from another machine"):
+        shutil.rmtree("state")
+    return f"{new} {bucket}"
+
+
+def test_a_new_run_first_names_the_unfinished_backup_of_its_command(join, lost):
+    said = join(f"{lost} -- sh")
+    assert re.search("^stretto: run-0 .* backup of step 20 .* --resume-from run-0$", said, re.MULTILINE)
+    assert said.startswith(("stretto: run-0", "\n    stretto join")) and "rm -r" not in said
+    assert "--resume-from" not in join(f"{lost} -- sh other")
+
+
+@pytest.mark.parametrize("step", [None, 3])
+@pytest.mark.parametrize("chosen", ["run-0", "run-1"])
+def test_after_a_forgotten_resume_the_user_chooses_once_which_run_continues(join, lost, step, chosen):
+    join(f"{lost} -- sh")
+    if step:
+        back_up(step)
+    stop()
+    assert "but run-0 has a backup of step 20" in join(f"{lost} --resume -- sh", is_refused=True)
+    assert f"continues {chosen}" in join(f"{lost} --resume-from={chosen} -- sh")
+    stop()
+    assert "continues run-2" in join(f"{lost} --resume -- sh")
+
+
+def test_a_new_run_that_has_overtaken_the_lost_one_is_resumed(join, lost):
+    join(f"{lost} -- sh")
+    back_up(21)
+    stop()
+    said = join(f"{lost} --resume -- sh")
+    assert "continues run-1" in said and "run-0 has a backup of step 20" in said
+
+
+def test_a_lost_run_with_other_options_does_not_hold_up_a_resume(join, lost):
+    join(f"{lost} --lr-factor=2 -- sh")
+    stop()
+    assert "continues run-1" in join(f"{lost} --lr-factor=2 --resume -- sh")
+
+
+def test_the_same_command_in_another_folder_is_another_training(join, monkeypatch):
+    join("--hosts=a,b -- sh")
+    back_up(20)
+    Path("other").mkdir()
+    monkeypatch.chdir("other")
+    assert "--resume-from" not in join("--hosts=c,d -- sh")
+
+
+def test_a_resume_names_the_lost_run_when_nothing_is_left_of_the_new_one(join, monkeypatch):
+    join("--hosts=a,b -- sh")
+    back_up(20)
+    join("--hosts=c,d -- sh")
+    monkeypatch.setattr("stretto.joined.on_hosts._ask_hosts", lambda *_: None)
+    assert "add --resume-from run-0" in join("--hosts=c,d --resume -- sh", is_refused=True)
+
+
+def test_the_backup_that_a_finished_run_leaves_in_its_bucket_is_not_called_unfinished(join, tmp_path):
+    assert "if all machines are lost" in join(line := f"--machines=2 --backup=file://{tmp_path}/bucket -- sh")
+    back_up(20)
+    BucketUpkeep(launch_of(known_runs()[0]), "run-0").close(is_finished=True)
+    shutil.rmtree("state")
+    assert "run-0" not in join(line)
+
+
+def test_a_machine_that_cannot_read_the_bucket_names_the_runs_that_it_has_started(join):
+    assert "cannot look for earlier backups" in join("--hosts=a,b --backup=unknown://runs -- sh")
+    assert "--resume-from run-0 --backup unknown://runs" in join("--hosts=c,d -- sh")
+    stop()
+    assert "but run-0 may have a backup in unknown://runs" in join("--hosts=c,d --resume -- sh", is_refused=True)
+
+
+def test_a_bucket_that_does_not_answer_does_not_hold_up_a_new_run(join, monkeypatch):
+    ended = threading.Event()
+    monkeypatch.setattr("stretto.joined.unfinished._ANSWER_SECONDS", 0.01)
+    monkeypatch.setattr("stretto.joined.backup.buckets.read_backups", lambda _: ended.wait() and [])
+    try:
+        assert "cannot look for earlier backups" in join("--hosts=a,b --backup=unknown://runs -- sh")
+    finally:
+        ended.set()
+
+
+def test_hosts_get_the_packages_for_the_bucket_and_for_that_of_the_resumed_run(join, monkeypatch):
+    def install(hosts, *_, requirements, **__):
+        installed.append([one.partition(">")[0] for one in requirements])
+        return hosts
+
+    installed = []
+    monkeypatch.setattr("stretto.joined.backup.buckets.read_backups", lambda _: [])
+    monkeypatch.setattr("stretto.cli.join.install_where_missing", install)
+    for options in ("", "--backup=s3://runs", "--resume", "--resume --backup=gs://runs"):
+        join(f"--hosts=a,b --install {options} -- sh")
+        stop()
+    assert installed == [[], ["s3fs"], ["s3fs"], ["s3fs", "gcsfs"]]
+
+
+UP = Contact(is_running=True)
+DOWN = Contact(error=NoAnswer("", "no answer"))
+LEFT = Contact(has_left=True, is_current=True)
+
+
+@pytest.mark.parametrize(
+    ("last", "count"), [((DOWN, DOWN, DOWN), 1), ((DOWN, DOWN, UP), 1), ((DOWN, LEFT, LEFT), 1), ((DOWN, UP, UP), 0)]
+)
+def test_the_terminal_says_once_how_to_resume_when_no_host_is_left_that_trains(join, monkeypatch, last, count):
+    def receive():
+        client.contacts = client.awaited = dict(enumerate(moments.pop(0)))
+        if not moments:
+            signal.raise_signal(signal.SIGQUIT)
+        return []
+
+    join("--hosts=a,b,c:0 -- sh")
+    back_up(20)
+    moments, shown = [(UP, UP, UP), last, last], []
+    client = MagicMock(run=known_runs()[0], is_over=False, recalls=False, errors={}, receive=receive)
+    monkeypatch.setattr(launcher, "RunClient", lambda *_, **__: client)
+    launcher.attach(client.run, Display(lambda line, _: shown.append(line), is_brief=True), advise=describe_resuming)
+    assert sum("--resume-from run-0. It continues from the backup of step 20" in line for line in shown) == count

@@ -226,10 +226,20 @@ def start_detached(run: Run, ssh: str | None = None) -> None:
         raise NetworkError(f"{problems}. The other hosts continue; see stretto status and stretto attach")
 
 
-def attach(run: Run, display: Display, ssh: str | None = None, *, is_new: bool = False) -> int:
+def attach(
+    run: Run,
+    display: Display,
+    ssh: str | None = None,
+    *,
+    is_new: bool = False,
+    advise: Callable[[Run], str] = lambda _: "",
+) -> int:
     """Show the output of a run until it ends, and start the hosts that come back. Return the exit code.
 
     SIGINT and SIGTERM stop the run. SIGHUP and SIGQUIT only end this launcher.
+
+    Args:
+        advise: returns what the user can do when all hosts are gone, if anything.
 
     Raises:
         ScriptFailed: the run has failed. The cause has been shown.
@@ -240,10 +250,15 @@ def attach(run: Run, display: Display, ssh: str | None = None, *, is_new: bool =
         run, ssh, stream="output.log", offset=offset, supervises=True, is_new=is_new, waits_for_all=False
     )
     reporter, has_run = Reporter(client, display), False
+    were_gone = False
     with collect_signals(signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT) as received, client:
         while not client.is_over:
             reporter.report(client.receive())
             has_run |= any(contact.is_running for contact in client.contacts.values())
+            are_gone = _are_all_gone(client, has_run=has_run)
+            if are_gone and not were_gone and (advice := advise(client.run)):
+                show(f"stretto: {advice}", True)
+            were_gone = are_gone
             all_have_left = _have_all_left(client)
             if all_have_left and has_run and not client.recalls:
                 show(f"stretto: all hosts have left {run.name}; stretto attach starts them again", True)
@@ -260,6 +275,13 @@ def attach(run: Run, display: Display, ssh: str | None = None, *, is_new: bool =
                 _request_stop(client, show, 128 + number)
     reporter.report([])
     return _exit_code(client, show)
+
+
+def _are_all_gone(client: RunClient, *, has_run: bool) -> bool:
+    """Return whether no host is left that trains. Those that left before this launcher came are started again."""
+    training = [contact for index, contact in client.awaited.items() if client.run.hosts[index].agents]
+    stay_away = has_run and not client.recalls
+    return client.run.outcome is None and all(one.error or (one.has_left and stay_away) for one in training)
 
 
 def _have_all_left(client: RunClient) -> bool:
