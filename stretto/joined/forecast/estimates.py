@@ -37,7 +37,7 @@ _COPY_SECONDS: Final = 2.5e-9
 """For each weight, to write it and to read it back."""
 _USUAL_LENGTH: Final = 2000
 """Intervals may grow with the steps of a training. One of unknown length is taken to have so many."""
-_PROCESS_BYTES: Final = 300_000_000
+_PROCESS_BYTES: Final = 500_000_000
 # The probe of the link and the first round, in seconds and in delays
 _START_SECONDS: Final = 2.0
 _START_DELAYS: Final = 100

@@ -16,8 +16,8 @@ _SAME_FROZEN: Final = (
     "load it in the same dtype everywhere. If the script computes or draws them, save them once, and let "
     "all machines load that file"
 )
-_BYTES_PER_WEIGHT: Final = 16
-"""Four times float32: the present and the shared weights, the momentum, and the residual of the codec."""
+_BYTES_PER_WEIGHT: Final = 22
+"""The most that was measured: the present and the shared weights, the momentum, gradients and optimizer state."""
 
 
 def check_first_reports(participants: Sequence[Participant]) -> None:
