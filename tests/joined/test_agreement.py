@@ -15,5 +15,5 @@ def test_more_epochs_are_advised_only_if_the_machines_repeat_each_other(common, 
     sketches = [[common, *(float(i == machine) for i in range(8))] for machine in range(8)]
     statuses = [Status(label=m, machine=m, state="waiting", sketch=sketch) for m, sketch in enumerate(sketches)]
     state = agreement.measure(RunState(factor=2), statuses)
-    said = warn_of_harm(EpochTally(None), statuses[0], state, RunConfig(options=Options(), machines=8))
+    said = warn_of_harm(EpochTally(None), state, RunConfig(options=Options(), machines=8))
     assert state.agreement == cosine and (advice in said if advice else said is None)

@@ -149,7 +149,17 @@ def find_final(statuses: Sequence[Status], state: RunState) -> Status | None:
         return status.machine == state.leader, reach(status, state), *history, -(status.machine or 0)
 
     finished = [status for status in statuses if status.state == "finished" and state.of(status.machine).round > 0]
-    return max(finished, key=precedence, default=None)
+    return max((status for status in finished if not has_ended_early(status, state)), key=precedence, default=None)
+
+
+def has_ended_early(status: Status, state: RunState) -> bool:
+    """Return whether a script has exited with 0 before it reached the run's step, or the new data of its shard."""
+    if status.state != "finished" or reach(status, state) >= state.global_step:
+        return False
+    if state.sharing.assignments:
+        return True
+    shard = (status.state_of_script or state).data.shards.get(status.machine or 0)
+    return shard is not None and shard.mark is not None and shard.reader.mark < shard.mark
 
 
 def find_ended(statuses: Sequence[Status], state: RunState) -> list[Status]:

@@ -412,7 +412,7 @@ class Machine:
             self._host.say(f"the command of machine {own.machine} is ended, because the training is over")
         if final is not None:
             return self._deliver(statuses, own, final)
-        if own.state in RUNNING:
+        if own.state in RUNNING or attendance.has_ended_early(own, self.state):
             return ScriptFailed.exit_code
         return own.exit_code if own.state == "failed" else 0
 
@@ -425,7 +425,7 @@ class Machine:
             self._progress.fail(lines)
             return lines
         included = apply(state, events.LedgerUpdated((final.state_of_script or state).data))
-        return self._progress.finish(statuses, included, config, lines, warn_of_harm(tally, final, state, config))
+        return self._progress.finish(statuses, included, config, lines, warn_of_harm(tally, state, config))
 
     def _deliver(self, statuses: Sequence[Status], own: Status, final: Status) -> int:
         """Return the exit code. A failure of the script counts, unless the final model has all that it had trained."""

@@ -45,13 +45,8 @@ def _describe_steps(tally: StepTally, state: RunState) -> str:
     return line if tally.missed else f"{line}, and have missed no sample"
 
 
-def warn_of_harm(tally: EpochTally | StepTally, final: Status, state: RunState, config: RunConfig) -> str | None:
+def warn_of_harm(tally: EpochTally | StepTally, state: RunState, config: RunConfig) -> str | None:
     """Return the very last line, if the model may be clearly worse than that of the script alone."""
-    if isinstance(tally, StepTally) and final.global_step < state.global_step:
-        return (
-            f"the training is incomplete: the script has ended in step {final.global_step:,}, as by early stopping, "
-            f"while it fast-forwarded through the {state.global_step:,} steps that the run had made"
-        )
     if tally.missed_fraction > _HARMFUL:
         remedy = "Train longer to make up for that"
         if isinstance(tally, EpochTally):

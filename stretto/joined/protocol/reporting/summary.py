@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from stretto.joined.protocol.attendance import find_final, reach
+from stretto.joined.protocol.attendance import find_final, has_ended_early, reach
 from stretto.joined.protocol.ledger import Shard
 from stretto.joined.protocol.reporting.advice import advise_last_step, spell_options
 from stretto.joined.protocol.run_state import RunConfig, RunState
@@ -22,6 +22,7 @@ def describe_end(statuses: Sequence[Status], state: RunState, config: RunConfig)
     if final is None:
         return [
             *_describe_failures(statuses),
+            *_describe_early_stops(statuses, state),
             f"no script has finished; the furthest one made at least {_steps(state.global_step)}",
         ]
     finished = sorted((s for s in statuses if s.state == "finished"), key=lambda status: status.machine or 0)
@@ -45,6 +46,15 @@ def _describe_failures(statuses: Sequence[Status]) -> Iterator[str]:
         names = [status.name for status in failed if status.exit_code == code]
         whose = "commands of machines" if len(names) > 1 else "command of machine"
         yield f"the {whose} {', '.join(names)} failed with exit code {code}"
+
+
+def _describe_early_stops(statuses: Sequence[Status], state: RunState) -> Iterator[str]:
+    if early := [status for status in statuses if has_ended_early(status, state)]:
+        yield (
+            f"the training has failed: the script of machine {early[0].name} has ended in step "
+            f"{early[0].global_step:,}, before it caught up with the run, as by early stopping. Turn that off, or let "
+            "the script load its own checkpoint, and add --resume"
+        )
 
 
 def _name_holders(final: Status, holders: Sequence[Status], finished: Sequence[Status], config: RunConfig) -> str:
@@ -89,12 +99,6 @@ def _has_unnamed_end(final: Status, state: RunState, config: RunConfig) -> bool:
 def _describe_early_end(final: Status, state: RunState) -> Iterator[str]:
     if reach(final, state) < state.global_step and final.machine != state.leader:
         yield f"a script that failed had come further, to step {state.global_step:,}"
-    shard = (final.state_of_script or state).data.shards.get(final.machine or 0)
-    if shard is not None and shard.mark is not None and shard.reader.mark < shard.mark:
-        yield (
-            "the training may be incomplete: the restarted script has ended before it came to new data, as by early "
-            "stopping. To avoid that, let it save checkpoints and resume from them"
-        )
 
 
 def _has_restarted(shard: Shard) -> bool:
