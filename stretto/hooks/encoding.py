@@ -28,6 +28,12 @@ def decode(data: bytes | str) -> Any:
     return json.loads(data, object_hook=_from_json)
 
 
+def decode_field(data: str, name: str) -> Any:
+    """Return one field of a message, without the need to import the types of the others."""
+    [fields] = json.loads(data).values()
+    return decode(json.dumps(dict(fields)[name]))
+
+
 def _to_json(x: Any) -> Any:
     if x is None or isinstance(x, (str, int, float)):
         return x

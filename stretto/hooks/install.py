@@ -22,6 +22,8 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from . import frameworks
 from .data import RankData
 from .encoding import decode, encode
+from .files.catch_up import CatchUpFiles, guard_compiled_writers
+from .files.guard import FileGuard, guard_for
 from .script.modules import Modules
 from .script.rank import Rank
 from .script.schedules import Schedules
@@ -68,10 +70,22 @@ def install() -> None:
     hide_hooks()
     _follow_backward(rank)
     _follow_scalers(rank)
+    if settings.undo_log is not None:
+        _guard_files(guard_for(settings.undo_log), rank, data)
     frameworks.install(rank, data, settings, _say)
     if settings.options.last_step is not None:
         for kind in (Optimizer, nn.Module):
             _call_after(kind, lambda _: rank.on_zero_grad(), ["zero_grad"])
+
+
+def _guard_files(guard: FileGuard, rank: Rank, data: RankData) -> None:
+    if guard.log.protects_all:
+        guard_compiled_writers(guard, is_behind=lambda: False)
+        return
+    files = CatchUpFiles(guard, data)
+    guard_compiled_writers(guard, is_behind=lambda: files.is_behind)
+    rank.add_step_callback(files.on_step)
+    _call_after(Optimizer, lambda _: guard.end_setup(), ["__init__"])
 
 
 def _follow_backward(rank: Rank) -> None:

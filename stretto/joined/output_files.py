@@ -11,6 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Final, NamedTuple, TypeAlias
 
+from stretto.hooks.files.undo_log import ARCHIVE
+
 OWN: Final = ".stretto-"
 """Begins the names of what is never listed."""
 REPLACED: Final = f"{OWN}replaced"
@@ -160,6 +162,16 @@ def describe_replaced(folder: Path) -> str:
         with suppress(OSError):
             size += sum(Path(parent, name).lstat().st_size for name in names)
     return f"{folder} takes {megabytes(size)} until you delete it"
+
+
+def describe_archive(folder: Path) -> str:
+    """Return a warning about the files that restarted scripts have replaced in an output folder; empty if none."""
+    if not (names := list_files(folder / ARCHIVE)):
+        return ""
+    return (
+        "a restarted script has replaced files, perhaps without knowing its past, such as its best loss. Compare them "
+        f"with the earlier ones in {folder / ARCHIVE}: {name_some(names)}"
+    )
 
 
 def megabytes(size: float) -> str:

@@ -145,12 +145,14 @@ def receive(
     progress: CopyProgress,
     make_room: Callable[[], object] = lambda: None,
     may_replace: Callable[[bytes], bool] | None = None,
+    declined: Path | None = None,
 ) -> Copy:
     """Add the sender's entries to a folder. What is in their way is moved aside.
 
     Args:
         make_room: is called first, unless the sender has the same folder.
         may_replace: if given, only these entries are put in place, and what was in their way is deleted.
+        declined: if given, this folder gets the other files.
 
     Raises:
         OSError: the copy is not complete. The next attempt keeps the files that have arrived.
@@ -168,7 +170,7 @@ def receive(
         for index, path in paths.items():
             receive_bytes(reader, path, entries[index].size, progress, entries[index].mode)
 
-    return fill(folder, entries, download, may_replace)
+    return fill(folder, entries, download, may_replace, declined)
 
 
 def fill(
@@ -176,6 +178,7 @@ def fill(
     entries: list[FolderEntry],
     download: Callable[[Mapping[int, Path]], None],
     may_replace: Callable[[bytes], bool] | None = None,
+    declined: Path | None = None,
 ) -> Copy:
     """Add entries to a folder, as :func:`receive` does. ``download`` writes those with these indices to these paths."""
     incoming = _own_folder(folder / _INCOMING)
@@ -189,6 +192,10 @@ def fill(
     for entry in sorted(new.values(), key=lambda entry: entry.kind == "link"):  # (some disks cannot have links)
         if may_replace is None or may_replace(entry.path):
             _put_in_place(folder, entry, aside)
+        elif declined is not None and entry.kind == "file":
+            inner = declined.relative_to(folder) / _inner_path(entry)
+            _make_way(folder, inner, aside)
+            _staged(folder, entry).rename(folder / inner)
     date_folders(folder, {entry.path: entry.modified for entry in new.values() if entry.kind == "file"})
     if may_replace is not None:
         shutil.rmtree(aside, ignore_errors=True)

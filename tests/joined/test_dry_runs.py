@@ -65,15 +65,35 @@ def test_the_saves_of_a_loop_neither_replace_nor_delete_a_checkpoint(plan):
 
 
 @pytest.mark.sampled(2)
-@pytest.mark.parametrize(
-    ("how", "first", "code"), [("save", 0, 0), ("pickle", 9, 0), ("file", 9, 0), ("file", 0, 6), ("folder", 1, 6)]
-)
-def test_a_model_from_before_survives_however_the_script_replaces_it(plan, how, first, code):
+@pytest.mark.parametrize(("how", "first"), [("save", 0), ("pickle", 9), ("file", 9), ("file", 0), ("folder", 1)])
+def test_a_model_from_before_survives_however_the_script_replaces_it(plan, how, first):
     Path("out").mkdir()
     Path("out/model.pt").write_text("trained for a week")
-    found = plan("replacing", how, str(first), code=code)
+    assert plan("replacing", how, str(first))["step"]
     assert Path("out/model.pt").read_text() == "trained for a week"
-    assert "would replace or delete out/model.pt" in found["said"] if code else found["step"]
+
+
+CLEARING = """
+import os, shutil
+shutil.rmtree("out")
+open("cleared.log", "w").close()
+print("a new line", file=open("appended.log", "a"))
+os.rename("moved.log", "elsewhere.log")
+open("elsewhere.log", "w").close()
+"""
+
+
+def test_what_a_script_clears_before_it_imports_torch_comes_back(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("out/inner").mkdir(parents=True)
+    names = ("out/inner/model.pt", "cleared.log", "appended.log", "moved.log")
+    for name in names:
+        Path(name).write_text(name)
+    Path("out/best").symlink_to("inner")
+    with pytest.raises(SystemExit):
+        main(["plan", "--", sys.executable, "-c", CLEARING])
+    assert sorted(map(str, files())) == sorted([*names, "elsewhere.log"])
+    assert all(Path(name).read_text() == name for name in names) and Path("out/best").readlink() == Path("inner")
 
 
 def test_a_signal_ends_the_command_without_a_save(plan):

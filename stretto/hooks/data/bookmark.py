@@ -78,6 +78,12 @@ class Bookmark:
         self._order = order
         self._shorten()
 
+    @property
+    def is_repeating(self) -> bool:
+        """Whether the script has yet to reach the place up to which the run has trained this shard."""
+        order = self._order
+        return order is not None and (self._epoch, self._position) < (order.epoch, order.position)
+
     def hand_on(self, shortfall: Shortfall | None) -> None:
         """In the last step of an epoch, give the next pass its backlog. All ranks get the same one."""
         current = self._pass

@@ -274,6 +274,11 @@ class RankData:
         """The steps that the script has not made, because the run had trained their batches."""
         return self._bookmark.left_out_steps
 
+    @property
+    def is_repeating(self) -> bool:
+        """Whether a restarted script is in a part of its shard that the run has trained."""
+        return self._bookmark.is_repeating
+
     def _on_start(self, current: Pass) -> None:
         self._choices.on_start(current)
         self._watch.on_start(current)

@@ -1,7 +1,7 @@
 """Keeps a script from saving, tracking and uploading while ``stretto plan`` times a few steps.
 
-A framework's own writers do nothing. A save by the script ends the dry run, and so does an attempt to replace or
-delete a file from before. The script is no leader, which silences the other trackers of ``Trainer`` and Lightning.
+A framework's own writers do nothing. A save by the script ends the dry run. The script is no leader, which
+silences the other trackers of ``Trainer`` and Lightning. ``hooks/files`` undoes all other changes of earlier files.
 """
 
 from __future__ import annotations
@@ -18,8 +18,6 @@ from typing import Any, Final
 import torch
 from torch.utils.data import get_worker_info
 
-from ..script.earlier_files import EarlierFiles
-from ..shared.errors import UsageError
 from ..shared.import_watch import when_imported
 from .context import AdapterContext
 from .patching import replace, skip
@@ -99,21 +97,18 @@ def _replace_all(path: str, names: str, replacement: Callable[..., Any]) -> None
 
 
 class _ScriptSaves:
-    """The user's files are watched from the first step or save on. Before that, a script may write its settings."""
+    """The calls with which a script saves a model. They end the dry run, or write nothing."""
 
     def __init__(self, context: AdapterContext) -> None:
         self._context = context
         self._unwritten: set[str] = set()
-        self._earlier = EarlierFiles(self._keep_file)
-        context.rank.add_step_callback(self._earlier.watch)
 
     def save(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """The set-up and the workers may fill caches. Many loops save after step 0, where nothing is timed yet."""
         if get_worker_info() is not None:
             return original(*args, **kwargs)
-        self._earlier.watch()
         paths = [x for x in (*args, *kwargs.values()) if isinstance(x, (str, os.PathLike))]
-        if paths and not self._context.controller.global_step and not any(map(self._earlier.find, paths)):
+        if paths and not self._context.controller.global_step:
             return original(*args, **kwargs)
         self._end_if_timed()
         self._context.say_once(
@@ -127,20 +122,11 @@ class _ScriptSaves:
         """PyTorch also pickles into memory with this function. An open file would be left empty."""
         if isinstance(args[1] if len(args) > 1 else kwargs.get("f"), (str, os.PathLike)):
             return self.save(original, *args, **kwargs)
-        self._earlier.watch()
         return original(*args, **kwargs)
 
     def _end_if_timed(self) -> None:
         if self._context.controller.has_synced and threading.current_thread() is threading.main_thread():
             self._context.rank.try_before_save()
-
-    def _keep_file(self, path: str) -> None:
-        if get_worker_info() is None:
-            self._end_if_timed()
-            raise UsageError(
-                f"the script would replace or delete {path}, which a dry run must not do. For stretto plan, give it "
-                "another output folder"
-            )
 
     def rename(self, original: Callable[..., None], /, src: Any, *args: Any, **kwargs: Any) -> None:
         """A careful script saves under a temporary name."""

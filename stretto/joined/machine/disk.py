@@ -123,6 +123,8 @@ class ThisDisk(Disk):
         order = sorted(others, key=lambda machine: seniority(machine, state, self._model.config))
         if self._host.script is not None:
             self._kept.follow(self._host.script, [others[machine] for machine in order])
+            for leader in (s for s in statuses if s.machine == state.leader and s.machine in others):
+                self._result.update(self._host.script, leader, self._model.config)
 
     def keep(self, script: Script, state: RunState) -> None:
         if state.of(script.machine).is_behind or self._host.script is None:

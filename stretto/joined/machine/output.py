@@ -71,13 +71,14 @@ class FileService:
         *,
         request: bytes = b"",
         may_replace: Callable[[bytes], bool] | None = None,
+        declined: Path | None = None,
     ) -> Copy:
         """Copy the folder of the machine whose label ``source`` returns. See :func:`output_folder.receive`.
 
         Raises:
             OSError: several attempts have failed.
         """
-        receive = partial(output_folder.receive, make_room=make_room, may_replace=may_replace)
+        receive = partial(output_folder.receive, make_room=make_room, may_replace=may_replace, declined=declined)
         causes = []
         for attempt in range(_ATTEMPTS):
             time.sleep(attempt / 2)

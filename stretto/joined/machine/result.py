@@ -18,11 +18,13 @@ from msgspec.structs import replace
 
 from stretto.core.logging import logger
 from stretto.errors import DataError, StrettoError
+from stretto.hooks.files.undo_log import list_open_files
 from stretto.joined import output_folder
 from stretto.joined.launch import Launch
 from stretto.joined.machine.host import ThisHost
 from stretto.joined.machine.output import FileService
-from stretto.joined.output_files import OWN, Listing, list_files, name_some
+from stretto.joined.machine.script import RunningScript
+from stretto.joined.output_files import OWN, Listing, describe_archive, list_files, name_some
 from stretto.joined.output_folder import Copy, Stream
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.ports import Group
@@ -75,6 +77,8 @@ class MachineResult:
         self._service = FileService("output", group.label, self._send) if launch.output else None
         self._is_home = launch.is_home or (launch.gpus is not None and group.label == 0)
         self._fetching: threading.Thread | None = None
+        self._updating: threading.Thread | None = None
+        self._updated_at: float | None = None
         self._source = 0
 
     def close(self) -> None:
@@ -127,8 +131,11 @@ class MachineResult:
         """Return whether the command for this share may start. It may need the files of the leader first."""
         if leader is not None:
             self._source = leader.label
+        if self._is_updating:
+            time.sleep(0.01)
+            return False
         if self._fetching is None and leader is not None and self._service is not None:
-            if config.shares_steps or config.share_of(machine) == config.share_of(leader.machine or 0):
+            if _have_like_files(machine, leader, config):
                 logger.info(f"machine {machine} fetches the files of machine {leader.name} before its command starts")
                 self._fetching = threading.Thread(target=self._catch_up, args=(self._service, machine), daemon=True)
                 self._fetching.start()
@@ -159,6 +166,39 @@ class MachineResult:
             logger.info(f"the leader's files have come: {copy.summary}")
             _mention_missing(copy, ())
 
+    def update(self, script: RunningScript, leader: Status, config: RunConfig) -> None:
+        """Once a script without a framework has caught up, fetch what the leader has saved meanwhile."""
+        has_framework = script.history is not None and script.history.folders
+        if self._service is None or has_framework or self._is_updating:
+            return
+        caught_up_at = script.undo_log.caught_up_at
+        if caught_up_at not in (None, self._updated_at) and _have_like_files(script.machine, leader, config):
+            self._updated_at = caught_up_at
+            self._source = leader.label
+            arguments = (self._service, script, caught_up_at)
+            self._updating = threading.Thread(target=self._fetch_missed, args=arguments, daemon=True)
+            self._updating.start()
+
+    @property
+    def _is_updating(self) -> bool:
+        return self._updating is not None and self._updating.is_alive()
+
+    def _fetch_missed(self, service: FileService, script: RunningScript, caught_up_at: float) -> None:
+        folder = Path(script.undo_log.root)
+        open_files = list_open_files()
+
+        def may_replace(name: bytes) -> bool:
+            path = folder / os.fsdecode(name)
+            is_newer = path.is_file() and path.stat().st_mtime >= caught_up_at
+            return not is_newer and path not in open_files
+
+        try:
+            service.fetch(lambda: self._source, folder, may_replace=may_replace, declined=Path(script.undo_log.archive))
+        except (OSError, StrettoError) as e:
+            logger.warning(
+                f"machine {script.machine} lacks what the leader has saved while it caught up ({e}). It trains on"
+            )
+
     # The end
 
     def deliver(self, holders: Sequence[Status], machine: int | None, weights: int, keep: Callable[[], str]) -> bool:
@@ -171,8 +211,12 @@ class MachineResult:
         """
         final = holders[0]
         folder = folder_of(self._launch, machine or 0)
+        if self._updating is not None:
+            self._updating.join()
         holding, endings = self._compare_folders(holders, folder, weights)
         if self._service is None:
+            if final.label == self._group.label:
+                _mention_archive(Path.cwd())
             return False
         source = folder_of(self._launch, final.machine or 0)
         if final.label in endings and not (endings[final.label].has_files or holding.is_saved):
@@ -189,6 +233,8 @@ class MachineResult:
             is_whole = self._is_home and self._bring_home(self._service, sources, folder, holding)
         finally:
             gather(self._group, 0, int)  # (the others send or relay until then)
+        if self._is_home:
+            _mention_archive(folder)
         if not holding.is_saved and (self._launch.is_invited or self._place is None):
             self._say(f"{source} lacks the final model: the script has saved none after its last exchange. {keep()}")
         elif is_whole and self._launch.is_invited:
@@ -268,6 +314,16 @@ class MachineResult:
             save_ticket(self._place.name, Ticket(destination=holding.folder, fetched=files))
             self._record(replace(holding, files=files))
         return not _mention_missing(copy, holding.expected)
+
+
+def _have_like_files(machine: int, leader: Status, config: RunConfig) -> bool:
+    """Return whether the leader's checkpoints count their steps as this machine's do."""
+    return config.shares_steps or config.share_of(machine) == config.share_of(leader.machine or 0)
+
+
+def _mention_archive(folder: Path) -> None:
+    if warning := describe_archive(folder):
+        logger.warning(warning)
 
 
 def _can_supply(ending: _Ending | None, *, is_saved: bool) -> bool:

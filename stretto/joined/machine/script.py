@@ -34,6 +34,7 @@ from stretto.hooks.shared.tiles import Precision
 from stretto.joined.launch import Launch
 from stretto.joined.machine import working_folder
 from stretto.joined.machine.command import Command, find_free_port, names_machine
+from stretto.joined.machine.earlier_files import close_undo_log, open_undo_log
 from stretto.joined.machine.life_cycle import LifeCycle
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.ranks import Ranks
@@ -63,6 +64,7 @@ class RunningScript:
         report: what its ranks have sent, while they wait in an optimizer step.
         history: what its framework remembered at the last sync point.
         buffers: the latest copies, which each start of the command gets back.
+        undo_log: has the originals of the files that this start of the command has replaced.
         released_at: when its ranks last went on after a sync point or an all-reduce, by ``time.monotonic``.
     """
 
@@ -100,7 +102,10 @@ class RunningScript:
         if self._is_dry_run:
             settings = replace(settings, is_dry_run=True, fractions=(1.0,))
         self._memory.reset_steps()
-        self._command = Command(self._launch, replace(settings, kernels=native.loaded_path()))
+        self.undo_log = open_undo_log(
+            self._launch, self.machine, is_restart=self.briefing.has_begun, is_dry_run=self._is_dry_run
+        )
+        self._command = Command(self._launch, replace(settings, kernels=native.loaded_path(), undo_log=self.undo_log))
         self._life.on_start()
         self._search_at = time.monotonic()
         self._holders: dict[Slot, list[int]] = {}
@@ -192,6 +197,7 @@ class RunningScript:
             if code:
                 self._command.kill()
                 self._mention_shared_files()
+            close_undo_log(self.undo_log)
         elif not self._holders and time.monotonic() >= self._search_at:
             self._search_for_escape()
 
@@ -429,6 +435,7 @@ class RunningScript:
         """Leave nothing running."""
         self._command.kill()
         self._ranks.close()
+        close_undo_log(self.undo_log)
 
 
 def _merge(blocks: Iterable[Block]) -> dict[Slot, tuple[int, int] | None]:

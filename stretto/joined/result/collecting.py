@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from stretto.errors import DataError
 from stretto.joined.launcher import launch_of, say
-from stretto.joined.output_files import in_both, list_files, name_some
+from stretto.joined.output_files import describe_archive, in_both, list_files, name_some
 from stretto.joined.output_folder import Copy
 from stretto.joined.result.calls import Hosts
 from stretto.joined.result.places import check_place, folder_of
@@ -53,8 +53,9 @@ def collect(run: Run, command: str | None, destination: Path | None = None) -> b
         if _is_home(ticket) and destination in (None, Path(ticket.destination)):
             say(f"the result of {run.name} is in {ticket.destination}")
             return True
-        has_model = _Collector(Hosts(run, command), destination).collect()
-        if load_ticket(run.name).is_whole or RunFolder(run.name, None).final_weights.exists():
+        collector = _Collector(Hosts(run, command), destination)
+        has_model = collector.collect()
+        if collector.is_complete:
             for name in (run.name, *run.job.resumes):
                 RunFolder(name, None).remove_backup()
         return has_model
@@ -121,9 +122,14 @@ def mention_release(run: Run) -> None:
 
 
 class _Collector:
-    """One attempt to fetch a result."""
+    """One attempt to fetch a result.
+
+    Attributes:
+        is_complete: whether the final model has come, and all files of the script that a backup could have.
+    """
 
     def __init__(self, hosts: Hosts, destination: Path | None) -> None:
+        self.is_complete = False
         self._hosts = hosts
         self._run = hosts.run
         self._destination = destination
@@ -141,7 +147,7 @@ class _Collector:
         if launch_of(self._run).output:
             self._collect_output()
         else:
-            self._fetch_final_weights(is_needed=False)
+            self.is_complete = self._fetch_final_weights(is_needed=False)
             say(f"without --output, the script's files stay on the hosts. {self._describe_weights()}")
             self._place.is_open = False
         return True
@@ -188,6 +194,9 @@ class _Collector:
         has_weights = self._fetch_final_weights(is_needed=not is_exact)
         save_ticket(self._run.name, replace(load_ticket(self._run.name), is_whole=is_exact))
         self._place.is_open &= bool(self._problems) and not (holding.is_saved or has_weights)
+        self.is_complete = not (absent or changed) and (holding.is_saved or has_weights)
+        if warning := describe_archive(destination):
+            say(warning)
         if absent or copy.skipped:
             say(f"the copy lacks {name_some(dict.fromkeys(absent, f'not on {name}') | copy.skipped)}")
         if changed:

@@ -97,6 +97,8 @@ def _run_hidden_module() -> None:
 if __name__ == "sitecustomize":
     if "STRETTO_JOIN" in os.environ:
         _add_package()
+        if sys.version_info >= _OLDEST["Python"]:
+            importlib.import_module(f"{_PACKAGE}.files.guard").guard_from_start(os.environ["STRETTO_JOIN"])
         if "torch" in sys.modules:
             _install_hooks()
         else:

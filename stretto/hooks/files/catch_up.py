@@ -1,0 +1,99 @@
+"""What becomes of the files that a script replaces while it catches up, and afterward.
+
+A script that fast-forwards takes the run's latest weights for those of its first epochs, and may save them as its
+best. So each of its steps puts the originals back. Once it has caught up, its files stand. But it may still lack its
+past, such as its best loss, so the first change of each earlier file leaves the original in the archive.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+import torch
+from torch.utils.data import get_worker_info
+
+from ..data import RankData
+from ..frameworks.patching import replace
+from ..shared.checkpoints import is_checkpoint_name
+from ..shared.import_watch import when_imported
+from .guard import FileGuard
+from .undo_log import list_open_files
+
+_TICK_SECONDS: Final = 0.02
+"""The times of files come from a coarse clock."""
+
+
+class CatchUpFiles:
+    """Tells the guard of a rank whether its script is behind the run."""
+
+    def __init__(self, guard: FileGuard, data: RankData) -> None:
+        self._guard = guard
+        self._log = guard.log
+        self._data = data
+        self._has_caught_up = not self._log.is_needed_at_once
+        self._has_originals = self._log.is_needed_at_once
+        guard.before_change = self._follow
+        guard.keep = self._keep
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the script is at a place in its training that the run has passed."""
+        return get_worker_info() is None and (not self._data.controller.may_save or self._data.is_repeating)
+
+    def on_step(self) -> None:
+        """Call it in each optimizer step, where a script has finished its saves."""
+        self._follow()
+        if self._data.controller.is_fast_forwarding:
+            self._guard.install()  # A script that has trained so far is behind after this step.
+        if self._has_originals and self.is_behind:
+            self._has_originals = False
+            with self._guard.paused():
+                self._log.undo(but=list_open_files())
+
+    def _follow(self) -> None:
+        has_caught_up = not self.is_behind
+        if has_caught_up == self._has_caught_up or not self._data.controller.has_synced or get_worker_info():
+            return
+        self._has_caught_up = has_caught_up
+        self._guard.since = time.time()
+        time.sleep(_TICK_SECONDS)
+        with self._guard.paused():
+            self._log.archive_all()
+            self._log.mark_caught_up(has_caught_up)
+
+    def _keep(self, path: Path) -> None:
+        if not self._has_caught_up:
+            self._has_originals = True
+            self._log.add(path)
+        elif not (self._data.controller.is_run_by_trainer and any(map(is_checkpoint_name, path.parts))):
+            self._log.add_to_archive(path)  # (a framework has the leader's history of its own checkpoints)
+
+
+def guard_compiled_writers(guard: FileGuard, is_behind: Callable[[], bool]) -> None:
+    """Cover the usual writers of models, which raise no audit event."""
+
+    def save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        target = args[1] if len(args) > 1 else kwargs.get("f", kwargs.get("filename"))
+        if isinstance(target, (str, os.PathLike)) and is_behind() and _has_content(target):
+            return None  # The next step would undo it. On a shared disk, it may be the leader's newest file.
+        guard.before_write(target)
+        return original(*args, **kwargs)
+
+    def open_hdf5(original: Callable[..., None], file: Any, /, name: Any, *args: Any, **kwargs: Any) -> None:
+        if (args[0] if args else kwargs.get("mode")) == "w":
+            guard.before_write(name)
+        original(file, name, *args, **kwargs)
+
+    replace(torch.serialization, "save", save)
+    torch.save = torch.serialization.save  # (pickle finds a function only if both names agree)
+    replace(torch.jit.RecursiveScriptModule, "save", save)
+    when_imported("safetensors.torch", lambda module: replace(module, "save_file", save))
+    when_imported("h5py", lambda module: replace(module.File, "__init__", open_hdf5))
+
+
+def _has_content(path: str | os.PathLike[str]) -> bool:
+    return os.path.isfile(path) and os.path.getsize(path) > 0

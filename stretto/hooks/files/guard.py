@@ -1,0 +1,135 @@
+"""Saves the original of a file before this process overwrites, moves or deletes it.
+
+Python's audit events come before the act, whichever library performs it. They miss what compiled code and other
+programs write, so ``catch_up`` adds the writers of PyTorch, safetensors and h5py.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import cache
+from pathlib import Path
+from typing import Any, Final
+
+from ..encoding import decode_field
+from ..shared.errors import UsageError
+from .undo_log import UndoLog, detach, walk_files
+
+_EVENTS: Final = frozenset({"open", "os.truncate", "os.remove", "os.rename"})
+_CACHES: Final = (".cache", "__pycache__", ".triton", "torchinductor_", ".stretto-")
+_SYSTEM: Final = ("/dev/", "/proc/", "/sys/")
+
+
+class FileGuard:
+    """The audit hook of one process.
+
+    Attributes:
+        since: files from before this time are protected.
+        before_change: is called first, and may change the other attributes.
+        keep: saves the original of a protected file.
+    """
+
+    def __init__(self, log: UndoLog) -> None:
+        self.log = log
+        self.since = log.started
+        self._is_set_up = False
+        self.before_change: Callable[[], None] = lambda: None
+        self.keep: Callable[[Path], None] = log.add
+        self._is_installed = False
+        self._paused_threads: set[int] = set()
+
+    def install(self) -> None:
+        """Begin to watch. An audit hook slows Python a little, and cannot be removed, so call it only when needed."""
+        if not self._is_installed:
+            self._is_installed = True
+            sys.addaudithook(self._on_event)
+
+    def end_setup(self) -> None:
+        """Call it when the script has an optimizer. Until then, it may prepare its data anew."""
+        self._is_set_up = True
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Inside, this thread's changes are Stretto's own."""
+        thread = {threading.get_ident()} - self._paused_threads
+        self._paused_threads |= thread
+        try:
+            yield
+        finally:
+            self._paused_threads -= thread
+
+    def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event not in _EVENTS or threading.get_ident() in self._paused_threads:
+            return
+        match event, arguments:
+            case "open", (name, _, flags) if flags & os.O_TRUNC:
+                self.before_write(name)
+            case "open", (name, _, flags) if flags & os.O_APPEND and self.log.protects_all:
+                self.before_write(name, keeps_content=True)
+            case "os.truncate", (name, _):
+                self.before_write(name, keeps_content=True)
+            case "os.remove", (name, folder):
+                self._before_removal(name, folder)
+            case "os.rename", (source, target, source_folder, target_folder):
+                self._before_removal(source, source_folder)
+                self._before_removal(target, target_folder)
+
+    def before_write(self, name: object, *, keeps_content: bool = False) -> None:
+        """Call it before a file is changed in place. Anything but a path is ignored."""
+        if not self._is_installed or not isinstance(name, (str, bytes, os.PathLike)):
+            return
+        path = Path(os.path.realpath(os.fsdecode(name)))
+        with self._changing(path):
+            if os.path.isfile(path) and os.access(path, os.W_OK) and self._is_protected(path):
+                self.keep(path)
+                detach(path, keeps_content=keeps_content)
+
+    def _before_removal(self, name: Any, folder_descriptor: int) -> None:
+        named = Path(f"/proc/self/fd/{folder_descriptor}" if folder_descriptor >= 0 else "", os.fsdecode(name))
+        for path in walk_files(Path(os.path.realpath(named.parent), named.name)):
+            with self._changing(path):
+                if self._is_protected(path):
+                    self.keep(path)
+
+    @contextmanager
+    def _changing(self, path: Path) -> Iterator[None]:
+        try:
+            with self.paused(), suppress(FileNotFoundError):  # (another rank was quicker)
+                self.before_change()
+                yield
+        except OSError as e:
+            raise UsageError(
+                f"the script is about to replace or delete {path}, and Stretto cannot keep the original ({e}). Make "
+                "room on that disk, or move the file away"
+            ) from e
+
+    def _is_protected(self, path: Path) -> bool:
+        """Empty files, such as locks, and caches are not. A fetched file is dated by another machine's clock."""
+        is_inside = path.is_relative_to(self.log.root)
+        if not (self._is_set_up or self.log.protects_all or (is_inside and self.log.protects_setup)):
+            return False
+        if not is_inside and str(path).startswith(_SYSTEM):
+            return False
+        if any(part.startswith(_CACHES) for part in os.path.relpath(path, self.log.root).split(os.sep)):
+            return False
+        found = path.lstat()
+        return found.st_size > 0 and min(found.st_mtime, found.st_ctime) < self.since
+
+
+@cache
+def guard_for(log: UndoLog) -> FileGuard:
+    """Return the only guard of this process."""
+    guard = FileGuard(log)
+    if log.is_needed_at_once:
+        guard.install()
+    return guard
+
+
+def guard_from_start(settings: str) -> None:
+    """Call it before the script's first line, with the encoded settings."""
+    if (log := decode_field(settings, "undo_log")) is not None:
+        guard_for(log)

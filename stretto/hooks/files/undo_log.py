@@ -1,0 +1,153 @@
+"""The originals of the files that a command has replaced or deleted."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Container, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from glob import iglob
+from pathlib import Path
+from typing import Final
+
+from ..encoding import Message
+
+ARCHIVE: Final = ".before-restart"
+"""The folder in which the user finds the originals that were not put back. Hidden, so a script's glob() skips it."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class UndoLog(Message):
+    """A folder that has each original under its absolute path. The command and its machine process share it.
+
+    Attributes:
+        root: the folder of ``--output``, or else the working folder.
+        archive: where in ``root`` the originals go that are not put back.
+        protects_setup: whether the files in ``root`` are results, which the script's set-up must not replace either.
+        protects_all: whether that holds for all files, and for appending too.
+        is_needed_at_once: false for a script that trains from the beginning, until it falls behind.
+        started: when the command started.
+    """
+
+    folder: str
+    root: str
+    archive: str
+    protects_setup: bool = False
+    protects_all: bool = False
+    is_needed_at_once: bool = False
+    started: float = 0.0
+
+    @property
+    def _originals(self) -> Path:
+        return Path(self.folder, "originals")
+
+    def add(self, path: Path) -> None:
+        """Hold this version of a file, unless an earlier one is held."""
+        Path(self.folder).mkdir(mode=0o700, exist_ok=True)
+        _link_or_copy(path, self._originals / path.relative_to("/"))
+
+    def add_to_archive(self, path: Path) -> None:
+        _link_or_copy(path, self._place_in_archive(path))
+
+    def undo(self, but: Container[Path] = ()) -> None:
+        """Put the originals back."""
+        for original, path in self._list():
+            if path not in but:
+                _move(original, path)
+
+    def archive_all(self) -> list[Path]:
+        """Let the changes stand, and return the new places of the originals."""
+        places = {original: self._place_in_archive(path) for original, path in self._list()}
+        for original, place in places.items():
+            _move(original, place)
+        return list(places.values())
+
+    def _list(self) -> list[tuple[Path, Path]]:
+        return [(one, "/" / one.relative_to(self._originals)) for one in walk_files(self._originals)]
+
+    def _place_in_archive(self, path: Path) -> Path:
+        return self.archive / path.relative_to(self.root if path.is_relative_to(self.root) else "/")
+
+    @property
+    def caught_up_at(self) -> float | None:
+        """When the script has caught up with the run; None if it has not."""
+        with suppress(OSError):
+            return Path(self.folder, "caught-up").stat().st_mtime
+        return None
+
+    def mark_caught_up(self, has_caught_up: bool) -> None:
+        mark = Path(self.folder, "caught-up")
+        if has_caught_up:
+            mark.parent.mkdir(mode=0o700, exist_ok=True)
+            mark.touch()
+        else:
+            mark.unlink(missing_ok=True)
+
+    def remove(self) -> None:
+        """Call it after :meth:`undo` or :meth:`archive_all`."""
+        shutil.rmtree(self.folder, ignore_errors=True)
+
+
+def walk_files(path: Path) -> Iterator[Path]:
+    """Yield the regular files and the links at or below a path. No link is followed."""
+    if os.path.islink(path) or os.path.isfile(path):
+        yield path
+        return
+    with suppress(OSError):
+        for child in list(path.iterdir()):
+            yield from walk_files(child)
+
+
+def list_open_files() -> set[Path]:
+    """Return the files that any process has open for writing. To replace one would lose what it writes next."""
+    found = set()
+    for descriptor in iglob("/proc/[0-9]*/fd/*"):
+        with suppress(OSError):
+            if os.lstat(descriptor).st_mode & 0o200:
+                found.add(Path(os.readlink(descriptor)))
+    return found
+
+
+def _link_or_copy(source: Path, target: Path) -> None:
+    if os.path.lexists(target):
+        return
+    target.parent.mkdir(parents=True, exist_ok=True)
+    try:
+        os.link(source, target, follow_symlinks=False)
+    except FileExistsError:
+        return  # Another rank was quicker.
+    except OSError:
+        _copy(source, target)
+
+
+def _move(source: Path, target: Path) -> None:
+    target.parent.mkdir(parents=True, exist_ok=True)
+    with suppress(FileNotFoundError):  # (another rank was quicker)
+        try:
+            source.replace(target)
+        except OSError:
+            _copy(source, target)
+        source.unlink()  # (renaming does nothing to two links of one file)
+
+
+def _copy(source: Path, target: Path) -> None:
+    """Let the target appear whole or not at all."""
+    partial = target.with_name(f".stretto-partial-{os.getpid()}")
+    try:
+        shutil.copy2(source, partial, follow_symlinks=False)
+        partial.replace(target)
+    finally:
+        partial.unlink(missing_ok=True)
+
+
+def detach(path: Path, *, keeps_content: bool) -> None:
+    """Give a path a file of its own, so that writing to it does not reach the original through a hard link."""
+    found = path.stat()
+    if found.st_nlink == 1:
+        return
+    if keeps_content:
+        _copy(path, path)
+    else:
+        path.unlink()
+        path.touch(found.st_mode & 0o777)

@@ -1,0 +1,71 @@
+"""The machine process's part in protecting earlier files from its command. See :mod:`stretto.hooks.files`."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+import time
+import zlib
+from collections.abc import Iterable
+from pathlib import Path
+
+from stretto.core.logging import logger
+from stretto.errors import DataError
+from stretto.hooks.files.undo_log import ARCHIVE, UndoLog
+from stretto.joined.launch import Launch
+from stretto.joined.output_files import OWN
+from stretto.joined.result.places import folder_of
+
+
+def open_undo_log(launch: Launch, machine: int, *, is_restart: bool, is_dry_run: bool) -> UndoLog:
+    """Return the log for the next start of the command.
+
+    Raises:
+        DataError: the originals in a log that a power cut has left cannot be moved.
+    """
+    root = folder_of(launch, machine).resolve() if launch.output else Path.cwd()
+    # Outside the output folder, which the script may delete, but on its disk, where a hard link saves the copy.
+    parent = _find_writable([root.parent, Path.cwd()] if launch.output else [root])
+    name = zlib.crc32(ascii((launch.command, root, machine, is_dry_run)).encode())
+    log = UndoLog(
+        folder=str(parent / f"{OWN}undo-{name:08x}"),
+        root=str(root),
+        archive=str(root / ARCHIVE / time.strftime("%Y%m%d-%H%M%S")),
+        protects_setup=bool(launch.output),
+        protects_all=is_dry_run,
+        is_needed_at_once=is_restart or is_dry_run,
+        started=time.time(),
+    )
+    try:
+        if log.archive_all():
+            logger.warning(
+                f"an interrupted start of this command has replaced files. The originals are in {log.archive}"
+            )
+    except OSError as e:
+        raise DataError(_describe_failure(log, e)) from e
+    log.remove()
+    return log
+
+
+def close_undo_log(log: UndoLog) -> None:
+    """Call it when the command has ended. Its changes stand only if its script had caught up."""
+    try:
+        if log.caught_up_at is None:
+            log.undo()
+        else:
+            log.archive_all()
+    except OSError as e:
+        logger.error(_describe_failure(log, e))
+    else:
+        log.remove()
+
+
+def _find_writable(folders: Iterable[Path]) -> Path:
+    return next((folder for folder in folders if os.access(folder, os.W_OK)), Path(tempfile.gettempdir()))
+
+
+def _describe_failure(log: UndoLog, error: OSError) -> str:
+    return (
+        f"the command has replaced files whose originals cannot be moved ({error}). Take what you need from "
+        f"{log.folder}, and delete that folder"
+    )

@@ -1,0 +1,152 @@
+"""A plain loop that starts again loses no file of the run. This file is also the script."""
+
+import ast
+import os
+import pickle
+import shutil
+import sys
+import time
+from pathlib import Path
+
+import pytest
+import torch
+from test_joined_runs import join as join
+
+from stretto.hooks.files.undo_log import ARCHIVE
+from stretto.hooks.install import install
+from stretto.joined.launch import Launch
+from stretto.joined.machine.earlier_files import open_undo_log
+from stretto.launch.hosts.run_folder import RUN_VARIABLE, RunFolder
+
+pytestmark = [pytest.mark.network, pytest.mark.slow]
+DIVISIONS = pytest.mark.parametrize("division", ["--strategy=allreduce", "--divide=epochs"])
+
+
+def make_training():
+    """Return a function that trains an epoch, and returns a loss that rises with the run's steps."""
+    weight = torch.nn.Parameter(torch.zeros(32))
+    optimizer = torch.optim.SGD([weight], 1.0)
+    loader = torch.utils.data.DataLoader(range(32), 4, shuffle=True)
+
+    def train_epoch():
+        for batch in loader:
+            (-weight[batch]).mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        return weight.sum().item()
+
+    return train_epoch
+
+
+def overfit(machine, patience=99, improves_in=None):
+    """The first epoch is the best. All scripts fail once, after the sixth."""
+    out = Path(f"out-{machine}")
+    shutil.rmtree(out / "samples", ignore_errors=True)
+    (out / "samples").mkdir(parents=True)
+    log = (out / "log").open("w", buffering=1)
+    train_epoch = make_training()
+    for epoch in range(1, 9):
+        if epoch == 7 and not Path("again").exists():
+            sys.exit(1)
+        loss = train_epoch()
+        print(epoch, file=log)
+        (out / "samples" / str(epoch)).write_text(str(loss))
+        torch.save(epoch, out / "last.pt")
+        if epoch in (1, improves_in):
+            torch.save(loss, out / "best.pt")
+            (out / "best.pkl").write_bytes(pickle.dumps(loss))
+            torch.save(loss, out / "new")
+            os.replace(out / "new", out / "best.renamed")
+        if epoch > patience and Path("again").exists():
+            break
+
+
+def fail_in_turn(machine):
+    """Machine 0 saves its best model while machine 1 catches up, and fails once that machine has the file."""
+    out = Path(f"out-{machine}")
+    out.mkdir(exist_ok=True)
+    is_restarted = Path(f"failed-{machine}").exists()
+    if is_restarted:
+        Path("restarted").touch()
+        while machine == 0 or not Path("out-0/best.pt").exists():
+            time.sleep(0.05)
+    train_epoch = make_training()
+    for epoch in range(600):
+        train_epoch()
+        if machine == 0 and Path("restarted").exists() and not (out / "best.pt").exists():
+            torch.save("the best", out / "best.pt")
+        if not is_restarted and (epoch == 1 if machine else Path("out-1/best.pt").exists()):
+            Path(f"failed-{machine}").touch()
+            sys.exit(1)
+        if Path("failed-0").exists():
+            train_epoch()
+            return
+        time.sleep(0.1 * (machine == 0))
+
+
+def read_best():
+    return {path: path.read_bytes() for path in (*Path().glob("out-0/best.*"), Path("out-0/samples/2"))}
+
+
+@pytest.fixture
+def resume(join, monkeypatch, tmp_path):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setenv(RUN_VARIABLE, "run")
+    for machine in 0, 1:
+        RunFolder("run", machine).create()
+
+    def run(division, **arguments):
+        words = ("overfit", division, "--output=out-{machine}", "--restarts=0")
+        assert join(*words, file=__file__, **arguments).code == 1
+        before = read_best()
+        Path("again").touch()
+        ended = join(*words, file=__file__, **arguments)
+        assert len(before) == 4 and not list(Path().glob(".stretto-undo*"))
+        return before, ended
+
+    return run
+
+
+@DIVISIONS
+def test_what_a_script_writes_before_it_has_caught_up_replaces_no_file(resume, division):
+    before, ended = resume(division)
+    assert ended.code == 0 and read_best() == before
+    assert torch.load("out-0/last.pt") == 8
+    assert Path("out-0/log").read_text().split()[-1] == "8", "a file that the script holds open stays its own"
+
+
+def test_a_file_that_it_replaces_afterward_is_kept_and_named(resume):
+    before, ended = resume("--strategy=allreduce", improves_in=7)
+    [archive] = Path("out-0", ARCHIVE).iterdir()
+    for path in Path().glob("out-0/best.*"):
+        assert (archive / path.name).read_bytes() == before[path] != path.read_bytes()
+    assert ended.code == 0 and f"{archive.name}/best.pt" in ended.said
+
+
+@DIVISIONS
+def test_a_training_that_stops_before_it_has_caught_up_has_failed(resume, division):
+    before, ended = resume(division, patience=2)
+    assert ended.code == 6 and "before it caught up with the run" in ended.said
+    assert read_best() == before and torch.load("out-0/last.pt") == 6
+    assert RunFolder("run", 0).has_saved_state
+
+
+def test_a_script_gets_what_the_leader_has_saved_while_it_caught_up(join):
+    ended = join("fail_in_turn", "--strategy=allreduce", "--output=out-{machine}", file=__file__)
+    assert ended.code == 0 and torch.load("out-1/best.pt") == "the best"
+
+
+def test_originals_that_a_power_cut_has_left_come_into_the_output_folder(tmp_path):
+    launch = Launch(command=("train",), output=str(tmp_path / "out"))
+    (best := tmp_path / "out" / "best.pt").parent.mkdir()
+    best.write_text("the best")
+    open_undo_log(launch, 0, is_restart=True, is_dry_run=False).add(best)
+    best.unlink()
+    log = open_undo_log(launch, 0, is_restart=True, is_dry_run=False)
+    assert Path(log.archive, "best.pt").read_text() == "the best"
+
+
+if __name__ == "__main__":
+    install()
+    pairs = (word.split("=") for word in sys.argv[3:])
+    globals()[sys.argv[1]](int(sys.argv[2]), **{name: ast.literal_eval(value) for name, value in pairs})
