@@ -20,7 +20,8 @@ HOUR = 3600
 class Laptop:
     """Drives the real keeper as a launcher does. It is also its store, of files that have only a size."""
 
-    def __init__(self, *, mbits=20, limit=BACKUP_LIMIT, outage=(0, 0)):
+    def __init__(self, *, mbits=20, limit=BACKUP_LIMIT, outage=(0, 0), step=5):
+        self.step = step
         self.rate = 0.95 * mbits * 1e6 / 8  # (the rest is for headers)
         self.outage = outage
         self.now = 0.0
@@ -52,14 +53,14 @@ class Laptop:
             self.keeper.check_age()
 
     def take(self):
-        """The leader takes a minute to end its step and save, and 15 seconds for the checksums."""
-        self.sleep(60)
+        """The leader saves after a step, watches its files for two more, and computes their checksums."""
+        self.sleep(self.step + 20)
         state = FolderEntry(b"state", STATE, int(self.now * 1e9), digest=f"state {self.now}")
         fits = self.keeper.pacing.budget >= 2 * STATE
         output = [FolderEntry(b"checkpoint", STATE, digest=f"checkpoint {self.now}")] * fits
         sizes = [PIECE] * (STATE // PIECE) + [STATE % PIECE]
         pieces = {x.digest: [(f"{x.digest} {n}", size) for n, size in enumerate(sizes)] for x in (state, *output)}
-        self.sleep(15)
+        self.sleep(2 * self.step + 15)
         run = {
             "run": "",
             "global_step": 0,
@@ -100,9 +101,9 @@ class Laptop:
         return [line for line in self.said if line.startswith("the work of the last")]
 
 
-@pytest.mark.parametrize("mbits", [20, 100, 1000])
-def test_at_most_half_an_hour_is_at_risk_for_a_day_within_the_default_limit(mbits):
-    laptop = Laptop(mbits=mbits).run(24 * HOUR)
+@pytest.mark.parametrize(("mbits", "step"), [(20, 5), (20, 120), (1000, 5)])
+def test_at_most_half_an_hour_is_at_risk_for_a_day_within_the_default_limit(mbits, step):
+    laptop = Laptop(mbits=mbits, step=step).run(24 * HOUR)
     print(f"{laptop.minutes_at_risk:.1f} minutes at risk, {laptop.find().traffic / 24e9:.1f} GB an hour")
     assert laptop.minutes_at_risk <= 30 and not laptop.warnings
     assert all(backup.traffic <= BACKUP_LIMIT * 1e9 * (at / HOUR + 1) for at, backup in laptop.arrivals)

@@ -111,8 +111,8 @@ class BackupKeeper:
     def _can_afford(self, backup: Backup, size: int, *, is_last: bool) -> bool:
         wait = self.pacing.time_to_afford(backup, is_last=is_last)
         limit = f"--backup-limit allows {self._limit:g} GB an hour"
-        self._obstacle = f"the next backup takes {megabytes(size)}, and {limit}"
         if wait > 0:
+            self._obstacle = f"the next backup takes {megabytes(size)}, and {limit}"
             self.pacing.pause(wait)
             if is_last or backup.number == 1 or wait > MAX_AGE:
                 fate = "is left out" if is_last else f"waits for {minutes(wait)}"
@@ -138,9 +138,15 @@ class BackupKeeper:
         self.pacing.on_copy(
             size, self._now() - begun, size=max(self._sent, backup.state.size), age=self._now() - self._safe_at
         )
-        self._obstacle = ""
+        self._wait_for_limit(backup, min(self._sent, backup.state.size))
         self._sent = 0
         self._failures = 0
+
+    def _wait_for_limit(self, backup: Backup, next_size: int) -> None:
+        """The leader should not save for a backup that would have to wait."""
+        wait = self.pacing.time_to_afford(backup, is_last=False) + self.pacing.time_to_earn(next_size)
+        self.pacing.pause(wait)
+        self._obstacle = f"--backup-limit allows {self._limit:g} GB an hour" if wait > 0 else ""
 
     def _tell(self, backup: Backup, *, is_last: bool) -> None:
         if not is_last and self._now() - self._told_at >= _QUIET_SECONDS:

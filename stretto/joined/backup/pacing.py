@@ -14,7 +14,7 @@ from stretto.joined.backup.store import Backup
 MAX_AGE: Final = 1800.0
 """The seconds of work that may be at risk without a warning."""
 _TARGET_AGE: Final = 1440.0
-"""The rest is for the leader's save, and for a link that gets slower."""
+"""The rest is for an interruption, or for a link that gets slower."""
 _HOUR: Final = 3600.0
 _MIN_SECONDS: Final = 10.0
 _MAX_RETRY_SECONDS: Final = 60.0
@@ -64,7 +64,8 @@ class Pacing:
             rate = sent / seconds
             self._link_rate = rate if seconds >= _MIN_SECONDS else max(rate, self._link_rate)  # (delays hide the rate)
         wanted = max(_AT_RISK * (self._now() - self._begun), seconds * (1 / _BUSY - 1))
-        self.pause(min(wanted, _TARGET_AGE - age - self.time_to_copy(size)))
+        preparing = max(0.0, self._now() - seconds - self._due_at)  # (the leader takes a few steps for that)
+        self.pause(min(wanted, _TARGET_AGE - age - preparing - self.time_to_copy(size)))
 
     def time_to_copy(self, size: int) -> float:
         return size / self._link_rate

@@ -150,7 +150,7 @@ class BackupSource:
         """A save of a large model delays the training, so the regular ones are rare."""
         saved = self._place.saved_state.stat().st_mtime
         note = StepNote(self._place)
-        if (note.read() or 0.0) - saved < _RECENT_SECONDS:
+        if (note.read() or 0.0) <= saved or time.time() - saved < _RECENT_SECONDS:
             return
         deadline = time.monotonic() + _SAVE_SECONDS
         with suppress(OSError):  # (on a full disk, the old state is all there is)

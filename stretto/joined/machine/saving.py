@@ -32,7 +32,7 @@ _AT_RISK: Final = 0.01
 _BUSY: Final = 0.02
 """The part of the time that regular saves may take."""
 _MAX_BUSY: Final = 0.1
-"""The same, if the interval would otherwise exceed its limit."""
+"""The same, if the interval would otherwise exceed its limit, or if backups ask for saves."""
 # The run counts as blocked when it has made no round for the longer of these.
 _BLOCKED_SECONDS: Final = 5.0
 _BLOCKED_ROUNDS: Final = 3
@@ -80,6 +80,8 @@ class Saver:
         self._state = self._saved = RunState()
         self._begun = self._changed_at = self._due_at = time.monotonic()
         self._blocked_at = math.inf
+        self._allowed_at = self._begun
+        """From then on a backup gets a new state. One that fails asks again every minute."""
         self._has_failed = False
         self._thread = threading.Thread(target=self._save_when_due, name="stretto save", daemon=True)
         self._thread.start()
@@ -118,7 +120,7 @@ class Saver:
     def _save_when_due(self) -> None:
         while not self._closed.wait(_POLL_SECONDS):
             if os.path.exists(self._request):
-                self._due_at = time.monotonic()
+                self._due_at = self._allowed_at
             if time.monotonic() >= min(self._due_at, self._blocked_at):
                 self._save()
 
@@ -140,6 +142,7 @@ class Saver:
                 self._write(saved, partial(_check_unchanged, saved, checksum(b"", saved.tensors)))
             now = time.monotonic()
             self._due_at = now + pause_after_save(now - begun, now - self._begun)
+            self._allowed_at = now + (now - begun) / _MAX_BUSY
             with suppress(OSError):
                 self._request.unlink()
 
