@@ -115,17 +115,51 @@ class Interrupt(Message):
     """Leave the all-reduce, and begin the training again."""
 
 
-@dataclass(frozen=True, kw_only=True)
-class TrainingHistory(Message):
-    """What a framework remembers at the sync point of a step. A script that catches up gets the leader's.
+@dataclass(frozen=True)
+class CallbackFile(Message):
+    """A file that a callback has saved on this ``machine``.
 
     Attributes:
-        state: the best checkpoint, the patience of early stopping and the like, as JSON.
+        root: the index of the folder to which ``name`` is relative. None if it lies elsewhere, and cannot be copied.
+        modified: in nanoseconds, by that machine's clock.
+    """
+
+    root: int | None
+    name: str
+    digest: str
+    machine: int
+    modified: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class OwnHistory(Message):
+    """What a script remembers outside its framework.
+
+    Attributes:
+        is_in_step: whether the sync point was in the optimizer step, and so before the step of any scheduler.
+        callbacks, schedules: the attributes of its callbacks, and of its schedulers and parameter groups, as JSON.
+        roots: the folders from which its callbacks' files are copied. An empty text stands for none.
+    """
+
+    is_in_step: bool
+    callbacks: str
+    schedules: str
+    roots: tuple[str, ...] = ()
+    files: tuple[CallbackFile, ...] = ()
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainingHistory(Message):
+    """What a script remembers at the sync point of a step. One that catches up gets the leader's.
+
+    Attributes:
+        state: its framework's best checkpoint, patience of early stopping and the like, as JSON. Empty in other loops.
         logs: its entries as JSON, from the index ``first_log`` on.
         folders: in which it saves checkpoints.
         checkpoints, removed: those that are there, and those that it has deleted; each with the index of its folder.
             The best ones count as being there, also if they have yet to come from another machine.
         needed: if it keeps all checkpoints, the names of those that it needs beside the newest one.
+        own: None with divided epochs.
     """
 
     training: int
@@ -137,3 +171,4 @@ class TrainingHistory(Message):
     checkpoints: frozenset[tuple[int, str]] = frozenset()
     removed: frozenset[tuple[int, str]] = frozenset()
     needed: frozenset[str] | None = None
+    own: OwnHistory | None = None

@@ -209,6 +209,22 @@ class SavedStateTensor(Struct):
     nbytes: int
 
 
+class SavedCallbackFile(Struct):
+    root: int | None
+    name: str
+    digest: str
+    machine: int
+    modified: int
+
+
+class SavedOwnHistory(Struct):
+    is_in_step: bool
+    callbacks: str
+    schedules: str
+    roots: tuple[str, ...] = ()
+    files: tuple[SavedCallbackFile, ...] = ()
+
+
 class SavedHistory(Struct):
     training: int
     global_step: int
@@ -218,6 +234,7 @@ class SavedHistory(Struct):
     checkpoints: frozenset[tuple[int, str]] = frozenset()
     removed: frozenset[tuple[int, str]] = frozenset()
     needed: frozenset[str] | None = None
+    own: SavedOwnHistory | None = None
 
 
 class SavedHeader(Struct):

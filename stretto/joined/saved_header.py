@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Struct
 
 from stretto.hooks.data_messages import Reading
-from stretto.hooks.leader_messages import Decision, TrainingHistory
+from stretto.hooks.leader_messages import CallbackFile, Decision, OwnHistory, TrainingHistory
 from stretto.hooks.messages import Buffer, StateTensor
 from stretto.hooks.shared.assignments import Assignment
 from stretto.hooks.shared.reasons import Cause, because
@@ -42,7 +42,7 @@ class Header(Struct, frozen=True, kw_only=True):
         names: of the parameters, by their places in the optimizers.
         buffers: the small buffers of that machine's script, by name.
         optimizer: describes the last tensors, which have the bytes of the scripts' optimizer state.
-        history: what their framework remembers.
+        history: what the scripts and their framework remember.
     """
 
     config: RunConfig
@@ -81,6 +81,8 @@ _SAVED_TYPES: Final[dict[type, type]] = {
     Buffer: saved.SavedBuffer,
     StateTensor: saved.SavedStateTensor,
     TrainingHistory: saved.SavedHistory,
+    OwnHistory: saved.SavedOwnHistory,
+    CallbackFile: saved.SavedCallbackFile,
     RunState: saved.SavedState,
     Cadence: saved.SavedCadence,
     ReplicaProgress: saved.SavedReplica,

@@ -3,6 +3,7 @@
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import MagicMock
 
 import pytest
 import torch
@@ -39,7 +40,7 @@ def test_a_history_counts_on_the_best_checkpoint_before_that_has_arrived():
         state=SimpleNamespace(log_history=[], best_model_checkpoint="out/checkpoint-4"),
         callback_handler=SimpleNamespace(callbacks=[]),
     )
-    history = RankHistory(SimpleNamespace(global_step=9, steps_since_sync=1), SimpleNamespace(training=1))
+    history = RankHistory(SimpleNamespace(global_step=9, steps_since_sync=1), SimpleNamespace(training=1), MagicMock())
     with history.following(TrainerState(trainer, None)):
         assert history.describe().checkpoints == {(0, "checkpoint-4"), (0, "checkpoint-8")}
 

@@ -127,6 +127,7 @@ class _Fitting:
             self._control.follow(_package_of(calls)),
             self._context.rank.history.following(self._state),
         ):
+            self._context.rank.own_state.watch_early(self._state.restored_callbacks)
             yield
 
     def _make_loader(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -232,7 +233,8 @@ class _Fitting:
     def _call_hook(self, original: Callable[..., Any], trainer: Any, name: str, /, *args: Any, **kwargs: Any) -> Any:
         if trainer is not self._trainer:
             return original(trainer, name, *args, **kwargs)
-        result = self._call_own_hook(original, name, *args, **kwargs)
+        with self._context.rank.own_state.running_callback():
+            result = self._call_own_hook(original, name, *args, **kwargs)
         self._control.after_hook(name)
         return result
 

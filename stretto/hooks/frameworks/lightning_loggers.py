@@ -10,7 +10,7 @@ from typing import Any, Final
 from ..script.leader import Leader
 from .patching import assigned, replace
 
-_FILE_LOGGERS: Final = {"CSVLogger", "TensorBoardLogger"}
+FILE_LOGGERS: Final = {"CSVLogger", "TensorBoardLogger"}
 """These write beside the checkpoints. Each machine needs those files, since its folder may become the result."""
 _WRITERS: Final = ("log_metrics", "log_graph", "save", "finalize", "after_save_checkpoint")
 
@@ -28,7 +28,7 @@ class Loggers:
     def patch(self, kinds: Iterable[type[Any]]) -> None:
         for kind in set(kinds) - self._patched:
             self._patched.add(kind)
-            if any(base.__name__ in _FILE_LOGGERS for base in kind.__mro__):
+            if any(base.__name__ in FILE_LOGGERS for base in kind.__mro__):
                 continue
             for name in filter(partial(hasattr, kind), _WRITERS):
                 replace(kind, name, self._write)

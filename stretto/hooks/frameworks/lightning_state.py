@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 from collections.abc import Collection, Mapping
+from numbers import Real
 from typing import Any, Final
 
 import torch
+
+from ..script.attributes import is_of_framework
+from ..script.callback_states import Callback
+from .lightning_loggers import FILE_LOGGERS
 
 MONITORS: Final = {"Checkpoint", "EarlyStopping"}
 """The callbacks that must not see a step that the run has made without this script."""
@@ -37,6 +43,31 @@ class LightningState:
         return list(dict.fromkeys(os.path.abspath(one.dirpath) for one in self.savers))
 
     @property
+    def roots(self) -> list[str]:
+        trainer = self._trainer
+        logs = [one.log_dir for one in trainer.loggers if is_one_of(one, FILE_LOGGERS)]
+        return [*self.folders, *(str(one) for one in (*logs, trainer.default_root_dir) if "://" not in str(one))]
+
+    @property
+    def callbacks(self) -> list[Callback]:
+        return [*map(Callback, self._own_callbacks), Callback(self._trainer.lightning_module, _is_of_script)]
+
+    @property
+    def restored_callbacks(self) -> list[Callback]:
+        """Those that load a state from a checkpoint."""
+        own = self._own_callbacks
+        return [Callback(one) for one in own if one.load_state_dict.__qualname__ != "Callback.load_state_dict"]
+
+    @property
+    def _own_callbacks(self) -> list[Any]:
+        known = {"ModelCheckpoint", "EarlyStopping", "Timer", "ProgressBar"}
+        return [one for one in self._trainer.callbacks if not (is_of_framework(one) or is_one_of(one, known))]
+
+    @property
+    def schedulers(self) -> list[object]:
+        return [config.scheduler for config in self._trainer.lr_scheduler_configs]
+
+    @property
     def best(self) -> list[str]:
         return [path for one in self.savers if one.monitor for path in (one.best_model_path, *one.best_k_models)]
 
@@ -63,6 +94,13 @@ class LightningState:
             callback.load_state_dict(_decode(state["callbacks"][callback.state_key], _folder_of(callback)))
             if is_one_of(callback, {"Timer"}):  # (it would add the time of this start)
                 callback.on_train_start(self._trainer, self._trainer.lightning_module)
+
+
+def _is_of_script(name: str, value: object) -> bool:
+    """Return whether an attribute of a ``LightningModule`` is none of Lightning's or PyTorch's."""
+    if name.startswith("_"):
+        return isinstance(value, (Real, torch.Tensor)) and not isinstance(value, bool)
+    return name != "training" and not inspect.isroutine(value)
 
 
 def _folder_of(callback: Any) -> str:

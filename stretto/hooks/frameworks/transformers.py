@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable
 from contextlib import closing
@@ -64,7 +65,9 @@ class TrainerAdapter:
 
     def _choose_checkpoint(self, trainer: Any, named: Any) -> Any:
         if named is True and self._context.rank.leader.is_restarted:
-            named = sys.modules["transformers.trainer_utils"].get_last_checkpoint(trainer.args.output_dir) or True
+            folder = trainer.args.output_dir  # (a backup may have none of its checkpoints)
+            find_last = sys.modules["transformers.trainer_utils"].get_last_checkpoint
+            named = find_last(folder) if os.path.isdir(folder) else None
         return self._context.choose_checkpoint(named)
 
     def _attempt(self, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:

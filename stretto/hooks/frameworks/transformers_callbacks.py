@@ -5,15 +5,17 @@ from __future__ import annotations
 import copy
 import sys
 from collections.abc import Callable
+from contextlib import nullcontext
 from numbers import Real
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
+from ..script.attributes import is_of_framework
 from .context import AdapterContext
 from .patching import assigned, replace, replaced
 
 _REPORTS: Final = ("on_log", "on_evaluate", "on_predict")
-"""The events in which a script's own callbacks write to trackers, if ``state.is_world_process_zero``."""
+"""The events in which a script's own callbacks judge the model, if ``state.is_world_process_zero``."""
 
 
 class TrainerCallbacks:
@@ -35,19 +37,30 @@ class TrainerCallbacks:
         state = args[1]
         if event == "on_evaluate" and isinstance(kwargs.get("metrics"), dict):
             self._adopt_metrics(state, kwargs["metrics"])
-        if self._leader.is_here and self._context.controller.may_save:
-            if handler in self._untracked:
-                self._take_over(original, handler, event, *args)
-            return original(handler, event, *args, **kwargs)
-        if event == "on_train_begin":
+        own_state = self._context.rank.own_state
+        if event == "on_evaluate":
+            own_state.end_setup()
+        tracks = self._leader.is_here and self._context.controller.may_save
+        if tracks and handler in self._untracked:
+            self._take_over(original, handler, event, *args)
+        if not tracks and event == "on_train_begin":
             self._untracked[handler] = None
             self._disable_wandb(handler)
         control = args[2]
-        for callback in [one for one in handler.callbacks if not _is_tracker(one)]:
-            is_muted = event in _REPORTS and not type(callback).__module__.startswith("transformers.")
-            with assigned(state, "is_world_process_zero", state.is_world_process_zero and not is_muted):
+        for callback in [one for one in handler.callbacks if tracks or not _is_tracker(one)]:
+            is_muted = event in _REPORTS and self._is_muted(callback, tracks=tracks)
+            with (
+                assigned(state, "is_world_process_zero", state.is_world_process_zero and not is_muted),
+                own_state.running_callback() if is_own_callback(callback) else nullcontext(),
+            ):
                 control = original(_with_callbacks(handler, [callback]), event, args[0], state, control, **kwargs)
         return control
+
+    def _is_muted(self, callback: object, *, tracks: bool) -> bool:
+        """The script's own callbacks may save the best model, so they run wherever the weights are the run's."""
+        if is_own_callback(callback):
+            return self._context.lacks_weights
+        return not tracks and not type(callback).__module__.startswith("transformers.")
 
     def _adopt_metrics(self, state: Any, metrics: dict[str, Any]) -> None:
         """``Trainer`` goes on to use this dict for its best model, its scheduler and its trial."""
@@ -115,6 +128,10 @@ def _push_nothing(push: Callable[..., Any], trainer: Any, /, *args: Any, **kwarg
 
 def _to_number(value: Any) -> float:
     return value if isinstance(value, int) else float(value)
+
+
+def is_own_callback(callback: object) -> bool:
+    return not (is_of_framework(callback) or _is_tracker(callback))
 
 
 def _is_tracker(callback: object) -> bool:

@@ -6,9 +6,14 @@ import os
 import sys
 from collections import defaultdict
 from collections.abc import Collection
+from numbers import Real
 from typing import Any, Final
 
 from torch import Tensor
+
+from ..script.attributes import is_of_framework
+from ..script.callback_states import Callback
+from .transformers_callbacks import is_own_callback
 
 _OF_STATE: Final = ("best_metric", "best_global_step")
 _OF_TRAINER: Final = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step")
@@ -25,7 +30,19 @@ class TrainerState:
         self._trainer = trainer
         self._folder: str = trainer._get_output_dir(trial)
         self.folders = [os.path.abspath(self._folder)]
+        self.roots = [self._folder]
         self.unlogged_loss: Tensor | float = 0.0
+
+    @property
+    def callbacks(self) -> list[Callback]:
+        trainer = self._trainer
+        found = [Callback(one, _is_no_bar) for one in trainer.callback_handler.callbacks if is_own_callback(one)]
+        return found if is_of_framework(trainer) else [*found, Callback(trainer, _is_own_number)]
+
+    @property
+    def schedulers(self) -> list[object]:
+        scheduler = self._trainer.lr_scheduler
+        return [] if scheduler is None else [scheduler]
 
     @property
     def logs(self) -> list[Any]:
@@ -76,6 +93,16 @@ class TrainerState:
             if isinstance(callback, sys.modules["transformers.trainer_callback"].ExportableState):
                 found[type(callback).__name__].append(callback)
         return found
+
+
+def _is_no_bar(name: str, _: object) -> bool:
+    """A subclass of ``ProgressCallback`` has these."""
+    return name not in ("training_bar", "prediction_bar")
+
+
+def _is_own_number(name: str, value: object) -> bool:
+    """A subclass of ``Trainer`` may keep its best metric. The numbers of ``Trainer`` itself begin like this."""
+    return isinstance(value, Real) and not name.startswith(("_", "current_", "is_"))
 
 
 def _pick(owner: object, names: Collection[str]) -> dict[str, Any]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from typing import Any, Protocol
 
@@ -12,19 +12,16 @@ from ..leader_messages import TrainingHistory
 from ..shared.checkpoints import list_checkpoints
 from ..step.controller import StepController
 from .leader import Leader
+from .own_state import OwnObjects, OwnState
 
 
-class FrameworkState(Protocol):
+class FrameworkState(OwnObjects, Protocol):
     """What an adapter reads from its framework.
 
     Attributes:
-        folders: in which it saves checkpoints.
         best: the paths of the checkpoints that it keeps for their metrics.
         logs: a list to which it only appends.
     """
-
-    @property
-    def folders(self) -> Sequence[str]: ...
 
     @property
     def best(self) -> Collection[str]: ...
@@ -41,7 +38,8 @@ class FrameworkState(Protocol):
 
 
 class RankHistory:
-    def __init__(self, controller: StepController, leader: Leader) -> None:
+    def __init__(self, controller: StepController, leader: Leader, own: OwnState) -> None:
+        self._own = own
         self._controller = controller
         self._leader = leader
         self._framework: FrameworkState | None = None
@@ -58,16 +56,21 @@ class RankHistory:
         self._seen = set()
         self._is_past = False
         try:
-            yield
+            with self._own.following(framework):
+                yield
         finally:
             self._framework = None
 
-    def describe(self) -> TrainingHistory | None:
-        """Each entry of the logs is described only once."""
-        if (framework := self._framework) is None:
-            return None
+    def on_sync(self) -> None:
         if self._loaded_step is None:
             self._loaded_step = self._controller.global_step - self._controller.steps_since_sync
+
+    def describe(self, *, is_in_step: bool = True) -> TrainingHistory | None:
+        """Each entry of the logs is described only once."""
+        step = self._controller.global_step
+        own = self._own.describe(is_in_step=is_in_step)
+        if (framework := self._framework) is None:
+            return own and TrainingHistory(training=self._leader.training, global_step=step, state="", own=own)
         logs = framework.logs
         first = self._sent_logs if logs is self._logs and self._sent_logs <= len(logs) else 0
         self._logs = logs
@@ -80,7 +83,7 @@ class RankHistory:
         needed = framework.find_needed()
         return TrainingHistory(
             training=self._leader.training,
-            global_step=self._controller.global_step,
+            global_step=step,
             state=_to_json(framework.state_dict()),
             first_log=first,
             logs=tuple(map(_to_json, logs[first:])),
@@ -88,10 +91,13 @@ class RankHistory:
             checkpoints=present | best,
             removed=frozenset(self._seen - present - best),
             needed=None if needed is None else frozenset(needed),
+            own=own,
         )
 
     def receive(self, history: TrainingHistory) -> None:
-        self._received = history
+        self._received = history if history.state else None
+        if history.training == self._leader.training and history.global_step > (self._loaded_step or 0):
+            self._own.receive(history)
 
     def adopt_if_due(self) -> int | None:
         """Give the framework the history that has come, once the script has reached its step. Return that step."""
@@ -119,9 +125,14 @@ class RankHistory:
         if framework is None or not self._controller.shares_steps or self._leader.is_leaving:
             return
         if self.is_past():
-            framework.load_state_dict(*json.loads(self._leader.share_ending("")))
+            state, logs, *callbacks = json.loads(self._leader.share_ending(""))
+            framework.load_state_dict(state, logs)
+            if callbacks:  # (a run that an earlier release has saved has none)
+                self._own.adopt_callbacks(callbacks[0])
         elif self._controller.may_save:
-            self._leader.share_ending(_to_json([framework.state_dict(), framework.logs]))
+            self._own.check_files(has_ended=True)
+            ending = [framework.state_dict(), framework.logs, self._own.describe_callbacks()]
+            self._leader.share_ending(_to_json(ending))
 
 
 def _to_json(value: Any) -> str:

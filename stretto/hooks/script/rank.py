@@ -33,7 +33,9 @@ from .modules import Modules
 from .optimizer_states import count_steps
 from .optimizer_transfer import Companions
 from .overflows import Overflows
+from .own_state import OwnState
 from .refusals import InnerOptimizers, UpdatesByHand
+from .schedule_states import ScheduleStates
 from .schedules import Schedules
 from .side_effects import SideEffects
 from .work import IntervalTimer, MicroBatchTimer, WorkClock
@@ -61,7 +63,6 @@ class Rank:
         self.clock = WorkClock()
         self._interval = IntervalTimer(self.clock)
         self.leader = Leader(settings, data.controller, self.clock)
-        self.history = RankHistory(data.controller, self.leader)
         self.backward = BackwardPasses()
         self.losses = StepLosses()
         self.micro_batches = MicroBatchTimer(self.clock, lambda: self.backward.loss)
@@ -89,6 +90,13 @@ class Rank:
             data, self._optimizers, self.overflows, self.clock, self._connect, settings.kernels
         )
 
+        # What a script that catches up gets from the leader
+        self._schedule_states = ScheduleStates(self._optimizers)
+        schedules.on_scheduler = self._schedule_states.add_scheduler
+        output = "" if settings.undo_log is None else settings.undo_log.root
+        self.own_state = OwnState(data.controller, self._schedule_states, self.wait_for_checkpoints, output)
+        self.history = RankHistory(data.controller, self.leader, self.own_state)
+
         # The call of step() in progress
         self._outermost: Optimizer | None = None  # It may call the steps of other optimizers.
         self._updated: ParameterSet | None = None  # None if the call does not count.
@@ -100,6 +108,7 @@ class Rank:
             return
         self._optimizers[optimizer] = self._created
         self._created += 1
+        self._schedule_states.add_optimizer(optimizer)
         with suppress(AttributeError):  # (a wrapper may not have called the constructor of Optimizer)
             optimizer.register_state_dict_post_hook(self._learning_rates.save_own)
             optimizer.register_state_dict_post_hook(self._save_step)
@@ -282,6 +291,9 @@ class Rank:
         if self._connection.rank == 0:
             self._connection.publish_steps(controller.steps_since_sync)
             self._connection.publish_unfinished(controller.is_run_by_trainer or self.leader.is_leaving)
+        for scheduler in self.plateaus:
+            self._schedule_states.add_scheduler(scheduler, is_new=False)
+        self.own_state.after_step()
         if controller.is_sync_due:
             self._sync(self._model)
         # Between all-reduces, a round compares all weights, and has no outer step that an edit could mislead.
@@ -334,6 +346,8 @@ class Rank:
 
     def before_save(self) -> None:
         """Give all machines the same weights. All ranks of the script must call it."""
+        if self._outermost is None:
+            self.own_state.before_save()
         if self._model is not None and self._needs_sync_before_save():
             self._model.edits.compare()
             self._sync(self._model, before_save=True)
@@ -375,7 +389,10 @@ class Rank:
 
     def _sync(self, model: RankModel, *, before_save: bool = False) -> None:
         self._controller.begin_sync(before_save=before_save)
-        arrival = self._describe()
+        self.history.on_sync()
+        if self._controller.needs_full_sync:
+            self.own_state.check_files()
+        arrival = self._describe(is_in_step=not before_save)
         needs_mirrors = arrival.needs_full_sync and len(self._optimizers) > 1
         mirrors = keeping_mirrors(self._modules, model.tensors.living.values()) if needs_mirrors else nullcontext()
         with self.clock.stopped(), mirrors:
@@ -386,8 +403,9 @@ class Rank:
             self._is_linked = False
         else:
             self._data.on_sync(orders.data, orders.shortfall)
+            self.own_state.adopt_if_due(is_in_step=not before_save)
 
-    def _describe(self) -> Arrival:
+    def _describe(self, *, is_in_step: bool) -> Arrival:
         controller = self._controller
         rates = {name: [None if lr is None else float(lr) for lr in found] for name, found in self._rates.items()}
         loss, loss_weight = (
@@ -411,7 +429,7 @@ class Rank:
             parts=self.micro_batches.describe(),
             deviation=controller.deviation,
             hides_gradients=controller.hides_gradients,
-            history=self.history.describe() if self._connect().rank == 0 else None,
+            history=self.history.describe(is_in_step=is_in_step) if self._connect().rank == 0 else None,
             rates=rates,
             data=self._data.describe(),
             has_loaded_state=self._has_loaded_state,

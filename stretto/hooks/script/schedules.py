@@ -93,8 +93,10 @@ class Schedules:
         self._epoch: int | None = None
         self._has_told_end = False
         self._guarded: set[type] = set()
+        self.on_scheduler: Callable[[LRScheduler], None] = lambda _: None
 
     def add(self, scheduler: LRScheduler) -> None:
+        self.on_scheduler(scheduler)
         for inner in vars(scheduler).get(INNER_SCHEDULERS, ()):
             self._clocks.pop(inner, None)
         if isinstance(scheduler, Hashable) and not isinstance(scheduler, ReduceLROnPlateau):  # (it has no length)

@@ -55,6 +55,7 @@ class Cause(Message, Enum):
     CLIPS_EARLY = auto()
     UNCOUNTED_TOKENS = auto()
     EARLIER_LOCAL_STEPS = auto()
+    LACKS_STATE = auto()
 
     # Why a machine is left out
     WRONG_GRADIENTS = auto()

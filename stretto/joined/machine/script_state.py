@@ -47,18 +47,22 @@ class ScriptState:
 
     def follow(self, script: RunningScript, sources: Sequence[int]) -> None:
         """Serve the script's checkpoints, and note which machines could supply those that it lacks."""
-        if script.history is not None and script.history.folders:
+        if script.history is not None and (script.history.folders or any(_roots_of(script.history))):
             self._checkpoints = self._checkpoints or Checkpoints(self._label, self._memory)
             self._checkpoints.folders = script.history.folders
+            self._checkpoints.roots = _roots_of(script.history)
             self._checkpoints.sources = sources
 
     def keep_history(self, script: RunningScript) -> None:
         """The script is at the run's step, or has just been admitted with the history of that step."""
         adopted = script.pop_adopted()
+        former_roots = _roots_of(self.history)
+        if adopted is not None and adopted.own is not None:
+            adopted = replace(adopted, own=replace(adopted.own, roots=_roots_of(script.history)))
         self.history = adopted or script.history
         self.folders = self.history.folders if self.history is not None else ()
         if adopted is not None and self._checkpoints is not None:
-            self._checkpoints.catch_up(adopted)
+            self._checkpoints.catch_up(adopted, former_roots)
 
     def restore_history(self, script: Script, history: TrainingHistory) -> None:
         """Each start of a script may choose new folders, as Lightning does with its versions."""
@@ -88,6 +92,10 @@ class ScriptState:
             return False
         script.read([slot for slot in script.slots if slot in self._memory.offsets])
         return optimizer_state.copy_to(script, self._memory, state)
+
+
+def _roots_of(history: TrainingHistory | None) -> tuple[str, ...]:
+    return history.own.roots if history is not None and history.own is not None else ()
 
 
 def _without_present(history: TrainingHistory, script: Script) -> TrainingHistory:

@@ -66,9 +66,9 @@ class StateTransfer:
         return {label: found[0] for label, found in gather(self._group, matches, list[bool]).items() if found}
 
     def copy_history(self) -> None:
-        """Give the admitted scripts what the leader's framework remembers, or else that of another active script."""
+        """Give the admitted scripts what the leader's script remembers, or else that of another active script."""
         plan = self._plan
-        if not (plan.admitted and any(one.report.data.recipe.counts_steps for one in plan.participants)):
+        if not plan.admitted:
             return
         for sender in sorted(plan.weights, key=lambda machine: machine != plan.state.leader):
             own = self._script_among([sender])

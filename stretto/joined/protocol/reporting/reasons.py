@@ -39,6 +39,7 @@ _SENTENCES: Final = {
     Cause.EARLIER_LOCAL_STEPS: "the run made local steps before it was resumed",
     Cause.OPTIMIZER_STATE_LOST: "all scripts that had the latest optimizer state were lost",
     Cause.OPTIMIZER_STATE_INCOMPLETE: "a part of the optimizer state could not be copied in step {:,}",
+    Cause.LACKS_STATE: "a script that has caught up could not get {} from the leader",
     Cause.COUNTS_MICRO_BATCHES: "the script seems to count micro-batches, of which each machine gets fewer",
     Cause.CHANGES_WITH_MICRO_BATCHES: "{} changes with each micro-batch, and each machine computes only some of them",
     Cause.MISMATCHED_MICRO_BATCHES: "step {:,} did not have each of its micro-batches exactly once",

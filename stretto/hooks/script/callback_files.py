@@ -1,0 +1,162 @@
+"""Knows the files that a script's own callbacks have saved, and those of the leader's that have yet to arrive."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import tempfile
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial, wraps
+from pathlib import Path
+from types import ModuleType
+from typing import Any, Final
+
+from ..files.undo_log import ARCHIVE
+from ..leader_messages import CallbackFile
+from ..shared.checkpoints import is_checkpoint_name
+from ..shared.import_watch import when_imported
+from ..shared.logging import logger
+from ..shared.saved_files import locate, sample_digest
+
+_COMPILED_WRITERS: Final = (
+    ("torch.serialization", "_open_zipfile_writer", 0),
+    ("safetensors.torch", "serialize_file", 1),
+)
+"""These raise no audit event. Each comes with its module, and the place of the path among its arguments."""
+_CACHES_AND_TRACKERS: Final = {".cache", ".config", ".triton", "__pycache__", "wandb", "mlruns"}
+
+
+class CallbackFiles:
+    """A file that is appended to is a log, and does not count. A copy would replace it while it is open."""
+
+    def __init__(self, machine: int) -> None:
+        self._machine = machine
+        self._thread: int | None = None  # The one that runs a callback.
+        self._has_hooks = False
+        self._written: set[str] = set()
+        self._saved: dict[str, tuple[tuple[int, int], str]] = {}
+        """By path, the size and time, and the digest."""
+        self._awaited: dict[str, CallbackFile] = {}
+
+    # This script's files
+
+    @contextmanager
+    def recording(self) -> Iterator[None]:
+        """Inside, a callback runs."""
+        self._install_hooks()
+        outer = self._thread
+        self._thread = threading.get_ident()
+        try:
+            yield
+        finally:
+            self._thread = outer
+            while outer is None and self._written:
+                self._keep(self._written.pop())
+
+    def _install_hooks(self) -> None:
+        if not self._has_hooks:
+            self._has_hooks = True
+            sys.addaudithook(self._on_event)
+            for module, name, place in _COMPILED_WRITERS:
+                when_imported(module, partial(self._wrap, name, place))
+
+    def _wrap(self, name: str, place: int, module: ModuleType) -> None:
+        if not hasattr(module, name):
+            logger.warning(f"this {module.__name__} has no {name}, so what callbacks save with it is not copied")
+            return
+        original: Callable[..., Any] = getattr(module, name)
+
+        @wraps(original)
+        def write(*args: Any, **kwargs: Any) -> Any:
+            for path in args[place : place + 1]:
+                self._note(path)
+            return original(*args, **kwargs)
+
+        setattr(module, name, write)
+
+    def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "open" and arguments[2] & (os.O_TRUNC | os.O_EXCL):
+            self._note(arguments[0])
+        elif event == "os.rename":
+            self._note(arguments[1])
+        elif event in ("os.remove", "shutil.rmtree") and self._awaited and self._thread == threading.get_ident():
+            self._before_removal(os.path.abspath(os.fsdecode(arguments[0])))
+
+    def _note(self, path: object) -> None:
+        if self._thread == threading.get_ident() and isinstance(path, (str, bytes, os.PathLike)):
+            self._written.add(os.path.abspath(os.fsdecode(path)))
+
+    def _keep(self, path: str) -> None:
+        self._awaited.pop(path, None)
+        if ARCHIVE not in Path(path).parts and (digest := sample_digest(path)):
+            self._saved[path] = _stamp(path), digest
+        for folder, _, names in os.walk(path):  # (a folder that was renamed)
+            for name in names:
+                self._keep(os.path.join(folder, name))
+
+    def describe(self, roots: Sequence[str], checkpoint_folders: Sequence[str]) -> tuple[CallbackFile, ...]:
+        self._saved = {path: known for path, known in self._saved.items() if known[0] == _stamp(path)}
+        found = list(self._awaited.values())
+        for path, ((_, modified), digest) in self._saved.items():
+            if (inner := locate(path, checkpoint_folders)) and is_checkpoint_name(Path(inner[1]).parts[0]):
+                continue
+            if place := locate(path, roots):
+                found.append(CallbackFile(*place, digest, self._machine, modified))
+            elif name := _name_outside(path):
+                found.append(CallbackFile(None, name, digest, self._machine, modified))
+        return tuple(found)
+
+    # The leader's files
+
+    def expect(self, files: Iterable[CallbackFile], roots: Sequence[str]) -> None:
+        """The machine process is fetching those of the leader's files that lie in the roots."""
+        for file in files:
+            root = () if file.root is None else roots[file.root : file.root + 1]
+            path = os.path.abspath(os.path.join(*root, file.name))
+            self._saved.pop(path, None)
+            self._awaited[path] = file
+        self.keep_arrived()
+
+    def _before_removal(self, removed: str) -> None:
+        """After a resume, a callback deletes its former best model a second time. That must not fail."""
+        for path in [path for path in self._awaited if Path(path).is_relative_to(removed)]:
+            del self._awaited[path]
+            with suppress(OSError):
+                os.makedirs(os.path.dirname(path), exist_ok=True)
+                Path(path).touch()
+
+    @property
+    def are_awaited(self) -> bool:
+        return any(file.root is not None for file in self._awaited.values())
+
+    def keep_arrived(self) -> None:
+        for path, file in list(self._awaited.items()):
+            # With {machine} in the path, this script would use another file, even if it can see that one.
+            may_name_machine = file.root is None and str(file.machine) in re.findall(r"\d+", file.name)
+            if sample_digest(path) == file.digest and not (may_name_machine and file.machine != self._machine):
+                self._keep(path)
+
+    def find_lacking(self, *, accepts_later: bool) -> list[str]:
+        """A file may be later than the saved state from which a run resumes. The script is going to save it again."""
+        self.keep_arrived()
+        awaited = self._awaited.items()
+        return [file.name for path, file in awaited if not (accepts_later and _stamp(path)[1] > file.modified)]
+
+
+def _stamp(path: str) -> tuple[int, int]:
+    with suppress(OSError):
+        status = os.stat(path)
+        return status.st_size, status.st_mtime_ns
+    return 0, 0
+
+
+def _name_outside(path: str) -> str | None:
+    """Return the name by which another machine looks for a file; None for what libraries write on the side."""
+    place = locate(path, [os.getcwd()])
+    if place is None and locate(path, [tempfile.gettempdir()]):
+        return None
+    name = path if place is None else place[1]
+    return name if _CACHES_AND_TRACKERS.isdisjoint(Path(name).parts) else None

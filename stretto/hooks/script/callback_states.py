@@ -1,0 +1,52 @@
+"""What a script's own callbacks remember, such as the best metric so far."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from .attributes import Changes, number_alike, read_attributes, write_attributes
+
+
+class Callback(NamedTuple):
+    """An object of the script whose methods a framework calls. ``is_state`` chooses among its attributes."""
+
+    owner: object
+    is_state: Callable[[str, object], bool] = lambda *_: True
+
+    def read(self) -> dict[str, Any]:
+        return read_attributes(self.owner, self.is_state)
+
+
+class CallbackStates:
+    """Lasts for one training."""
+
+    def __init__(self) -> None:
+        self._watched: dict[int, tuple[Callback, Changes]] = {}
+
+    def watch(self, callbacks: Iterable[Callback], roots: Sequence[str]) -> None:
+        """What changes in these from now on is their state."""
+        for callback in callbacks:
+            if id(callback.owner) not in self._watched:
+                self._watched[id(callback.owner)] = callback, Changes(callback.read(), roots)
+
+    def end_setup(self, roots: Sequence[str]) -> None:
+        for callback, changes in self._watched.values():
+            changes.end_setup(callback.read(), roots)
+
+    def _name(self) -> dict[str, tuple[Callback, Changes]]:
+        return number_alike((type(one.owner).__name__, (one, changes)) for one, changes in self._watched.values())
+
+    def describe(self, roots: Sequence[str]) -> dict[str, Any]:
+        return {name: changes.describe(one.read(), roots) for name, (one, changes) in self._name().items()}
+
+    def adopt(self, leading: Mapping[str, Any], roots: Sequence[str]) -> list[str]:
+        """Take the leader's state, and return the names of what cannot be copied."""
+        own = self._name()
+        lacking = [name for name in leading if name not in own and leading[name]["changed"]]
+        for name, (callback, changes) in own.items():
+            if name in leading:
+                adopted = changes.adopt(leading[name], callback.read(), roots)
+                write_attributes(callback.owner, adopted.values)
+                lacking += [f"{name}.{attribute}" for attribute in adopted.lacking]
+        return lacking

@@ -1,0 +1,180 @@
+"""The part of a history that no framework keeps: rates, schedulers, and the attributes and files of callbacks.
+
+The leader describes it at a sync point, which is either in an optimizer step or before an evaluation or a save.
+A script that catches up takes it at the same place, so that no scheduler or callback runs twice or not at all.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from pathlib import Path
+from typing import Any, Final, Protocol
+
+from ..leader_messages import OwnHistory, TrainingHistory
+from ..shared.logging import logger
+from ..shared.reasons import Cause, because
+from ..step.controller import StepController
+from .callback_files import CallbackFiles
+from .callback_states import Callback, CallbackStates
+from .schedule_states import RATES, ScheduleStates
+
+_MAX_NAMES: Final = 3
+_STATE_ADVICE: Final = "Keep such state as numbers in a callback or an LRScheduler, and weights in a file"
+_FILE_ADVICE: Final = "Save such files in a folder, and name that with --output"
+
+
+class OwnObjects(Protocol):
+    """What a script has given to its framework.
+
+    Attributes:
+        roots: the folders in which its callbacks are expected to save files, the innermost first.
+        folders: in which the framework saves checkpoints.
+    """
+
+    @property
+    def callbacks(self) -> Sequence[Callback]: ...
+
+    @property
+    def schedulers(self) -> Sequence[object]: ...
+
+    @property
+    def roots(self) -> Sequence[str]: ...
+
+    @property
+    def folders(self) -> Sequence[str]: ...
+
+
+class OwnState:
+    """``wait_for_files`` waits for the machine process. ``output`` is the folder of ``--output``, if any."""
+
+    def __init__(
+        self, controller: StepController, schedules: ScheduleStates, wait_for_files: Callable[[], None], output: str
+    ) -> None:
+        self._controller = controller
+        self._schedules = schedules
+        self._output = output
+        self._wait_for_files = wait_for_files
+        self._files = CallbackFiles(controller.machine)
+        self._callbacks = CallbackStates()
+        self._objects: OwnObjects | None = None
+        self._is_set_up = False
+        self._received: tuple[int, OwnHistory] | None = None
+        self._told: set[str] = set()
+
+    @contextmanager
+    def following(self, objects: OwnObjects) -> Iterator[None]:
+        self._objects = objects
+        self._is_set_up = False
+        try:
+            yield
+        finally:
+            self._objects = None
+            self._callbacks = CallbackStates()
+
+    @property
+    def _roots(self) -> tuple[str, ...]:
+        """No other machine may write to the working folder, which has the script."""
+        roots = map(os.path.abspath, [*self._objects.roots, self._output] if self._objects is not None else ())
+        return tuple("" if Path.cwd().is_relative_to(os.path.realpath(root)) else root for root in roots)
+
+    # This script's state
+
+    def watch_early(self, callbacks: Sequence[Callback]) -> None:
+        """A checkpoint is about to change these."""
+        self._callbacks.watch(callbacks, ())
+
+    def end_setup(self) -> None:
+        """The training makes a step or evaluates. What each script has done before that is not copied."""
+        if self._objects is not None and self._controller.shares_steps and not self._is_set_up:
+            self._is_set_up = True
+            self._watch()
+            self._callbacks.end_setup(self._roots)
+
+    def _watch(self) -> None:
+        if self._objects is not None:
+            self._callbacks.watch(self._objects.callbacks, self._roots)
+            for scheduler in self._objects.schedulers:
+                self._schedules.add_scheduler(scheduler, is_new=False)
+
+    def running_callback(self) -> AbstractContextManager[None]:
+        counts = self._objects is not None and self._is_set_up and self._controller.may_save
+        return self._files.recording() if counts else nullcontext()
+
+    def describe(self, *, is_in_step: bool) -> OwnHistory | None:
+        if not self._controller.shares_steps:
+            return None
+        return OwnHistory(
+            is_in_step=is_in_step,
+            callbacks=self.describe_callbacks(),
+            schedules=json.dumps(self._schedules.describe()),
+            roots=self._roots,
+            files=() if self._objects is None else self._files.describe(self._roots, self._objects.folders),
+        )
+
+    def describe_callbacks(self) -> str:
+        self._watch()
+        return json.dumps(self._callbacks.describe(self._roots))
+
+    # The leader's state
+
+    def receive(self, history: TrainingHistory) -> None:
+        self._received = history.own and (history.global_step, history.own)
+
+    def after_step(self) -> None:
+        self.end_setup()
+        self._schedules.on_step()
+        if self._controller.is_step_complete:
+            self.adopt_if_due(is_in_step=True)
+
+    def before_save(self) -> None:
+        """The callbacks may read or delete their earlier files next."""
+        self.adopt_if_due(is_in_step=False)
+        if self._files.are_awaited:
+            self._wait_for_files()
+            self._files.keep_arrived()
+
+    def check_files(self, *, has_ended: bool = False) -> None:
+        """Wait for the leader's files, and name those that have not come."""
+        if self._files.are_awaited:
+            self._wait_for_files()
+        self._report(self._files.find_lacking(accepts_later=not has_ended), _FILE_ADVICE)
+
+    def adopt_if_due(self, *, is_in_step: bool) -> None:
+        if self._received is None:
+            return
+        step, history = self._received
+        here = self._controller.global_step, not is_in_step
+        there = step, not history.is_in_step
+        if here < there:
+            return
+        self._received = None
+        self.adopt_callbacks(history.callbacks)
+        self._adopt_schedules(json.loads(history.schedules), is_late=here > there)
+        self._files.expect(history.files, self._roots)
+        if here > there:
+            self._controller.note_deviation(because(Cause.LACKS_STATE, f"the exact state of step {step:,}"))
+
+    def adopt_callbacks(self, leading: str) -> None:
+        self._watch()
+        self._report(self._callbacks.adopt(json.loads(leading), self._roots), _STATE_ADVICE)
+
+    def _adopt_schedules(self, leading: dict[str, Any], *, is_late: bool) -> None:
+        if is_late and self._schedules.is_ahead_of(leading):
+            return
+        lacking = self._schedules.adopt(leading)
+        are_rates_explained = is_late or self._objects is not None  # (a callback may have set them)
+        self._report([name for name in lacking if name != RATES or not are_rates_explained], _STATE_ADVICE)
+
+    def _report(self, lacking: Sequence[str], advice: str) -> None:
+        if not (new := sorted(set(lacking) - self._told)):
+            return
+        self._told.update(new)
+        names = ", ".join(new[:_MAX_NAMES]) + (f" and {len(new) - _MAX_NAMES:,} more" if new[_MAX_NAMES:] else "")
+        self._controller.note_deviation(because(Cause.LACKS_STATE, names))
+        logger.warning(
+            f"the script of machine {self._controller.machine} has caught up, but could not get {names} from the "
+            f"leader. Its result may ignore the earlier steps, as in its choice of the best model. {advice}"
+        )
