@@ -26,6 +26,15 @@ def test_a_method_fits_an_adapter_only_with_the_expected_parameters():
     owner = SimpleNamespace(loop=SimpleNamespace(run=lambda optimizer, kwargs: None, count=0))
     assert all(has(owner, need) for need in ("loop.count", "loop.run", "loop.run(optimizer, kwargs)"))
     assert not any(has(owner, need) for need in ("gone.run", "loop.count()", "loop.run(optimizer, index, kwargs)"))
+    assert has(owner, "loop.run(optimizer, ...)") and not has(owner, "loop.run(kwargs, ...)")
+
+
+def test_an_attribute_that_only_a_training_sets_is_found_before_it():
+    class Trainer:
+        def train(self):
+            self._total_loss: float = 0.0
+
+    assert has(Trainer, "self._total_loss") and not has(Trainer, "self._total")
 
 
 @pytest.mark.proof

@@ -32,6 +32,9 @@ _NEEDED: Final = (
     "epoch_loop.val_loop._combined_loader",
     "_should_accumulate()",
     "on_run_end",
+    "_data_fetcher",
+    "epoch_loop._results.batch",
+    "epoch_loop._results.batch_size",
 )
 """What the fit loop must have, with the parameters of each method whose arguments the adapter reads or supplies."""
 
@@ -69,6 +72,8 @@ class LightningAdapter:
         return self._context.knows(
             _NAME,
             *((trainer.fit_loop, need) for need in _NEEDED),
+            (type(trainer), "_results"),
+            (trainer, "_logger_connector._callback_metrics"),
             (sys.modules[type(trainer.fit_loop).__module__], "_request_dataloader"),
             (self._calls, "_call_callback_hooks"),
             (self._calls, "_call_lightning_module_hook"),

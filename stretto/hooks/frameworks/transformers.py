@@ -32,6 +32,13 @@ _NEEDED: Final = (
     "_load_best_model",
     "_save_checkpoint",
     "_get_output_dir",
+    "state.log_history",
+    "state.best_metric",
+)
+_NEEDED_OF_CLASS: Final = (
+    "_maybe_log_save_evaluate(self, tr_loss, grad_norm, ...)",
+    "self._globalstep_last_logged",
+    "self._total_loss_scalar",
 )
 
 
@@ -55,13 +62,21 @@ class TrainerAdapter:
         if self._context.controller.is_run_by_trainer:
             return original(trainer, *args, **kwargs)
         self._context.rank.leader.begin_training()
-        if not self._context.knows("Trainer", *((trainer, name) for name in _NEEDED)):
+        if not self._knows(trainer):
             self._context.data.on_recipe(Recipe())  # (in place of that of its accelerator)
             with self._context.run_by_trainer():
                 return original(trainer, *args, **kwargs)
         with replaced(trainer, _inner_training_loop=partial(self._attempt, trainer)):
             named = args[0] if args else kwargs.pop("resume_from_checkpoint", None)
             return original(trainer, self._choose_checkpoint(trainer, named), *args[1:], **kwargs)
+
+    def _knows(self, trainer: Any) -> bool:
+        return self._context.knows(
+            "Trainer",
+            *((trainer, need) for need in _NEEDED),
+            *((sys.modules["transformers.trainer"].Trainer, need) for need in _NEEDED_OF_CLASS),
+            (sys.modules["accelerate.optimizer"].AcceleratedOptimizer, "self._is_overflow"),
+        )
 
     def _choose_checkpoint(self, trainer: Any, named: Any) -> Any:
         if named is True and self._context.rank.leader.is_restarted:
