@@ -27,8 +27,8 @@ PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
 EXTRAS: dict[str, list[str]] = PYPROJECT["project"]["optional-dependencies"]
 TEST_TOOLS = ("hypothesis", "pyftpdlib", "pytest", "pytest-timeout", "pytest-xdist", "safetensors")
 BESIDE_THE_WHEEL = (
-    ".ci", "CHANGELOG.md", "README.md", "README.zh.md", "SECURITY.md", "benchmarks", "constraints.txt", "docs",
-    "examples", "mkdocs.yml", "pyproject.toml", "tests",
+    ".ci", ".github", "CHANGELOG.md", "Makefile", "README.md", "README.zh.md", "SECURITY.md", "benchmarks",
+    "constraints.txt", "docs", "examples", "mkdocs.yml", "pyproject.toml", "tests",
 )  # fmt: skip
 """What the tests read. They run in a copy without the package, so that they import the installed wheel."""
 
@@ -108,7 +108,15 @@ OLDER_FRAMEWORKS = {
 }
 """What scripts under ``stretto join`` may have. These releases of Lightning import ``pkg_resources``."""
 TESTS_OF_ADAPTERS = "tests/joined/test_older_frameworks.py"
-NAMES = (*ENVIRONMENTS, "mixed", *OLDER_FRAMEWORKS)
+NEWEST_FRAMEWORKS = ("transformers", "trl", "accelerate", "lightning", "pytorch-lightning", "peft", "datasets")
+TESTS_OF_NEWEST_FRAMEWORKS = (
+    TESTS_OF_ADAPTERS,
+    "tests/joined/test_divided_work.py",
+    "tests/joined/test_generated_trainings.py",
+    "tests/joined/test_one_history.py",
+)
+"""They compare joined trainings with the script alone, so they also fail if an adapter steps aside."""
+NAMES = (*ENVIRONMENTS, "mixed", *OLDER_FRAMEWORKS, "newest-frameworks")
 CONDA_FORGE = ("--override-channels", "-c", "conda-forge")
 
 
@@ -199,19 +207,21 @@ class Trial:
 
 
 class FrameworkTrial(Trial):
-    """``stretto join`` with an older framework, in this Python and with the PyTorch of constraints.txt."""
+    """``stretto join`` with other releases of frameworks, in this Python and with the PyTorch of constraints.txt."""
 
-    def __init__(self, requirements: Sequence[str], folder: Path, uv: str, environ: Mapping[str, str]) -> None:
+    def __init__(
+        self, requirements: Sequence[str], tests: Sequence[str], folder: Path, uv: str, environ: Mapping[str, str]
+    ) -> None:
         super().__init__(Environment(conda=()), folder, uv, environ)
         self._requirements = requirements
+        self._tests = tests
 
     def run(self, conda: str, wheel: Path) -> None:
         self._copy_tests()
         self._step("venv", self._uv, "venv", "--python", sys.executable, self._prefix)
         self._step("PyTorch", self._uv, "pip", "install", "--python", self._python, "-c", "constraints.txt", "torch")
         self._install(self._requirements, wheel, *TEST_TOOLS)
-        loop = "trainer" if name_of(self._requirements[0]) == "transformers" else "lightning"
-        self._test("alone and joined", "-n0", "-Wignore", "-m", "proof", "-k", loop, TESTS_OF_ADAPTERS, complete=True)
+        self._test("alone and joined", "-Wignore", *self._tests, complete=True)
         shutil.rmtree(self._folder)
 
 
@@ -254,7 +264,13 @@ def make_trial(name: str, folder: Path, uv: str, environ: Mapping[str, str]) -> 
     if name in ENVIRONMENTS:
         return Trial(ENVIRONMENTS[name], folder, uv, environ), ENVIRONMENTS[name].conda
     if name in OLDER_FRAMEWORKS:
-        return FrameworkTrial(OLDER_FRAMEWORKS[name], folder, uv, environ), OLDER_FRAMEWORKS[name]
+        loop = "trainer" if name.startswith("transformers") else "lightning"
+        tests = ["-n0", "-m", "proof", "-k", loop, TESTS_OF_ADAPTERS]
+        return FrameworkTrial(OLDER_FRAMEWORKS[name], tests, folder, uv, environ), OLDER_FRAMEWORKS[name]
+    if name == "newest-frameworks":
+        tests = ["-m", "", *TESTS_OF_NEWEST_FRAMEWORKS]
+        with_fewer_seeds = {"STRETTO_TEST_SEEDS": "1:13", **environ}
+        return FrameworkTrial(NEWEST_FRAMEWORKS, tests, folder, uv, with_fewer_seeds), NEWEST_FRAMEWORKS
     return MixedRun(folder, uv, environ), OLDEST_FOR_SCRIPTS
 
 

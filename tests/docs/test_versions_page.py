@@ -25,7 +25,8 @@ def test_every_extra_with_a_lower_bound_is_tested(versions: ModuleType) -> None:
 
 def test_the_tests_that_it_names_exist(versions: ModuleType) -> None:
     named = *versions.TESTS_OF_PYTORCH, *versions.TESTS_OF_EXTRAS.values(), *versions.PROOFS_OF_EXTRAS.values()
-    for name in " ".join((*named, versions.TESTS_OF_ADAPTERS, versions.PROOF_OF_PIPELINES.partition("[")[0])).split():
+    named += versions.TESTS_OF_NEWEST_FRAMEWORKS
+    for name in " ".join((*named, versions.PROOF_OF_PIPELINES.partition("[")[0])).split():
         path, _, test = name.partition("::")
         assert f"def {test}" in (ROOT / path).read_text(encoding="utf-8"), name
 
@@ -35,7 +36,7 @@ def test_the_page_lists_every_environment(versions: ModuleType) -> None:
     for name, environment in versions.ENVIRONMENTS.items():
         (row,) = re.findall(rf"^\| `{name}` .*", page, re.M)
         assert all(version in row for version in re.findall(r"\d[\d.]+", " ".join(environment.conda))), row
-    assert all(f"`{name}`" in page for name in versions.OLDER_FRAMEWORKS)
+    assert all(f"`{name}`" in page for name in versions.NAMES)
 
 
 def test_no_text_advises_to_install_stretto_by_its_name() -> None:
