@@ -11,6 +11,7 @@ import pytest
 import torch
 from support import forked, processes
 
+import stretto.hooks.install  # noqa: F401  (forks then need not import it)
 from stretto.cli import main
 from stretto.joined.launcher import MACHINE_MODULE
 from stretto.joined.machine import command

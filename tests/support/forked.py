@@ -18,6 +18,7 @@ import sys
 import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import cache
 from types import SimpleNamespace
 from typing import IO, Any, Final, NoReturn
 
@@ -95,9 +96,11 @@ def start(
     rest = rest[rest.index("-m") :] if is_server else rest
     module = rest[1] if rest[0] == "-m" else ""
     is_cli = module == "stretto.cli" and not is_server
-    if first != sys.executable or not piped or is_cli or (rest[0][0] == "-" and not module):
+    if first != sys.executable or is_cli or (rest[0][0] == "-" and not module):
         return _start(cleanup, command, environ, piped=piped, guarded=guarded, descriptors=descriptors)
-    (out, stdout_end), (err, stderr_end) = os.pipe(), os.pipe()
+    read_ends, write_ends = zip(os.pipe(), os.pipe(), strict=True) if piped else ((), ())
+    if module.startswith("stretto.") and not is_server:
+        _import_for(module)
 
     def run_leader() -> NoReturn:
         os.setpgid(0, 0)
@@ -105,13 +108,20 @@ def start(
         if is_server:
             ctypes.CDLL(None).prctl(PR_SET_NAME, SERVER.encode())
         replica_processes.subprocess = SimpleNamespace(Popen=ForkedPopen)  # type: ignore[attr-defined]
-        _run_child(rest, environ, (stdout_end, stderr_end), descriptors)
+        _run_child(rest, environ, write_ends or (1, 2), descriptors)
 
     pid = fork(run_leader)
-    os.close(stdout_end)
-    os.close(stderr_end)
+    for fd in write_ends:
+        os.close(fd)
     os.setpgid(pid, pid)
-    return process_groups.ProcessGroup(Leader(pid, (out, err)))  # type: ignore[arg-type]
+    return process_groups.ProcessGroup(Leader(pid, read_ends))  # type: ignore[arg-type]
+
+
+@cache
+def _import_for(module: str) -> None:
+    """Import once, rather than in each fork, what ``python -m module`` imports."""
+    if module not in sys.modules or hasattr(sys.modules[module], "__path__"):
+        runpy.run_module(module)
 
 
 def _run_child(
