@@ -2,10 +2,12 @@
 
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
 import tempfile
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -14,6 +16,7 @@ from support.ssh_hosts import SshHosts, why_unavailable
 from support.ssh_lab import PATIENCE
 
 from stretto.autotune import parse_strategy_or_auto
+from stretto.cli import main
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text("utf-8")
@@ -49,6 +52,37 @@ def test_the_first_scripts_know_nothing_of_stretto(script):
 def test_the_names_beside_the_textbook_terms_are_strategies():
     names = [name for terms, _ in METHODS for name in re.findall(r"`(.*?)`", terms)]
     assert names and all(map(parse_strategy_or_auto, names))
+
+
+def assert_has_learned(said):
+    accuracy, percent = re.findall(r"accuracy (\d+\.\d+)( ?%)?", said)[-1]
+    assert float(accuracy) > (85 if percent else 0.85)
+
+
+@pytest.mark.slow
+@pytest.mark.network
+@pytest.mark.usefixtures("forked_agents")
+@pytest.mark.parametrize("command", [command for _, command in METHODS])
+def test_each_command_of_the_library_trains(command, monkeypatch, capfd):
+    """The trainings are shortened here. A proof below runs the commands as they are."""
+    monkeypatch.chdir(ROOT)
+    program, *arguments = shlex.split(command)
+    if program == "python":
+        arguments = ["run", "--agents=1", *arguments]
+    elif "cartpole" in arguments:
+        pytest.importorskip("stable_baselines3")
+        from stretto.workloads.worlds import WORLDS
+
+        monkeypatch.setitem(WORLDS, "cartpole", replace(WORLDS["cartpole"], steps=2000))
+        arguments += ["--agents=2"]
+    elif "digits" in arguments:
+        arguments += ["--agents=2", "--epochs=4"]
+    with pytest.raises(SystemExit) as ending:
+        main(arguments)
+    print(said := "".join(capfd.readouterr()))
+    assert not ending.value.code
+    if "cartpole" not in command:  # (tests/rl checks what it learns)
+        assert_has_learned(said)
 
 
 @pytest.fixture
@@ -102,8 +136,7 @@ def test_in_a_new_clone_each_command_of_the_library_trains(in_new_clone):
     for _, command in METHODS:
         said = in_new_clone(activate, command)
         if "cartpole" not in command:  # (tests/rl checks what it learns)
-            accuracy, percent = re.findall(r"accuracy (\d+\.\d+)( ?%)?", said)[-1]
-            assert float(accuracy) > (85 if percent else 0.85), command
+            assert_has_learned(said)
 
 
 @pytest.fixture

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import signal
 import socket
 import subprocess
@@ -14,6 +15,7 @@ from pathlib import Path
 
 import psutil
 import pytest
+import torch
 from support.launched_scripts import wait_until
 
 from stretto.cli import main
@@ -81,6 +83,24 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.Captu
         for process in project.processes():
             with suppress(psutil.Error):
                 process.kill()
+
+
+@pytest.mark.skipif(not shutil.which("rsync"), reason="needs rsync")
+def test_the_quick_start_copies_the_project_to_hosts_trains_and_fetches_the_model(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Nothing is forked from this process, so the script gets its hooks as a user's script does."""
+    monkeypatch.chdir(shutil.copytree(Path(__file__).parents[3] / "examples/tutorial", project.folder / "laptop"))
+    (project.folder / "shell").write_text(SHELL.replace("echo Welcome; ", ""))  # (rsync needs a silent shell)
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    hosts = "127.0.0.1", "localhost"
+    folders = [f"--folder={host}={project.folder / host}" for host in hosts]
+    command = sys.executable, "plain.py", "--epochs=2"
+    code, output = project.stretto("join", *project.run[1:], *folders, "--copy", "--output=out", "--", *command)
+    assert code == 0 and "all machines have the final model" in output, output
+    fetched = torch.load("out/model.pt")
+    for host in hosts:
+        torch.testing.assert_close(torch.load(project.folder / host / "out/model.pt"), fetched, atol=0, rtol=0)
 
 
 def test_a_detached_run_is_stopped_with_time_to_save_and_keeps_its_output(project: Project) -> None:
