@@ -1,12 +1,15 @@
 # make demo      an ordinary script trains alone, and then on three machines, one of which is killed
 # make check     linters, types and the quick tests: for use while writing
-# make test      everything that CI runs
+# make test      the same, the doctests, and each capability of the README from end to end
+# make slow      the slow tests that make test leaves out; CI runs both
+# make affected  the quick and slow tests that your changes can affect; SINCE=main names the commit to compare with
 # make lint      only linters and types
-# make proofs    more seeds, more combinations, whole trainings, and every launcher
+# make proofs    more seeds, more combinations, whole trainings, and every launcher; make proofs-PART runs one of PARTS
+# make seeds     generated trainings and storms with new seeds; SEED=N repeats a run
 # make gpu       tests and times on the GPUs of this machine; writes gpu-report.txt, which you can send us
 # make fuzz      the fuzz tests, for five minutes
 # make storms    simulated runs with faults, of every strategy
-# make versions  the wheel with the lowest and the newest Python, PyTorch and dependencies; needs micromamba or conda
+# make versions  the wheel with the lowest and the newest Python, PyTorch and frameworks; needs micromamba or conda
 # make reference writes docs/reference/ from docstrings and help texts
 # make site      the documentation as a web site
 # make clean     deletes what these have created
@@ -28,17 +31,36 @@ PROOFS := $(VENV)/.proofs
 WORKERS ?= $(shell expr 2 \* $$(nproc) + 1)
 PYTEST = $(BIN)/python -m pytest -n $(WORKERS) --dist loadgroup
 INSTALL = $(PYTHON) .ci/install.py $(VENV) -e
+STORM  := $(BIN)/stretto simulate --faults storm
 SERVED := bsp(slot=16); asp(slot=16); ssp(1, damped=true, compensate=0.2, schedule=per_layer({'0*': 3}), slot=16); delayed_nesterov(2, slot=16)
 say     = @printf '\n== %s\n' "$(1)"
+
+QUICK := not slow and not network
+SINCE ?= main
+# Drawn once, so that all commands of a run have the same one.
+SEED := $(shell shuf -i 1000000-999999999 -n 1)
+
+# The parts of the proofs, and their tests. The last part has all tests that no other part names.
+PARTS := joined hosts programs frameworks strategies devices rest
+TESTS_joined := tests/joined tests/hooks
+TESTS_programs := tests/proofs/joined/test_joined_programs.py
+TESTS_hosts := tests/launch tests/lab tests/docs \
+	$(filter-out $(TESTS_programs),$(shell find tests/proofs -name 'test_*.py'))
+TESTS_frameworks := tests/integrations tests/parallel tests/rl
+TESTS_strategies := tests/strategies tests/contracts tests/simulation tests/parameter_server
+TESTS_devices := tests/devices
+TESTS_rest := tests $(foreach part,$(filter-out rest,$(PARTS)),$(addprefix --ignore=,$(TESTS_$(part))))
+# With an empty MARKERS, a part runs all its tests.
+MARKERS := proof or hypothesis
 
 # Else every process that tests start would compile all modules anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo check test lint proofs gpu fuzz storms versions reference site clean
-# Parts of check and test, which run side by side.
-.PHONY: _quick_tests _tests _device_tests _doctests
-# Parts of proofs and gpu. Each runs even if another one has failed.
-.PHONY: _proofs _device_proofs _gpu_versions _gpu_tests _gpu_step _gpu_exchange
+.PHONY: demo check test slow affected lint proofs $(PARTS:%=proofs-%) seeds gpu fuzz storms versions reference site clean
+# Parts of check, test and slow, which run side by side.
+.PHONY: _quick_tests _tests _doctests _slow_tests _device_tests
+# Parts of seeds and gpu. Each runs even if another one has failed.
+.PHONY: _new_trainings _new_storms _gpu_versions _gpu_tests _gpu_step _gpu_exchange
 
 demo: $(DEMO)
 	@$(BIN)/python examples/demo.py
@@ -48,14 +70,27 @@ check: $(STAMP)
 
 _quick_tests: $(COMPILED)
 	$(call say,the quick tests)
-	@$(PYTEST) -n $$(expr 1 + $$(nproc)) -m 'not proof and not slow and not network'
+	@$(PYTEST) -n $$(expr 1 + $$(nproc)) -m 'not proof and $(QUICK)'
 
 test: $(STAMP)
-	@$(MAKE) --no-print-directory -j 2 lint _tests _device_tests _doctests
+	@$(MAKE) --no-print-directory -j 2 _tests lint _doctests
+	$(call say,make test has passed)
+	@echo "It leaves out most slow tests and those on a stand-in for a GPU (make slow), and the proofs (make proofs)."
+	@echo "To run the slow tests that your changes can affect: make affected"
 
 _tests: $(PAGES) $(COMPILED)
-	$(call say,pytest)
-	@$(PYTEST)
+	$(call say,the quick tests and each capability of the README)
+	@$(PYTEST) -n $$(expr 1 + $$(nproc)) -m 'not proof and (smoke or $(QUICK))'
+
+slow: $(STAMP)
+	@$(MAKE) --no-print-directory -j 2 _slow_tests _device_tests
+
+_slow_tests: $(PAGES) $(COMPILED)
+	$(call say,the slow tests)
+	@$(PYTEST) -m 'not proof and not (smoke or $(QUICK))'
+
+affected: $(PAGES) $(COMPILED)
+	@$(BIN)/python .ci/affected.py $(SINCE) $(PYTEST)
 
 # A process of their own, because the stand-in for a GPU cannot be unloaded. Its first import compiles it, while the
 # other tests run.
@@ -102,23 +137,34 @@ fuzz: $(STAMP)
 	@$(BIN)/python tests/fuzz 300
 
 proofs: $(PROOFS)
-	@$(MAKE) --no-print-directory -j 1 -k _device_proofs _proofs
+	@$(MAKE) --no-print-directory -j 1 -k $(PARTS:%=proofs-%)
 
-_proofs:
-	$(call say,more of everything: this takes about two hours on two cores)
-	@HYPOTHESIS_PROFILE=proofs $(PYTEST) --timeout 3600 -m 'proof or hypothesis'
+$(PARTS:%=proofs-%): proofs-%: $(PROOFS)
+	$(call say,make $@)
+	@HYPOTHESIS_PROFILE=proofs $(PYTEST) --timeout 3600 -m '$(MARKERS)' $(TESTS_$*)
 
-_device_proofs:
-	$(call say,proofs on a stand-in for a GPU)
-	@$(PYTEST) --timeout 3600 -m proof tests/devices
+seeds: $(PROOFS)
+	$(call say,to repeat this run: make seeds SEED=$(SEED))
+	@$(MAKE) --no-print-directory -j 1 -k SEED=$(SEED) _new_trainings _new_storms
+
+_new_trainings:
+	STRETTO_TEST_SEEDS=$(SEED):$(shell expr $(SEED) + 200) $(PYTEST) -vv -m generated tests/joined
+
+_new_storms:
+	$(STORM) --seed $(SEED) --seeds 1000 --joined
+	$(STORM) --seed $(SEED) --seeds 1000 --joined --shared-steps
+	$(STORM) --seed $(SEED) --seeds 100
+	$(STORM) --seed $(SEED) --seeds 50 --codecs
+	$(STORM) --seed $(SEED) --seeds 100 --strategy "$(SERVED)"
+	$(STORM) --seed $(SEED) --seeds 100 --strategy "$(SERVED)" --servers 2
 
 storms: $(STAMP)
-	@$(BIN)/stretto simulate --faults storm --seeds 10000 --page benchmarks/faults/results/simulate.md
-	@$(BIN)/stretto simulate --faults storm --seeds 2000 --joined --page benchmarks/faults/results/simulate-joined.md
-	@$(BIN)/stretto simulate --faults storm --seeds 2000 --joined --shared-steps --page benchmarks/faults/results/simulate-shared.md
-	@$(BIN)/stretto simulate --faults storm --seeds 1000 --codecs --page benchmarks/faults/results/simulate-codecs.md
-	@$(BIN)/stretto simulate --faults storm --seeds 1250 --strategy "$(SERVED)" --page benchmarks/faults/results/simulate-served.md
-	@$(BIN)/stretto simulate --faults storm --seeds 1250 --strategy "$(SERVED)" --servers 2 --page benchmarks/faults/results/simulate-servers.md
+	@$(STORM) --seeds 10000 --page benchmarks/faults/results/simulate.md
+	@$(STORM) --seeds 2000 --joined --page benchmarks/faults/results/simulate-joined.md
+	@$(STORM) --seeds 2000 --joined --shared-steps --page benchmarks/faults/results/simulate-shared.md
+	@$(STORM) --seeds 1000 --codecs --page benchmarks/faults/results/simulate-codecs.md
+	@$(STORM) --seeds 1250 --strategy "$(SERVED)" --page benchmarks/faults/results/simulate-served.md
+	@$(STORM) --seeds 1250 --strategy "$(SERVED)" --servers 2 --page benchmarks/faults/results/simulate-servers.md
 
 versions: $(STAMP)
 	@$(BIN)/python .ci/versions.py

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import itertools
 import multiprocessing
 import os
 import signal
@@ -14,8 +13,7 @@ import hypothesis
 import pytest
 import torch
 from hypothesis.internal.conjecture import providers
-from support import sampling
-from support.huge_pages import use_huge_pages
+from support import capabilities, huge_pages, sampling
 
 hypothesis.settings.register_profile("quick", max_examples=6, deadline=None, derandomize=True, database=None)
 hypothesis.settings.register_profile("proofs", max_examples=200, deadline=None, derandomize=True, database=None)
@@ -31,6 +29,8 @@ if not torch.cuda.is_available():
 # Since Python 3.14 each worker of a DataLoader would import PyTorch anew, and could not get a test's local classes.
 multiprocessing.set_start_method("fork", force=True)
 gc.disable()  # until all tests are collected: nothing is released before
+gc.set_threshold(20_000)  # (with 700, imports and forks collect garbage all the time)
+gc.unfreeze = lambda: None  # (the simulator would undo _freeze_objects(), which takes a second to repeat)
 
 hypothesis.settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "quick"))
 
@@ -77,6 +77,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     if "support.standin" in sys.modules and any("devices" not in item.path.parts[-2:] for item in items):
         raise pytest.UsageError("only tests/devices may import support.devices: it breaks the forks of other tests")
     sampling.mark_proofs(items)
+    capabilities.mark_smoke_tests(items)
     for item in items:
         fixtures = item._fixtureinfo.name2fixturedefs.values()  # type: ignore[attr-defined]
         grouped = item.get_closest_marker("xdist_group")
@@ -101,12 +102,8 @@ def _freeze_objects() -> None:
     gc.freeze()
 
 
-_tests_run = itertools.count()
-
-
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup() -> None:
     """Keep tests and forks fast while the memory of this process grows."""
     _freeze_objects()
-    if next(_tests_run) % 20 == 0:
-        use_huge_pages()
+    huge_pages.renew_if_worthwhile()

@@ -1,6 +1,6 @@
 """What every strategy guarantees when agents die, return, are disconnected or get wrong information, in simulated runs.
 
-``make test`` simulates a few runs with random faults for each strategy, ``make proofs`` a hundred, ``make storms`` ten
+CI simulates a few runs with random faults for each strategy, ``make proofs`` a hundred, ``make storms`` ten
 thousand. A failure prints the seed and the smallest set of faults that causes it; ``stretto simulate --strategy …
 --seed … --trace`` shows the run event by event.
 """

@@ -1,4 +1,4 @@
-"""docs/explanation/guarantees.md names tests that are there, and that `make test` runs."""
+"""docs/explanation/guarantees.md names tests that are there, and that CI runs."""
 
 from __future__ import annotations
 
@@ -28,5 +28,5 @@ def test_every_guarantee_names_its_tests(guarantee: str) -> None:
 
 
 def test_sampled_tests_have_the_cases_that_they_ask_for() -> None:
-    """If ``among`` matches no case, `make test` runs a case that may not test the guarantee."""
+    """If ``among`` matches no case, CI runs a case that may not test the guarantee."""
     assert not sampling.unmatched

@@ -93,7 +93,7 @@ def compare_grpo(compare):
     return lambda seed, *options, **changes: compare(*options, **generated_scripts.draw_grpo(seed) | changes)
 
 
-@pytest.mark.proof
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", SEEDS[:12])
 def test_grpo_with_fixed_completions_has_the_weights_of_the_script_alone(compare_grpo, seed):
     both = compare_grpo(seed)

@@ -19,7 +19,10 @@ from test_joined_runs import join as join
 from stretto.joined.protocol.sync.reducer import GradientReducer
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]
-SEEDS = range(*map(int, os.environ.get("STRETTO_TEST_SEEDS", "1:201").split(":")))
+SEEDS = [
+    pytest.param(seed, marks=pytest.mark.generated)
+    for seed in range(*map(int, os.environ.get("STRETTO_TEST_SEEDS", "1:201").split(":")))
+]
 CLAIM = "the model is that of one machine"
 WARNING = "the model will not be that of one machine"
 

@@ -55,7 +55,7 @@ MOMENTUM = {
 }
 """Strategies with an outer optimizer that has momentum."""
 ONE_OF_EACH_KIND = {"allreduce", "diloco", "async_gossip", "bsp"}
-"""Exchanges of gradients, of pseudo-gradients, with some peers, and with parameter servers. `make test` runs these;
+"""Exchanges of gradients, of pseudo-gradients, with some peers, and with parameter servers. CI runs these;
 `make proofs` runs the other strategies."""
 SERVED = {"bsp", "ssp", "asp", "delayed_nesterov"}
 

@@ -33,7 +33,7 @@ ALL = [*REPEATABLE, "async_easgd(2, settle=4)", "async_gossip(settle=4)", "decou
 
 
 def first_and_proofs(cases):
-    """Let ``make test`` run the first case only."""
+    """Let CI run the first case only."""
     cases = [case if isinstance(case, tuple) else (case,) for case in cases]
     return [pytest.param(*case, marks=[pytest.mark.proof] * bool(index)) for index, case in enumerate(cases)]
 

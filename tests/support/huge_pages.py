@@ -7,12 +7,23 @@ for 400 MB. In huge pages of 2 MiB the same memory has 512 times fewer entries.
 from __future__ import annotations
 
 import ctypes
+import os
 import sys
 from pathlib import Path
 
 _HUGE_PAGE = 2 << 20
 _MADV_COLLAPSE = 25  # since Linux 6.1; before, the call fails and changes nothing
 _libc = ctypes.CDLL(None) if sys.platform == "linux" else None
+_FORKS_PER_RENEWAL = 30
+_recent_forks: list[None] = []
+os.register_at_fork(after_in_parent=lambda: _recent_forks.append(None))
+
+
+def renew_if_worthwhile() -> None:
+    """Call this between tests. Forks split huge pages, and joining them again pays only while tests fork."""
+    if len(_recent_forks) >= _FORKS_PER_RENEWAL:
+        _recent_forks.clear()
+        use_huge_pages()
 
 
 def use_huge_pages() -> None:

@@ -1,4 +1,4 @@
-"""Chooses the cases of tests with the marker ``sampled`` that `make test` runs. The others are proofs."""
+"""Chooses the cases of tests with the marker ``sampled`` that CI runs. The others are proofs."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import pytest
 
 only_proofs: set[str] = set()
-"""The collected tests of which `make test` runs no case, as ``path::name``."""
+"""The collected tests of which CI runs no case, as ``path::name``."""
 unmatched: set[str] = set()
 """The collected tests whose ``among`` matches none of their cases, as ``path::name``."""
 
