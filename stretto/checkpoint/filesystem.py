@@ -269,11 +269,14 @@ class RemoteStore:
 
     def _remove_from_s3(self, at: str, *, is_folder: bool) -> None:
         """S3 refuses a bulk deletion with status 200 and a list of errors, which s3fs drops. A single one raises."""
-        if is_folder:
-            self.fs.rm(at, recursive=True)
-            self.fs.invalidate_cache()
-        for file in self.fs.find(at) if is_folder else [at]:
-            self.fs.rm_file(file)
+        if not is_folder:
+            self.fs.rm_file(at)
+            return
+        self.fs.rm(at, recursive=True)
+        self.fs.invalidate_cache()
+        for name, entry in self.fs.find(at, detail=True).items():
+            if entry["type"] == "file":  # (SeaweedFS lists an empty folder for a while)
+                self.fs.rm_file(name)
 
     def _list_uploads(self, bucket: str, prefix: str) -> list[dict[str, Any]]:
         """The list may include other prefixes. MinIO takes a prefix for a whole key, and so finds nothing with it."""

@@ -18,6 +18,7 @@ from stretto.joined.launch import Launch
 _FINISHED: Final = "finished"
 """An empty file beside the last backup of a run that has made its final model."""
 _END_SECONDS: Final = 10.0
+"""How long a finished run waits for its bucket. Clients of object stores may try for minutes."""
 
 
 def remove_unneeded(system: FileSystem, paths: Iterable[str]) -> None:
@@ -57,20 +58,20 @@ class BucketUpkeep:
         if self._is_first_backup:
             self._is_first_backup = False
             self._abort_uploads()
+            self._remove_incomplete_backups()
             self._mention_versions()
 
     def close(self, *, is_finished: bool) -> None:
-        """Call it on the last leader. It waits only briefly, since clients of object stores may try for minutes."""
-        if not self._launch.bucket:
+        """Call it when a leader ends. Unless the run has finished, the next leader may be uploading already."""
+        if not (is_finished and self._launch.bucket):
             return
-        thread = threading.Thread(target=self._leave, args=(is_finished,), name="stretto upkeep", daemon=True)
+        thread = threading.Thread(target=self._finish, name="stretto upkeep", daemon=True)
         thread.start()
         thread.join(_END_SECONDS)
 
-    def _leave(self, is_finished: bool) -> None:
-        if is_finished:
-            with suppress(StrettoError):  # (then a new run names this backup, which does no harm)
-                open_file_system(self._location).write(_FINISHED, [])
+    def _finish(self) -> None:
+        with suppress(StrettoError):  # (then a new run names this backup, which does no harm)
+            open_file_system(self._location).write(_FINISHED, [])
         self._abort_uploads()
 
     def _abort_uploads(self) -> None:
@@ -86,6 +87,15 @@ class BucketUpkeep:
                     "incomplete uploads"
                 )
                 return
+
+    def _remove_incomplete_backups(self) -> None:
+        """A former run that was lost during its first backup has left files, but no manifest that names them."""
+        with suppress(StrettoError):
+            system = open_file_system(self._launch.bucket)
+            for run in self._launch.resumes:
+                names = system.list_folder(run)
+                if names and not any(name.endswith(".json") for name in names):
+                    remove_unneeded(system, [run])
 
     def _mention_versions(self) -> None:
         with suppress(StrettoError):
