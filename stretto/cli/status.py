@@ -15,6 +15,7 @@ from stretto.cli import _options, _output, _runs_on_hosts
 from stretto.cli._machine_table import describe_training, draw_loss, show_machines
 from stretto.cli._safety import safety_of
 from stretto.joined.result.collecting import describe_whereabouts
+from stretto.joined.unfinished import describe_resuming
 from stretto.launch.hosts import launcher
 from stretto.launch.hosts.client import Contact, RunClient
 from stretto.launch.hosts.run import Run
@@ -72,6 +73,8 @@ def status(run: str | None, hosts: str | None, ssh: str | None, json: str | None
     console.print(table)
     if (safety := safety_of(found)) is not None:
         console.print(safety.text, style=None if safety.is_recent else "yellow", soft_wrap=True)
+    if state == "unknown" and (advice := describe_resuming(found)):
+        console.print(advice, soft_wrap=True)
     if whereabouts := describe_whereabouts(found):
         console.print(whereabouts, soft_wrap=True)
     for line in _explain_waiting(found, ssh, stepped_at) if state == "running" and found.has_begun else ():

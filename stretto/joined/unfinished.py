@@ -63,7 +63,8 @@ def mention_before_new_run(launch: Launch) -> tuple[str, ...]:
     if found[1:]:
         say(f"also unfinished: {_list_some(found[1:])}")
     if problem := search.find_problem():
-        say(f"this machine cannot look for earlier backups in {redact(launch.bucket)} ({problem})")
+        remark = "" if launch.is_invited else ". For new backups, only the hosts need access"
+        say(f"this machine cannot look for earlier backups in {redact(launch.bucket)} ({problem}){remark}")
     return tuple(name for work in found for name in (work.run, *work.launch.resumes))
 
 

@@ -307,3 +307,15 @@ def test_the_terminal_says_once_how_to_resume_when_no_host_is_left_that_trains(j
     monkeypatch.setattr(launcher, "RunClient", lambda *_, **__: client)
     launcher.attach(client.run, Display(lambda line, _: shown.append(line), is_brief=True), advise=describe_resuming)
     assert sum("--resume-from run-0. It continues from the backup of step 20" in line for line in shown) == count
+
+
+def test_the_status_of_a_run_without_hosts_says_how_to_resume(join, monkeypatch, capfd):
+    join("--hosts=a,b -- sh")
+    back_up(20)
+    client = MagicMock(run=known_runs()[0], contacts={0: DOWN, 1: DOWN})
+    client.__enter__.return_value = client
+    monkeypatch.setattr("stretto.cli.status.RunClient", lambda *_, **__: client)
+    monkeypatch.setattr("stretto.cli._runs_on_hosts.read_events", lambda _: [])
+    with pytest.raises(SystemExit):
+        main(["status"])
+    assert "new --hosts and with --resume-from run-0" in capfd.readouterr().out
