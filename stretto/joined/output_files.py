@@ -125,10 +125,17 @@ def look_between_checkpoints(
     raise OSError(f"{folder} gets new files in every step, such as {name_some(unsettled)}")
 
 
+def archive_beside(folder: Path) -> Path:
+    """Return where the archive of an output folder is while a script runs, which may expect only its own files."""
+    return folder.parent / f"{OWN}archive-{folder.name}"
+
+
 def look_at_all(folder: Path, is_wanted: Callable[[bytes], bool]) -> dict[bytes, Look]:
+    paths = {path.relative_to(folder): path for path in _walk(folder)}
+    paths |= {ARCHIVE / path.relative_to(archive_beside(folder)): path for path in _walk(archive_beside(folder))}
     found = {}
-    for path in _walk(folder):
-        name = os.fsencode(path.relative_to(folder))
+    for inner, path in paths.items():
+        name = os.fsencode(inner)
         try:
             if is_wanted(name):
                 found[name] = _look_at(folder, path, name)

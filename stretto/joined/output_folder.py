@@ -23,6 +23,7 @@ from typing import IO, Final, Literal, TypeAlias
 import msgspec
 from msgspec import Struct
 
+from stretto.hooks.files.undo_log import ARCHIVE
 from stretto.joined.copy_progress import CopyProgress
 from stretto.joined.output_files import (
     OWN,
@@ -152,7 +153,7 @@ def receive(
     Args:
         make_room: is called first, unless the sender has the same folder.
         may_replace: if given, only these entries are put in place, and what was in their way is deleted.
-        declined: if given, this folder gets the other files.
+        declined: if given, a script is running. Then only files are copied, and this folder gets the other ones.
 
     Raises:
         OSError: the copy is not complete. The next attempt keeps the files that have arrived.
@@ -181,21 +182,22 @@ def fill(
     declined: Path | None = None,
 ) -> Copy:
     """Add entries to a folder, as :func:`receive` does. ``download`` writes those with these indices to these paths."""
-    incoming = _own_folder(folder / _INCOMING)
+    workplace = folder if declined is None else declined
+    incoming = _own_folder(workplace / _INCOMING)
     new = {i: entry for i, entry in enumerate(entries) if not entry.reason and not _is_in_place(folder, entry)}
-    wanted = [i for i, entry in new.items() if entry.kind == "file" and not _has(_staged(folder, entry), entry)]
-    download({index: _staged(folder, entries[index]) for index in wanted})
+    if declined is not None:
+        new = {i: entry for i, entry in new.items() if entry.kind == "file" and ARCHIVE not in _inner_path(entry).parts}
+    wanted = [i for i, entry in new.items() if entry.kind == "file" and not _has(_staged(incoming, entry), entry)]
+    download({index: _staged(incoming, entries[index]) for index in wanted})
     for entry in (entries[index] for index in wanted):
-        if not _has(_staged(folder, entry), entry):
+        if not _has(_staged(incoming, entry), entry):
             raise OSError(f"{_inner_path(entry)} has changed while it was sent")
-    aside = folder / REPLACED / f"{time.strftime('%Y%m%d-%H%M%S')}-{os.urandom(3).hex()}"
+    aside = workplace / REPLACED / f"{time.strftime('%Y%m%d-%H%M%S')}-{os.urandom(3).hex()}"
     for entry in sorted(new.values(), key=lambda entry: entry.kind == "link"):  # (some disks cannot have links)
         if may_replace is None or may_replace(entry.path):
-            _put_in_place(folder, entry, aside)
-        elif declined is not None and entry.kind == "file":
-            inner = declined.relative_to(folder) / _inner_path(entry)
-            _make_way(folder, inner, aside)
-            _staged(folder, entry).rename(folder / inner)
+            _put_in_place(folder, entry, incoming, aside)
+        elif declined is not None:
+            _put_in_place(declined, entry, incoming, aside)
     date_folders(folder, {entry.path: entry.modified for entry in new.values() if entry.kind == "file"})
     if may_replace is not None:
         shutil.rmtree(aside, ignore_errors=True)
@@ -243,8 +245,8 @@ def _link_text(entry: FolderEntry) -> str:
     return os.path.relpath(Path(os.fsdecode(entry.target)), _inner_path(entry).parent)
 
 
-def _staged(folder: Path, entry: FolderEntry) -> Path:
-    return folder / _INCOMING / hashlib.sha256(entry.path).hexdigest()
+def _staged(incoming: Path, entry: FolderEntry) -> Path:
+    return incoming / hashlib.sha256(entry.path).hexdigest()
 
 
 def _own_folder(path: Path) -> Path:
@@ -271,7 +273,7 @@ def _has(path: Path, entry: FolderEntry) -> bool:
         return _digest(source, entry.size) == entry.digest
 
 
-def _put_in_place(folder: Path, entry: FolderEntry, aside: Path) -> None:
+def _put_in_place(folder: Path, entry: FolderEntry, incoming: Path, aside: Path) -> None:
     inner = _inner_path(entry)
     _make_way(folder, inner, aside)
     if entry.kind == "folder":
@@ -279,8 +281,8 @@ def _put_in_place(folder: Path, entry: FolderEntry, aside: Path) -> None:
     elif entry.kind == "link":
         (folder / inner).symlink_to(_link_text(entry))
     else:
-        os.utime(_staged(folder, entry), ns=(entry.modified,) * 2)  # (scripts look for their newest checkpoint)
-        _staged(folder, entry).rename(folder / inner)
+        os.utime(_staged(incoming, entry), ns=(entry.modified,) * 2)  # (scripts look for their newest checkpoint)
+        _staged(incoming, entry).rename(folder / inner)
 
 
 def _make_way(folder: Path, inner: Path, aside: Path) -> None:

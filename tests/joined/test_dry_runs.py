@@ -75,7 +75,8 @@ def test_a_model_from_before_survives_however_the_script_replaces_it(plan, how, 
 
 CLEARING = """
 import os, shutil
-shutil.rmtree("out")
+shutil.rmtree("out/inner")
+os.rename("out", "out.old")
 open("cleared.log", "w").close()
 print("a new line", file=open("appended.log", "a"))
 os.rename("moved.log", "elsewhere.log")
@@ -92,6 +93,7 @@ def test_what_a_script_clears_before_it_imports_torch_comes_back(tmp_path, monke
     Path("out/best").symlink_to("inner")
     with pytest.raises(SystemExit):
         main(["plan", "--", sys.executable, "-c", CLEARING])
+    assert not Path("out.old").exists()
     assert sorted(map(str, files())) == sorted([*names, "elsewhere.log"])
     assert all(Path(name).read_text() == name for name in names) and Path("out/best").readlink() == Path("inner")
 

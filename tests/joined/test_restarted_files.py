@@ -15,7 +15,8 @@ from test_joined_runs import join as join
 from stretto.hooks.files.undo_log import ARCHIVE
 from stretto.hooks.install import install
 from stretto.joined.launch import Launch
-from stretto.joined.machine.earlier_files import open_undo_log
+from stretto.joined.machine.earlier_files import close_undo_log, open_undo_log
+from stretto.joined.output_files import look_at_all
 from stretto.launch.hosts.run_folder import RUN_VARIABLE, RunFolder
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]
@@ -50,7 +51,9 @@ def overfit(machine, patience=99, improves_in=None):
             sys.exit(1)
         loss = train_epoch()
         print(epoch, file=log)
-        (out / "samples" / str(epoch)).write_text(str(loss))
+        (out / "samples" / str(epoch)).mkdir()
+        (out / "samples" / str(epoch) / "loss").write_text(str(loss))
+        assert ARCHIVE not in os.listdir(out)
         torch.save(epoch, out / "last.pt")
         if epoch in (1, improves_in):
             torch.save(loss, out / "best.pt")
@@ -85,7 +88,7 @@ def fail_in_turn(machine):
 
 
 def read_best():
-    return {path: path.read_bytes() for path in (*Path().glob("out-0/best.*"), Path("out-0/samples/2"))}
+    return {path: path.read_bytes() for path in (*Path().glob("out-0/best.*"), Path("out-0/samples/2/loss"))}
 
 
 @pytest.fixture
@@ -101,7 +104,7 @@ def resume(join, monkeypatch, tmp_path):
         before = read_best()
         Path("again").touch()
         ended = join(*words, file=__file__, **arguments)
-        assert len(before) == 4 and not list(Path().glob(".stretto-undo*"))
+        assert len(before) == 4 and not [*Path().glob(".stretto-undo*"), *Path().glob(".stretto-archive*")]
         return before, ended
 
     return run
@@ -143,7 +146,10 @@ def test_originals_that_a_power_cut_has_left_come_into_the_output_folder(tmp_pat
     open_undo_log(launch, 0, is_restart=True, is_dry_run=False).add(best)
     best.unlink()
     log = open_undo_log(launch, 0, is_restart=True, is_dry_run=False)
-    assert Path(log.archive, "best.pt").read_text() == "the best"
+    [look] = look_at_all(best.parent, lambda name: name.endswith(b"best.pt")).values()
+    assert look.tail == b"the best", "a backup has it while the script runs"
+    close_undo_log(log)
+    assert (best.parent / os.fsdecode(look.name)).read_text() == "the best"
 
 
 if __name__ == "__main__":

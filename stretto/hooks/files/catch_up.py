@@ -36,6 +36,7 @@ class CatchUpFiles:
         self._data = data
         self._has_caught_up = not self._log.is_needed_at_once
         self._has_originals = self._log.is_needed_at_once
+        self._has_undone = False
         guard.before_change = self._follow
         guard.keep = self._keep
 
@@ -51,14 +52,22 @@ class CatchUpFiles:
             self._guard.install()  # A script that has trained so far is behind after this step.
         if self._has_originals and self.is_behind:
             self._has_originals = False
-            with self._guard.paused():
-                self._log.undo(but=list_open_files())
+            self._has_undone = True
+            self._undo()
+
+    def _undo(self) -> None:
+        """Put back what disturbs nothing. The script may yet create a folder that it has deleted."""
+        open_files = list_open_files()
+        with self._guard.paused():
+            self._log.undo(lambda path: path not in open_files and path.parent.exists())
 
     def _follow(self) -> None:
         has_caught_up = not self.is_behind
         if has_caught_up == self._has_caught_up or not self._data.controller.has_synced or get_worker_info():
             return
         self._has_caught_up = has_caught_up
+        if has_caught_up and self._has_undone:
+            self._undo()
         self._guard.since = time.time()
         time.sleep(_TICK_SECONDS)
         with self._guard.paused():
@@ -90,7 +99,7 @@ def guard_compiled_writers(guard: FileGuard, is_behind: Callable[[], bool]) -> N
 
     replace(torch.serialization, "save", save)
     torch.save = torch.serialization.save  # (pickle finds a function only if both names agree)
-    replace(torch.jit.RecursiveScriptModule, "save", save)
+    replace(vars(torch.jit)["RecursiveScriptModule"], "save", save)
     when_imported("safetensors.torch", lambda module: replace(module, "save_file", save))
     when_imported("h5py", lambda module: replace(module.File, "__init__", open_hdf5))
 

@@ -73,10 +73,12 @@ class FileGuard:
             case "os.truncate", (name, _):
                 self.before_write(name, keeps_content=True)
             case "os.remove", (name, folder):
-                self._before_removal(name, folder)
+                self._before_removal(_resolve(name, folder))
             case "os.rename", (source, target, source_folder, target_folder):
-                self._before_removal(source, source_folder)
-                self._before_removal(target, target_folder)
+                self._before_removal(_resolve(source, source_folder))
+                self._before_removal(target := _resolve(target, target_folder))
+                if self.log.protects_all:
+                    self.log.note_rename(target)
 
     def before_write(self, name: object, *, keeps_content: bool = False) -> None:
         """Call it before a file is changed in place. Anything but a path is ignored."""
@@ -88,9 +90,8 @@ class FileGuard:
                 self.keep(path)
                 detach(path, keeps_content=keeps_content)
 
-    def _before_removal(self, name: Any, folder_descriptor: int) -> None:
-        named = Path(f"/proc/self/fd/{folder_descriptor}" if folder_descriptor >= 0 else "", os.fsdecode(name))
-        for path in walk_files(Path(os.path.realpath(named.parent), named.name)):
+    def _before_removal(self, top: Path) -> None:
+        for path in walk_files(top):
             with self._changing(path):
                 if self._is_protected(path):
                     self.keep(path)
@@ -118,6 +119,12 @@ class FileGuard:
             return False
         found = path.lstat()
         return found.st_size > 0 and min(found.st_mtime, found.st_ctime) < self.since
+
+
+def _resolve(name: Any, folder_descriptor: int) -> Path:
+    """Return the absolute path of a name, which may be that of a link."""
+    named = Path(f"/proc/self/fd/{folder_descriptor}" if folder_descriptor >= 0 else "", os.fsdecode(name))
+    return Path(os.path.realpath(named.parent), named.name)
 
 
 @cache

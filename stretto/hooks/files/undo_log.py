@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from glob import iglob
@@ -14,7 +14,7 @@ from typing import Final
 from ..encoding import Message
 
 ARCHIVE: Final = ".before-restart"
-"""The folder in which the user finds the originals that were not put back. Hidden, so a script's glob() skips it."""
+"""The folder in which the user finds the originals that were not put back."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -23,7 +23,7 @@ class UndoLog(Message):
 
     Attributes:
         root: the folder of ``--output``, or else the working folder.
-        archive: where in ``root`` the originals go that are not put back.
+        archive: where the originals go that are not put back.
         protects_setup: whether the files in ``root`` are results, which the script's set-up must not replace either.
         protects_all: whether that holds for all files, and for appending too.
         is_needed_at_once: false for a script that trains from the beginning, until it falls behind.
@@ -50,17 +50,33 @@ class UndoLog(Message):
     def add_to_archive(self, path: Path) -> None:
         _link_or_copy(path, self._place_in_archive(path))
 
-    def undo(self, but: Container[Path] = ()) -> None:
+    def note_rename(self, target: Path) -> None:
+        """Call it before originals move to this path, from which :meth:`undo` is to remove them."""
+        with suppress(FileNotFoundError), Path(self.folder, "renamed").open("ab") as file:
+            file.write(os.fsencode(target) + b"\0")
+
+    def undo(self, is_wanted: Callable[[Path], bool] = lambda _: True) -> None:
         """Put the originals back."""
+        self._remove_renamed()
         for original, path in self._list():
-            if path not in but:
-                _move(original, path)
+            if is_wanted(path):
+                move_file(original, path)
+
+    def _remove_renamed(self) -> None:
+        if not (notes := Path(self.folder, "renamed")).exists():
+            return
+        held = {_identify(original) for original, _ in self._list()}
+        for target in map(os.fsdecode, notes.read_bytes().split(b"\0")[:-1]):
+            for path in walk_files(Path(target)):
+                if _identify(path) in held:
+                    path.unlink()
+            remove_empty_folders(Path(target))
 
     def archive_all(self) -> list[Path]:
         """Let the changes stand, and return the new places of the originals."""
         places = {original: self._place_in_archive(path) for original, path in self._list()}
         for original, place in places.items():
-            _move(original, place)
+            move_file(original, place)
         return list(places.values())
 
     def _list(self) -> list[tuple[Path, Path]]:
@@ -99,6 +115,17 @@ def walk_files(path: Path) -> Iterator[Path]:
             yield from walk_files(child)
 
 
+def remove_empty_folders(top: Path) -> None:
+    for folder, _, _ in os.walk(top, topdown=False):
+        with suppress(OSError):
+            os.rmdir(folder)
+
+
+def _identify(path: Path) -> tuple[int, int]:
+    found = path.lstat()
+    return found.st_dev, found.st_ino
+
+
 def list_open_files() -> set[Path]:
     """Return the files that any process has open for writing. To replace one would lose what it writes next."""
     found = set()
@@ -121,7 +148,7 @@ def _link_or_copy(source: Path, target: Path) -> None:
         _copy(source, target)
 
 
-def _move(source: Path, target: Path) -> None:
+def move_file(source: Path, target: Path) -> None:
     target.parent.mkdir(parents=True, exist_ok=True)
     with suppress(FileNotFoundError):  # (another rank was quicker)
         try:

@@ -11,9 +11,9 @@ from pathlib import Path
 
 from stretto.core.logging import logger
 from stretto.errors import DataError
-from stretto.hooks.files.undo_log import ARCHIVE, UndoLog
+from stretto.hooks.files.undo_log import ARCHIVE, UndoLog, move_file, remove_empty_folders, walk_files
 from stretto.joined.launch import Launch
-from stretto.joined.output_files import OWN
+from stretto.joined.output_files import OWN, archive_beside
 from stretto.joined.result.places import folder_of
 
 
@@ -27,19 +27,22 @@ def open_undo_log(launch: Launch, machine: int, *, is_restart: bool, is_dry_run:
     # Outside the output folder, which the script may delete, but on its disk, where a hard link saves the copy.
     parent = _find_writable([root.parent, Path.cwd()] if launch.output else [root])
     name = zlib.crc32(ascii((launch.command, root, machine, is_dry_run)).encode())
+    has_room_beside = launch.output and parent == root.parent and not os.path.ismount(root)
+    archive = archive_beside(root) if has_room_beside else root / ARCHIVE
     log = UndoLog(
         folder=str(parent / f"{OWN}undo-{name:08x}"),
         root=str(root),
-        archive=str(root / ARCHIVE / time.strftime("%Y%m%d-%H%M%S")),
+        archive=str(archive / time.strftime("%Y%m%d-%H%M%S")),
         protects_setup=bool(launch.output),
         protects_all=is_dry_run,
         is_needed_at_once=is_restart or is_dry_run,
         started=time.time(),
     )
     try:
+        _move_files(root / ARCHIVE, archive)
         if log.archive_all():
             logger.warning(
-                f"an interrupted start of this command has replaced files. The originals are in {log.archive}"
+                f"an interrupted start of this command has replaced files. The originals are kept in {root / ARCHIVE}"
             )
     except OSError as e:
         raise DataError(_describe_failure(log, e)) from e
@@ -47,17 +50,30 @@ def open_undo_log(launch: Launch, machine: int, *, is_restart: bool, is_dry_run:
     return log
 
 
-def close_undo_log(log: UndoLog) -> None:
-    """Call it when the command has ended. Its changes stand only if its script had caught up."""
+def close_undo_log(log: UndoLog, *, had_nothing_to_train: bool = False) -> None:
+    """Call it when the command has ended. Its changes stand if its script had caught up, or had nothing to train."""
     try:
-        if log.caught_up_at is None:
+        if log.caught_up_at is None and not had_nothing_to_train:
             log.undo()
         else:
             log.archive_all()
+        return_archive(log)
     except OSError as e:
         logger.error(_describe_failure(log, e))
     else:
         log.remove()
+
+
+def return_archive(log: UndoLog) -> None:
+    """Move the archive into the output folder, once no script runs there."""
+    _move_files(Path(log.archive).parent, Path(log.root, ARCHIVE))
+
+
+def _move_files(source: Path, target: Path) -> None:
+    if source != target:
+        for path in list(walk_files(source)):
+            move_file(path, target / path.relative_to(source))
+        remove_empty_folders(source)
 
 
 def _find_writable(folders: Iterable[Path]) -> Path:

@@ -21,6 +21,7 @@ from stretto.errors import DataError, StrettoError
 from stretto.hooks.files.undo_log import list_open_files
 from stretto.joined import output_folder
 from stretto.joined.launch import Launch
+from stretto.joined.machine.earlier_files import return_archive
 from stretto.joined.machine.host import ThisHost
 from stretto.joined.machine.output import FileService
 from stretto.joined.machine.script import RunningScript
@@ -190,7 +191,7 @@ class MachineResult:
         def may_replace(name: bytes) -> bool:
             path = folder / os.fsdecode(name)
             is_newer = path.is_file() and path.stat().st_mtime >= caught_up_at
-            return not is_newer and path not in open_files
+            return not is_newer and path not in open_files and path.parent.exists()
 
         try:
             service.fetch(lambda: self._source, folder, may_replace=may_replace, declined=Path(script.undo_log.archive))
@@ -211,8 +212,10 @@ class MachineResult:
         """
         final = holders[0]
         folder = folder_of(self._launch, machine or 0)
-        if self._updating is not None:
+        if self._updating is not None and self._host.script is not None:
             self._updating.join()
+            with _explaining(folder):
+                return_archive(self._host.script.undo_log)
         holding, endings = self._compare_folders(holders, folder, weights)
         if self._service is None:
             if final.label == self._group.label:

@@ -197,7 +197,7 @@ class RunningScript:
             if code:
                 self._command.kill()
                 self._mention_shared_files()
-            close_undo_log(self.undo_log)
+            close_undo_log(self.undo_log, had_nothing_to_train=not (code or self._holders or self._is_dry_run))
         elif not self._holders and time.monotonic() >= self._search_at:
             self._search_for_escape()
 

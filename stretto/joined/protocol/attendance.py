@@ -159,7 +159,11 @@ def has_ended_early(status: Status, state: RunState) -> bool:
     if state.sharing.assignments:
         return True
     shard = (status.state_of_script or state).data.shards.get(status.machine or 0)
-    return shard is not None and shard.mark is not None and shard.reader.mark < shard.mark
+    if shard is None:
+        return False
+    if shard.mark is None:  # Without a loader, steps tell the place only of a script that has loaded no weights.
+        return shard.reader.is_fresh and status.global_step < state.of(status.machine).reached
+    return shard.reader.mark < shard.mark
 
 
 def find_ended(statuses: Sequence[Status], state: RunState) -> list[Status]:
