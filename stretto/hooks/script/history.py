@@ -70,7 +70,9 @@ class RankHistory:
         step = self._controller.global_step
         own = self._own.describe(is_in_step=is_in_step)
         if (framework := self._framework) is None:
-            return own and TrainingHistory(training=self._leader.training, global_step=step, state="", own=own)
+            if own is None:
+                return None
+            return TrainingHistory(training=self._leader.training, global_step=step, state="", own=own)
         logs = framework.logs
         first = self._sent_logs if logs is self._logs and self._sent_logs <= len(logs) else 0
         self._logs = logs

@@ -121,7 +121,7 @@ class OwnState:
     # The leader's state
 
     def receive(self, history: TrainingHistory) -> None:
-        self._received = history.own and (history.global_step, history.own)
+        self._received = None if history.own is None else (history.global_step, history.own)
 
     def after_step(self) -> None:
         self.end_setup()
