@@ -33,8 +33,8 @@ _ROOM: Final = 4
 """A file is copied aside only if the disk has room for this many, since the script must still be able to save."""
 _RECENT_SECONDS: Final = 60.0
 """If its saved state is older, the leader is asked for a new one."""
-_SAVE_SECONDS: Final = 240.0
-"""How long a backup waits for that."""
+_SAVE_SECONDS: Final = 360.0
+"""How long a backup waits for that. The leader can save only after a round."""
 _PIECE_BYTES: Final = 1 << 24
 _MAX_PIECES: Final = 128
 

@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 
 from stretto.hooks.shared.reasons import Cause, because
+from stretto.hooks.shared.tiles import EXACT
 from stretto.joined.protocol import events
 from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.layout import Slot
@@ -26,6 +27,10 @@ _DRIFT: Final = 0.001
 """Updates whose norms differ by this fraction are not just rounded differently."""
 _DISTANCE: Final = 0.03
 """Nor are those that lie this fraction of their norm from their mean. Muon's arithmetic has only eight bits."""
+_ROUND_SECONDS: Final = 180.0
+_REPAIRING: Final = 0.1
+"""The part of the time that such rounds may take if each must average all weights, as among unlike GPUs."""
+_MIN_STEPS: Final = 2
 
 
 class AllReduce:
@@ -79,7 +84,10 @@ class AllReduce:
         return state
 
     def steps_to_next_round(self, state: RunState, plan: Plan, weights: Weights) -> int:
-        return MIN_INTERVAL
+        """The run can be saved only in a round, so long steps get more rounds."""
+        step = max((one.report.step_seconds for one in plan.participants if one.machine in plan.weights), default=0.0)
+        seconds = max(_ROUND_SECONDS, state.all_reduce.seconds.get(EXACT, 0.0) / _REPAIRING)
+        return MIN_INTERVAL if step * MIN_INTERVAL <= seconds else max(_MIN_STEPS, int(seconds / step))
 
 
 def give_up_early(state: RunState, participants: Sequence[Participant]) -> RunState:
