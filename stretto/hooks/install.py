@@ -22,8 +22,8 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from . import frameworks
 from .data import RankData
 from .encoding import decode, encode
-from .files.catch_up import CatchUpFiles, guard_compiled_writers
 from .files.guard import FileGuard, guard_for
+from .restarted_files import CatchUpFiles, guard_compiled_writers
 from .script.modules import Modules
 from .script.rank import Rank
 from .script.schedules import Schedules
@@ -79,7 +79,7 @@ def install() -> None:
 
 
 def _guard_files(guard: FileGuard, rank: Rank, data: RankData) -> None:
-    if guard.log.protects_all:
+    if guard.log.config.protects_all:
         guard_compiled_writers(guard, is_behind=lambda: False)
         return
     files = CatchUpFiles(guard, data)

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from .encoding import Message
-from .files.undo_log import UndoLog
+from .files.config import UndoConfig
 from .leader_messages import Briefing
 from .shared.tiles import EXACT
 
@@ -62,7 +62,7 @@ class Settings(Message):
         parent_has_optimizer: whether the process that has started this one had created an optimizer.
         kernels: the file of Stretto's compiled loops, if it has one.
         is_dry_run: whether ``stretto plan`` only times the first steps.
-        undo_log: gets the originals of the files that the command must not replace.
+        undo_log: which files the command must not replace.
     """
 
     machine: int
@@ -79,4 +79,4 @@ class Settings(Message):
     briefing: Briefing = field(default_factory=Briefing)
     kernels: str = ""
     is_dry_run: bool = False
-    undo_log: UndoLog | None = None
+    undo_log: UndoConfig | None = None

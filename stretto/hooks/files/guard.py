@@ -1,7 +1,7 @@
 """Saves the original of a file before this process overwrites, moves or deletes it.
 
 Python's audit events come before the act, whichever library performs it. They miss what compiled code and other
-programs write, so ``catch_up`` adds the writers of PyTorch, safetensors and h5py.
+programs write, so ``hooks/restarted_files.py`` adds the writers of PyTorch, safetensors and h5py.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from ..encoding import decode_field
 from ..shared.errors import UsageError
+from .config import UndoConfig
 from .undo_log import UndoLog, detach, walk_files
 
 _EVENTS: Final = frozenset({"open", "os.truncate", "os.remove", "os.rename"})
@@ -35,7 +36,7 @@ class FileGuard:
 
     def __init__(self, log: UndoLog) -> None:
         self.log = log
-        self.since = log.started
+        self.since = log.config.started
         self._is_set_up = False
         self.before_change: Callable[[], None] = lambda: None
         self.keep: Callable[[Path], None] = log.add
@@ -68,7 +69,7 @@ class FileGuard:
         match event, arguments:
             case "open", (name, _, flags) if flags & os.O_TRUNC:
                 self.before_write(name)
-            case "open", (name, _, flags) if flags & os.O_APPEND and self.log.protects_all:
+            case "open", (name, _, flags) if flags & os.O_APPEND and self.log.config.protects_all:
                 self.before_write(name, keeps_content=True)
             case "os.truncate", (name, _):
                 self.before_write(name, keeps_content=True)
@@ -77,7 +78,7 @@ class FileGuard:
             case "os.rename", (source, target, source_folder, target_folder):
                 self._before_removal(_resolve(source, source_folder))
                 self._before_removal(target := _resolve(target, target_folder))
-                if self.log.protects_all:
+                if self.log.config.protects_all:
                     self.log.note_rename(target)
 
     def before_write(self, name: object, *, keeps_content: bool = False) -> None:
@@ -110,12 +111,12 @@ class FileGuard:
 
     def _is_protected(self, path: Path) -> bool:
         """Empty files, such as locks, and caches are not. A fetched file is dated by another machine's clock."""
-        is_inside = path.is_relative_to(self.log.root)
-        if not (self._is_set_up or self.log.protects_all or (is_inside and self.log.protects_setup)):
+        is_inside = path.is_relative_to(self.log.config.root)
+        if not (self._is_set_up or self.log.config.protects_all or (is_inside and self.log.config.protects_setup)):
             return False
         if not is_inside and str(path).startswith(_SYSTEM):
             return False
-        if any(part.startswith(_CACHES) for part in os.path.relpath(path, self.log.root).split(os.sep)):
+        if any(part.startswith(_CACHES) for part in os.path.relpath(path, self.log.config.root).split(os.sep)):
             return False
         found = path.lstat()
         return found.st_size > 0 and min(found.st_mtime, found.st_ctime) < self.since
@@ -128,15 +129,15 @@ def _resolve(name: Any, folder_descriptor: int) -> Path:
 
 
 @cache
-def guard_for(log: UndoLog) -> FileGuard:
+def guard_for(config: UndoConfig) -> FileGuard:
     """Return the only guard of this process."""
-    guard = FileGuard(log)
-    if log.is_needed_at_once:
+    guard = FileGuard(UndoLog(config))
+    if config.is_needed_at_once:
         guard.install()
     return guard
 
 
 def guard_from_start(settings: str) -> None:
     """Call it before the script's first line, with the encoded settings."""
-    if (log := decode_field(settings, "undo_log")) is not None:
-        guard_for(log)
+    if (config := decode_field(settings, "undo_log")) is not None:
+        guard_for(config)

@@ -6,45 +6,29 @@ import os
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
 from glob import iglob
 from pathlib import Path
 from typing import Final
 
-from ..encoding import Message
+from .config import UndoConfig
 
 ARCHIVE: Final = ".before-restart"
 """The folder in which the user finds the originals that were not put back."""
 
 
-@dataclass(frozen=True, kw_only=True)
-class UndoLog(Message):
-    """A folder that has each original under its absolute path. The command and its machine process share it.
+class UndoLog:
+    """A folder that has each original under its absolute path. The command and its machine process share it."""
 
-    Attributes:
-        root: the folder of ``--output``, or else the working folder.
-        archive: where the originals go that are not put back.
-        protects_setup: whether the files in ``root`` are results, which the script's set-up must not replace either.
-        protects_all: whether that holds for all files, and for appending too.
-        is_needed_at_once: false for a script that trains from the beginning, until it falls behind.
-        started: when the command started.
-    """
-
-    folder: str
-    root: str
-    archive: str
-    protects_setup: bool = False
-    protects_all: bool = False
-    is_needed_at_once: bool = False
-    started: float = 0.0
+    def __init__(self, config: UndoConfig) -> None:
+        self.config = config
 
     @property
     def _originals(self) -> Path:
-        return Path(self.folder, "originals")
+        return Path(self.config.folder, "originals")
 
     def add(self, path: Path) -> None:
         """Hold this version of a file, unless an earlier one is held."""
-        Path(self.folder).mkdir(mode=0o700, exist_ok=True)
+        Path(self.config.folder).mkdir(mode=0o700, exist_ok=True)
         _link_or_copy(path, self._originals / path.relative_to("/"))
 
     def add_to_archive(self, path: Path) -> None:
@@ -52,7 +36,7 @@ class UndoLog(Message):
 
     def note_rename(self, target: Path) -> None:
         """Call it before originals move to this path, from which :meth:`undo` is to remove them."""
-        with suppress(FileNotFoundError), Path(self.folder, "renamed").open("ab") as file:
+        with suppress(FileNotFoundError), Path(self.config.folder, "renamed").open("ab") as file:
             file.write(os.fsencode(target) + b"\0")
 
     def undo(self, is_wanted: Callable[[Path], bool] = lambda _: True) -> None:
@@ -63,7 +47,7 @@ class UndoLog(Message):
                 move_file(original, path)
 
     def _remove_renamed(self) -> None:
-        if not (notes := Path(self.folder, "renamed")).exists():
+        if not (notes := Path(self.config.folder, "renamed")).exists():
             return
         held = {_identify(original) for original, _ in self._list()}
         for target in map(os.fsdecode, notes.read_bytes().split(b"\0")[:-1]):
@@ -83,17 +67,19 @@ class UndoLog(Message):
         return [(one, "/" / one.relative_to(self._originals)) for one in walk_files(self._originals)]
 
     def _place_in_archive(self, path: Path) -> Path:
-        return self.archive / path.relative_to(self.root if path.is_relative_to(self.root) else "/")
+        return self.config.archive / path.relative_to(
+            self.config.root if path.is_relative_to(self.config.root) else "/"
+        )
 
     @property
     def caught_up_at(self) -> float | None:
         """When the script has caught up with the run; None if it has not."""
         with suppress(OSError):
-            return Path(self.folder, "caught-up").stat().st_mtime
+            return Path(self.config.folder, "caught-up").stat().st_mtime
         return None
 
     def mark_caught_up(self, has_caught_up: bool) -> None:
-        mark = Path(self.folder, "caught-up")
+        mark = Path(self.config.folder, "caught-up")
         if has_caught_up:
             mark.parent.mkdir(mode=0o700, exist_ok=True)
             mark.touch()
@@ -102,7 +88,7 @@ class UndoLog(Message):
 
     def remove(self) -> None:
         """Call it after :meth:`undo` or :meth:`archive_all`."""
-        shutil.rmtree(self.folder, ignore_errors=True)
+        shutil.rmtree(self.config.folder, ignore_errors=True)
 
 
 def walk_files(path: Path) -> Iterator[Path]:

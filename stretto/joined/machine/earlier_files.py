@@ -11,6 +11,7 @@ from pathlib import Path
 
 from stretto.core.logging import logger
 from stretto.errors import DataError
+from stretto.hooks.files.config import UndoConfig
 from stretto.hooks.files.undo_log import ARCHIVE, UndoLog, move_file, remove_empty_folders, walk_files
 from stretto.joined.launch import Launch
 from stretto.joined.output_files import OWN, archive_beside
@@ -29,7 +30,7 @@ def open_undo_log(launch: Launch, machine: int, *, is_restart: bool, is_dry_run:
     name = zlib.crc32(ascii((launch.command, root, machine, is_dry_run)).encode())
     has_room_beside = launch.output and parent == root.parent and not os.path.ismount(root)
     archive = archive_beside(root) if has_room_beside else root / ARCHIVE
-    log = UndoLog(
+    config = UndoConfig(
         folder=str(parent / f"{OWN}undo-{name:08x}"),
         root=str(root),
         archive=str(archive / time.strftime("%Y%m%d-%H%M%S")),
@@ -38,6 +39,7 @@ def open_undo_log(launch: Launch, machine: int, *, is_restart: bool, is_dry_run:
         is_needed_at_once=is_restart or is_dry_run,
         started=time.time(),
     )
+    log = UndoLog(config)
     try:
         _move_files(root / ARCHIVE, archive)
         if log.archive_all():
@@ -66,7 +68,7 @@ def close_undo_log(log: UndoLog, *, had_nothing_to_train: bool = False) -> None:
 
 def return_archive(log: UndoLog) -> None:
     """Move the archive into the output folder, once no script runs there."""
-    _move_files(Path(log.archive).parent, Path(log.root, ARCHIVE))
+    _move_files(Path(log.config.archive).parent, Path(log.config.root, ARCHIVE))
 
 
 def _move_files(source: Path, target: Path) -> None:
@@ -83,5 +85,5 @@ def _find_writable(folders: Iterable[Path]) -> Path:
 def _describe_failure(log: UndoLog, error: OSError) -> str:
     return (
         f"the command has replaced files whose originals cannot be moved ({error}). Take what you need from "
-        f"{log.folder}, and delete that folder"
+        f"{log.config.folder}, and delete that folder"
     )

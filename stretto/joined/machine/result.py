@@ -185,7 +185,7 @@ class MachineResult:
         return self._updating is not None and self._updating.is_alive()
 
     def _fetch_missed(self, service: FileService, script: RunningScript, caught_up_at: float) -> None:
-        folder = Path(script.undo_log.root)
+        folder = Path(script.undo_log.config.root)
         open_files = list_open_files()
 
         def may_replace(name: bytes) -> bool:
@@ -194,7 +194,9 @@ class MachineResult:
             return not is_newer and path not in open_files and path.parent.exists()
 
         try:
-            service.fetch(lambda: self._source, folder, may_replace=may_replace, declined=Path(script.undo_log.archive))
+            service.fetch(
+                lambda: self._source, folder, may_replace=may_replace, declined=Path(script.undo_log.config.archive)
+            )
         except (OSError, StrettoError) as e:
             logger.warning(
                 f"machine {script.machine} lacks what the leader has saved while it caught up ({e}). It trains on"

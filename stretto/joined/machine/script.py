@@ -105,7 +105,9 @@ class RunningScript:
         self.undo_log = open_undo_log(
             self._launch, self.machine, is_restart=self.briefing.has_begun, is_dry_run=self._is_dry_run
         )
-        self._command = Command(self._launch, replace(settings, kernels=native.loaded_path(), undo_log=self.undo_log))
+        self._command = Command(
+            self._launch, replace(settings, kernels=native.loaded_path(), undo_log=self.undo_log.config)
+        )
         self._life.on_start()
         self._search_at = time.monotonic()
         self._holders: dict[Slot, list[int]] = {}

@@ -16,12 +16,12 @@ from typing import Any, Final
 import torch
 from torch.utils.data import get_worker_info
 
-from ..data import RankData
-from ..frameworks.patching import replace
-from ..shared.checkpoints import is_checkpoint_name
-from ..shared.import_watch import when_imported
-from .guard import FileGuard
-from .undo_log import list_open_files
+from .data import RankData
+from .files.guard import FileGuard
+from .files.undo_log import list_open_files
+from .frameworks.patching import replace
+from .shared.checkpoints import is_checkpoint_name
+from .shared.import_watch import when_imported
 
 _TICK_SECONDS: Final = 0.02
 """The times of files come from a coarse clock."""
@@ -34,8 +34,8 @@ class CatchUpFiles:
         self._guard = guard
         self._log = guard.log
         self._data = data
-        self._has_caught_up = not self._log.is_needed_at_once
-        self._has_originals = self._log.is_needed_at_once
+        self._has_caught_up = not self._log.config.is_needed_at_once
+        self._has_originals = self._log.config.is_needed_at_once
         self._has_undone = False
         guard.before_change = self._follow
         guard.keep = self._keep

@@ -1,0 +1,30 @@
+"""What a machine process tells its command about the files to protect."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from ..encoding import Message
+
+
+@dataclass(frozen=True, kw_only=True)
+class UndoConfig(Message):
+    """Which files are protected, and where their originals go.
+
+    Attributes:
+        folder: that of the undo log.
+        root: the folder of ``--output``, or else the working folder.
+        archive: where the originals go that are not put back.
+        protects_setup: whether the files in ``root`` are results, which the script's set-up must not replace either.
+        protects_all: whether that holds for all files, and for appending too.
+        is_needed_at_once: false for a script that trains from the beginning, until it falls behind.
+        started: when the command started.
+    """
+
+    folder: str
+    root: str
+    archive: str
+    protects_setup: bool = False
+    protects_all: bool = False
+    is_needed_at_once: bool = False
+    started: float = 0.0
