@@ -51,8 +51,15 @@ class Keeper:
         self.model.save(**values)
 
 
-def trainer(steps=40, place="folder", schedule="greedy", evaluates="steps", **fate):
+def trainer(steps=40, place="folder", schedule="greedy", evaluates="steps", resumes=False, **fate):
     import transformers
+
+    class Tracker(transformers.TrainerCallback):
+        __module__ = "transformers.integrations.imitated"
+        writer = None
+
+        def on_train_begin(self, args, state, control, **_):
+            Tracker.writer = []
 
     class KeepBest(transformers.TrainerCallback):
         def __init__(self):
@@ -60,6 +67,10 @@ def trainer(steps=40, place="folder", schedule="greedy", evaluates="steps", **fa
 
         def on_step_end(self, args, state, control, **_):
             self.keeper.steps += 1
+
+        def on_log(self, args, state, control, logs, **_):
+            if state.is_world_process_zero:
+                Tracker.writer.append(logs)
 
         def on_evaluate(self, args, state, control, metrics, optimizer, **_):
             if state.is_world_process_zero:
@@ -83,16 +94,17 @@ def trainer(steps=40, place="folder", schedule="greedy", evaluates="steps", **fa
         adam_epsilon=1e-5,
         eval_strategy=evaluates,
         eval_steps=4,
-        save_strategy="no",
+        save_strategy="steps" if resumes else "no",
+        save_steps=4,
         label_names=["index"],
         report_to=[],
         disable_tqdm=True,
         use_cpu=True,
     )
     data = [{"index": index} for index in range(280)]
-    training = transformers.Trainer(model, arguments, None, data[:80], data[80:], callbacks=[KeepBest()])
+    training = transformers.Trainer(model, arguments, None, data[:80], data[80:], callbacks=[Tracker(), KeepBest()])
     model.step = lambda: training.state.global_step
-    training.train()
+    training.train(resumes and transformers.trainer_utils.get_last_checkpoint(arguments.output_dir))
     keeper.finish(training.optimizer)
 
 

@@ -49,7 +49,7 @@ def assert_same_result(expected, *results):
 @pytest.mark.proof
 def test_the_next_leader_has_saved_the_best_model_itself(train):
     ended = train("trainer", ALL_REDUCE, "--restarts=0", ends_at=(37, None))
-    assert "result is that of machine 1" in ended.said
+    assert "result is that of machine 1" in ended.said and "KeepBest.on_log has raised" in ended.said
     assert_same_result(alone("trainer"), ended.saved(1))
 
 
@@ -100,3 +100,15 @@ def test_what_cannot_be_copied_is_named_and_withdraws_the_claim(train, saved_run
         path.unlink()
     ended = train(loop, ALL_REDUCE, steps=80, **arguments)
     assert ended.code == 0 and f"has caught up {LACKS} {name}" in ended.said and SAME_MODEL not in ended.said
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize(
+    ("option", "resumes", "name"),
+    [("--divide=epochs", False, "GreedyLR"), (ALL_REDUCE, True, "KeepBest.keeper")],
+    ids=["divided", "checkpoint"],
+)
+def test_a_script_that_gets_no_history_names_what_it_lacks(train, saved_runs, option, resumes, name):
+    assert train("trainer", option, "--restarts=0", steps=24, resumes=resumes, ends_at=13).code == 1
+    ended = train("trainer", option, steps=24, resumes=resumes)
+    assert ended.code == 0 and f"{LACKS} {name}" in ended.said and SAME_MODEL not in ended.said

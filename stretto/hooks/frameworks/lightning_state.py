@@ -55,8 +55,7 @@ class LightningState:
     @property
     def restored_callbacks(self) -> list[Callback]:
         """Those that load a state from a checkpoint."""
-        own = self._own_callbacks
-        return [Callback(one) for one in own if one.load_state_dict.__qualname__ != "Callback.load_state_dict"]
+        return [one for one in map(Callback, self._own_callbacks) if one.is_in_checkpoints]
 
     @property
     def _own_callbacks(self) -> list[Any]:

@@ -6,6 +6,7 @@ import copy
 import sys
 from collections.abc import Callable
 from contextlib import nullcontext
+from functools import partial
 from numbers import Real
 from typing import Any, Final
 from weakref import WeakKeyDictionary
@@ -27,6 +28,7 @@ class TrainerCallbacks:
         self._untracked = WeakKeyDictionary[Any, None]()
         """The handlers whose trackers have not seen the beginning of their training."""
         self._disabled_run: Any = None
+        self._needing_trackers: set[str] = set()
 
     def patch(self, module: Any) -> None:
         replace(module.CallbackHandler, "call_event", self._call)
@@ -48,13 +50,29 @@ class TrainerCallbacks:
             self._disable_wandb(handler)
         control = args[2]
         for callback in [one for one in handler.callbacks if tracks or not _is_tracker(one)]:
-            is_muted = event in _REPORTS and self._is_muted(callback, tracks=tracks)
-            with (
-                assigned(state, "is_world_process_zero", state.is_world_process_zero and not is_muted),
-                own_state.running_callback() if is_own_callback(callback) else nullcontext(),
-            ):
-                control = original(_with_callbacks(handler, [callback]), event, args[0], state, control, **kwargs)
+            call = partial(original, _with_callbacks(handler, [callback]), event, args[0], state, control, **kwargs)
+            with own_state.running_callback() if is_own_callback(callback) else nullcontext():
+                if event in _REPORTS and self._is_muted(callback, tracks=tracks):
+                    control = _call_muted(call, state)
+                elif event in _REPORTS and not tracks and any(map(_is_tracker, handler.callbacks)):
+                    control = self._call_without_trackers(call, f"{type(callback).__name__}.{event}", state)
+                else:
+                    control = call()
         return control
+
+    def _call_without_trackers(self, call: Callable[[], Any], method: str, state: Any) -> Any:
+        """A callback may use a tracker of ``report_to``, such as its ``tb_writer``. Only the leader has started it."""
+        if method not in self._needing_trackers:
+            try:
+                return call()
+            except Exception as e:  # (each tracker fails in its own way)
+                self._needing_trackers.add(method)
+                self._context.say_once(
+                    f"{method} has raised {type(e).__name__}, probably because only the leader starts trackers. Until "
+                    "this machine leads, state.is_world_process_zero is false there. If that method also saves a "
+                    "model, this machine lacks it: save in another callback"
+                )
+        return _call_muted(call, state)
 
     def _is_muted(self, callback: object, *, tracks: bool) -> bool:
         """The script's own callbacks may save the best model, so they run wherever the weights are the run's."""
@@ -118,6 +136,11 @@ class TrainerCallbacks:
 
 def locate(context: AdapterContext, state: Any) -> str:
     return context.locate(round(state.epoch) if state.epoch and state.epoch % 1 == 0 else None)
+
+
+def _call_muted(call: Callable[[], Any], state: Any) -> Any:
+    with assigned(state, "is_world_process_zero", False):
+        return call()
 
 
 def _push_nothing(push: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:

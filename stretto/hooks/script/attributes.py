@@ -123,7 +123,11 @@ def _is_of_script(kind: type) -> bool:
 
 
 def is_of_framework(owner: object) -> bool:
-    return type(owner).__module__.partition(".")[0] in _FRAMEWORKS
+    return is_framework_module(type(owner).__module__)
+
+
+def is_framework_module(name: str) -> bool:
+    return name.partition(".")[0] in _FRAMEWORKS
 
 
 def number_alike(named: Iterable[tuple[str, T]]) -> dict[str, T]:

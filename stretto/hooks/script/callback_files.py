@@ -14,7 +14,6 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Final
 
-from ..files.undo_log import ARCHIVE
 from ..leader_messages import CallbackFile
 from ..shared.checkpoints import is_checkpoint_name
 from ..shared.import_watch import when_imported
@@ -26,7 +25,7 @@ _COMPILED_WRITERS: Final = (
     ("safetensors.torch", "serialize_file", 1),
 )
 """These raise no audit event. Each comes with its module, and the place of the path among its arguments."""
-_CACHES_AND_TRACKERS: Final = {".cache", ".config", ".triton", "__pycache__", "wandb", "mlruns"}
+_CACHES_AND_TRACKERS: Final = {"__pycache__", "wandb", "mlruns"}
 
 
 class CallbackFiles:
@@ -91,7 +90,7 @@ class CallbackFiles:
 
     def _keep(self, path: str) -> None:
         self._awaited.pop(path, None)
-        if ARCHIVE not in Path(path).parts and (digest := sample_digest(path)):
+        if digest := sample_digest(path):
             self._saved[path] = _stamp(path), digest
         for folder, _, names in os.walk(path):  # (a folder that was renamed)
             for name in names:
@@ -103,10 +102,9 @@ class CallbackFiles:
         for path, ((_, modified), digest) in self._saved.items():
             if (inner := locate(path, checkpoint_folders)) and is_checkpoint_name(Path(inner[1]).parts[0]):
                 continue
-            if place := locate(path, roots):
-                found.append(CallbackFile(*place, digest, self._machine, modified))
-            elif name := _name_outside(path):
-                found.append(CallbackFile(None, name, digest, self._machine, modified))
+            root, name = locate(path, roots) or (None, _name_outside(path))
+            if name and not any(part.startswith(".") or part in _CACHES_AND_TRACKERS for part in Path(name).parts):
+                found.append(CallbackFile(root, name, digest, self._machine, modified))
         return tuple(found)
 
     # The leader's files
@@ -154,9 +152,8 @@ def _stamp(path: str) -> tuple[int, int]:
 
 
 def _name_outside(path: str) -> str | None:
-    """Return the name by which another machine looks for a file; None for what libraries write on the side."""
+    """Return the name by which another machine looks for a file; None for a temporary one."""
     place = locate(path, [os.getcwd()])
     if place is None and locate(path, [tempfile.gettempdir()]):
         return None
-    name = path if place is None else place[1]
-    return name if _CACHES_AND_TRACKERS.isdisjoint(Path(name).parts) else None
+    return path if place is None else place[1]

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from .attributes import Changes, number_alike, read_attributes, write_attributes
+from .attributes import Changes, is_framework_module, number_alike, read_attributes, write_attributes
 
 
 class Callback(NamedTuple):
@@ -13,6 +14,12 @@ class Callback(NamedTuple):
 
     owner: object
     is_state: Callable[[str, object], bool] = lambda *_: True
+
+    @property
+    def is_in_checkpoints(self) -> bool:
+        """Whether it is an ``ExportableState``, or loads its state through a hook of Lightning."""
+        hooks = (getattr(type(self.owner), name, None) for name in ("state", "load_state_dict", "on_load_checkpoint"))
+        return any(inspect.isfunction(hook) and not is_framework_module(hook.__module__) for hook in hooks)
 
     def read(self) -> dict[str, Any]:
         return read_attributes(self.owner, self.is_state)
@@ -39,6 +46,15 @@ class CallbackStates:
 
     def describe(self, roots: Sequence[str]) -> dict[str, Any]:
         return {name: changes.describe(one.read(), roots) for name, (one, changes) in self._name().items()}
+
+    def list_changed(self, roots: Sequence[str], *, has_checkpoint: bool) -> list[str]:
+        """Return the names of the state that a restart has lost."""
+        return [
+            f"{name}.{attribute}"
+            for name, (callback, changes) in self._name().items()
+            if not (has_checkpoint and callback.is_in_checkpoints)
+            for attribute in changes.describe(callback.read(), roots)["changed"]
+        ]
 
     def adopt(self, leading: Mapping[str, Any], roots: Sequence[str]) -> list[str]:
         """Take the leader's state, and return the names of what cannot be copied."""

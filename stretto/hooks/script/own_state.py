@@ -23,6 +23,8 @@ from .schedule_states import RATES, ScheduleStates
 
 _MAX_NAMES: Final = 3
 _STATE_ADVICE: Final = "Keep such state as numbers in a callback or an LRScheduler, and weights in a file"
+_EPOCHS_ADVICE: Final = "Such state is copied only with --divide steps"
+_CHECKPOINT_ADVICE: Final = "Let the callback save its state in checkpoints, or let the script load no checkpoint"
 _FILE_ADVICE: Final = "Save such files in a folder, and name that with --output"
 
 
@@ -62,6 +64,7 @@ class OwnState:
         self._objects: OwnObjects | None = None
         self._is_set_up = False
         self._received: tuple[int, OwnHistory] | None = None
+        self._has_past = False
         self._told: set[str] = set()
 
     @contextmanager
@@ -71,6 +74,7 @@ class OwnState:
         try:
             yield
         finally:
+            self._has_past |= self._controller.may_save  # (it is there when the next training begins)
             self._objects = None
             self._callbacks = CallbackStates()
 
@@ -88,7 +92,7 @@ class OwnState:
 
     def end_setup(self) -> None:
         """The training makes a step or evaluates. What each script has done before that is not copied."""
-        if self._objects is not None and self._controller.shares_steps and not self._is_set_up:
+        if self._objects is not None and not self._is_set_up:
             self._is_set_up = True
             self._watch()
             self._callbacks.end_setup(self._roots)
@@ -101,7 +105,7 @@ class OwnState:
 
     def running_callback(self) -> AbstractContextManager[None]:
         counts = self._objects is not None and self._is_set_up and self._controller.may_save
-        return self._files.recording() if counts else nullcontext()
+        return self._files.recording() if counts and self._controller.shares_steps else nullcontext()
 
     def describe(self, *, is_in_step: bool) -> OwnHistory | None:
         if not self._controller.shares_steps:
@@ -151,6 +155,7 @@ class OwnState:
         if here < there:
             return
         self._received = None
+        self._has_past = True
         self.adopt_callbacks(history.callbacks)
         self._adopt_schedules(json.loads(history.schedules), is_late=here > there)
         self._files.expect(history.files, self._roots)
@@ -168,6 +173,18 @@ class OwnState:
         are_rates_explained = is_late or self._objects is not None  # (a callback may have set them)
         self._report([name for name in lacking if name != RATES or not are_rates_explained], _STATE_ADVICE)
 
+    def check_restart(self, *, has_checkpoint: bool) -> None:
+        """Name what a restarted script lacks if no history comes: with divided epochs, or from its own checkpoint."""
+        controller = self._controller
+        if self._has_past or self._received is not None or not (controller.has_synced and controller.may_save):
+            return
+        if controller.shares_steps and not has_checkpoint:
+            return
+        lacking = self._callbacks.list_changed(self._roots, has_checkpoint=has_checkpoint)
+        if not has_checkpoint:
+            lacking += self._schedules.list_following_metrics()
+        self._report(lacking, _CHECKPOINT_ADVICE if controller.shares_steps else _EPOCHS_ADVICE)
+
     def _report(self, lacking: Sequence[str], advice: str) -> None:
         if not (new := sorted(set(lacking) - self._told)):
             return
@@ -175,6 +192,6 @@ class OwnState:
         names = ", ".join(new[:_MAX_NAMES]) + (f" and {len(new) - _MAX_NAMES:,} more" if new[_MAX_NAMES:] else "")
         self._controller.note_deviation(because(Cause.LACKS_STATE, names))
         logger.warning(
-            f"the script of machine {self._controller.machine} has caught up, but could not get {names} from the "
+            f"the script of machine {self._controller.machine} trains on, but could not get {names} from the "
             f"leader. Its result may ignore the earlier steps, as in its choice of the best model. {advice}"
         )

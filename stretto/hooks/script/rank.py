@@ -390,6 +390,8 @@ class Rank:
     def _sync(self, model: RankModel, *, before_save: bool = False) -> None:
         self._controller.begin_sync(before_save=before_save)
         self.history.on_sync()
+        if self.leader.is_restarted:
+            self.own_state.check_restart(has_checkpoint=self._has_loaded_state)
         if self._controller.needs_full_sync:
             self.own_state.check_files()
         arrival = self._describe(is_in_step=not before_save)

@@ -78,6 +78,10 @@ class ScheduleStates:
                 )
         return [*lacking, RATES] if has_other_rates and not has_other_state else lacking
 
+    def list_following_metrics(self) -> list[str]:
+        """Return the names of the schedulers that remember a best metric."""
+        return [type(one).__name__ for one, _ in self._name_schedulers().values() if hasattr(one, "best")]
+
     def is_ahead_of(self, leading: Mapping[str, Any]) -> bool:
         """Return whether a scheduler has been stepped more often than the leader's."""
         for name, (scheduler, _) in self._name_schedulers().items():
