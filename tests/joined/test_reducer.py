@@ -32,9 +32,10 @@ class Machines:
         self._step = 0
         host = Mock(now=lambda: self._now)
         self._group = Mock(gather=lambda own: {0: own})
-        weights = Mock(**{"config.options": Options(strategy=strategy), "gradients.all_reduce": self._sum})
-        link = LinkMonitor(host, self._group, weights)
-        self._reducer = GradientReducer(host, self._group, weights, link, Mock())
+        gradients = Mock(all_reduce=self._sum)
+        options = Options(strategy=strategy)
+        link = LinkMonitor(host, self._group, gradients, lambda: options)
+        self._reducer = GradientReducer(host, self._group, gradients, lambda: options, link, Mock())
 
     def _sum(self, script, tiles, precision, machines):
         self._now += precision.count_bytes(*tiles[0][0]) / 12.5e6 * (machines > 1)

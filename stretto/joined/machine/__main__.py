@@ -12,18 +12,17 @@ from typing import Final
 import msgspec
 import torch
 
-from stretto.agent.join import join
 from stretto.core.linux import usable_cores
 from stretto.core.logging import logger
 from stretto.errors import StrettoError, UsageError
 from stretto.joined.launch import Launch
+from stretto.joined.machine.adapter import Connection
 from stretto.joined.machine.disk import ThisDisk
 from stretto.joined.machine.driver import make_machine
 from stretto.joined.protocol.machine import Machine
 from stretto.joined.protocol.start import CommandFailed
 from stretto.launch.process_groups import adopt_orphans
 
-_NO_LIMIT: Final = "1e9"
 _LEAVE_SECONDS: Final = 5.0
 """How long a stopped machine waits for the round in progress, after its command has ended."""
 _BLAME_SECONDS: Final = 30.0
@@ -80,7 +79,7 @@ def _open_gpu(index: int) -> torch.device:
 
 
 def _let_failed_machine_exit_first(stop: _Stop, failure: CommandFailed) -> None:
-    """The launcher shows the error of the first machine that fails, and then ends the others. So wait for that."""
+    """Wait to be ended by the launcher, which shows the error of the first machine that exits."""
     if not stop.exit_code and failure.code - 128 not in (signal.SIGINT, signal.SIGTERM):  # (these end no run)
         stop.rounds = None
         time.sleep(_BLAME_SECONDS)
@@ -91,21 +90,16 @@ def main(launch: Launch) -> int:
     """Take part in the run that the environment describes, and return the exit code."""
     stop = _Stop()
     adopt_orphans(True)
-    agent = join(environ={**os.environ, "STRETTO_PATIENCE": _NO_LIMIT})  # (a script may evaluate for any time)
-    agent.launched_size = launch.machines
-    agent.loop.leave_setup_to_script()
-    agent.loop.allow_other_builds()
-    agent.prints_summary = False
+    connection = Connection(launch.machines)
     if launch.threads is None:
         torch.set_num_threads(max(1, usable_cores() // 2))  # (the script trains during an exchange)
     failure_elsewhere = None
     try:
-        if launch.exchange_gpu is not None:
-            agent.loop.compute_exchanges_on(_open_gpu(launch.exchange_gpu))
-        stop.rounds, stop.disk = make_machine(agent, launch)
+        gpu = None if launch.exchange_gpu is None else _open_gpu(launch.exchange_gpu)
+        stop.rounds, stop.disk = make_machine(connection, launch, gpu)
         code = stop.rounds.run()
     except StrettoError as e:
-        if isinstance(e, CommandFailed) and e.label != agent.label and not launch.is_invited:
+        if isinstance(e, CommandFailed) and e.label != connection.label and not launch.is_invited:
             failure_elsewhere = e
         else:
             logger.error(str(e))
@@ -113,7 +107,7 @@ def main(launch: Launch) -> int:
     finally:
         if stop.disk is not None:
             stop.disk.close()
-    agent.leave()
+    connection.leave()
     if failure_elsewhere is not None:
         _let_failed_machine_exit_first(stop, failure_elsewhere)
     return stop.exit_code if code is None else code

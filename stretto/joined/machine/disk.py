@@ -19,16 +19,18 @@ from stretto.hooks.shared.checkpoints import list_whole, step_of
 from stretto.joined.launch import Launch
 from stretto.joined.machine.backup import FoundBackup, MachineBackup
 from stretto.joined.machine.host import ThisHost
+from stretto.joined.machine.library import Collectives
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.model import Model
 from stretto.joined.machine.result import MachineResult
+from stretto.joined.machine.saved_transfer import fetch_saved
 from stretto.joined.machine.saving import Saver
 from stretto.joined.machine.script_state import ScriptState
 from stretto.joined.protocol.attendance import reach
 from stretto.joined.protocol.disk import Disk, Extras, Saved
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.leadership import seniority
-from stretto.joined.protocol.ports import Group, Script
+from stretto.joined.protocol.ports import Script
 from stretto.joined.protocol.resuming import is_at_end
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Status
@@ -47,7 +49,7 @@ _KEEP_SECONDS: Final = 600.0
 class ThisDisk(Disk):
     """A machine of ``--local`` has no folder of a run, and saves only final weights that its script has not."""
 
-    def __init__(self, launch: Launch, host: ThisHost, group: Group, model: Model, memory: SharedMemory) -> None:
+    def __init__(self, launch: Launch, host: ThisHost, group: Collectives, model: Model, memory: SharedMemory) -> None:
         self._launch = launch
         self._host = host
         self._group = group
@@ -152,7 +154,7 @@ class ThisDisk(Disk):
     def find_saved(self) -> Saved | None:
         paths = self._find_files()
         own = self._restore_if_better(self._read_first(paths))
-        self._found = self._model.fetch_saved(self._group, own)
+        self._found = fetch_saved(self._group, own)
         if self._found is None:
             if any(gather(self._group, bool(paths), bool).values()):
                 raise DataError(

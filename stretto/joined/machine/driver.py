@@ -5,10 +5,12 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from stretto.agent.agent import Agent
+import torch
+
 from stretto.joined.launch import Launch
+from stretto.joined.machine.adapter import Connection
 from stretto.joined.machine.disk import ThisDisk
-from stretto.joined.machine.group import AgentGroup
+from stretto.joined.machine.gradients import GradientBuffer
 from stretto.joined.machine.host import ThisHost
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.model import Model
@@ -18,16 +20,16 @@ from stretto.launch.roles import RoleFile
 from stretto.monitoring.overview import Overview
 
 
-def make_machine(agent: Agent, launch: Launch) -> tuple[Machine, ThisDisk]:
+def make_machine(connection: Connection, launch: Launch, gpu: torch.device | None) -> tuple[Machine, ThisDisk]:
     """Return this machine, when it has entered the run, and its disk, which the caller closes."""
     memory = SharedMemory()
-    config = RunConfig(options=launch.options, machines=agent.launched_size)
-    role_file = RoleFile(Path(os.environ["STRETTO_STATE"]), agent.label)
-    host = ThisHost(launch, memory, agent.label, config.machines, agent.event_log, role_file)
+    config = RunConfig(options=launch.options, machines=launch.machines)
+    role_file = RoleFile(Path(os.environ["STRETTO_STATE"]), connection.label)
+    host = ThisHost(launch, memory, connection.label, config.machines, connection.event_log, role_file)
     host.show(Overview())  # (so the page never takes the agent for the training)
-    model = Model(agent, memory, host, config, has_gpu=launch.exchange_gpu is not None)
-    group = AgentGroup(agent)
+    model = Model(connection.make_collectives(), connection.make_weight_exchange(gpu), memory, host, config)
+    group = connection.make_collectives()
     disk = ThisDisk(launch, host, group, model, memory)
-    machine = Machine(host, group, model, disk)
+    machine = Machine(host, group, GradientBuffer(group, memory), model, disk)
     machine.enter()
     return machine, disk

@@ -9,15 +9,12 @@ from typing import Final, NamedTuple
 import torch
 from torch import Tensor
 
-from stretto.agent.agent import Agent
-from stretto.collectives.measure_network import round_network
-from stretto.core import Network
 from stretto.hooks.gradient_messages import WriteGradients
 from stretto.hooks.shared.tiles import Precision, TileBucket, TileLayout, lay_out
+from stretto.joined.machine.library import Collectives
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.protocol.ports import Script
 
-_CALL: Final = "the gradients of stretto join"
 _ROUND_BYTES: Final = 128 << 20
 """The communicator keeps the results of a round until the next one, so this bounds its memory."""
 
@@ -30,10 +27,10 @@ class _Stage(NamedTuple):
 
 
 class GradientBuffer:
-    """Implements :class:`stretto.joined.protocol.ports.GradientBuffer`."""
+    """The memory in which gradients are summed. Implements :class:`stretto.joined.protocol.ports.GradientBuffer`."""
 
-    def __init__(self, agent: Agent, memory: SharedMemory) -> None:
-        self._agent = agent
+    def __init__(self, collectives: Collectives, memory: SharedMemory) -> None:
+        self._collectives = collectives
         self._memory = memory
         self._start = 0
         self._mapped = torch.empty(0, dtype=torch.uint8)
@@ -47,26 +44,26 @@ class GradientBuffer:
         """
         buckets = [list(lay_out(own, precision)) for own in tiles]
         offsets = self._reserve([own[-1].stop if own else 0 for own in buckets])
-        peers = self._agent.loop.peers_for(_CALL)
         for stages in _group(self._plan(buckets, offsets)):
             count = sum(len(stage.buckets) for stage in stages)
-            whole = peers.sum_tiles(_write(script, stages), count, lambda: not script or bool(script.gradients), _CALL)
+            whole = self._collectives.sum_buckets(
+                _write(script, stages), count, lambda: not script or bool(script.gradients)
+            )
             if whole != machines:
                 return None
         return offsets
 
     def note_link(self, delay: float, rate: float) -> None:
-        """A probe has found these values, so the agents need not fill the link again to measure it."""
-        self._agent.loop.assume_network(round_network(Network(delay, min(rate, Network().rate))))
+        self._collectives.note_link(delay, rate)
 
     def _reserve(self, sizes: Sequence[int]) -> list[int]:
         if self._start + sum(sizes) > len(self._mapped):
             self._start, _ = self._memory.grow(8 * sum(sizes))  # (only the pages that are written take memory)
-            self._mapped = self._agent.loop.peers_for(_CALL).map_memory(self._memory.file, self._memory.size)
+            self._mapped = self._collectives.map_memory(self._memory.file, self._memory.size)
         return list(accumulate(sizes[:-1], initial=self._start))
 
     def _plan(self, buckets: Sequence[Sequence[TileBucket]], offsets: Sequence[int]) -> list[_Stage]:
-        """The last buckets go first, since a backward pass finishes them first."""
+        """Return the stages with the last buckets first, since a backward pass finishes them first."""
         stages: dict[int, _Stage] = {}
         for rank, offset in enumerate(offsets):
             for number, bucket in enumerate(buckets[rank]):

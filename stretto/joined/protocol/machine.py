@@ -33,7 +33,7 @@ from stretto.joined.protocol.disk import Disk, Extras, Saved
 from stretto.joined.protocol.divisions import division_of
 from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.gathering import CutOff, gather
-from stretto.joined.protocol.ports import Group, Host, Script, Weights
+from stretto.joined.protocol.ports import GradientBuffer, Group, Host, Script, Weights
 from stretto.joined.protocol.reporting.history import History
 from stretto.joined.protocol.reporting.notices import Notices
 from stretto.joined.protocol.reporting.outcome import describe_tally, warn_of_harm
@@ -60,7 +60,9 @@ class Machine:
         is_stopping: set when a signal has asked the command to end.
     """
 
-    def __init__(self, host: Host, group: Group, weights: Weights, disk: Disk | None = None) -> None:
+    def __init__(
+        self, host: Host, group: Group, gradients: GradientBuffer, weights: Weights, disk: Disk | None = None
+    ) -> None:
         self._disk = disk or Disk()
         self._share: int | None = None
         """The number of this machine in the run, also while its command has yet to start."""
@@ -71,8 +73,10 @@ class Machine:
         self._progress = Progress(host.now, host.show)
         self._start = Start(host, group, weights, self._say)
         self._rounds = Rounds(host, group, weights, self._notices)
-        self._link = LinkMonitor(host, group, weights)
-        self._reducer = GradientReducer(host, group, weights, self._link, self._dismiss)
+        self._link = LinkMonitor(host, group, gradients, lambda: weights.config.options)
+        self._reducer = GradientReducer(
+            host, group, gradients, lambda: weights.config.options, self._link, self._dismiss
+        )
         self._sync_points: SyncPoints | None = None
         self._lacks_state = False
         self._informed: set[int] = set()

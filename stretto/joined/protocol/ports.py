@@ -134,7 +134,7 @@ class Updates(Protocol):
 
 
 class GradientBuffer(Protocol):
-    """See :class:`stretto.joined.machine.gradients.GradientBuffer`."""
+    """Sums the gradients of all machines. See :class:`stretto.joined.machine.gradients.GradientBuffer`."""
 
     def all_reduce(
         self, script: Script | None, tiles: Sequence[TileLayout], precision: Precision, machines: int
@@ -149,8 +149,6 @@ class Weights(Protocol):
 
     @property
     def updates(self) -> Updates: ...
-    @property
-    def gradients(self) -> GradientBuffer: ...
     @property
     def slots(self) -> Collection[Slot]: ...
     @property
@@ -180,7 +178,7 @@ class Weights(Protocol):
 
 
 class Group(Protocol):
-    """The machines of the run. See :class:`stretto.joined.machine.group.AgentGroup`."""
+    """The machines of the run. See :class:`stretto.joined.machine.adapter.AgentCollectives`."""
 
     @property
     def label(self) -> int: ...

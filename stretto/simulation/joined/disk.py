@@ -12,10 +12,12 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from stretto.joined.machine import optimizer_state
+from stretto.joined.machine.library import Collectives
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.model import Model
+from stretto.joined.machine.saved_transfer import fetch_saved
 from stretto.joined.protocol.disk import Disk, Saved
-from stretto.joined.protocol.ports import Group, Script
+from stretto.joined.protocol.ports import Script
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Status
 from stretto.joined.protocol.sync import sync_mode_of
@@ -53,7 +55,7 @@ class ToyDisk(Disk):
     def __init__(
         self,
         files: Mapping[int, Files],
-        group: Group,
+        group: Collectives,
         model: Model,
         memory: SharedMemory,
         rng: random.Random,
@@ -71,7 +73,7 @@ class ToyDisk(Disk):
 
     def find_saved(self) -> Saved | None:
         own = self._files[self._group.label].run
-        self._found = self._model.fetch_saved(self._group, None if own is None else self._copy(own))
+        self._found = fetch_saved(self._group, None if own is None else self._copy(own))
         if self._found is None:
             return None
         header = self._found.header

@@ -15,7 +15,8 @@ from stretto.agent.components import AgentComponents
 from stretto.communicator.session import Session
 from stretto.core import Network
 from stretto.errors import StrettoError
-from stretto.joined.machine.group import AgentGroup
+from stretto.joined.machine.adapter import AgentCollectives, AgentWeightExchange
+from stretto.joined.machine.gradients import GradientBuffer
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.model import Model
 from stretto.joined.protocol.machine import Machine
@@ -36,17 +37,20 @@ _NUMBER_BYTES: Final = 4
 
 class _Components(AgentComponents):
     def measure_network(self) -> Network:
-        """That would take more messages than the training."""
+        """Assume the default network, since measuring would take more messages than the training."""
         return Network()
 
 
 class _WatchedModel(Model):
-    """Shows its exchanges to the observer."""
+    """A model that shows its exchanges to the observer."""
 
-    observer: Observer
+    def __init__(self, agent: Agent, memory: SharedMemory, host: ToyHost, observer: Observer) -> None:
+        super().__init__(AgentCollectives(agent), AgentWeightExchange(agent), memory, host, observer.training.config)
+        self._agent = agent
+        self.observer = observer
 
     def copy_shared(self) -> NDArray[np.float32]:
-        shared = self.shared_tensors() if self.config.stages else {}
+        shared = self._exchange.shared_tensors() if self.config.stages else {}
         return np.array([shared[key].numpy() for key in self._blocks if key in shared], np.float32)
 
     def exchange(self, exchange: Exchange) -> bool:
@@ -66,7 +70,7 @@ class _WatchedModel(Model):
         return is_together
 
 
-class _WatchedGroup(AgentGroup):
+class _WatchedGroup(AgentCollectives):
     """Sends the number of a snapshot with each value, so that the observer knows which ones belong together."""
 
     def __init__(self, agent: Agent, observer: Observer, take_snapshot: Callable[[], Snapshot]) -> None:
@@ -76,7 +80,7 @@ class _WatchedGroup(AgentGroup):
 
     @property
     def sent_bytes(self) -> int:
-        """No kernel counts them here."""
+        """Always 0, since no kernel counts the bytes here."""
         return 0
 
     def gather(self, data: bytes) -> dict[int, bytes] | None:
@@ -149,15 +153,14 @@ class SimulatedMachine:
         self._host = host = ToyHost(
             self._process, Timer(self._process, self._thread), memory, observer, self._files[self._process.label]
         )
-        model = _WatchedModel(agent, memory, host, observer.training.config, has_gpu=False)
-        model.observer = observer
+        model = _WatchedModel(agent, memory, host, observer)
 
         def take_snapshot() -> Snapshot:
             return Snapshot(host.name, host.now(), machine.state, model.copy_shared())
 
         group = _WatchedGroup(agent, observer, take_snapshot)
         disk = ToyDisk(self._files, group, model, memory, self._process.cluster.random, observer.on_dropped_run)
-        machine: Machine = Machine(host, group, model, disk)
+        machine: Machine = Machine(host, group, GradientBuffer(group, memory), model, disk)
         self._machine = machine
         try:
             machine.enter()

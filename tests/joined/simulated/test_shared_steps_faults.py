@@ -117,7 +117,7 @@ def test_the_all_reduce_returns_when_the_link_recovers():
 
 
 def test_equal_weights_do_not_travel(monkeypatch):
-    monkeypatch.delattr("stretto.joined.machine.model.Model._unite")
+    monkeypatch.delattr("stretto.joined.machine.adapter.AgentCollectives.average")
     assert ONE_MACHINE in said(run(sharing(2, steps=20)))
 
 

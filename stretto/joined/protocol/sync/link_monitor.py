@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
+from stretto.hooks.settings import Options
 from stretto.hooks.shared.reasons import Cause, because
 from stretto.hooks.shared.tiles import EXACT, Precision, Tiles
 from stretto.joined.protocol import events
 from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.gathering import gather
-from stretto.joined.protocol.ports import Group, Host, Weights
+from stretto.joined.protocol.ports import GradientBuffer, Group, Host
 from stretto.joined.protocol.run_state import MIN_INTERVAL, RunState
 from stretto.joined.protocol.sharing import Timing
 from stretto.joined.protocol.status import Participant, Status
@@ -32,10 +33,13 @@ _PROBING: Final = 0.01
 
 
 class LinkMonitor:
-    def __init__(self, host: Host, group: Group, weights: Weights) -> None:
+    """Measures the link, and chooses the bits of the gradients by it. ``options`` returns those of the run."""
+
+    def __init__(self, host: Host, group: Group, gradients: GradientBuffer, options: Callable[[], Options]) -> None:
         self._host = host
         self._group = group
-        self._weights = weights
+        self._gradients = gradients
+        self._options = options
 
     def must_begin(self, state: RunState, offers: Offers, machines: int) -> bool:
         """Return whether the measurements say nothing.
@@ -45,18 +49,18 @@ class LinkMonitor:
         own = state.all_reduce
         if not own.bits or _count_bytes(offers)[EXACT] > 2 * own.sizes[EXACT]:
             return True
-        if self._weights.config.options.gradient_bits is not None:
+        if self._options().gradient_bits is not None:
             return False
         return bool(own.seconds) if machines == 1 else not own.seconds and own.sizes[EXACT] > _UNPROBED_BYTES
 
     def begin(self, state: RunState, offers: Offers, machines: int) -> RunState:
         """Choose the bits without timings. A lone machine sends nothing."""
         sizes = _count_bytes(offers)
-        bits = self._weights.config.options.gradient_bits
+        bits = self._options().gradient_bits
         if bits is not None or machines == 1 or sizes[EXACT] <= _UNPROBED_BYTES:
             return apply(state, events.BitsChosen(bits or EXACT, sizes, {}))
         costs, _ = self._probe(sizes, state.delay)
-        self._weights.gradients.note_link(state.delay, costs.rate)
+        self._gradients.note_link(state.delay, costs.rate)
         state = apply(state, _choose(choosing.choose_first(costs), costs))
         computing = max(offer.seconds for offer in offers.values())
         if choosing.is_hopeless(costs, computing):
@@ -76,7 +80,7 @@ class LinkMonitor:
         own = state.all_reduce
         sizes = choosing.limit_rounding(own.sizes, own.turns)
         costs, computing = choosing.estimate(own.timings[-choosing.FEW_TIMINGS :], own.bits, sizes, state.delay)
-        bits = self._weights.config.options.gradient_bits or choosing.review(own.timings, own.bits, sizes, state.delay)
+        bits = self._options().gradient_bits or choosing.review(own.timings, own.bits, sizes, state.delay)
         if bits == LOCAL_STEPS:
             return apply(state, _choose(own.bits, costs), _blame_link(costs, computing))
         turns = max(own.turns, *(offer.turn + 1 for offer in offers.values()))
@@ -107,7 +111,7 @@ class LinkMonitor:
         for nbytes in reversed(probes):
             begun = self._host.now()
             tiles = Tiles(_TILE_NUMEL, 1, max(1, nbytes // (4 * _TILE_NUMEL)))
-            self._weights.gradients.all_reduce(None, [((tiles,),)], Precision(), len(self._group.labels))
+            self._gradients.all_reduce(None, [((tiles,),)], Precision(), len(self._group.labels))
             seconds = min(gather(self._group, self._host.now() - begun, float).values()) + delay
             total += seconds
             if seconds > _PROBE_SECONDS + _PROBE_DELAYS * delay:

@@ -10,12 +10,13 @@ from msgspec import structs
 
 from stretto.errors import Disagreement
 from stretto.hooks.gradient_messages import Gradients, Overlap, Proceed
+from stretto.hooks.settings import Options
 from stretto.hooks.shared.reasons import Cause, Reason, because
 from stretto.hooks.shared.tiles import EXACT, Precision
 from stretto.joined.protocol import events
 from stretto.joined.protocol.attendance import can_catch_up, find_done, is_active
 from stretto.joined.protocol.events import apply
-from stretto.joined.protocol.ports import Group, Host, Script, Weights
+from stretto.joined.protocol.ports import GradientBuffer, Group, Host, Script
 from stretto.joined.protocol.replicas import ReplicaEvent
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Status
@@ -29,16 +30,23 @@ _DECLINED: Final = Proceed(is_reduced=False, needs_sync=True)
 
 
 class GradientReducer:
-    """The scripts keep their own gradients until all machines have the result. So a failed all-reduce is repeated.
+    """All-reduces the gradients that the scripts offer.
 
-    ``dismiss`` ends the script of a machine for good.
+    The scripts keep their own gradients until all machines have the result. So a failed all-reduce is repeated.
+    ``options`` returns those of the run, and ``dismiss`` ends the script of a machine for good.
 
     Attributes:
         seconds: of the last all-reduce, until the machines have judged them.
     """
 
     def __init__(
-        self, host: Host, group: Group, weights: Weights, link: LinkMonitor, dismiss: Callable[[int, Reason], None]
+        self,
+        host: Host,
+        group: Group,
+        gradients: GradientBuffer,
+        options: Callable[[], Options],
+        link: LinkMonitor,
+        dismiss: Callable[[int, Reason], None],
     ) -> None:
         self.seconds: Overlap | None = None
         self._early: dict[object, list[int] | None] = {}
@@ -47,7 +55,8 @@ class GradientReducer:
         self._dismiss = dismiss
         self._host = host
         self._group = group
-        self._weights = weights
+        self._gradients = gradients
+        self._options = options
 
     def decline_stray(self, state: RunState, status: Status, script: Script | None) -> Status:
         """Return the status without gradients that belong to no step of the run.
@@ -125,7 +134,7 @@ class GradientReducer:
     @property
     def _is_required(self) -> bool:
         """Whether the user has asked for the all-reduce, so that the run must not change to DiLoCo."""
-        return self._weights.config.options.strategy is not None
+        return self._options().strategy is not None
 
     def _find_objections(self, state: RunState, statuses: Sequence[Status], waiting: Offers) -> list[events.Event]:
         """Return why the scripts must keep their own gradients until the next round; nothing if they need not."""
@@ -179,7 +188,7 @@ class GradientReducer:
     def _sum(self, state: RunState, machines: int, offers: Offers, script: Script | None) -> list[int] | None:
         tiles = max((offer.tiles for offer in offers.values()), key=len)
         precision = _find_precision(state, offers)
-        return self._weights.gradients.all_reduce(_if_among(script, offers), tiles, precision, machines)
+        return self._gradients.all_reduce(_if_among(script, offers), tiles, precision, machines)
 
 
 def _find_precision(state: RunState, offers: Offers) -> Precision:

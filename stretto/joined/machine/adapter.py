@@ -1,0 +1,274 @@
+"""Implements :mod:`stretto.joined.machine.library` with an agent. No other module of ``stretto join`` touches one."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+
+from stretto.agent.agent import Agent
+from stretto.agent.join import join
+from stretto.collectives.measure_network import round_network
+from stretto.core import Network, Strategy
+from stretto.core.devices import accelerator_in_use
+from stretto.core.storages import byte_view
+from stretto.hooks.shared.tiles import TileBucket
+from stretto.joined.machine.library import Collectives, WeightExchange
+from stretto.joined.protocol.gathering import CutOff
+from stretto.joined.protocol.ports import Exchange
+from stretto.joined.strategy import steps_to_next_exchange
+from stretto.training.clock import Clock
+from stretto.training.local.synchronizer import ExchangeOrder
+from stretto.training.local.written_weights import average_uncompressed
+from stretto.training.peers import MAX_BYTES
+
+# The names of the collective operations in error messages
+_ROUND: Final = "a round of stretto join"
+_GRADIENTS: Final = "the gradients of stretto join"
+_STATE: Final = "the first weights of stretto join"
+
+_NO_LIMIT: Final = "1e9"
+_LABEL_BYTES: Final = 4
+_MIN_BYTES: Final = 512
+_SPARE_BYTES: Final = 64
+_MAX_BYTES: Final = 4096
+
+
+class Connection:
+    """This machine's connection to the run that the environment describes. Creating it joins that run."""
+
+    def __init__(self, machines: int) -> None:
+        agent = join(environ={**os.environ, "STRETTO_PATIENCE": _NO_LIMIT})  # (a script may evaluate for any time)
+        agent.launched_size = machines
+        agent.loop.leave_setup_to_script()
+        agent.loop.allow_other_builds()
+        agent.prints_summary = False
+        self._agent = agent
+        self.event_log = agent.event_log
+
+    @property
+    def label(self) -> int:
+        return self._agent.label
+
+    def make_collectives(self) -> Collectives:
+        """Return collectives for one caller. Each gather is sized by that caller's previous one."""
+        return AgentCollectives(self._agent)
+
+    def make_weight_exchange(self, gpu: torch.device | None) -> WeightExchange:
+        """Return the exchange of weights, which computes on this GPU or else on the CPU. Call it only once."""
+        return AgentWeightExchange(self._agent, gpu)
+
+    def leave(self) -> None:
+        self._agent.leave()
+
+
+class AgentCollectives:
+    """The :class:`~stretto.joined.machine.library.Collectives` of an agent, which need not have prepared a model."""
+
+    def __init__(self, agent: Agent) -> None:
+        self._agent = agent
+        self._last: tuple[object, int] = None, 0
+        """The members before the last gather, and its longest value. The next gather leaves that much room."""
+
+    @property
+    def label(self) -> int:
+        return self._agent.label
+
+    @property
+    def labels(self) -> Sequence[int]:
+        """The labels of all members, the oldest first."""
+        return self._agent.members.labels
+
+    @property
+    def is_member(self) -> bool:
+        return not self._agent.is_waiting
+
+    @property
+    def sees_newcomer(self) -> bool:
+        return self._agent.loop.peers_for(_ROUND).agent_waiting_to_join
+
+    @property
+    def sent_bytes(self) -> int:
+        """The bytes that this machine has sent, with headers and with what it has relayed."""
+        return self._agent.report().wire_sent
+
+    def gather(self, data: bytes) -> dict[int, bytes] | None:
+        """Return the data of each machine that is still a member, by label; None if this machine is no member."""
+        own = torch.frombuffer(bytearray(self.label.to_bytes(_LABEL_BYTES) + data), dtype=torch.uint8)
+        peers = self._agent.loop.peers_for(_ROUND)
+        parts = None
+        while parts is None:
+            members = self._agent.members
+            longest = self._last[1] if self._last[0] is members else 0
+            parts = peers.gather_bytes(own, _ROUND, min(_MAX_BYTES, max(_MIN_BYTES, longest + _SPARE_BYTES)))
+        if len(parts) == 1 and peers.sum([0], _ROUND) is None:
+            return None
+        self._last = members, max(map(len, parts))
+        found = {int.from_bytes(raw[:_LABEL_BYTES]): raw[_LABEL_BYTES:] for raw in (x.numpy().tobytes() for x in parts)}
+        return {label: found[label] for label in self.labels}
+
+    def map_memory(self, file: int, nbytes: int) -> Tensor:
+        return self._agent.loop.peers_for(_GRADIENTS).map_memory(file, nbytes)
+
+    def sum_buckets(
+        self, buckets: Iterable[tuple[TileBucket, Tensor]], count: int, is_whole: Callable[[], bool]
+    ) -> int:
+        return self._agent.loop.peers_for(_GRADIENTS).sum_tiles(buckets, count, is_whole, _GRADIENTS)
+
+    def note_link(self, delay: float, rate: float) -> None:
+        self._agent.loop.assume_network(round_network(Network(delay, min(rate, Network().rate))))
+
+    def broadcast(self, tensors: Sequence[Tensor], holders: Sequence[int]) -> None:
+        peers = self._agent.loop.peers_for(_STATE)
+        if list(holders) == [self.labels[0]]:
+            peers.broadcast_tensors(tensors, _STATE)
+            return
+        for chunk in (chunk for x in tensors for chunk in byte_view(x).split(MAX_BYTES)):
+            chosen = peers.choose_first(chunk if self.label in holders else chunk.zero_(), _STATE)
+            chunk.copy_(chunk if chosen is None else chosen)
+
+    def average(self, tensors: Sequence[Tensor], sources: Sequence[int], weight: float) -> None:
+        if len(sources) > 1:
+            average_uncompressed(tensors, self._agent.loop.peers_for(_STATE), weight=weight * (self.label in sources))
+        else:
+            self.broadcast(tensors, sources)
+
+    def count(self, condition: bool) -> int | None:
+        total = self._agent.loop.peers_for(_STATE).sum([condition], _STATE)
+        return None if total is None else round(float(total))
+
+    def keep_record(self, record: bytes) -> None:
+        self._agent.loop.keep_record(record)
+
+    def fetch_record(self) -> bytes:
+        return self._agent.loop.fetch_record()
+
+
+class AgentWeightExchange:
+    """The :class:`~stretto.joined.machine.library.WeightExchange` of an agent.
+
+    An agent expects a model and an optimizer. It gets a list of the parameters, and a clock that only counts steps.
+    """
+
+    def __init__(self, agent: Agent, gpu: torch.device | None = None) -> None:
+        self._agent = agent
+        self._loop = agent.loop
+        self._module = nn.ParameterList()
+        self._clock = Clock()
+        self._follows_schedule = False
+        self._has_returned = False
+        """Whether the last exchange has already done what :meth:`join` does."""
+        self._has_gpu = gpu is not None
+        if gpu is not None:
+            self._loop.compute_exchanges_on(gpu)
+
+    def begin(
+        self,
+        parameters: Sequence[nn.Parameter],
+        strategy: str,
+        grow: Callable[[], Sequence[nn.Parameter]],
+        *,
+        follows_schedule: bool,
+    ) -> None:
+        self._follows_schedule = follows_schedule
+        self._add_new(parameters)
+        self._loop.allow_idle_agents()
+        self._agent.prepare(self._module, self._clock, strategy=strategy, grow=lambda: self._add_new(grow()))
+
+    def switch(self, parameters: Sequence[nn.Parameter], strategy: str) -> None:
+        self._add_new(parameters)
+        self._loop.switch_now(strategy)
+
+    def _add_new(self, parameters: Sequence[nn.Parameter]) -> None:
+        self._module.extend(parameters[len(self._module) :])
+
+    def exchange(self, exchange: Exchange, written: Sequence[Tensor]) -> bool:
+        loop = self._loop
+        steps = exchange.steps
+        order = None
+        if self._follows_schedule:
+            steps = min(steps, self.steps_to_exchange)
+        else:
+            order = ExchangeOrder(exchange.fragments, exchange.outer, exchange.admits)
+        received = loop.states_received
+        if exchange.is_exact and written and not exchange.admits:  # (nothing is left to exchange)
+            with torch.no_grad():
+                loop.local_steps.script.share(written)
+            written = []
+            order = ExchangeOrder(range(0))
+        try:
+            is_together = loop.exchange(self._clock, steps, exchange.share, order, written=written)
+            if is_together and exchange.needs_full_sync and order is None:
+                loop.synchronize_weights()
+            self._has_returned = loop.states_received != received
+            if self._has_returned or loop.local_steps.last_result.not_in_world:
+                raise CutOff
+            return is_together
+        finally:
+            if (kind := accelerator_in_use()) is not None:
+                torch.get_device_module(kind).empty_cache()  # (the script cannot use what this process keeps)
+
+    def synchronize(self) -> None:
+        self._loop.synchronize_weights()
+
+    def join(self) -> None:
+        members = self._agent.members
+        has_returned = self._has_returned
+        self._has_returned = False
+        while self._agent.members is members and not has_returned:
+            order = None if self._follows_schedule else ExchangeOrder(range(self.fragments), admits=True)
+            self._loop.exchange(self._clock, 1, 0.0, order)
+        self._loop.catch_up()
+
+    def shared_tensors(self) -> Mapping[int, Tensor]:
+        return self._loop.local_steps.shared_tensors()
+
+    def outer_state(self) -> list[Any]:
+        return self._loop.local_steps.pseudo_gradients.shared_state()
+
+    def load_outer_state(self, state: Sequence[Any]) -> None:
+        with torch.no_grad():
+            self._loop.local_steps.pseudo_gradients.load_shared(state)
+
+    def skip_steps(self, steps: int) -> None:
+        for _ in range(steps):
+            self._loop.count_step()
+
+    @property
+    def buckets(self) -> list[Sequence[Tensor]]:
+        return [bucket.parameters for bucket in self._loop.local_steps.buckets]
+
+    @property
+    def weights_differ(self) -> bool:
+        return self._loop.weights_differ
+
+    @property
+    def contributors(self) -> list[int]:
+        members = self._agent.members
+        uids = self._loop.local_steps.last_result.contributors
+        return [label for label, uid in zip(members.labels, members.uids, strict=True) if uid in uids]
+
+    @property
+    def uses_gpu(self) -> bool:
+        return self._has_gpu and not self._loop.device_lacks_room
+
+    @property
+    def strategy(self) -> Strategy:
+        return self._agent.strategy
+
+    @property
+    def fragments(self) -> int:
+        return len(self._loop.local_steps.pseudo_gradients.fragments)
+
+    @property
+    def steps_to_exchange(self) -> int:
+        return steps_to_next_exchange(self.strategy, self._agent.steps)
+
+    def parameters_of(self, fragments: range) -> Sequence[Tensor]:
+        return self._loop.local_steps.parameters_of(fragments)
+
+    def scheduled_parameters(self) -> tuple[Sequence[Tensor], Sequence[Tensor]]:
+        return self._loop.local_steps.parameters_in(self.steps_to_exchange)
