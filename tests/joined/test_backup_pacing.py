@@ -107,7 +107,7 @@ def test_at_most_half_an_hour_is_at_risk_for_a_day_within_the_default_limit(mbit
     print(f"{laptop.minutes_at_risk:.1f} minutes at risk, {laptop.find().traffic / 24e9:.1f} GB an hour")
     assert laptop.minutes_at_risk <= 30 and not laptop.warnings
     assert all(backup.traffic <= BACKUP_LIMIT * 1e9 * (at / HOUR + 1) for at, backup in laptop.arrivals)
-    assert laptop.said[0].startswith("the next backup takes 1,229.5 MB. Expect one about every 24 minutes")
+    assert laptop.said[0].startswith("the next backup takes 1,229.5 MB. If the link keeps up, expect about 15 minutes")
 
 
 @pytest.mark.parametrize("begin", range(HOUR, HOUR + 1000, 200))

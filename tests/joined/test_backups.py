@@ -16,6 +16,7 @@ from stretto.errors import DataError, UsageError
 from stretto.hooks.leader_messages import TrainingHistory
 from stretto.joined.backup.buckets import check_url, find_run
 from stretto.joined.backup.keeper import BackupKeeper
+from stretto.joined.backup.lost_files import restore_lost
 from stretto.joined.backup.secret_files import SecretFinder
 from stretto.joined.backup.selection import Selection
 from stretto.joined.backup.source import BackupSource, StepNote
@@ -49,7 +50,7 @@ class Leader:
         self.now, self.said = 0.0, []
         self.keeper = BackupKeeper("there", 0.001, self.said.append, lambda: self.now)
 
-    def save(self, step, *, needed=None, size=5000, best="", recorded=None):
+    def save(self, step, *, needed=None, size=5000, best="", recorded=None, strategy="steps"):
         (folder := Path(f"out/checkpoint-{step}")).mkdir(parents=True)
         (folder / "model").write_bytes(bytes([step]) * size)
         record = {"best_model_checkpoint": best, "log_history": [], "save_steps": 1, "epoch": 0.5}
@@ -59,7 +60,7 @@ class Leader:
         history = TrainingHistory(
             training=1,
             global_step=step,
-            state=json.dumps({"best": best}),
+            state=json.dumps({"best": best, "save_strategy": strategy}),
             folders=("out",),
             checkpoints=present,
             needed=needed,
@@ -167,7 +168,24 @@ def test_the_leader_saves_for_a_backup_if_its_state_is_old(leader, monkeypatch):
     assert leader.store.find().global_step == saved.header.state.global_step != 1
 
 
-EVALUATED = {"save_steps": 500, "epoch": 1.0, "log_history": [{"eval_loss": 1.0}]}
+@pytest.mark.parametrize("backups", [0, 1, 2])
+@pytest.mark.parametrize("own", ["none", "older", "after a restart"])
+def test_the_best_file_of_a_former_leader_comes_home_if_the_new_one_lacks_it(leader, own, backups):
+    leader.save(1)
+    Path("out/best.pt").write_text("the best")
+    leader.back_up()
+    leader.place.path.rename(RunFolder(RUN, 1).path)
+    leader.place = RunFolder(RUN, 1)
+    Path("out/best.pt").write_text("worse")
+    os.utime("out/best.pt", (1, 1 if own == "older" else 4e9))
+    if own == "none":
+        Path("out/best.pt").unlink()
+    elif own == "after a restart":
+        Path("out/.before-restart/earlier").mkdir(parents=True)
+    for _ in range(backups):
+        assert leader.back_up()
+    restore_lost(leader.store, Path("out").resolve(), 1)
+    assert [path.read_text() for path in Path("out").glob(".before-restart/*/*")] == ["the best"]
 
 
 @pytest.mark.parametrize(
@@ -177,9 +195,10 @@ EVALUATED = {"save_steps": 500, "epoch": 1.0, "log_history": [{"eval_loss": 1.0}
         ({}, 150_000, [3]),
         ({"best": "checkpoint-1"}, 0, [1]),
         ({"best": "checkpoint-1", "recorded": {"best_model_checkpoint": "out/checkpoint-3"}}, 0, [1, 3]),
-        ({"recorded": EVALUATED}, 0, [1, 2, 3]),
+        ({"strategy": "no"}, 0, [1, 2, 3]),
+        ({"recorded": {"save_steps": 2}}, 0, [1, 3]),
     ],
-    ids=["periodic", "one fits", "best", "best after the state", "saved by a callback"],
+    ids=["periodic", "one fits", "best", "best after the state", "saved by a callback", "by both"],
 )
 def test_a_large_backup_leaves_out_periodic_checkpoints_but_never_a_best_one(leader, script, budget, kept):
     for step in (1, 2, 3):

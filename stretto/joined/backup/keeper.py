@@ -102,10 +102,12 @@ class BackupKeeper:
         """Say what to expect, and say it again if the backups have grown enough to matter."""
         if not self._announced or size > max(2 * self._announced, self.pacing.budget):
             self._announced = max(1, size)
+            least, greatest = self.pacing.intervals(size)
+            interval = f"{least:.0f} seconds" if least < 60 else minutes(least)
+            later = f", and up to {minutes(greatest)} in a long run" if greatest > least + 60 else ""
             self._say(
-                f"the next backup takes {megabytes(size)}. Expect one about every "
-                f"{minutes(self.pacing.longest_interval(size))} or sooner, if the link keeps up; --backup-limit "
-                f"allows {self._limit:g} GB an hour"
+                f"the next backup takes {megabytes(size)}. If the link keeps up, expect about {interval} between "
+                f"backups{later}; --backup-limit allows {self._limit:g} GB an hour"
             )
 
     def _can_afford(self, backup: Backup, size: int, *, is_last: bool) -> bool:

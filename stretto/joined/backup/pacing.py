@@ -79,6 +79,7 @@ class Pacing:
         earned = max(self._now() - self._begun, backup.wall - backup.begun) + _HOUR * (1 + is_last)
         return self.time_to_earn(backup.traffic) - earned
 
-    def longest_interval(self, size: int) -> float:
-        """Return the seconds between two backups of this size, late in a run."""
-        return max(self.time_to_earn(size), self.time_to_copy(size), _TARGET_AGE - self.time_to_copy(size))
+    def intervals(self, size: int) -> tuple[float, float]:
+        """Return the least lasting and the greatest seconds between two backups of this size."""
+        least = max(_MIN_SECONDS, self.time_to_earn(size), self.time_to_copy(size))
+        return least, max(least, _TARGET_AGE - self.time_to_copy(size))

@@ -17,6 +17,7 @@ from typing import Final, Self
 
 from msgspec.structs import replace
 
+from stretto.joined.backup.lost_files import find_lost
 from stretto.joined.backup.outgoing import Outgoing
 from stretto.joined.backup.selection import Selection
 from stretto.joined.backup.store import Backup, hash_command
@@ -98,6 +99,7 @@ class BackupSource:
     ) -> None:
         self._launch = launch
         self._place = place
+        self._host = int(place.path.name)
         self._previous = previous
         self._has_secret = has_secret
         self._known = {entry.path: entry for entry in (previous.state, *previous.output)} if previous else {}
@@ -169,6 +171,7 @@ class BackupSource:
         return Backup(
             run=self._place.name,
             number=number,
+            host=self._host,
             global_step=header.state.global_step,
             is_complete=header.is_complete,
             resumes=self._launch.resumes,
@@ -251,6 +254,8 @@ class BackupSource:
         entries = self._describe_all(folder, [look for look in looks if look.name not in unsure], checkpoints) + [
             self._known[name] for name in kept
         ]
+        if self._previous is not None:
+            entries += find_lost(self._previous, entries, self._host)
         return sorted(entries, key=lambda entry: entry.path)
 
     def _fit(self, checkpoints: Selection, looks: list[Look], header: Header, budget: float) -> None:

@@ -41,6 +41,7 @@ class Backup(Struct, frozen=True, kw_only=True):
 
     Attributes:
         number: counts the backups of the run.
+        host: the index of the host whose files it has.
         is_complete, resumes: those of its saved state, and of its launch.
         begun, wall: when the first backup and this one were taken, in seconds since 1970.
         traffic: the bytes that were sent for all of them.
@@ -53,6 +54,7 @@ class Backup(Struct, frozen=True, kw_only=True):
 
     run: str
     number: int
+    host: int | None = None
     global_step: int
     is_complete: bool = True
     resumes: tuple[str, ...] = ()

@@ -11,6 +11,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from stretto.errors import DataError
+from stretto.joined.backup.lost_files import restore_lost
+from stretto.joined.backup.store import BackupStore
 from stretto.joined.launcher import launch_of, say
 from stretto.joined.output_files import describe_archive, in_both, list_files, name_some
 from stretto.joined.output_folder import Copy
@@ -195,6 +197,7 @@ class _Collector:
         save_ticket(self._run.name, replace(load_ticket(self._run.name), is_whole=is_exact))
         self._place.is_open &= bool(self._problems) and not (holding.is_saved or has_weights)
         self.is_complete = not (absent or changed) and (holding.is_saved or has_weights)
+        self._add_from_backup(index, destination)
         if warning := describe_archive(destination):
             say(warning)
         if absent or copy.skipped:
@@ -205,6 +208,13 @@ class _Collector:
             say(f"{destination} lacks the final model: the script has saved none there after its last exchange")
         if not is_exact:
             say(f"check that you have what you need before you release the hosts. {self._describe_weights()}")
+
+    def _add_from_backup(self, index: int, destination: Path) -> None:
+        try:
+            restore_lost(BackupStore(self._place.backup), destination, index)
+        except (OSError, DataError) as e:
+            self.is_complete = False
+            say(f"the backup stays in {self._place.backup}, since a former leader's files cannot be copied ({e})")
 
     def _fetch_final_weights(self, *, is_needed: bool) -> bool:
         """Return whether this machine has them afterward."""
