@@ -16,6 +16,7 @@ from stretto.hooks.messages import Buffer, StateTensor
 from stretto.hooks.shared.assignments import Assignment
 from stretto.hooks.shared.reasons import Cause, because
 from stretto.joined import saved_format as saved
+from stretto.joined.protocol.divisions import division_of, sync_mode_of
 from stretto.joined.protocol.equal_inputs import Comparison
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.ledger import Ledger, Mark, Reader, Shard
@@ -23,7 +24,6 @@ from stretto.joined.protocol.replicas import ReplicaProgress, state_after_resume
 from stretto.joined.protocol.reporting.reasons import explain
 from stretto.joined.protocol.run_state import Cadence, RunConfig, RunState
 from stretto.joined.protocol.sharing import AllReduceState, Sharing, Timing
-from stretto.joined.protocol.sync import sync_mode_of
 
 Worth: TypeAlias = tuple[bool, int]
 """Whether a state is complete, and its step. A resume takes the greatest."""
@@ -31,7 +31,7 @@ NOTHING: Final[Worth] = (False, -1)
 
 
 class Header(Struct, frozen=True, kw_only=True):
-    """All but the tensors.
+    """Everything in a saved run but its tensors.
 
     Attributes:
         strategy: the present one.
@@ -66,7 +66,7 @@ class Header(Struct, frozen=True, kw_only=True):
         """Whether it has all that a resume needs of a script. With local steps, that is only the history."""
         if sync_mode_of(self.config, self.state).is_synchronous:
             return self.optimizer is not None
-        if not self.config.shares_steps:
+        if not division_of(self.config).fast_forwards:
             return True
         if self.history is not None:
             return self.history.global_step >= self.state.global_step

@@ -49,7 +49,7 @@ def writes_rank(node):
 
 
 def reads_mode(node):
-    return isinstance(node, ast.Attribute) and node.attr in ("is_default", "may_all_reduce", "shares_steps")
+    return isinstance(node, ast.Attribute) and node.attr == "is_default"
 
 
 def files_that(check, *folders):
@@ -73,9 +73,9 @@ def test_adapters_assign_nothing_of_the_rank():
     assert not files_that(writes_rank, "hooks/frameworks")
 
 
-def test_only_two_factories_decide_by_the_division_and_the_sync_mode():
+def test_only_one_factory_decides_by_the_named_strategy():
     readers = files_that(reads_mode, "joined/protocol") - files_that(reads_mode, "joined/protocol/reporting")
-    assert readers == {f"joined/protocol/{name}.py" for name in ("run_state", "sync/__init__", "divisions/__init__")}
+    assert readers == {"joined/protocol/sync/__init__.py"}
 
 
 @pytest.mark.parametrize(

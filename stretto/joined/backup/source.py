@@ -24,6 +24,7 @@ from stretto.joined.backup.store import Backup, hash_command
 from stretto.joined.launch import Launch
 from stretto.joined.output_files import Look, look_at_all, look_between_checkpoints, name_some
 from stretto.joined.output_folder import FolderEntry, describe_entry, read_chunks
+from stretto.joined.protocol.divisions import division_of
 from stretto.joined.protocol.resuming import is_at_end
 from stretto.joined.saved_header import Header, read_header
 from stretto.launch.hosts.run_folder import RunFolder
@@ -320,7 +321,7 @@ class BackupSource:
 
 def _replaces_checkpoints(header: Header) -> bool:
     """Return whether a resume needs no periodic checkpoint. At the end of a training, the last one is a result."""
-    return header.is_complete and header.config.shares_steps and not is_at_end(header.state)
+    return header.is_complete and division_of(header.config).fast_forwards and not is_at_end(header.state)
 
 
 def _hash_pieces(look: Look) -> list[tuple[str, int]]:

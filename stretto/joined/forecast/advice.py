@@ -9,10 +9,9 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from stretto.hooks.shared.recipes import EPOCHS
-from stretto.joined.forecast.estimates import NOTHING, AssumedLink, RunEstimate, estimate
+from stretto.joined.forecast.estimates import AssumedLink, RunEstimate, estimate
 from stretto.joined.forecast.profile import ScriptProfile
-from stretto.joined.protocol.reporting.first_lines import can_slice_batches
+from stretto.joined.protocol.divisions import can_slice_batches
 
 _WORTH_RENTING: Final = 1.3
 _EFFICIENT: Final = 0.6
@@ -25,7 +24,7 @@ _LARGER_STEPS: Final = (2, 4, 8, 16)
 
 
 class Recommendation(NamedTuple):
-    """``machines`` is 0 unless the command should run as it is."""
+    """The advice at the end of a forecast. ``machines`` is 0 unless the command should run as it is."""
 
     text: str
     machines: int = 0
@@ -36,7 +35,11 @@ class Recommendation(NamedTuple):
 
 
 def recommend(profile: ScriptProfile, rows: Sequence[RunEstimate], link: AssumedLink) -> Recommendation:
-    """``rows`` are for this link, with the fewest machines first. The script's own model is worth more than speed."""
+    """Return the advice for a link. The script's own model is worth more than speed.
+
+    Args:
+        rows: the estimates for this link, with the fewest machines first.
+    """
     if not profile.step_seconds:
         return Recommendation("No step was timed, since the first one ends an epoch. Plan with more data.")
     if 0 < profile.steps_left * profile.step_seconds < 2 * _LEAST_SAVING:
@@ -67,9 +70,9 @@ def _describe_speedup(row: RunEstimate) -> str:
 def _find_change(profile: ScriptProfile, row: RunEstimate, link: AssumedLink) -> str:
     """Return how these machines could gain with an all-reduce; nothing if no change is known."""
     data = profile.last.data
-    if row.division not in (EPOCHS, NOTHING):
+    if row.is_refused or profile.division_on(row.machines).allows_all_reduce:
         return _find_accumulation(profile, row.machines, link)
-    if row.division == EPOCHS and (row.speedup or 0) < _WORTH_RENTING:
+    if not row.divides_nothing and (row.speedup or 0) < _WORTH_RENTING:
         return ""
     recipe = data.recipe
     has_enough_samples = recipe.micro_batches < row.machines <= recipe.micro_batches * recipe.batch_size
@@ -82,7 +85,7 @@ def _find_change(profile: ScriptProfile, row: RunEstimate, link: AssumedLink) ->
         return "To share each step, plan again with --divide steps, if the loss is a mean over independent samples."
     if recipe.framework and profile.options.divide == "auto":
         return f"Accumulate {row.machines} micro-batches, if the training tolerates a larger batch, and plan again."
-    return "Stay on one machine: its steps have no batch of a DataLoader to share." * (row.division == NOTHING)
+    return "Stay on one machine: its steps have no batch of a DataLoader to share." * row.divides_nothing
 
 
 def _find_accumulation(profile: ScriptProfile, machines: int, link: AssumedLink) -> str:

@@ -10,16 +10,13 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 
 from msgspec import Struct
 
-from stretto.hooks.shared.recipes import EPOCHS, SLICES
 from stretto.hooks.shared.tiles import BUCKETS, EXACT
 from stretto.joined.forecast.profile import GradientProfile, ScriptProfile
 from stretto.joined.protocol.checks import count_memory
-from stretto.joined.protocol.divisions import find_workloads, settle_division
 from stretto.joined.protocol.events import KEPT_TIMINGS
 from stretto.joined.protocol.layout import count_weights
-from stretto.joined.protocol.run_state import MIN_INTERVAL, RunConfig
+from stretto.joined.protocol.run_state import MIN_INTERVAL
 from stretto.joined.protocol.sharing import Timing
-from stretto.joined.protocol.status import Participant
 from stretto.joined.protocol.sync import cadence, choosing
 from stretto.joined.protocol.sync.choosing import LEAST_BITS, LOCAL_STEPS, AllReduceCosts
 
@@ -75,9 +72,17 @@ class RunEstimate(Struct, frozen=True, kw_only=True):
     traffic: int | None = None
     memory: int | None = None
 
+    @property
+    def is_refused(self) -> bool:
+        return self.division == REFUSED
+
+    @property
+    def divides_nothing(self) -> bool:
+        return self.division == NOTHING
+
 
 class _Outcome(NamedTuple):
-    """``nbytes`` is the size of all that the machines sum."""
+    """The time and the traffic of a training. ``nbytes`` is the size of all that the machines sum."""
 
     bits: int | None
     interval: int
@@ -99,7 +104,7 @@ def estimate(profile: ScriptProfile, machines: int, link: AssumedLink) -> RunEst
         interval=outcome.interval,
         model=_judge_model(profile, division, outcome.bits),
         speedup=profile.steps * profile.step_seconds / outcome.seconds,
-        is_upper_bound=division == SLICES or profile.last.data.recipe.generates,
+        is_upper_bound=run.division.shrinks_batches or profile.last.data.recipe.generates,
         seconds=outcome.seconds,
         traffic=round(2 * (machines - 1) * outcome.nbytes),
         memory=_PROCESS_BYTES + count_memory(profile.slots),
@@ -115,7 +120,7 @@ def _judge_model(profile: ScriptProfile, division: str, bits: int | None) -> _Mo
 
 
 class _AssumedRun:
-    """Equal machines that reach each other, and do not fail."""
+    """A run on equal machines that reach each other, and do not fail."""
 
     def __init__(self, profile: ScriptProfile, machines: int, link: AssumedLink) -> None:
         self._profile = profile
@@ -123,36 +128,34 @@ class _AssumedRun:
         self._delay = link.delay
         # Each machine sends each part of a sum to its owner, and its own part to all others.
         self._rate = min(_MAX_RATE, _PAYLOAD * link.rate) * machines / (2 * (machines - 1))
-        fixed = EPOCHS if profile.first.data.division == EPOCHS else ""
-        config = RunConfig(options=profile.options, machines=machines, division=fixed)
-        self._division = settle_division(config, [Participant(0, profile.first_step, profile.first)]).division
+        self.division = profile.division_on(machines)
         self._round_delays = cadence.delays_of_round(link.delay)
 
     def name_division(self) -> str:
-        if self._division != EPOCHS:
-            return self._division
+        if not self.division.has_shards:
+            return self.division.name
         recipe = self._profile.last.data.recipe
         if recipe.generates or (recipe.resumes_whole_epochs and self._shortening > 1):
             return REFUSED
-        return NOTHING if self._shortening == 1 else EPOCHS
+        return NOTHING if self._shortening == 1 else self.division.name
 
     @property
     def _shortening(self) -> float:
         """How many times fewer steps a script makes."""
         data = self._profile.last.data
-        has_loader = data.is_divided or data.division != EPOCHS
-        if self._division != EPOCHS or self._profile.last_step or not has_loader:
+        has_loader = data.is_divided or not self._profile.timed_division.has_shards
+        if not self.division.has_shards or self._profile.last_step or not has_loader:
             return 1
         steps = min(self._profile.steps_per_epoch, data.max_shortening or math.inf)
         return steps / math.ceil(steps / self._machines) if steps else self._machines
 
     def _compute_step(self, *, is_synchronous: bool) -> float:
         """Return the seconds of the slowest machine."""
-        if self._division == EPOCHS:
+        recipe = self._profile.last.data.recipe
+        if (workload := self.division.predict_workload(recipe)) is None:
             return self._profile.step_seconds
         parts = self._profile.parts
-        recipe = self._profile.last.data.recipe
-        on_average, at_most = find_workloads(recipe, self._division, self._machines)
+        on_average, at_most = workload
         if not is_synchronous:
             return parts.repeated + on_average * parts.divided
         # Blom's approximation of the largest of several normal values
@@ -163,7 +166,7 @@ class _AssumedRun:
     def train(self) -> _Outcome:
         profile = self._profile
         gradients = profile.gradients
-        if self._division == EPOCHS or gradients is None or profile.last.hides_gradients:
+        if not self.division.allows_all_reduce or gradients is None or profile.last.hides_gradients:
             outcome = self._make_local_steps(profile.steps)
         else:
             outcome = self._share_steps(gradients)
@@ -171,7 +174,7 @@ class _AssumedRun:
         return outcome._replace(seconds=outcome.seconds + start)
 
     def _share_steps(self, gradients: GradientProfile) -> _Outcome:
-        """A run times some all-reduces before it changes to local steps. They slow a short training noticeably."""
+        # A run times some all-reduces before it changes to local steps. They slow a short training noticeably.
         profile = self._profile
         computing = self._compute_step(is_synchronous=True) / gradients.turns
         bits = profile.options.gradient_bits
@@ -190,7 +193,7 @@ class _AssumedRun:
         return local._replace(seconds=tried.seconds + local.seconds, nbytes=tried.nbytes + local.nbytes)
 
     def _all_reduce(self, gradients: GradientProfile, computing: float, chosen: Sequence[int], steps: int) -> _Outcome:
-        """These steps use the ``chosen`` bits in equal parts."""
+        """Return the outcome of steps that use the ``chosen`` bits in equal parts."""
         used = [max(bits, choosing.least_bits(gradients.turns)) for bits in chosen]
         step = gradients.turns * (computing + fmean(self._time_all_reduce(gradients, bits) for bits in used))
         step += self._round_delays / MIN_INTERVAL
@@ -219,11 +222,11 @@ class _AssumedRun:
         return chosen
 
     def _hide(self, gradients: GradientProfile) -> float:
-        """The backward pass of a slice is shorter."""
+        # The backward pass of a slice is shorter.
         return gradients.hidden * min(1.0, self._profile.last.data.recipe.micro_batches / self._machines)
 
     def _time_all_reduce(self, gradients: GradientProfile, bits: int) -> float:
-        """The device encodes, the link sends and the owners sum side by side, so the slowest of them counts."""
+        # The device encodes, the link sends and the owners sum side by side, so the slowest of them counts.
         rate = min(self._rate, gradients.allowed_sizes[bits] / max(1e-6, gradients.encoding))
         if bits != EXACT:
             rate = min(rate, choosing.CODEC_RATE * bits / LEAST_BITS)
@@ -243,7 +246,7 @@ class _AssumedRun:
             copies=weights * _COPY_SECONDS,
         )
         steps = steps_alone / self._shortening
-        allows_short = self._division != EPOCHS and not profile.last.ignores_factor
+        allows_short = self.division.allows_short_intervals and not profile.last.ignores_factor
         length = steps if profile.steps_left else max(steps, _USUAL_LENGTH)
         chosen = cadence.choose(costs, steps=round(length / 2), allows_short=allows_short)
         full_syncs = math.ceil(steps_alone / (profile.steps_per_epoch or steps_alone))

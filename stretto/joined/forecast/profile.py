@@ -7,9 +7,10 @@ from typing import Final
 
 from stretto.hooks.messages import StepParts
 from stretto.hooks.settings import Options
-from stretto.hooks.shared.recipes import EPOCHS
+from stretto.joined.protocol.divisions import Division, division_of, predict_division
 from stretto.joined.protocol.layout import Slot
-from stretto.joined.protocol.status import Report
+from stretto.joined.protocol.run_state import RunConfig
+from stretto.joined.protocol.status import Participant, Report
 from stretto.joined.protocol.sync import choosing
 
 DRY_RUN_MACHINES: Final = 2
@@ -40,7 +41,7 @@ class GradientProfile:
 
 @dataclass(frozen=True, kw_only=True)
 class ScriptProfile:
-    """A script on one machine.
+    """The measurements of a script on one machine.
 
     Attributes:
         first, last: what it has reported at these sync points.
@@ -60,28 +61,37 @@ class ScriptProfile:
     gradients: GradientProfile | None
 
     @property
+    def timed_division(self) -> Division:
+        """The division by which the script has trained in the dry run."""
+        return division_of(RunConfig(options=self.options, machines=DRY_RUN_MACHINES, division=self.last.data.division))
+
+    def division_on(self, machines: int) -> Division:
+        """Return the division that a run on this number of machines would choose."""
+        return predict_division(self.options, machines, Participant(0, self.first_step, self.first))
+
+    @property
     def parts(self) -> StepParts:
-        """A loop without micro-batches counts as divided altogether."""
+        """The divided and the repeated seconds of a step. A loop without micro-batches counts as divided altogether."""
         measured = self.last.parts or StepParts(0.0, 0.0)
         repeated = min(self.step_seconds, measured.repeated)
         return StepParts(self.step_seconds - repeated, repeated, measured.spread)
 
     @property
     def last_step(self) -> int | None:
-        """None unless the training is known to end by steps."""
+        """The number of the last step; None unless the training is known to end by steps."""
         return self.options.last_step or self.last.data.recipe.last_step
 
     @property
     def steps_per_epoch(self) -> int:
         data = self.last.data
-        return data.steps_per_epoch * (DRY_RUN_MACHINES if data.division == EPOCHS and data.is_divided else 1)
+        return data.steps_per_epoch * (DRY_RUN_MACHINES if self.timed_division.has_shards and data.is_divided else 1)
 
     @property
     def steps_left(self) -> int:
-        """0 if the length of the training is not known."""
+        """The steps that remain; 0 if the length of the training is not known."""
         return max(0, (self.last_step or self.last.data.recipe.steps) - self.first_step)
 
     @property
     def steps(self) -> int:
-        """Those that the times of a forecast are for."""
+        """The steps that the times of a forecast are for."""
         return self.steps_left or self.steps_per_epoch or _UNKNOWN_LENGTH

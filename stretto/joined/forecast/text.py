@@ -6,8 +6,7 @@ from collections.abc import Iterator, Sequence
 from itertools import groupby
 from typing import Final
 
-from stretto.hooks.shared.recipes import EPOCHS
-from stretto.joined.forecast.estimates import NOTHING, REFUSED, RunEstimate
+from stretto.joined.forecast.estimates import RunEstimate
 from stretto.joined.forecast.profile import ScriptProfile
 from stretto.joined.protocol.layout import count_weights
 from stretto.joined.protocol.reporting.reasons import explain
@@ -62,17 +61,18 @@ def _list_cells(row: RunEstimate) -> tuple[str, ...]:
 
 def list_caveats(profile: ScriptProfile, rows: Sequence[RunEstimate]) -> Iterator[str]:
     yield "Not measured: the script's start, evaluation and saving. Machines are like this one, and reach each other."
-    divisions = {row.division for row in rows}
+    divisions = [profile.division_on(row.machines) for row in rows if not (row.is_refused or row.divides_nothing)]
+    is_any_refused = any(row.is_refused for row in rows)
     recipe = profile.last.data.recipe
     if any(row.is_upper_bound for row in rows):
         yield "Not measured, where the speedup has <: a smaller batch. On a GPU, it may take almost as long."
-    if EPOCHS in divisions and not recipe.steps:
+    if any(division.has_shards for division in divisions) and not recipe.steps:
         yield "Divided epochs gain only if the script ends by epochs. If it ends after N steps, add --steps N."
-    if REFUSED in divisions and not recipe.generates:
+    if is_any_refused and not recipe.generates:
         yield "Divided epochs cannot resume this checkpoint. For more machines, add --divide steps."
-    elif REFUSED in divisions:
+    elif is_any_refused:
         yield f"A step has prompts for only {recipe.micro_batches} machines. For more, accumulate more."
-    if NOTHING in divisions:
+    if any(row.divides_nothing for row in rows):
         yield "Nothing is divided where a step has too few micro-batches, and shorter epochs would save no steps."
     if profile.parts.spread * recipe.micro_batches > _UNEVEN * profile.parts.divided > 0:
         yield "The micro-batches take uneven times, and each all-reduce waits for the slowest machine."

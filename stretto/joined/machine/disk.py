@@ -28,13 +28,13 @@ from stretto.joined.machine.saving import Saver
 from stretto.joined.machine.script_state import ScriptState
 from stretto.joined.protocol.attendance import reach
 from stretto.joined.protocol.disk import Disk, Extras, Saved
+from stretto.joined.protocol.divisions import division_of, sync_mode_of
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.leadership import seniority
 from stretto.joined.protocol.ports import Script
 from stretto.joined.protocol.resuming import is_at_end
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Status
-from stretto.joined.protocol.sync import sync_mode_of
 from stretto.joined.result.places import folder_of
 from stretto.joined.saved_header import NOTHING
 from stretto.joined.saved_run import SavedRun, read_run, write_run
@@ -168,18 +168,15 @@ class ThisDisk(Disk):
             self._result.begin()
             return None
         header = self._found.header
-        if header.config.machines != self._launch.machines and not header.config.shares_steps:
-            raise UsageError(
-                f"the saved run has divided its epochs among {header.config.machines} machines, and continues only "
-                "with that number. With --min-machines, fewer of them may begin"
-            )
+        division = division_of(header.config)
+        division.check_resize(self._launch.machines)
         self._machine = own.header.machine if own is not None else None
         # Another machine's folder may have a namesake here, with the checkpoints of another run.
         of_this_disk = own or (self._found if self._launch.output else None)
         if of_this_disk is not None and of_this_disk.header.history is not None:
             self._kept.folders = of_this_disk.header.history.folders
         source = self._find_newest_files(own)
-        if source.label != self._group.label and (own is None or header.config.shares_steps):
+        if source.label != self._group.label and (own is None or not division.has_shards):
             self._resume_source = source
         return Saved(header.config, header.state, self._machine, header.is_complete)
 

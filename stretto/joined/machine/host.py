@@ -21,6 +21,7 @@ from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.script import RunningScript
 from stretto.joined.machine.speeds import Speeds
 from stretto.joined.protocol.checks import find_lack_of_memory
+from stretto.joined.protocol.divisions import division_of
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.shares import Speed
@@ -119,9 +120,10 @@ class ThisHost:
         self._keep_run(machine, config)
 
     def _keep_run(self, machine: int | None, config: RunConfig) -> None:
-        """A later resume must know how the data of this folder's checkpoints was divided."""
-        working_folder.save_machines(1 if config.shares_steps else config.machines, fills_shares=config.fills_shares)
-        if machine is not None and not config.shares_steps:
+        """Record for a later resume how the data of this folder's checkpoints was divided."""
+        has_shards = division_of(config).has_shards
+        working_folder.save_machines(config.machines if has_shards else 1, fills_shares=config.fills_shares)
+        if machine is not None and has_shards:
             self._speeds.keep(machine, config, 0.0)
 
     def remove_mark(self) -> None:

@@ -27,6 +27,7 @@ from stretto.joined.machine.output import FileService
 from stretto.joined.machine.script import RunningScript
 from stretto.joined.output_files import OWN, Listing, describe_archive, list_files, name_some
 from stretto.joined.output_folder import Copy, Stream
+from stretto.joined.protocol.divisions import division_of
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.ports import Group
 from stretto.joined.protocol.run_state import RunConfig
@@ -323,7 +324,7 @@ class MachineResult:
 
 def _have_like_files(machine: int, leader: Status, config: RunConfig) -> bool:
     """Return whether the leader's checkpoints count their steps as this machine's do."""
-    return config.shares_steps or config.share_of(machine) == config.share_of(leader.machine or 0)
+    return division_of(config).count_steps_alike(machine, leader.machine or 0)
 
 
 def _mention_archive(folder: Path) -> None:

@@ -43,6 +43,7 @@ from stretto.joined.protocol import frozen
 from stretto.joined.protocol.layout import Slot, find_slots, optimizer_of
 from stretto.joined.protocol.ports import Block
 from stretto.joined.protocol.run_state import RunConfig
+from stretto.joined.protocol.script_settings import settings_for
 from stretto.joined.protocol.status import Effort, Overhead, Report, State
 
 _POLL_SECONDS: Final = 0.1
@@ -98,7 +99,7 @@ class RunningScript:
         port = 0 if self._launch.gpus is None else find_free_port()
         self._told: Briefing | None = None
         self._memory.pop_unfinished()
-        settings = self.config.settings_for(self.machine, self.briefing, self._ranks.address, port)
+        settings = settings_for(self.config, self.machine, self.briefing, self._ranks.address, port)
         if self._is_dry_run:
             settings = replace(settings, is_dry_run=True, fractions=(1.0,))
         self._memory.reset_steps()

@@ -114,7 +114,7 @@ class Machine:
     def _resume(self, saved: Saved) -> None:
         self._saved = saved
         self._share = saved.machine
-        if division_of(saved.config).has_shards:
+        if not division_of(saved.config).fast_forwards:
             self._settle_saved(loads=True)
             return
         new = self._weights.config
@@ -236,8 +236,7 @@ class Machine:
                 raise UsageError(status.error)
             if status.state in ("finished", "failed") and not self._weights.slots:
                 raise ended_early(status)
-        if self.state.intervals <= agreement.FIRST_INTERVALS and division_of(self._weights.config).has_shards:
-            data_checks.check_updates(statuses)
+        division_of(self._weights.config).check_updates(self.state, statuses)
         self.state = agreement.measure(self.state, statuses)
         stalled = attendance.find_stalled(statuses, self.state)
         self.state = attendance.check_leader(statuses, attendance.time_out(self.state, stalled), self._weights.config)

@@ -12,12 +12,12 @@ from stretto.hooks.leader_messages import ENDING, STOP, TrainingHistory, step_of
 from stretto.hooks.shared.reasons import Cause, because
 from stretto.joined.protocol import checks, events
 from stretto.joined.protocol.disk import Disk, Saved
+from stretto.joined.protocol.divisions import sync_mode_of
 from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.ports import Group, Script
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Participant
-from stretto.joined.protocol.sync import sync_mode_of
 
 
 def begin_again(saved: Saved) -> RunState:

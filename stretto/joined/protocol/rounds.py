@@ -24,7 +24,7 @@ from stretto.joined.protocol.reporting.notices import Notices
 from stretto.joined.protocol.run_state import MIN_INTERVAL, RunState
 from stretto.joined.protocol.state_transfer import StateTransfer
 from stretto.joined.protocol.status import Participant, Status, furthest_first, has_newcomer
-from stretto.joined.protocol.sync import SyncMode, cadence, sync_mode_of
+from stretto.joined.protocol.sync import SyncMode, cadence
 from stretto.joined.protocol.sync.all_reduce import give_up_early
 from stretto.joined.protocol.sync_points import SyncPoints
 
@@ -62,7 +62,7 @@ class Rounds:
         return division_of(self._weights.config)
 
     def _mode(self, state: RunState) -> SyncMode:
-        return sync_mode_of(self._weights.config, state)
+        return self._division.sync_mode(state)
 
     def run(
         self, state: RunState, statuses: Sequence[Status], participants: Sequence[Participant], own: SyncPoints | None

@@ -7,10 +7,9 @@ from typing import Final
 from msgspec import Struct
 
 from stretto.hooks.data_messages import Probe
-from stretto.hooks.leader_messages import Briefing, Decision
+from stretto.hooks.leader_messages import Decision
 from stretto.hooks.messages import Rates
-from stretto.hooks.settings import Options, Settings
-from stretto.hooks.shared.recipes import EPOCHS
+from stretto.hooks.settings import Options
 from stretto.joined.protocol.equal_inputs import Comparison
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.ledger import Ledger
@@ -53,14 +52,6 @@ class RunConfig(Struct, kw_only=True):
         return self.options.strategy is None or self.options.gradient_bits is not None
 
     @property
-    def shares_steps(self) -> bool:
-        return self.division not in ("", EPOCHS)
-
-    @property
-    def may_all_reduce(self) -> bool:
-        return self.is_default and (self.division or self.options.divide) != EPOCHS
-
-    @property
     def first_fractions(self) -> tuple[float, ...]:
         """Each machine's fraction of a shared step, before any speed is measured."""
         sizes = [self.share_of(machine) if self.has_given_shares else 1 for machine in range(self.machines)]
@@ -69,22 +60,6 @@ class RunConfig(Struct, kw_only=True):
     @property
     def all_shares(self) -> list[int]:
         return [self.share_of(machine) for machine in range(self.machines)]
-
-    def settings_for(self, machine: int, briefing: Briefing, address: str = "", store_port: int = 0) -> Settings:
-        """Return what the script of a machine knows at its start."""
-        return Settings(
-            machine=machine,
-            machines=self.machines,
-            shares=self.shares,
-            fills_shares=self.fills_shares,
-            options=self.options,
-            address=address,
-            store_port=store_port,
-            division=self.division,
-            fractions=self.first_fractions,
-            all_reduces=self.may_all_reduce,
-            briefing=briefing,
-        )
 
     def share_of(self, machine: int) -> int:
         return self.shares[machine] if machine < len(self.shares) else min(self.shares, default=1)

@@ -11,14 +11,12 @@ from msgspec.structs import replace
 from stretto.errors import StrettoError, UsageError
 from stretto.hooks.settings import Options
 from stretto.hooks.shared.reasons import Reason
-from stretto.hooks.shared.recipes import Choice
-from stretto.joined.protocol import checks, data_checks, events, frozen, shares
+from stretto.joined.protocol import checks, events, frozen, shares
 from stretto.joined.protocol.divisions import division_of, settle_division
 from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.ports import Group, Host, Script, Weights
-from stretto.joined.protocol.reporting.first_lines import describe_division
-from stretto.joined.protocol.reporting.reasons import explain
+from stretto.joined.protocol.reporting.reasons import explain, since
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.shares import Speed
 from stretto.joined.protocol.status import Participant, Status
@@ -27,7 +25,7 @@ _TIMED_GATHERS: Final = 4
 
 
 class Start:
-    """``say`` shows a line."""
+    """The agreements and checks at the start of a run. ``say`` shows a line."""
 
     def __init__(self, host: Host, group: Group, weights: Weights, say: Callable[[str], None]) -> None:
         self._host = host
@@ -70,16 +68,16 @@ class Start:
             return False
         config = self._weights.config
         first = participants[0].report
-        has_shards = division_of(config).has_shards
-        if has_shards and _resumes_shards(participants) and not self._keeps_shares():
+        division = division_of(config)
+        if division.has_shards and _resumes_shards(participants) and not self._keeps_shares():
             return False
         checks.check_first_reports(participants)
-        if has_shards and (warning := data_checks.check_resume(participants, config.machines)):
+        if warning := division.check_resume(participants):
             self._say(warning)
         if any(frozen.find_difference(first.frozen, one.report.frozen) for one in participants):
             self._say("the resumed scripts have different frozen weights. That is right only for a moving average")
         self._weights.publish(replace(config, frozen=b"" if first.has_loaded_state else first.frozen))
-        if line := describe_division(Choice(config.division, self._reason), config, participants[0]):
+        if line := division.describe(first, since(self._reason)):
             self._say(line)
         if script is not None:
             script.config = config
@@ -87,21 +85,21 @@ class Start:
         return True
 
     def _keeps_division(self, participants: Sequence[Participant]) -> bool:
-        """A script may have taken the length of its loader before its framework has shown the recipe."""
+        # A script may have taken the length of its loader before its framework has shown the recipe.
         choice = settle_division(self._weights.config, participants)
         shape = participants[0].report.data.recipe.shape
         self._reason = choice.reason or self._reason
         self._weights.publish(replace(self._weights.config, division=choice.division, shape=shape))
         if all(one.report.data.division == choice.division for one in participants):
             return True
-        how = "divide their epochs" if division_of(self._weights.config).has_shards else "share their steps"
+        division = division_of(self._weights.config)
         self._say(
-            f"the scripts start again, to {how}. Next time, --divide {how.rsplit(maxsplit=1)[-1]} saves this restart"
+            f"the scripts start again, to {division.activity}. Next time, --divide {division.option} saves this restart"
         )
         return False
 
     def _keeps_shares(self) -> bool:
-        """A script finds its place in the data and in its schedule by the length of its loader."""
+        # A script finds its place in the data and in its schedule by the length of its loader.
         config = self._weights.config
         former = shares.shares_of_checkpoints(self._speeds)
         is_given = any(speed.given for speed in self._speeds)

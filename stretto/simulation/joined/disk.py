@@ -17,10 +17,10 @@ from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.model import Model
 from stretto.joined.machine.saved_transfer import fetch_saved
 from stretto.joined.protocol.disk import Disk, Saved
+from stretto.joined.protocol.divisions import sync_mode_of
 from stretto.joined.protocol.ports import Script
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Status
-from stretto.joined.protocol.sync import sync_mode_of
 from stretto.joined.saved_header import decode_header, encode_header
 from stretto.joined.saved_run import OptimizerState, SavedRun
 

@@ -9,6 +9,7 @@ from stretto.hooks.leader_messages import Briefing
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import RunConfig
+from stretto.joined.protocol.script_settings import settings_for
 from stretto.joined.protocol.shares import Speed
 from stretto.joined.protocol.status import State, Status
 from stretto.monitoring.overview import Overview
@@ -79,7 +80,7 @@ class ToyHost:
         training = self._observer.training
         steps = self._observer.steps
         command = ToyCommand(
-            self._process, training, config.settings_for(machine, briefing), self._files, self._timer.notify
+            self._process, training, settings_for(config, machine, briefing), self._files, self._timer.notify
         )
         loop = StepLoop(command, steps, training.shared) if training.shared else EpochLoop(command, steps)
         command.run(loop.run())

@@ -2,15 +2,34 @@
 
 from __future__ import annotations
 
-from stretto.joined.protocol.divisions.balancing import find_workloads as find_workloads
+from msgspec.structs import replace
+
+from stretto.hooks.settings import Options
+from stretto.hooks.shared.recipes import EPOCHS
 from stretto.joined.protocol.divisions.choosing import settle_division as settle_division
+from stretto.joined.protocol.divisions.descriptions import can_slice_batches as can_slice_batches
 from stretto.joined.protocol.divisions.divided_epochs import DividedEpochs
 from stretto.joined.protocol.divisions.interface import Division as Division
 from stretto.joined.protocol.divisions.shared_steps import SharedSteps
 from stretto.joined.protocol.divisions.step_tally import StepTally as StepTally
 from stretto.joined.protocol.divisions.tally import EpochTally as EpochTally
-from stretto.joined.protocol.run_state import RunConfig
+from stretto.joined.protocol.run_state import RunConfig, RunState
+from stretto.joined.protocol.status import Participant
+from stretto.joined.protocol.sync import SyncMode
 
 
 def division_of(config: RunConfig) -> Division:
-    return SharedSteps(config) if config.shares_steps else DividedEpochs(config)
+    """Return the division of a run. Until its scripts have shown their recipe, that is divided epochs."""
+    return DividedEpochs(config) if config.division in ("", EPOCHS) else SharedSteps(config)
+
+
+def sync_mode_of(config: RunConfig, state: RunState) -> SyncMode:
+    """Return the mode of the steps that follow this state."""
+    return division_of(config).sync_mode(state)
+
+
+def predict_division(options: Options, machines: int, first: Participant) -> Division:
+    """Return the division of a run on this many machines, given the first report of a run on no more than that."""
+    fixed = EPOCHS if first.report.data.division == EPOCHS else ""  # (more machines would divide the epochs too)
+    config = RunConfig(options=options, machines=machines, division=fixed)
+    return division_of(replace(config, division=settle_division(config, [first]).division))

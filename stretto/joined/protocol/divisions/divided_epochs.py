@@ -7,27 +7,63 @@ from collections.abc import Collection, Mapping, Sequence
 
 from msgspec.structs import replace
 
+from stretto.errors import UsageError
 from stretto.hooks.messages import Resume
-from stretto.joined.protocol import data_checks, equal_inputs, events, ledger, rates
+from stretto.hooks.shared.recipes import EPOCHS, Recipe
+from stretto.joined.protocol import agreement, data_checks, equal_inputs, events, ledger, rates
 from stretto.joined.protocol.attendance import find_final
-from stretto.joined.protocol.divisions import paces, tally
-from stretto.joined.protocol.divisions.interface import Extent, Pace
+from stretto.joined.protocol.divisions import descriptions, paces, tally
+from stretto.joined.protocol.divisions.interface import Extent, Pace, Workload
 from stretto.joined.protocol.divisions.tally import EpochTally
 from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.plan import NewSlots, Plan, commit, plan_round
 from stretto.joined.protocol.replicas import ReplicaEvent
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import RUNNING, Participant, Report, Status, furthest_first
-from stretto.joined.protocol.sync import sync_mode_of
+from stretto.joined.protocol.sync import SyncMode, choose_sync_mode
 
 
 class DividedEpochs:
-    """Implements :class:`~stretto.joined.protocol.divisions.interface.Division`."""
+    """The :class:`~stretto.joined.protocol.divisions.interface.Division` that gives each machine a shard of data."""
 
+    name = EPOCHS
+    option = "epochs"
+    activity = "divide their epochs"
     has_shards = True
+    reassigns_work = False
+    fast_forwards = False
+    shrinks_batches = False
+    allows_short_intervals = False
 
     def __init__(self, config: RunConfig) -> None:
         self._config = config
+        # It also stands in until the division is settled. Scripts that share their steps all-reduce from the first one.
+        self.allows_all_reduce = (config.division or config.options.divide) != EPOCHS
+
+    def describe(self, first: Report, why: str) -> str:
+        return descriptions.describe_epochs(first, why, self._config)
+
+    def check_resume(self, participants: Sequence[Participant]) -> str | None:
+        return data_checks.check_resume(participants, self._config.machines)
+
+    def check_resize(self, machines: int) -> None:
+        if machines != self._config.machines:
+            raise UsageError(
+                f"the saved run has divided its epochs among {self._config.machines} machines, and continues only "
+                "with that number. With --min-machines, fewer of them may begin"
+            )
+
+    def count_steps_alike(self, machine: int, other: int) -> bool:
+        return self._config.share_of(machine) == self._config.share_of(other)
+
+    def sync_mode(self, state: RunState) -> SyncMode:
+        return choose_sync_mode(
+            self._config, state, allows_all_reduce=self.allows_all_reduce, allows_short=self.allows_short_intervals
+        )
+
+    def check_updates(self, state: RunState, statuses: Sequence[Status]) -> None:
+        if state.intervals <= agreement.FIRST_INTERVALS:
+            data_checks.check_updates(statuses)
 
     def count_machines(self, state: RunState, statuses: Sequence[Status]) -> int:
         return self._config.machines
@@ -38,7 +74,7 @@ class DividedEpochs:
         return list(participants)
 
     def find_misfit(self, state: RunState, one: Participant) -> str | None:
-        """A script that has loaded its generators may have drawn other data, which does no harm here."""
+        # A script that has loaded its generators may have drawn other data, which does no harm here.
         return None if one.report.has_loaded_state else data_checks.find_other_data(state, one)
 
     def prepare(self, state: RunState, statuses: Sequence[Status], participants: Sequence[Participant]) -> RunState:
@@ -54,7 +90,7 @@ class DividedEpochs:
     def plan(
         self, state: RunState, statuses: Sequence[Status], participants: Sequence[Participant], new: NewSlots
     ) -> Plan:
-        mode = sync_mode_of(self._config, state)
+        mode = self.sync_mode(state)
         plan = plan_round(state, self._config, participants, new, aligns_rates=mode.is_managed)
         return plan.after(events.ReplicasChanged({one.machine: ReplicaEvent.ADMITTED for one in participants}))
 
@@ -67,7 +103,7 @@ class DividedEpochs:
         readings = {machine: report.data.reading for machine, report in reports.items()}
         data = ledger.commit(plan.state.data, readings, started, plan.weights)
         state = apply(commit(plan, fragments, count, survivors), events.LedgerUpdated(data))
-        if sync_mode_of(self._config, state).is_managed:
+        if self.sync_mode(state).is_managed:
             return paces.slow_down(state, self._config, plan.participants)
         return state
 
@@ -84,6 +120,20 @@ class DividedEpochs:
         data = ledger.order_for(state.data, machine)
         shortfall = ledger.shortfall_for(state.data, machine)
         return dataclasses.replace(order, data=data, shortfall=shortfall)
+
+    def find_idle(self, plan: Plan) -> set[int]:
+        return set()
+
+    def find_unplaced(self, state: RunState, statuses: Sequence[Status]) -> list[Status]:
+        return []
+
+    def find_early_ends(self, state: RunState, statuses: Sequence[Status]) -> list[Status]:
+        finished = (s for s in statuses if s.state == "finished" and s.machine != state.leader)
+        last_round = state.of(state.leader).round
+        return [s for s in finished if 0 < state.of(s.machine).round < last_round and not _is_trained(s, state)]
+
+    def predict_workload(self, recipe: Recipe) -> Workload | None:
+        return None
 
     def tally(self, statuses: Sequence[Status], state: RunState) -> EpochTally:
         final = find_final(statuses, state)
@@ -112,3 +162,11 @@ class DividedEpochs:
 
     def fraction_of(self, state: RunState, machine: int) -> float:
         return self._config.share_of(machine) / sum(self._config.all_shares)
+
+
+def _is_trained(status: Status, state: RunState) -> bool:
+    """Return whether the share of a machine is trained to the end of the leader's epoch."""
+    own, leading = (None if m is None else state.data.shards.get(m) for m in (status.machine, state.leader))
+    return bool(
+        own and own.mark and own.size and leading and leading.mark and own.mark >= (leading.mark.epoch, own.size)
+    )

@@ -1,4 +1,4 @@
-"""What the rounds ask of the way in which the work is divided."""
+"""The interface of a division, as the protocol, the saved run and the forecast use it."""
 
 from __future__ import annotations
 
@@ -6,11 +6,13 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from stretto.hooks.messages import Resume
+from stretto.hooks.shared.recipes import Recipe
 from stretto.joined.protocol.divisions.step_tally import StepTally
 from stretto.joined.protocol.divisions.tally import EpochTally
 from stretto.joined.protocol.plan import NewSlots, Plan
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Participant, Report, Status
+from stretto.joined.protocol.sync import SyncMode
 
 
 class Extent(NamedTuple):
@@ -28,14 +30,61 @@ class Pace(NamedTuple):
     alone: float | None
 
 
+class Workload(NamedTuple):
+    """The largest fraction of a step that one of several equal machines computes: on average, and in a single step."""
+
+    on_average: float
+    at_most: float
+
+
 class Division(Protocol):
-    """Has no state but that of the run, so all machines get the same answers.
+    """One way to divide the work of a training among machines.
+
+    It has no state but that of the run, so all machines get the same answers.
 
     Attributes:
+        name: its name in messages between processes, in saved runs and in the forecast.
+        option: the value of ``--divide`` that asks for it.
+        activity: what the scripts do, to follow "to" in a sentence.
         has_shards: whether each script reads only its own shard of the data, and so has shorter epochs.
+        reassigns_work: whether the others take over the work of a machine that is slow or lost.
+        fast_forwards: whether a restarted script runs through the finished steps, and then adopts the run's history.
+        shrinks_batches: whether the model gets smaller batches than the script has asked for.
+        allows_all_reduce: whether the machines may all-reduce their gradients in each step.
+        allows_short_intervals: whether local steps may be averaged too often for an outer step.
     """
 
+    name: str
+    option: str
+    activity: str
     has_shards: bool
+    reassigns_work: bool
+    fast_forwards: bool
+    shrinks_batches: bool
+    allows_all_reduce: bool
+    allows_short_intervals: bool
+
+    # Starting and resuming
+
+    def describe(self, first: Report, why: str) -> str:
+        """Return the line that introduces this division, with the clause ``why``; nothing if no data is divided."""
+
+    def check_resume(self, participants: Sequence[Participant]) -> str | None:
+        """Raise UsageError if the scripts cannot continue their checkpoints. Return a warning if that is not known."""
+
+    def check_resize(self, machines: int) -> None:
+        """Raise UsageError if the saved run cannot continue on this number of machines."""
+
+    def count_steps_alike(self, machine: int, other: int) -> bool:
+        """Return whether two machines count their steps alike, so that one can use the checkpoints of the other."""
+
+    # Rounds
+
+    def sync_mode(self, state: RunState) -> SyncMode:
+        """Return the mode of the steps that follow this state."""
+
+    def check_updates(self, state: RunState, statuses: Sequence[Status]) -> None:
+        """Raise Disagreement if the updates of the machines show that the work is not divided."""
 
     def count_machines(self, state: RunState, statuses: Sequence[Status]) -> int:
         """Return how many machines run the command."""
@@ -71,12 +120,28 @@ class Division(Protocol):
     def complete(self, order: Resume, state: RunState, machine: int) -> Resume:
         """Return the order with what this machine's script is to train."""
 
+    # Reports and forecasts
+
+    def find_idle(self, plan: Plan) -> set[int]:
+        """Return the machines whose scripts have come to this round without work, as while they fast-forward."""
+
+    def find_unplaced(self, state: RunState, statuses: Sequence[Status]) -> list[Status]:
+        """Return the scripts that get no work because their step is not known."""
+
+    def find_early_ends(self, state: RunState, statuses: Sequence[Status]) -> list[Status]:
+        """Return the finished scripts that have left work which no other one will do."""
+
+    def predict_workload(self, recipe: Recipe) -> Workload | None:
+        """Return how much of a step the busiest machine would compute; None if each makes whole steps."""
+
     def tally(self, statuses: Sequence[Status], state: RunState) -> EpochTally | StepTally:
         """Count how much of the data the final model has."""
 
-    def measure_extent(self, state: RunState) -> Extent: ...
+    def measure_extent(self, state: RunState) -> Extent:
+        """Return how much the run has trained."""
 
-    def measure_pace(self, state: RunState, report: Report) -> Pace: ...
+    def measure_pace(self, state: RunState, report: Report) -> Pace:
+        """Return how fast the script of this report trains."""
 
     def fraction_of(self, state: RunState, machine: int) -> float:
         """Return a machine's part of the work, from 0 to 1."""

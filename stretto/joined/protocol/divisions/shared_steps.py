@@ -20,12 +20,12 @@ from stretto.hooks.data_messages import DataOrder
 from stretto.hooks.leader_messages import ENDING, OFFSET, step_of_ending
 from stretto.hooks.messages import Resume
 from stretto.hooks.shared.assignments import Assignment, assignment_at
-from stretto.hooks.shared.recipes import BATCHES, SLICES
+from stretto.hooks.shared.recipes import BATCHES, SLICES, Recipe
 from stretto.joined.protocol import data_checks, events, rates
 from stretto.joined.protocol.attendance import can_catch_up, find_done, find_final, is_active
-from stretto.joined.protocol.divisions import step_tally
-from stretto.joined.protocol.divisions.balancing import Balancer, update_speeds
-from stretto.joined.protocol.divisions.interface import Extent, Pace
+from stretto.joined.protocol.divisions import descriptions, step_tally
+from stretto.joined.protocol.divisions.balancing import Balancer, find_workloads, update_speeds
+from stretto.joined.protocol.divisions.interface import Extent, Pace, Workload
 from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.leadership import seniority
 from stretto.joined.protocol.ledger import origin_of
@@ -34,19 +34,49 @@ from stretto.joined.protocol.replicas import FIRST_STEPS, ReplicaEvent, ReplicaP
 from stretto.joined.protocol.run_state import MIN_INTERVAL, RunConfig, RunState
 from stretto.joined.protocol.sharing import Sharing
 from stretto.joined.protocol.status import Participant, Report, Status, has_newcomer
-from stretto.joined.protocol.sync import sync_mode_of
+from stretto.joined.protocol.sync import SyncMode, choose_sync_mode
 
 _NEAR: Final = 2
 """A script is admitted if it has at most this number of intervals left to fast-forward."""
 
 
 class SharedSteps:
-    """Implements :class:`~stretto.joined.protocol.divisions.interface.Division`."""
+    """The :class:`~stretto.joined.protocol.divisions.interface.Division` into whole micro-batches or into slices."""
 
+    option = "steps"
+    activity = "share their steps"
     has_shards = False
+    reassigns_work = True
+    fast_forwards = True
+    allows_all_reduce = True
+    allows_short_intervals = True
 
     def __init__(self, config: RunConfig) -> None:
         self._config = config
+        self.name = config.division
+        self.shrinks_batches = config.division == SLICES
+
+    def describe(self, first: Report, why: str) -> str:
+        if self.shrinks_batches:
+            return descriptions.describe_slices(first, why)
+        return descriptions.describe_micro_batches(first, why)
+
+    def check_resume(self, participants: Sequence[Participant]) -> str | None:
+        return None
+
+    def check_resize(self, machines: int) -> None:
+        """Accept any number of machines."""
+
+    def count_steps_alike(self, machine: int, other: int) -> bool:
+        return True
+
+    def sync_mode(self, state: RunState) -> SyncMode:
+        return choose_sync_mode(
+            self._config, state, allows_all_reduce=self.allows_all_reduce, allows_short=self.allows_short_intervals
+        )
+
+    def check_updates(self, state: RunState, statuses: Sequence[Status]) -> None:
+        """Accept equal updates, which all-reduces produce."""
 
     def count_machines(self, state: RunState, statuses: Sequence[Status]) -> int:
         if not state.round:
@@ -57,7 +87,7 @@ class SharedSteps:
     def select(
         self, state: RunState, statuses: Sequence[Status], participants: Sequence[Participant]
     ) -> list[Participant]:
-        """A script waits while it is ahead of the run, or while the run does not need one that cannot catch up."""
+        # A script waits while it is ahead of the run, or while the run does not need one that cannot catch up.
         active = {status.machine for status in statuses if is_active(status, state)}
         placed = [one for one in participants if can_catch_up(one.report, one.global_step, state)]
         if not active:
@@ -86,7 +116,7 @@ class SharedSteps:
             state = self._count_from(state, first)
         sharing = replace(state.sharing, machines=self._config.machines)
         if active:
-            is_synchronous = sync_mode_of(self._config, state).is_synchronous
+            is_synchronous = self.sync_mode(state).is_synchronous
             sharing = step_tally.compare_orders(sharing, active, is_synchronous=is_synchronous)
         if data_checks.have_tolerated_differences(state, participants):
             sharing = replace(sharing, had_other_data=True)
@@ -110,7 +140,7 @@ class SharedSteps:
     def plan(
         self, state: RunState, statuses: Sequence[Status], participants: Sequence[Participant], new: NewSlots
     ) -> Plan:
-        is_managed = sync_mode_of(self._config, state).is_managed
+        is_managed = self.sync_mode(state).is_managed
         plan = plan_round(state, self._config, participants, new, aligns_rates=is_managed, counts_repeated_steps=False)
         global_step = plan.state.global_step
 
@@ -145,7 +175,7 @@ class SharedSteps:
 
     def _weigh(self, state: RunState, plan: Plan, machines: Sequence[int]) -> dict[int, float]:
         """Return how much work each update has. After all-reduces, each has all of it."""
-        if sync_mode_of(self._config, state).is_synchronous:
+        if self.sync_mode(state).is_synchronous:
             return dict.fromkeys(machines, 1.0)
         weights = {}
         begun = plan.state.global_step - plan.steps
@@ -165,7 +195,7 @@ class SharedSteps:
             micro_batches=recipe.micro_batches,
             slices=recipe.slices if ready[0].report.data.division == SLICES else 1,
             machines=config.machines,
-            is_synchronous=sync_mode_of(config, state).is_synchronous,
+            is_synchronous=self.sync_mode(state).is_synchronous,
         )
         if config.has_given_shares:
             fractions = balancer.by_shares({one.machine: config.share_of(one.machine) for one in ready})
@@ -182,7 +212,7 @@ class SharedSteps:
         return replace(sharing, speeds=speeds, assignments=assignments)
 
     def find_short(self, plan: Plan) -> dict[int, int]:
-        """Without a framework's count, a script that has left out a step ends an epoch at a lower number."""
+        # Without a framework's count, a script that has left out a step ends an epoch at a lower number.
         active = [one for one in plan.participants if one.machine in plan.weights]
         end = max((one.global_step for one in active if one.report.needs_full_sync), default=None)
         if end is None or plan.written:
@@ -224,12 +254,24 @@ class SharedSteps:
             assignments=sharing.assignments,
             fast_forward_until=settled if settled > order.global_step else 0,
             last_full_sync=sharing.last_full_sync,
-            all_reduces=sync_mode_of(self._config, state).is_synchronous,
+            all_reduces=self.sync_mode(state).is_synchronous,
             data=None if seed is None else DataOrder(epoch=epoch, seed=seed),
         )
 
+    def find_idle(self, plan: Plan) -> set[int]:
+        return {one.machine for one in plan.participants} - plan.weights.keys()
+
+    def find_unplaced(self, state: RunState, statuses: Sequence[Status]) -> list[Status]:
+        return [s for s in statuses if s.report and not can_catch_up(s.report, s.global_step, state)]
+
+    def find_early_ends(self, state: RunState, statuses: Sequence[Status]) -> list[Status]:
+        return []
+
+    def predict_workload(self, recipe: Recipe) -> Workload | None:
+        return Workload(*find_workloads(recipe, self.name, self._config.machines))
+
     def tally(self, statuses: Sequence[Status], state: RunState) -> step_tally.StepTally:
-        return step_tally.count(find_final(statuses, state), state, self._config)
+        return step_tally.count(find_final(statuses, state), state, is_synchronous=self.sync_mode(state).is_synchronous)
 
     def measure_extent(self, state: RunState) -> Extent:
         sharing = state.sharing
@@ -237,7 +279,7 @@ class SharedSteps:
         return Extent("samples" if sharing.samples else "steps", max(0, trained), sharing.epoch)
 
     def measure_pace(self, state: RunState, report: Report) -> Pace:
-        """How long a whole batch would take is not known from its slices."""
+        # How long a whole batch would take is not known from its slices.
         if (work := report.work) is None or not work.seconds:
             return Pace(None, None)
         units = state.sharing.samples or 1
@@ -254,7 +296,7 @@ class SharedSteps:
 
 
 def _count_lead(report: Report) -> int:
-    """A loader that reads ahead may reach one step further than it has so far."""
+    # A loader that reads ahead may reach one step further than it has so far.
     return report.data.read_ahead + bool(report.data.read_ahead)
 
 
@@ -312,7 +354,7 @@ def _find_transitions(
 def _reset_lags(
     state: RunState, transitions: Mapping[int, ReplicaEvent], active: set[int]
 ) -> dict[int, ReplicaProgress]:
-    """An admitted script will be at the run's step when it trains, so its own schedule has the right rates."""
+    # An admitted script will be at the run's step when it trains, so its own schedule has the right rates.
     replicas = {}
     for machine, event in transitions.items():
         own = state.of(machine)

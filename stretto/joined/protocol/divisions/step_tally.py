@@ -9,10 +9,9 @@ from msgspec.structs import replace
 
 from stretto.hooks.shared.assignments import assignment_at
 from stretto.joined.protocol.plan import Plan
-from stretto.joined.protocol.run_state import RunConfig, RunState
+from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.sharing import Sharing
 from stretto.joined.protocol.status import Participant, Status
-from stretto.joined.protocol.sync import sync_mode_of
 
 
 class StepTally(NamedTuple):
@@ -50,7 +49,7 @@ def settle(state: RunState, plan: Plan, survivors: Collection[int | None]) -> Sh
 
 
 def compare_orders(sharing: Sharing, active: Sequence[Participant], *, is_synchronous: bool) -> Sharing:
-    """A script that has resumed without its generators has another order. It gets the run's from its next epoch on."""
+    # A script that has resumed without its generators has another order. It gets the run's from its next epoch on.
     first = min(active, key=lambda one: one.machine in sharing.returned)
     if (leading := first.report.data.reading) is None:
         return sharing
@@ -72,11 +71,11 @@ def compare_orders(sharing: Sharing, active: Sequence[Participant], *, is_synchr
     return replace(sharing, seeds=seeds, had_other_data=had_other_data, samples=samples, epoch=epoch)
 
 
-def count(final: Status | None, state: RunState, config: RunConfig) -> StepTally:
-    """``final`` is the machine with the final model, if a script has finished."""
+def count(final: Status | None, state: RunState, *, is_synchronous: bool) -> StepTally:
+    """Return the tally at the end. ``final`` is the machine with the final model, if a script has finished."""
     if final is None:
         return StepTally(state.global_step - state.sharing.first, state.sharing.missed)
-    if sync_mode_of(config, state).is_synchronous and not state.of(final.machine).is_behind:
+    if is_synchronous and not state.of(final.machine).is_behind:
         return StepTally(final.global_step - state.sharing.first, state.sharing.missed)
     # The model lacks what the others have trained since its script last got the weights.
     sharing = (final.state_of_script or state).sharing

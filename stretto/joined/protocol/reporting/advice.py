@@ -10,6 +10,7 @@ from typing import Final
 
 from stretto.hooks.settings import Options
 from stretto.joined.protocol import shares
+from stretto.joined.protocol.divisions import division_of
 from stretto.joined.protocol.run_state import RunConfig
 from stretto.monitoring.overview import MachineRow
 
@@ -17,9 +18,7 @@ _WORTH_SAYING: Final = 0.15
 _REPLACE: Final = "Replace a lost machine soon, or add a spare in advance, with stretto add or stretto invite"
 
 
-def advise(
-    rows: Sequence[MachineRow], *, away: float, pausing: float, is_divided: bool, shares_steps: bool = False
-) -> str:
+def advise(rows: Sequence[MachineRow], *, away: float, pausing: float, is_divided: bool, reassigns_work: bool) -> str:
     """Return advice against the largest waste; empty if all are small.
 
     Args:
@@ -35,8 +34,8 @@ def advise(
     ]
     if timed:
         slowest = timed[waiting.index(min(waiting))]
-        remedy = _suggest_shares(rows) if is_divided and not shares_steps else "Give it smaller batches"
-        if shares_steps:
+        remedy = _suggest_shares(rows) if is_divided else "Give it smaller batches"
+        if reassigns_work:
             remedy = "More and smaller micro-batches can be assigned more evenly"
         wastes.append((fmean(waiting) - min(waiting), f"waiting for machine {slowest.name}", remedy))
     part, cause, remedy = max(wastes)
@@ -59,7 +58,7 @@ def advise_shares(speeds: Sequence[float]) -> str:
 
 def advise_last_step(config: RunConfig, step: int) -> Options:
     """Return the options of the same run with a named last step. ``--steps`` alone would divide the epochs."""
-    return replace(config.options, last_step=step, divide="steps" if config.shares_steps else "epochs")
+    return replace(config.options, last_step=step, divide=division_of(config).option)
 
 
 def spell_options(options: Options) -> str:

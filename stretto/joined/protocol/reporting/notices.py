@@ -8,7 +8,8 @@ from typing import Final
 from stretto.hooks.leader_messages import RETRY, Decision
 from stretto.hooks.shared.reasons import Reason
 from stretto.joined.protocol import attendance, rates
-from stretto.joined.protocol.attendance import can_catch_up, is_current
+from stretto.joined.protocol.attendance import is_current
+from stretto.joined.protocol.divisions import division_of
 from stretto.joined.protocol.plan import Plan
 from stretto.joined.protocol.reporting.advice import advise_shares
 from stretto.joined.protocol.reporting.first_lines import describe_factor
@@ -29,7 +30,7 @@ _VACANT_SHARD: Final = (
 
 
 class Notices:
-    """``say`` shows a line."""
+    """The lines that a run prints between its start and its end. ``say`` shows a line."""
 
     def __init__(self, say: Callable[[str], None]) -> None:
         self._say = say
@@ -45,7 +46,7 @@ class Notices:
         """The machines that are back with a running script. That they get the weights is part of the same event."""
 
     def on_cut_off(self, label: int) -> None:
-        """This machine is no member. When it is one again, it says that it is back."""
+        """Call this when this machine is no member. When it is one again, it says that it is back."""
         if self._present is not None:
             self._present = {machine: s for machine, s in self._present.items() if s.label != label}
 
@@ -64,13 +65,20 @@ class Notices:
                 f"the script of machine {status.name} has been stalled for {status.quiet_seconds:.0f} s, so the others "
                 f"go on without it. It may return until {attendance.LAST_PATIENCE_SECONDS:g} s after their end"
             )
-        if config.shares_steps:
-            self._name_unplaced(statuses, state)
-        else:
-            self._name_early_ends(statuses, state)
+        division = division_of(config)
+        for status in division.find_unplaced(state, statuses):
+            self._say_once(
+                f"the script of machine {status.name} cannot catch up, because it has loaded weights without the state "
+                "of their optimizer, which tells the step. It trains only if no other script is left"
+            )
+        for status in division.find_early_ends(state, statuses):
+            self._say_once(
+                f"the script of machine {status.name} has ended early, after step {status.global_step:,}. The others "
+                "go on without its shard of the data"
+            )
 
     def _name_changes(self, before: Mapping[int, Status], now: Mapping[int, Status], config: RunConfig) -> None:
-        consequence = _TAKEN_OVER if config.shares_steps else _VACANT_SHARD
+        consequence = _TAKEN_OVER if division_of(config).reassigns_work else _VACANT_SHARD
         for machine in before.keys() - now.keys():
             self._say(f"machine {before[machine].name} has left the run or is lost. {consequence}")
         for machine in before.keys() & now.keys():
@@ -90,23 +98,8 @@ class Notices:
         for label in self._spares.keys() - before.keys():
             self._say(f"{self._spares[label].host} has joined the run as a spare")
 
-    def _name_early_ends(self, statuses: Sequence[Status], state: RunState) -> None:
-        for status in (s for s in statuses if s.state == "finished" and s.machine != state.leader):
-            if 0 < state.of(status.machine).round < state.of(state.leader).round and not _is_trained(status, state):
-                self._say_once(
-                    f"the script of machine {status.name} has ended early, after step {status.global_step:,}. The "
-                    "others go on without its shard of the data"
-                )
-
-    def _name_unplaced(self, statuses: Sequence[Status], state: RunState) -> None:
-        for status in (s for s in statuses if s.report and not can_catch_up(s.report, s.global_step, state)):
-            self._say_once(
-                f"the script of machine {status.name} cannot catch up, because it has loaded weights without the state "
-                "of their optimizer, which tells the step. It trains only if no other script is left"
-            )
-
     def on_waiting(self, awaited: Sequence[Status]) -> None:
-        """Other scripts have finished, or wait in an optimizer step for those of these machines."""
+        """Call this while other scripts have finished, or wait in an optimizer step for those of these machines."""
         last = max(awaited, key=lambda status: status.quiet_seconds)
         if last.quiet_seconds > self._next_notice:
             self._next_notice = 2 * last.quiet_seconds
@@ -130,12 +123,13 @@ class Notices:
         count = f"{present} of {config.machines}" if present < config.machines else present
         strategy = "" if config.is_default else f", with {config.strategy}"
         divided = [s.report.data for s in (self._present or {}).values() if s.report and s.report.data.is_divided]
+        division = division_of(config)
         parts = [
             f"{count} machines train {weights:,} weights together{strategy}",
-            describe_sync_mode(state, config) if config.shares_steps else "",
+            describe_sync_mode(state, config) if division.allows_all_reduce else "",
             describe_factor(
                 config,
-                makes_fewer_steps=bool(divided) and not (config.shares_steps or state.last_step),
+                makes_fewer_steps=bool(divided) and division.has_shards and not state.last_step,
                 max_shortening=divided[0].max_shortening if divided else 0,
             ),
         ]
@@ -156,10 +150,10 @@ class Notices:
             )
 
     def on_state(self, state: RunState, config: RunConfig) -> None:
-        """Before the first round, the scripts may yet start again with another division."""
+        """Say how the sync mode has changed. Before the first round, the division may still change too."""
         if state.round and state.all_reduce.until is None:
             self._name_deviation(state.all_reduce.deviation)
-        if state.round and config.shares_steps and state.all_reduce.bits:
+        if state.round and division_of(config).allows_all_reduce and state.all_reduce.bits:
             self._name_mode(state, config)
         if state.cadence.is_short and config.options.lr_factor is None:
             self._say_once(
@@ -168,7 +162,7 @@ class Notices:
             )
 
     def _name_mode(self, state: RunState, config: RunConfig) -> None:
-        """Each number of bits is named once between two phases of local steps. The last lines count them all."""
+        """Name each number of bits once between two phases of local steps. The last lines count them all."""
         own = state.all_reduce
         mode = own.returns, own.bits if own.until is None else None
         if (self._modes or self._is_resumed) and mode not in self._modes:
@@ -187,23 +181,26 @@ class Notices:
         state = plan.state
         if before.round and state.leader not in (None, before.leader):
             self._say(f"machine {self._name(state.leader)} leads from now on, so its files are the result")
+        division = division_of(config)
+        idle = division.find_idle(plan)
         for one in plan.participants:
             if one.machine in plan.weights:
                 self._name_deviation(one.report.deviation)
                 self._returning.discard(one.machine)
             if one.machine in self._returning:
                 continue
-            if config.shares_steps and one.machine not in plan.weights:
+            if one.machine in idle:
                 self._describe_fast_forward(one, plan)
             else:
                 self._describe_rates(one, before, plan)
         self._name_rejected(plan)
-        if config.shares_steps:
+        if division.reassigns_work:
             self._describe_changes(before, state)
         else:
             self._find_slow_machines(plan, speeds)
+        if division.has_shards:
             self._find_long_warm_up(before, plan)
-        training = [one for one in plan.participants if one.machine in plan.weights or not config.shares_steps]
+        training = [one for one in plan.participants if one.machine not in idle]
         self._find_separate_models([one for one in training if one.report.steps > 1])
 
     def _describe_rates(self, one: Participant, before: RunState, plan: Plan) -> None:
@@ -250,7 +247,7 @@ class Notices:
             )
 
     def _find_long_warm_up(self, before: RunState, plan: Plan) -> None:
-        """A plain loop does not tell its warm-up, but its rates show it."""
+        # A plain loop does not tell its warm-up, but its rates show it.
         data = plan.participants[0].report.data
         pair = rates.differ(before.rates, plan.state.rates)
         if pair and pair[0] < pair[1] and data.is_divided and not data.recipe.steps and not self._has_peaked:
@@ -309,11 +306,3 @@ class Notices:
         if (key or text) not in self._said:
             self._said.add(key or text)
             self._say(text)
-
-
-def _is_trained(status: Status, state: RunState) -> bool:
-    """Return whether the share of a machine is trained to the end of the leader's epoch."""
-    own, leading = (None if m is None else state.data.shards.get(m) for m in (status.machine, state.leader))
-    return bool(
-        own and own.mark and own.size and leading and leading.mark and own.mark >= (leading.mark.epoch, own.size)
-    )

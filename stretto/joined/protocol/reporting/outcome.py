@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from stretto.joined.protocol.agreement import has_too_many_machines
-from stretto.joined.protocol.divisions import EpochTally, StepTally
+from stretto.joined.protocol.divisions import EpochTally, StepTally, division_of
 from stretto.joined.protocol.reporting.sync_modes import describe_model
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Status
@@ -15,7 +15,7 @@ _HARMFUL: Final = 0.03
 
 
 def describe_tally(tally: EpochTally | StepTally, final: Status | None, state: RunState, config: RunConfig) -> str:
-    """``final`` is the machine with the final model, if a script has finished."""
+    """Say how much of the data was trained. ``final`` is the machine with the final model, if a script has finished."""
     if isinstance(tally, EpochTally):
         line = _describe_epochs(tally, config)
         return f"{line}; at first, the machines trained the same batches" if state.inputs.was_equal else line
@@ -49,7 +49,7 @@ def warn_of_harm(tally: EpochTally | StepTally, state: RunState, config: RunConf
     """Return the very last line, if the model may be clearly worse than that of the script alone."""
     if tally.missed_fraction > _HARMFUL:
         remedy = "Train longer to make up for that"
-        if isinstance(tally, EpochTally):
+        if not division_of(config).reassigns_work:
             remedy = "With --divide steps, the others take over the work that a machine leaves undone"
         return (
             f"{tally.missed_fraction:.0%} of the data stayed untrained, so the model may be worse than on one machine. "

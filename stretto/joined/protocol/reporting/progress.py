@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from stretto.joined.protocol.attendance import is_active, is_current
-from stretto.joined.protocol.divisions import Division, division_of
+from stretto.joined.protocol.divisions import Division, division_of, sync_mode_of
 from stretto.joined.protocol.replicas import ReplicaState
 from stretto.joined.protocol.reporting.advice import advise
 from stretto.joined.protocol.reporting.history import History
@@ -20,7 +20,6 @@ from stretto.joined.protocol.reporting.sync_modes import describe_model, judge_m
 from stretto.joined.protocol.reporting.traffic import HourlyRate
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Effort, Report, Status
-from stretto.joined.protocol.sync import sync_mode_of
 from stretto.monitoring.overview import Evaluation, MachineRow, MachineState, Overview
 
 _RECENT_SECONDS: Final = 60.0
@@ -179,13 +178,14 @@ class Progress:
 
     def _describe(self, statuses: Sequence[Status], state: RunState, config: RunConfig) -> Overview:
         rows = list(self._rows.values())
-        extent = division_of(config).measure_extent(state)
+        division = division_of(config)
+        extent = division.measure_extent(state)
         last_step = config.options.last_step or state.last_step
         interval = (
             "every step" if sync_mode_of(config, state).is_synchronous else f"every {state.cadence.interval} steps"
         )
         overview = Overview(
-            shares_steps=config.shares_steps,
+            shares_steps=not division.has_shards,
             machines=rows,
             spares=sum(status.machine is None for status in statuses),
             leader=state.leader,
@@ -193,7 +193,7 @@ class Progress:
             is_resumed=self._history.is_resumed,
             follows_saved_state=state.has_begun and not self._history.overviews,
             round=state.round,
-            step=state.global_step if last_step or config.shares_steps else _count_steps(state),
+            step=state.global_step if last_step or division.fast_forwards else _count_steps(state),
             last_step=last_step,
             epoch=extent.epoch,
             unit=extent.unit,
@@ -209,7 +209,7 @@ class Progress:
             strategy=interval if config.is_default else config.strategy,
             pause=max(1.0, self._history.seconds / _OVERVIEWS) * max(1.0, len(rows) / _MANY_MACHINES),
         )
-        return self._with_estimates(self._with_pace(overview))
+        return self._with_estimates(self._with_pace(overview), division)
 
     def _with_pace(self, overview: Overview) -> Overview:
         if not self._round_ends or (first := self._round_ends[0]).time == (last := self._round_ends[-1]).time:
@@ -227,7 +227,7 @@ class Progress:
         seconds_left = left * seconds / done if left > 0 and done > 0 else None
         return replace(overview, speed=(last.work - first.work) / seconds, seconds_left=seconds_left)
 
-    def _with_estimates(self, overview: Overview) -> Overview:
+    def _with_estimates(self, overview: Overview, division: Division) -> Overview:
         history = self._history
         if history.seconds < _MEASURED_SECONDS:
             return overview
@@ -238,7 +238,7 @@ class Progress:
             away=away,
             pausing=pausing,
             is_divided=overview.trained is not None,
-            shares_steps=overview.shares_steps,
+            reassigns_work=division.reassigns_work,
         )
         return replace(overview, speedup=history.alone / history.seconds if history.alone > 0 else None, advice=advice)
 
@@ -276,6 +276,11 @@ class Progress:
         return f"{text}; from step {losses[0][0]:,} on, the training loss was about {mean:.3g}"
 
 
+def _count_steps(state: RunState) -> int:
+    """Count the run's steps. That of the furthest script stands still after all have restarted without a checkpoint."""
+    return state.steps if state.steps > state.global_step + state.cadence.interval else state.global_step
+
+
 def _update(row: MachineRow, status: Status | None, state: RunState, division: Division) -> MachineRow:
     if status is None:
         return row if row.state == "absent" else replace(row, state="lost")
@@ -293,8 +298,3 @@ def _update(row: MachineRow, status: Status | None, state: RunState, division: D
 
 def _is_timed(report: Report) -> bool:
     return not report.is_first and bool(report.step_seconds and report.effort.working)
-
-
-def _count_steps(state: RunState) -> int:
-    """The step of the furthest script stands still after all scripts have restarted without a checkpoint."""
-    return state.steps if state.steps > state.global_step + state.cadence.interval else state.global_step

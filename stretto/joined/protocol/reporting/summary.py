@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from stretto.joined.protocol.attendance import find_final, has_ended_early, reach
+from stretto.joined.protocol.divisions import division_of, sync_mode_of
 from stretto.joined.protocol.ledger import Shard
 from stretto.joined.protocol.reporting.advice import advise_last_step, spell_options
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.status import Status
-from stretto.joined.protocol.sync import sync_mode_of
 
 
 def find_holders(statuses: Sequence[Status], final: Status) -> list[Status]:
@@ -32,7 +32,7 @@ def describe_end(statuses: Sequence[Status], state: RunState, config: RunConfig)
         _name_holders(final, holders, finished, config),
         f"the result is that of machine {final.name}, whose command has run in {final.folder}",
     ]
-    if not config.shares_steps:  # The tally of shared steps says all that is missing.
+    if division_of(config).has_shards:  # The tally of shared steps says all that is missing.
         lines += _describe_lacking_steps(final, finished, state, config)
     if others or (len(holders) < config.machines and _has_unnamed_end(final, state, config)):
         lines.append(_explain(final, others, config))
@@ -102,7 +102,7 @@ def _describe_early_end(final: Status, state: RunState) -> Iterator[str]:
 
 
 def _has_restarted(shard: Shard) -> bool:
-    """Then only the tally knows which dropped steps were made again."""
+    # Then only the tally knows which dropped steps were made again.
     return shard.reader.trained < shard.trained + shard.missed + shard.repeated
 
 

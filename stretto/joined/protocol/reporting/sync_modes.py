@@ -8,10 +8,10 @@ from typing import Final
 from stretto.hooks.settings import ALLREDUCE_BY_BITS
 from stretto.hooks.shared.reasons import Cause, Reason, because
 from stretto.hooks.shared.tiles import EXACT
+from stretto.joined.protocol.divisions import sync_mode_of
 from stretto.joined.protocol.reporting.reasons import explain, since
 from stretto.joined.protocol.run_state import RunConfig, RunState
 from stretto.joined.protocol.sharing import AllReduceState
-from stretto.joined.protocol.sync import sync_mode_of
 from stretto.joined.protocol.sync.choosing import LEAST_BITS
 from stretto.monitoring.overview import Fidelity
 

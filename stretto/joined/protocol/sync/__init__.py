@@ -9,10 +9,10 @@ from stretto.joined.protocol.sync.interface import SyncMode as SyncMode
 from stretto.joined.protocol.sync.named import NamedStrategy
 
 
-def sync_mode_of(config: RunConfig, state: RunState) -> SyncMode:
-    """Return the mode of the steps that follow this state."""
+def choose_sync_mode(config: RunConfig, state: RunState, *, allows_all_reduce: bool, allows_short: bool) -> SyncMode:
+    """Return the mode of the steps that follow this state, among those that the division allows."""
     if not config.is_default:
         return NamedStrategy()
-    if config.may_all_reduce and state.all_reduce.until is None:
+    if allows_all_reduce and state.all_reduce.until is None:
         return AllReduce()
-    return DiLoCo(allows_short=config.shares_steps)
+    return DiLoCo(allows_short=allows_short)

@@ -1,0 +1,27 @@
+"""The settings with which a machine starts its script."""
+
+from __future__ import annotations
+
+from stretto.hooks.leader_messages import Briefing
+from stretto.hooks.settings import Settings
+from stretto.joined.protocol.divisions import sync_mode_of
+from stretto.joined.protocol.run_state import RunConfig, RunState
+
+
+def settings_for(
+    config: RunConfig, machine: int, briefing: Briefing, address: str = "", store_port: int = 0
+) -> Settings:
+    """Return what the script of a machine knows at its start."""
+    return Settings(
+        machine=machine,
+        machines=config.machines,
+        shares=config.shares,
+        fills_shares=config.fills_shares,
+        options=config.options,
+        address=address,
+        store_port=store_port,
+        division=config.division,
+        fractions=config.first_fractions,
+        all_reduces=sync_mode_of(config, RunState()).is_synchronous,
+        briefing=briefing,
+    )
