@@ -170,7 +170,7 @@ class MachineResult:
 
     def update(self, script: RunningScript, leader: Status, config: RunConfig) -> None:
         """Once a script without a framework has caught up, fetch what the leader has saved meanwhile."""
-        has_framework = script.history is not None and script.history.folders
+        has_framework = script.history is not None and script.history.state
         if self._service is None or has_framework or self._is_updating:
             return
         caught_up_at = script.undo_log.caught_up_at
