@@ -14,6 +14,7 @@ from stretto.communicator.session import world_of
 from stretto.core import FIRST_SERVER, World
 from stretto.core.linux import usable_cores
 from stretto.core.logging import logger
+from stretto.core.user_messages import report
 from stretto.errors import UsageError
 from stretto.launch.environment import LINKS_WITH_GATEWAYS, LINKS_WITH_SERVERS, ProcessIdentity
 from stretto.membership import JoinResult, join_run, load_vote
@@ -61,7 +62,7 @@ def connect(
         pid=os.getpid(),
         is_server=identity.is_server,
         vote=load_vote(identity.state, label),
-        log=logger.info,
+        log=report,
         host_coordinator=host_coordinator,
         folder=identity.state,
     )

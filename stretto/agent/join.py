@@ -22,11 +22,11 @@ from stretto.checkpoint.saver import DEFAULT_INTERVAL, Saver
 from stretto.communicator.channel import ProcessChannel
 from stretto.core.linux import require_linux
 from stretto.core.logging import logger
+from stretto.core.words import own_words
 from stretto.errors import TurnedAway, UnknownName, UsageError
 from stretto.launch.environment import LINKS, ProcessIdentity, read_identity, read_local_rank
-from stretto.membership import NOBODY_CAME, RUN_IS_OVER
 from stretto.membership.coordinator_process import CoordinatorHandle, start_coordinator
-from stretto.membership.join import COORDINATOR_TIMEOUT
+from stretto.membership.join import COORDINATOR_TIMEOUT, NobodyCame, RunIsOver
 from stretto.transport import addresses as network_addresses
 from stretto.transport.grpc import check_usable
 
@@ -150,16 +150,19 @@ def join_as_agent(
     except BaseException as e:
         for coordinator in started:
             coordinator.close()
-        if NOBODY_CAME in str(e):
+        if isinstance(e, NobodyCame):
             raise TurnedAway(
-                f"agent {identity.rank} ends, because {str(e).partition(': ')[2]}. If this is a restart, the other "
+                f"agent {identity.rank} ends, because {e}. If this is a restart, the other "
                 "agents have finished; set STRETTO_CHECKPOINT to resume from the last checkpoint. Otherwise, start "
                 "the other agents"
             ) from None
-        if RUN_IS_OVER not in str(e):
+        if not isinstance(e, RunIsOver):
             raise
-        name = "this agent" if identity.rank is None else f"agent {identity.rank}"
-        raise TurnedAway(f"{name} ends, because the run is over: all other agents have finished or stopped") from None
+        words = own_words()
+        name = f"this {words.agent}" if identity.rank is None else words.name(identity.rank)
+        raise TurnedAway(
+            f"{name} ends, because the run is over: all other {words.agents} have finished or stopped"
+        ) from None
     if if_late is not None and not options.in_view:
         options.close()
         return if_late(options.participant.label)

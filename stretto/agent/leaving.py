@@ -10,6 +10,7 @@ from stretto.agent.components import AgentComponents
 from stretto.agent.probation import ENDED_BEHIND, ENDED_CUT_OFF, FAILED_BEHIND, LOST_RANK, STALE_RANK
 from stretto.agent.saving.stopping import Terminated, set_exit_code
 from stretto.core.logging import logger
+from stretto.core.words import own_words
 from stretto.errors import DataError, StrettoError, TurnedAway, UsageError
 
 
@@ -61,9 +62,9 @@ class Departure:
     def on_request(self) -> None:
         """Leave because the script calls ``agent.leave()``. It may mean to leave early, so nothing is raised."""
         if self._is_cut_off:
-            logger.warning(f"agent {self._components.label} {ENDED_CUT_OFF}")
+            logger.warning(f"{own_words().name(self._components.label)} {ENDED_CUT_OFF}")
         elif self._has_lost_rank:
-            logger.warning(f"agent {self._components.label} {LOST_RANK}")
+            logger.warning(f"{own_words().name(self._components.label)} {LOST_RANK}")
         self.leave(None, finished=False)
 
     def at_exit(self) -> None:
@@ -91,7 +92,7 @@ class Departure:
         if components.peers.is_connected:
             components.tell_launcher(failed=failed, is_turned_away=isinstance(error, TurnedAway))
         if failed and self._position.catching_up and not isinstance(error, StrettoError):
-            logger.warning(f"agent {components.label} {FAILED_BEHIND}")
+            logger.warning(f"{own_words().name(components.label)} {FAILED_BEHIND}")
         is_complete = finished and with_others and not failed and self._has_final_model
         is_first = self._is_first
         with components.checkpointer.leaving(failed=failed, finished=finished and with_others):
@@ -120,10 +121,10 @@ class Departure:
         if not (self._state.prepared and components.peers.is_connected):
             return ""
         if self._position.is_waiting or self._position.catching_up:
-            return f"agent {components.label} {ENDED_BEHIND}"
+            return f"{own_words().name(components.label)} {ENDED_BEHIND}"
         if self._is_cut_off:
-            return f"agent {components.label} {ENDED_CUT_OFF}"
-        return f"agent {components.label} {LOST_RANK}" if self._has_lost_rank else ""
+            return f"{own_words().name(components.label)} {ENDED_CUT_OFF}"
+        return f"{own_words().name(components.label)} {LOST_RANK}" if self._has_lost_rank else ""
 
     @property
     def _is_cut_off(self) -> bool:
@@ -155,7 +156,7 @@ class Departure:
         """Warn if the script has ended without an error, but may not have saved the final model."""
         label = self._components.label
         if self._is_first and self.last_read_rank:
-            logger.warning(f"agent {label} {STALE_RANK}")
+            logger.warning(f"{own_words().name(label)} {STALE_RANK}")
         if problem := self._problem_at_end():
             logger.warning(problem)
             set_exit_code(TurnedAway.exit_code)

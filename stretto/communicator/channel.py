@@ -18,6 +18,7 @@ from stretto.communicator.shared_memory_path import RoundStatus
 from stretto.core.allocator import keep_freed_memory
 from stretto.core.linux import wait_for_exit
 from stretto.core.signals import leave_signals_to_the_script
+from stretto.core.words import own_words
 from stretto.errors import NetworkError, StrettoError
 from stretto.membership.messages import Participant, View
 from stretto.transport.shared_memory import SharedMemory
@@ -127,7 +128,7 @@ class ProcessChannel:
         return not self._hangup.poll(0)
 
     def explain_end(self) -> StrettoError:
-        name = f"the communicator process of agent {self.participant.label}"
+        name = f"the communicator process of {own_words().agent} {self.participant.label}"
         wait_for_exit(self.pid, 1.0)  # (its socket is closed a moment before the process has ended)
         status = os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
         if status is None or status.si_code not in (os.CLD_KILLED, os.CLD_DUMPED):

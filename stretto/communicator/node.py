@@ -12,10 +12,11 @@ from stretto.communicator.options import CommunicatorOptions
 from stretto.communicator.session import MembershipHandler
 from stretto.communicator.setup_record import SetupRecord
 from stretto.communicator.shared_memory_path import RoundStatus, SharedMemoryService
-from stretto.core import name_of
 from stretto.core.allocator import keep_freed_memory
 from stretto.core.event_log import EventLog
 from stretto.core.logging import logger
+from stretto.core.user_messages import RemovedFromRun, UserMessage, report
+from stretto.core.words import own_words
 from stretto.errors import PeerLost, Refused, StrettoError, TurnedAway
 from stretto.membership import RUN_IS_OVER, MembershipClient, View
 from stretto.membership.next_view import waiting_place
@@ -58,7 +59,7 @@ class Node(Generic[S]):
     ) -> None:
         keep_freed_memory()
         self._options, self._on_stop, self._status = options, on_stop, status
-        self.name = name_of(options.participant.label)
+        self.name = own_words().name(options.participant.label)
         self._latest_view = options.view
         label, agents = options.participant.label, len(options.view.agents)
         self.event_log = EventLog(options.event_log, label, rounds=options.log_rounds, agents=agents)
@@ -156,8 +157,8 @@ class Node(Generic[S]):
         relay, gateway = self.context.relay.byte_counts(), self._membership.relayed_bytes()
         return relay[0] + gateway[0], relay[1] + gateway[1]
 
-    def log_message(self, text: str) -> None:
-        logger.info(text)
+    def log_message(self, message: UserMessage | str) -> None:
+        report(message)
 
     def fail_on_error(self, task: str) -> Callable[[Exception], None]:
         """Return a function that a thread calls when an unexpected error has ended it.
@@ -210,8 +211,7 @@ class Node(Generic[S]):
     def _removed(self, why: str) -> None:
         if self.leaving:
             return
-        when = "as soon as it can" if self._options.participant.is_server else "at its next step"
-        self.log_message(f"{self.name} was removed from the run ({why}); it joins again {when}")
+        self.log_message(RemovedFromRun(self._options.participant.label, why))
         self.session.removed_from_view()
 
     def _rejected(self, why: str) -> None:
@@ -219,7 +219,10 @@ class Node(Generic[S]):
             return
         if why == RUN_IS_OVER and not self._options.participant.is_server:
             self._stop_with(
-                TurnedAway(f"{self.name} ends, because the run is over: all other agents have finished or stopped")
+                TurnedAway(
+                    f"{self.name} ends, because the run is over: all other {own_words().agents} have finished or "
+                    "stopped"
+                )
             )
         else:
             self._stop_with(Refused(f"{self.name} cannot join the run: {why}"))

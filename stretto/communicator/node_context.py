@@ -16,6 +16,7 @@ from stretto.communicator.options import CommunicatorOptions
 from stretto.communicator.session import TrainerProgress, world_of
 from stretto.communicator.shared_memory_path import SharedMemoryService
 from stretto.core import Link, Member, Network, World
+from stretto.core.user_messages import CannotConnect, UserMessage
 from stretto.errors import ProtocolError, UsageError
 from stretto.membership.messages import Report
 from stretto.transport.connector import Connector
@@ -101,9 +102,10 @@ class NodeContext:
         options: CommunicatorOptions,
         shared_memory: SharedMemoryService,
         event: Callable[..., None],
-        say: Callable[[str], None],
+        say: Callable[[UserMessage | str], None],
     ) -> None:
         self._loop, self._shared_memory, self.event, self.log_message = loop, shared_memory, event, say
+        self._label = options.participant.label
         self.leaving = False
         self.shared_tensors, self.shares_memory = SharedTensors(), options.link == "shm"
         self._departed: dict[int, str] = {}
@@ -263,11 +265,8 @@ class NodeContext:
 
     def _on_connection_lost(self, uid: int, why: str) -> None:
         if uid in self.mesh.ranks and not self.leaving:
-            peer = self.mesh.world.members[self.mesh.ranks[uid]].name
-            self.log_message(
-                f"{self.mesh.name} cannot connect to {peer} ({why}); both must reach the same open port of one "
-                "machine, see stretto doctor"
-            )
+            peer = self.mesh.world.members[self.mesh.ranks[uid]]
+            self.log_message(CannotConnect(self._label, peer.label, why))
         self.mesh.peer_lost(uid, why)
 
     def _on_connected(self, uid: int, sock: socket.socket) -> None:

@@ -21,6 +21,7 @@ from typing import Any, Self
 import msgspec
 
 from stretto.core.logging import logger
+from stretto.core.words import own_words
 from stretto.errors import DataError
 
 LONGEST_TEXT = 512
@@ -76,7 +77,7 @@ class EventLog:
                 os.write(self._file, line)
         except OSError as e:  # a full disk ends the log, not the training
             self._close_file()
-            logger.warning(f"agent {self.agent} stopped writing its event log: {e.strerror}")
+            logger.warning(f"{own_words().agent} {self.agent} stopped writing its event log: {e.strerror}")
 
     @property
     def enabled(self) -> bool:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+COORDINATOR_LABEL = -1
+"""The label of a coordinator that is a separate process."""
 UNNAMED = -3
 """The label of a process that has not been given one."""
 FIRST_SERVER = 1 << 16

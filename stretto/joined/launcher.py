@@ -1,4 +1,4 @@
-"""Starts the machine processes of ``stretto join``: imitated ones here, and the others as the job of a run."""
+"""The launcher of the machine processes of ``stretto join``: imitated ones here, and the others as the job of a run."""
 
 from __future__ import annotations
 
@@ -21,7 +21,6 @@ from stretto.launch.hosts.script_files import changed_files
 from stretto.launch.local import LaunchOptions, agent_environment
 from stretto.launch.output import print_line
 from stretto.launch.supervisor import Supervisor
-from stretto.launch.wording import speak_of_machines
 from stretto.membership.coordinator_process import CoordinatorOptions
 from stretto.membership.standing import expect_waiting
 from stretto.transport.secret import new_secret
@@ -48,7 +47,7 @@ def run_imitated(
     with (
         display,
         Supervisor(
-            lambda line, is_error: display.show(speak_of_machines(line), is_error),
+            display.show,
             piped=True,
             restarts=options.restarts,
             stop_notice=STOP_NOTICE,
@@ -173,7 +172,7 @@ def resuming(run: Run, launch: Launch) -> Launch:
 
 
 def resuming_from_bucket(launch: Launch, part: str) -> Launch:
-    """The same for a run that this machine does not know. ``part`` is part of its name, or empty."""
+    """Return the launch that continues a run unknown to this machine. ``part`` is part of its name, or empty."""
     return _continuing(*buckets.find_run(launch, part), launch)
 
 

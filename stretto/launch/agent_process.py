@@ -13,7 +13,7 @@ from enum import Enum
 from pathlib import Path
 from typing import Final
 
-from stretto.core import FIRST_SERVER, name_of
+from stretto.core import FIRST_SERVER
 from stretto.errors import ActingFailed, NetworkError
 from stretto.launch.endings import Ending, OpenFailure, load_ending
 from stretto.launch.output import HeldTraceback, Pipe
@@ -28,7 +28,7 @@ MAX_QUICK_DEATHS: Final = 5
 
 @dataclass(frozen=True, slots=True)
 class RestartPolicy:
-    """Decides whether and when an agent is restarted, from its deaths so far.
+    """The rule for whether and when an agent is restarted, given its deaths so far.
 
     >>> policy = RestartPolicy()
     >>> [(policy := policy.after_death(lifetime=0.5)).delay for _ in range(4)]
@@ -101,7 +101,10 @@ class ProcessRun:
     remain for a moment, until it ``is_gone``.
     """
 
-    def __init__(self, group: ProcessGroup, prefix: str, now: float, selection: Selection | None) -> None:
+    def __init__(
+        self, group: ProcessGroup, prefix: str, now: float, selection: Selection | None, messages: Pipe | None
+    ) -> None:
+        self.messages = messages
         self.selection = selection
         self.group, self.prefix = group, prefix
         leader = group.leader
@@ -117,7 +120,7 @@ class ProcessRun:
 
     @property
     def pipes(self) -> list[Pipe]:
-        return [pipe for pipe in (self.out, self.err) if pipe is not None]
+        return [pipe for pipe in (self.out, self.err, self.messages) if pipe is not None]
 
     @property
     def is_running(self) -> bool:
@@ -200,10 +203,6 @@ class AgentProcess:
         """Whether its current process has left the training in good order."""
         standing = self.standing
         return standing is not None and standing.state == "left"
-
-    @property
-    def name(self) -> str:
-        return name_of(self.label)
 
     @property
     def is_server(self) -> bool:

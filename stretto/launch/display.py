@@ -10,9 +10,10 @@ import threading
 from contextlib import suppress
 from typing import Final, Self
 
+from stretto.launch.output import kind_of
 from stretto.launch.process_poller import LineHandler
-from stretto.launch.wording import briefly
 
+_REMEMBERED: Final = 1000
 _ERASE: Final = "\r\x1b[K"
 _CONTROL: Final = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]|[\x00-\x1f]")
 
@@ -31,7 +32,7 @@ def count_columns() -> int:
 
 
 class Display:
-    """A context manager, for any threads. It erases the last line at its end.
+    """The terminal of a run, for any threads. As a context manager, it erases the last line at its end.
 
     Attributes:
         is_brief: whether it leaves out what joined machines repeat, and the details of their losses and returns.
@@ -39,7 +40,8 @@ class Display:
 
     def __init__(self, show: LineHandler, *, is_brief: bool = False) -> None:
         self.is_brief = is_brief
-        self._show = briefly(show) if is_brief else show
+        self._show = show
+        self._first_speakers: dict[str, str] = {}
         self._has_terminal = has_terminal()
         self._lock = threading.Lock()
         self._bar = self._progress = self._drawn = ""
@@ -52,20 +54,30 @@ class Display:
         self.set_progress("")
 
     def show(self, line: str, is_error: bool) -> None:
-        with self._lock:
-            if self._drawn:
-                _write(_ERASE)
-            self._show(line, is_error)
-            if self._drawn:
-                _write(self._drawn)
+        """Show a line of a process on this machine, or leave it out."""
+        self.show_kind(kind_of(line, is_error), line)
 
     def show_kind(self, kind: str, line: str) -> None:
         """Show a line of a kind that :class:`~stretto.launch.hosts.run_folder.Line` lists, or leave it out."""
-        if not kind.startswith("quiet" if self.is_brief else "recalled"):
-            self.show(line, not kind.endswith("out"))
+        if kind.startswith("quiet" if self.is_brief else "recalled"):
+            return
+        with self._lock:
+            if kind == "common" and self.is_brief and self._has_another_said(line):
+                return
+            if self._drawn:
+                _write(_ERASE)
+            self._show(line, not kind.endswith("out"))
+            if self._drawn:
+                _write(self._drawn)
+
+    def _has_another_said(self, line: str) -> bool:
+        speaker, _, text = line.partition(" ")
+        if len(self._first_speakers) > _REMEMBERED:
+            del self._first_speakers[next(iter(self._first_speakers))]
+        return self._first_speakers.setdefault(text, speaker) != speaker
 
     def set_bar(self, text: str) -> None:
-        """The unfinished line of a script goes before Stretto's own progress."""
+        """Show the unfinished line of a script, which goes before Stretto's own progress."""
         self._bar = _CONTROL.sub("", text).rstrip()
         self._draw()
 

@@ -278,4 +278,4 @@ def line_handler(on_line: Callable[[str], None] | None) -> LineHandler:
     """Return what shows a line: ``on_line``, or else standard output and error."""
     if on_line is None:
         return print_line
-    return lambda line, is_error: on_line(line)
+    return lambda line, is_error: on_line(str(line))

@@ -12,6 +12,9 @@ import sysconfig
 from pathlib import Path
 from typing import IO, Final
 
+from stretto.core.user_messages import CommonWarning, UserMessage, decode
+from stretto.core.words import Words
+
 _CHUNK: Final = 1 << 16
 _LONGEST_LINE: Final = 1 << 16
 _CURSOR_UP: Final = b"\x1b[A"
@@ -29,8 +32,40 @@ _LIBRARIES: Final = (str(Path(__file__).parents[1]), *(sysconfig.get_path(name) 
 _OWN_ERROR: Final = "stretto.errors."
 
 
+class MessageLine(str):
+    """A line that was written from a ``message``. It keeps its place among the other lines of its process."""
+
+    message: UserMessage
+
+
+def read_message(sent: str, words: Words, prefix: str) -> str:
+    """Return the line for what a process has sent through its pipe for messages."""
+    try:
+        message = decode(sent)
+    except ValueError:  # (Stretto may have been upgraded during the run)
+        return f"{prefix}stretto: {sent}"
+    line = MessageLine(f"{prefix}stretto: {message.describe(words)}")
+    line.message = message
+    return line
+
+
+def message_of(line: str) -> UserMessage | None:
+    """Return the value behind a line. What a script has printed has none, whatever it says."""
+    return line.message if isinstance(line, MessageLine) else None
+
+
+def kind_of(line: str, is_error: bool) -> str:
+    """Return the kind of :class:`~stretto.launch.hosts.run_folder.Line` that a line of a process is."""
+    message = message_of(line)
+    if isinstance(message, CommonWarning):
+        return "common"
+    if message is not None and message.is_detail:
+        return "quiet-err"
+    return "err" if is_error else "out"
+
+
 class Pipe:
-    """Reads lines from a pipe of an agent; an incomplete line waits for its end."""
+    """A pipe of an agent, read by lines; an incomplete line waits for its end."""
 
     def __init__(self, source: IO[bytes], prefix: str) -> None:
         os.set_blocking(source.fileno(), False)
@@ -74,8 +109,21 @@ class Pipe:
         self.source.close()
 
 
+class MessagePipe(Pipe):
+    """The named pipe through which a process and its children send :mod:`~stretto.core.user_messages`."""
+
+    def __init__(self, path: Path) -> None:
+        os.mkfifo(path, 0o600)
+        super().__init__(path.open("r+b", buffering=0), "")  # (with a writer, it stays open between messages)
+        self.path = path
+
+    def close(self) -> None:
+        super().close()
+        self.path.unlink(missing_ok=True)
+
+
 class HeldTraceback:
-    """Passes lines on until a traceback begins, and holds back everything from there."""
+    """A filter that passes lines on until a traceback begins, and holds back everything from there."""
 
     def __init__(self) -> None:
         self._lines: list[str] = []

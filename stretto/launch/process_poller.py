@@ -1,4 +1,4 @@
-"""Waits for output and exits of the started processes, and for signals to the launcher."""
+"""The launcher's loop over the output, messages and exits of its processes, and over its own signals."""
 
 from __future__ import annotations
 
@@ -15,8 +15,10 @@ from types import FrameType
 from typing import Final, Self
 
 from stretto.core.signals import FOR_SCRIPTS, do_nothing
+from stretto.core.user_messages import PIPE_VARIABLE
+from stretto.core.words import COMMAND_VARIABLE, Words
 from stretto.launch.agent_process import ProcessRun
-from stretto.launch.output import Pipe
+from stretto.launch.output import MessagePipe, Pipe, read_message
 from stretto.launch.process_groups import CleanupProcess
 from stretto.launch.roles import Selection
 
@@ -45,6 +47,8 @@ class ProcessPoller:
         self, show: LineHandler, on_signal: Callable[[int], None], keep_hidden: Callable[[str], None] = lambda _: None
     ) -> None:
         self.show, self._keep_hidden = show, keep_hidden
+        self.words = Words()
+        """The words in which the messages of the processes are written."""
         self.hide_errors = False
         """Whether standard error is read but not shown, because all processes are being ended."""
         self.extra_hold_seconds = 0.0
@@ -82,8 +86,16 @@ class ProcessPoller:
         selection: Selection | None = None,
     ) -> ProcessRun:
         """Start ``command``. Its lines are shown with ``prefix`` if ``piped``; see :meth:`CleanupProcess.start`."""
+        messages = MessagePipe(self.folder / f"messages-{os.urandom(8).hex()}") if piped else None
+        environ = {
+            **environ,
+            COMMAND_VARIABLE: "join" if self.words.is_joined else "run",
+            PIPE_VARIABLE: str(messages.path) if messages else "",
+        }
+        if messages is not None:
+            self._stack.callback(messages.close)  # (the command may fail to start)
         group = self._cleanup.start(command, environ, piped=piped, guarded=guarded, descriptors=descriptors)
-        run = ProcessRun(group, prefix, time.monotonic(), selection)
+        run = ProcessRun(group, prefix, time.monotonic(), selection, messages)
         self._runs.append(run)
         for pipe in run.pipes:
             self._selector.register(pipe.source, selectors.EVENT_READ, (run, pipe))
@@ -158,7 +170,10 @@ class ProcessPoller:
         run.set_exit_code(code, time.monotonic())
 
     def _read_pipe(self, run: ProcessRun, pipe: Pipe) -> None:
-        self._print(run, pipe, pipe.read())
+        lines = pipe.read()
+        if pipe is run.messages and run.err is not None:  # (a message may be about the traceback before it)
+            self._print(run, run.err, run.err.read())
+        self._print(run, pipe, lines)
         if not pipe.open:
             self._unregister(pipe)
 
@@ -168,13 +183,16 @@ class ProcessPoller:
                 self._print(run, pipe, pipe.read_all())
 
     def _print(self, run: ProcessRun, pipe: Pipe, lines: list[str]) -> None:
-        if pipe is run.err:
+        is_error = pipe is not run.out
+        if pipe is run.messages:
+            lines = [read_message(line, self.words, run.prefix) for line in lines]
+        if is_error:
             lines = run.held_traceback.filter(lines, time.monotonic())
         for line in lines:
-            if self.hide_errors and pipe is run.err:
+            if self.hide_errors and is_error:
                 self._keep_hidden(line)
-            elif run.selection is None or run.selection.passes(line, pipe is run.err, run.prefix):
-                self.show(line, pipe is run.err)
+            elif run.selection is None or run.selection.passes(line, is_error, run.prefix):
+                self.show(line, is_error)
 
     def _unregister(self, pipe: Pipe) -> None:
         if pipe.source in self._selector.get_map():

@@ -1,4 +1,4 @@
-"""Supervises the agents of one launch: restarts them, or ends all together.
+"""The supervisor of the agents of one launch, which restarts them, or ends all together.
 
 * An agent that is killed is restarted with the same number, while the others train and keep the model for it.
 * So is an agent whose environment has failed in reinforcement learning (its error is an ``ActingFailed``).
@@ -34,16 +34,17 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final, Self
 
-from stretto.core import name_of
+from stretto.core import FIRST_SERVER, name_of
 from stretto.core.linux import handles_signal
+from stretto.core.user_messages import ModelLost, TrainingWaits
+from stretto.core.words import Words
 from stretto.errors import DataError, NetworkError, ScriptFailed, TurnedAway
 from stretto.launch.agent_process import AgentProcess, Outcome, ProcessRun, RestartPolicy
 from stretto.launch.endings import UNSAVED, OpenFailure, save_ending, unfinished_first_agent
+from stretto.launch.output import message_of
 from stretto.launch.process_poller import LineHandler, ProcessPoller
 from stretto.launch.roles import RoleFile, Selection
 from stretto.membership.coordinator_process import CoordinatorHandle, CoordinatorOptions, with_import_path
-from stretto.membership.leader import MODEL_LOST, WAITS_FOR
-from stretto.membership.next_view import describe_members
 from stretto.membership.standing import save_given_up, save_standing
 
 _CAUSE_SECONDS: Final = 1.0
@@ -114,6 +115,7 @@ class Supervisor:
         set_aside: Callable[[str, str], None] | None = None,
     ) -> None:
         self._show, self._poller = show, ProcessPoller(self._on_line, self._on_signal, keep_hidden)
+        self.words = Words(is_joined=runs_commands)
         self._set_aside = set_aside
         self.is_model_lost = False
         self.signal: int | None = None
@@ -147,6 +149,15 @@ class Supervisor:
         self._stack.close()
 
     @property
+    def words(self) -> Words:
+        """The words of all messages. Set them again when the hosts change."""
+        return self._poller.words
+
+    @words.setter
+    def words(self, words: Words) -> None:
+        self._poller.words = words
+
+    @property
     def folder(self) -> Path:
         """A folder that is private to this launch, and removed with it."""
         return self._poller.folder
@@ -173,6 +184,11 @@ class Supervisor:
         return None if self._failed_agent is None else self._failure_error(self._failed_agent)
 
     @property
+    def failure_description(self) -> str:
+        """How the process behind :attr:`error` has ended, as the words that follow its name."""
+        return "" if self._failed_agent is None else self._failed_agent.run.description
+
+    @property
     def failed_exit_code(self) -> int:
         """The exit code of the script whose failure is :attr:`error`; that of ``ScriptFailed`` after a signal."""
         code = self._failed_agent.run.exit_code if self._failed_agent is not None else None
@@ -186,7 +202,11 @@ class Supervisor:
     @property
     def saving_error(self) -> DataError | None:
         """The error for :attr:`unsaved`."""
-        return None if self.unsaved is None else DataError(f"{self.unsaved.name} could not save its last checkpoint")
+        return (
+            None
+            if self.unsaved is None
+            else DataError(f"{self._name(self.unsaved)} could not save its last checkpoint")
+        )
 
     def start_coordinator(self, request: CoordinatorOptions, *, guarded: bool = False) -> str:
         """Start a coordinator and return its address. If agents elsewhere need it, it runs on even if this launcher is
@@ -283,16 +303,16 @@ class Supervisor:
         if (code := last.run.exit_code or 0) - 128 not in (signal.SIGINT, signal.SIGTERM):
             return 0
         self._print(
-            f"{last.name} {last.run.description}, and found no run to rejoin. If the other agents were stopped too, "
-            "start the command again on all machines to resume"
+            f"{self._name(last)} {last.run.description}, and found no run to rejoin. If the other "
+            f"{self.words.agents} were stopped too, start the command again on all machines to resume"
         )
         return code
 
     def _check_first_agent(self) -> None:
         succeeded = {agent.label: agent.ending for agent in self._training_agents if agent.has_succeeded}
         first = unfinished_first_agent(succeeded.values(), succeeded)
-        if any(agent.label == first for agent in self._training_agents):
-            raise ScriptFailed(f"agent {first} had rank 0 at the last step, and then failed: {UNSAVED}")
+        if first is not None and any(agent.label == first for agent in self._training_agents):
+            raise ScriptFailed(f"{self.words.name(first)} had rank 0 at the last step, and then failed: {UNSAVED}")
 
     def _extra_hold_seconds(self) -> float:
         """Return how much longer than usual lines wait for a failure that may explain them."""
@@ -310,7 +330,8 @@ class Supervisor:
         return self._coordinator.is_gone
 
     def _start_process(self, label: int, command: Sequence[str], environ: Mapping[str, str]) -> ProcessRun:
-        prefix = f"{name_of(label).removeprefix('agent ')}| " if self._piped else ""
+        speaker = name_of(label) if label >= FIRST_SERVER else label
+        prefix = f"{speaker}| " if self._piped else ""
         save_standing(Path(environ["STRETTO_STATE"]), label, None)
         save_ending(Path(environ["STRETTO_STATE"]), label, None)
         role = RoleFile(Path(environ["STRETTO_STATE"]), label)
@@ -321,15 +342,19 @@ class Supervisor:
     def _training_agents(self) -> list[AgentProcess]:
         return [agent for agent in self._agents if not agent.is_server]
 
+    def _name(self, agent: AgentProcess) -> str:
+        return self.words.name(agent.label)
+
     def _print(self, line: str) -> None:
         self._poller.show(f"stretto: {line}", True)
 
     def _on_line(self, line: str, is_error: bool) -> None:
-        if is_error and MODEL_LOST in line and (self._agents_elsewhere or self._last_death is not None):
+        message = message_of(line)
+        if isinstance(message, ModelLost) and (self._agents_elsewhere or self._last_death is not None):
             self.is_model_lost = True
             if self._agents_elsewhere:
                 self._waiting_notices.append((time.monotonic(), self._latest_view(), line))
-        elif is_error and f"stretto: {WAITS_FOR} " in line:
+        elif isinstance(message, TrainingWaits):
             self._waiting_notices.append((time.monotonic(), self._latest_view(), line))
         else:
             self._show(line, is_error)
@@ -372,13 +397,13 @@ class Supervisor:
                 self._poller.show_traceback(run)
                 self._give_up(agent)
                 if not self._no_agent_runs() and agent.has_joined:
-                    self._print(f"{agent.name} is not restarted")
+                    self._print(f"{self._name(agent)} is not restarted")
                 if self._no_agent_runs() and not self._others_have_finished() and self._last_death is not None:
                     self._end_with_failure(self._last_death)  # the others have left, but none has finished
             case Outcome.FAILED if agent.is_latecomer or run.has_failed_to_act:
                 if agent.has_joined and not agent.is_server and not run.has_failed_to_act:
                     error = run.held_traceback.last_error() or f"exit code {run.exit_code}"
-                    text = f"the others have finished, but the script of {agent.name} failed: {error}"
+                    text = f"the others have finished, but the script of {self._name(agent)} failed: {error}"
                     agent.open_failure = OpenFailure(agent.ending.steps if agent.ending else sys.maxsize, text)
                 self._poller.show_traceback(run)
                 self._handle_death(agent)
@@ -400,14 +425,14 @@ class Supervisor:
     def _on_coordinator_exit(self, run: ProcessRun) -> None:
         self._poller.show_traceback(run)
         if run.outcome is not Outcome.SUCCEEDED:
-            self._print(f"the coordinator {run.description}; an agent takes its place")
+            self._print(f"the coordinator {run.description}; {self.words.an_agent} takes its place")
 
     def _handle_death(self, agent: AgentProcess) -> None:
         run = agent.run
         agent.restarts = agent.restarts.after_death(
             run.ended_at - run.started_at, by_error=run.outcome is Outcome.FAILED
         )
-        event = f"{agent.name} {run.description}"
+        event = f"{self._name(agent)} {run.description}"
         if self._others_have_finished():
             self._print(f"{event}; it is not restarted, because the others have finished")
         elif not agent.is_server and (self._no_agent_runs() or self._was_last_to_leave(agent)):
@@ -477,7 +502,7 @@ class Supervisor:
                 continue
             if finished:
                 agent.restart_at = None
-                self._print(f"{agent.name} is not restarted, because the others have finished")
+                self._print(f"{self._name(agent)} is not restarted, because the others have finished")
             elif agent.run.is_gone and now >= agent.restart_at:
                 agent.restart_at = None
                 agent.run = self._start_process(agent.label, agent.command, agent.environ)
@@ -494,7 +519,7 @@ class Supervisor:
             return
         for agent in running:
             if now - max(*finished, agent.run.started_at) > _LATE_RESTART_SECONDS:
-                self._print(f"{agent.name} was restarted, but hangs without joining the others; killing it")
+                self._print(f"{self._name(agent)} was restarted, but hangs without joining the others; killing it")
                 self._poller.kill(agent.run)
 
     def _end_idle_servers(self, now: float) -> None:
@@ -518,7 +543,8 @@ class Supervisor:
             a for a in self._agents if a is not failed_agent and (a.is_running or a in self._disconnected)
         ]
         if failed_agent.run.outcome is Outcome.FAILED and (error := failed_agent.run.held_traceback.last_error()):
-            self._print(f"{failed_agent.name} failed: {error.removeprefix('stretto.errors.')}")
+            host = f" ({self.words.own_host})" if self.words.is_joined and self.words.own_host else ""
+            self._print(f"{self._name(failed_agent)}{host} failed: {error.removeprefix('stretto.errors.')}")
         self._poller.show_traceback(failed_agent.run)
         self.terminate()
 
@@ -536,7 +562,7 @@ class Supervisor:
             # Joined machines name a failed command themselves, and the first one to exit need not be the cause.
             if is_stopped or not self._runs_commands or run.outcome is not Outcome.FAILED:
                 event = run.description if is_stopped else "failed"
-                self._print(f"{describe_members(labels)} ended because {self._failed_agent.name} {event}")
+                self._print(f"{self.words.names(labels)} ended because {self._name(self._failed_agent)} {event}")
 
     def _on_signal(self, number: int) -> None:
         now = time.monotonic()
@@ -561,10 +587,10 @@ class Supervisor:
                 agent.run.group.send_signal(number)
 
     def _failure_error(self, agent: AgentProcess) -> ScriptFailed:
-        what = f"{agent.name} {agent.run.description}"
+        what = f"{self._name(agent)} {agent.run.description}"
         if agent.run.outcome is Outcome.FAILED:
             return ScriptFailed(what)
         if len(self._training_agents) > 1:
-            what += ", and no remaining agent has the model"
+            what += f", and no remaining {self.words.agent} has the model"
         memory = ", and check whether the machine ran out of memory" if agent.run.exit_code == -signal.SIGKILL else ""
         return NobodyLeft(what, f"; start the run again{memory}")

@@ -6,6 +6,7 @@ import socket
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from stretto.core.user_messages import UserMessage
 from stretto.membership.control_channel import process_state
 from stretto.membership.messages import Participant, Report, View
 from stretto.membership.service import Callbacks, MembershipService, ServiceOptions
@@ -63,7 +64,7 @@ class MembershipClient:
         on_view: Callable[[View], object],
         on_removed: Callable[[str], object],
         on_rejected: Callable[[str], object],
-        log: Callable[[str], object],
+        log: Callable[[UserMessage | str], object],
         log_event: Callable[..., object],
         on_error: Callable[[Exception], object] = lambda error: None,
         on_outside: Callable[[View], object] = lambda view: None,

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+from stretto.core.words import own_words
 from stretto.errors import ProtocolError, Refused
 from stretto.membership.failure_detector import TcpStatus
 from stretto.membership.messages import MAX_MESSAGE_BYTES, Decoder, Message
@@ -98,7 +99,11 @@ class Connection:
     @property
     def description(self) -> str:
         """The other side, for messages to the user."""
-        return f"an unknown process at {self._address}" if self.uid is None else f"an agent at {self._address}"
+        return (
+            f"an unknown process at {self._address}"
+            if self.uid is None
+            else f"{own_words().an_agent} at {self._address}"
+        )
 
     @property
     def is_unused(self) -> bool:
@@ -190,7 +195,9 @@ class Connection:
         elif addresses.is_this_machine(self._ip):
             self._begin_authentication(b"")
         else:
-            raise Refused(f"{self._address} is on another machine and does not use TLS; is it a Stretto agent?")
+            raise Refused(
+                f"{self._address} is on another machine and does not use TLS; is it a Stretto {own_words().agent}?"
+            )
         return []
 
     def _finish_tls_handshake(self) -> list[Message]:

@@ -11,6 +11,8 @@ from types import TracebackType
 from typing import Final, Self
 
 from stretto.core import Network
+from stretto.core.user_messages import UserMessage
+from stretto.core.words import own_words
 from stretto.errors import UsageError
 from stretto.membership.listener import listen
 from stretto.membership.messages import COORDINATOR_LABEL, STORE_UID, Participant
@@ -64,7 +66,7 @@ class Coordinator:
         port: int = 0,
         *,
         network: Network = UNKNOWN_NETWORK,
-        log: Callable[[str], object] = lambda text: None,
+        log: Callable[[UserMessage | str], object] = lambda text: None,
         num_servers: int = 0,
         min_agents: int | None = None,
         store: Store | None = None,
@@ -163,8 +165,8 @@ def new_uid() -> int:
 
 def _error_message(error: Exception) -> str:
     return (
-        f"the coordinator has ended with an unexpected error ({type(error).__name__}: {error}); an agent takes its "
-        "place"
+        f"the coordinator has ended with an unexpected error ({type(error).__name__}: {error}); "
+        f"{own_words().an_agent} takes its place"
     )
 
 

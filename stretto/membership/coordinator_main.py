@@ -16,8 +16,8 @@ from typing import Final, Protocol
 import msgspec
 
 from stretto.core.event_log import EventLog
-from stretto.core.logging import logger
 from stretto.core.signals import SENT_TO_ALL
+from stretto.core.user_messages import report
 from stretto.errors import StrettoError, UsageError
 from stretto.membership.coordinator import Coordinator
 from stretto.membership.coordinator_process import (
@@ -110,7 +110,7 @@ def _create_coordinator(options: CoordinatorOptions) -> Coordinator:
                     options.secret,
                     options.host,
                     port,
-                    log=logger.info,
+                    log=report,
                     num_servers=options.num_servers,
                     min_agents=options.min_agents,
                     store=_open_store(options),

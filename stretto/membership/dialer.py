@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 from typing import Final, TypeAlias
 
+from stretto.core.words import own_words
 from stretto.errors import NetworkError, PeerLost, Refused
 from stretto.membership.connection import Credentials, set_socket_options
 from stretto.membership.failure_detector import Suspicion, classify_closed
@@ -169,7 +170,7 @@ def _authenticate_known(
     address: str, sock: socket.socket | Exception, credentials: Credentials, participant: Participant
 ) -> DialResult:
     begin = time.monotonic()
-    name = f"agent {participant.label} at {address}"
+    name = f"{own_words().agent} {participant.label} at {address}"
     try:
         if isinstance(sock, Exception):
             raise sock

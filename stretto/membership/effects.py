@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TypeAlias
 
+from stretto.core.user_messages import UserMessage
 from stretto.membership.messages import Message, Participant, View, Vote
 
 
@@ -130,7 +131,7 @@ class Suspected:
 class Log:
     """Show a message to the user."""
 
-    text: str
+    message: UserMessage | str
 
 
 @dataclass(frozen=True, slots=True)

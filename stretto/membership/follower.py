@@ -15,7 +15,7 @@ MAX_RETRY_DELAY: Final = 10.0
 NO_ANSWER_TIMEOUT: Final = 300.0
 """Seconds without any answer after which a process that is not a member gives up."""
 NO_ANSWER: Final = (
-    f"no process has answered for {NO_ANSWER_TIMEOUT / 60:g} minutes: the run has ended, or all its agents have "
+    f"no process has answered for {NO_ANSWER_TIMEOUT / 60:g} minutes: the run has ended, or all its members have "
     "failed; start it again"
 )
 

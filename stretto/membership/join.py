@@ -14,6 +14,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from stretto.core import FIRST_SERVER
+from stretto.core.user_messages import UserMessage, WaitingToStart
+from stretto.core.words import own_words
 from stretto.errors import NetworkError, PeerLost, ProtocolError, Refused, UsageError
 from stretto.membership.connection import Credentials
 from stretto.membership.coordinator import new_uid
@@ -36,8 +38,8 @@ from stretto.membership.messages import (
     Waiting,
     encode,
 )
-from stretto.membership.next_view import describe_members, process_name
 from stretto.membership.standing import load_gateways
+from stretto.membership.state import NOBODY_CAME, RUN_IS_OVER
 from stretto.membership.stores.base import open_store
 from stretto.membership.stores.voter import join_addresses
 from stretto.transport.addresses import split
@@ -80,6 +82,14 @@ class JoinResult:
         return next((rank for rank, member in enumerate(self.view.members) if member.uid == self.participant.uid), None)
 
 
+class RunIsOver(UsageError):
+    """The process has come after all agents had finished."""
+
+
+class NobodyCame(UsageError):
+    """The process has waited alone for too long."""
+
+
 def join_run(
     address: str,
     secret: str,
@@ -92,7 +102,7 @@ def join_run(
     pid: int,
     is_server: bool = False,
     vote: Vote | None = None,
-    log: Callable[[str], object] = lambda text: None,
+    log: Callable[[UserMessage | str], object] = lambda text: None,
     host_coordinator: Callable[[], object] | None = None,
     folder: Path | None = None,
 ) -> JoinResult:
@@ -138,14 +148,14 @@ class _Joiner:
         address: str,
         secret: str,
         hello: Hello,
-        log: Callable[[str], object],
+        log: Callable[[UserMessage | str], object],
         host_coordinator: Callable[[], object] | None,
         folder: Path | None,
     ) -> None:
         self._address, self._secret, self._hello, self._log = address, secret, hello, log
         self._host_coordinator, self._folder = host_coordinator, folder
         self._credentials = Credentials(secret, hello.participant.uid, cache(make_certificate))
-        self._name = process_name(hello.participant.label, is_server=hello.participant.is_server)
+        self._name = own_words().name(hello.participant.label, is_server=hello.participant.is_server)
         self._next_addresses: list[str] = []
         """Where to try next."""
         self._redirection: tuple[Participant, str] | None = None
@@ -185,7 +195,7 @@ class _Joiner:
             gateways = dict.fromkeys([address, *self._given_addresses()[:SHARED_GATEWAYS]])
             result = reach(leader, self._credentials, self._hello.participant.host, list(gateways))
             if not isinstance(result, socket.socket):
-                raise PeerLost(f"{process_name(leader.label)} leads the run, but {result.reason}")
+                raise PeerLost(f"{own_words().name(leader.label)} leads the run, but {result.reason}")
             return result, leader.uid, address
         self._next_addresses = self._next_addresses or self._find_addresses()
         address = self._next_addresses.pop(0)
@@ -241,13 +251,9 @@ class _Joiner:
                 case Waiting():
                     missing = message.missing
                     if time.monotonic() > self._next_message:
-                        refused = f" ({message.refused})" if message.refused else ""
-                        self._log(
-                            f"{self._name} waits for {_describe_missing(missing)} to join at {address}"
-                            f"{_start_hint(missing)}{refused}"
-                        )
+                        self._log(WaitingToStart(own.label, own.is_server, missing, address, message.refused))
                 case Denied():
-                    raise UsageError(f"the coordinator at {address} rejected {self._name}: {message.reason}")
+                    raise _error_for(message, f"the coordinator at {address} rejected {self._name}")
                 case Redirect():
                     self._found_at = self._found_at or address
                     self._redirection, self._next_addresses = (message.leader, address), []
@@ -272,7 +278,7 @@ class _Joiner:
         if now - self._started > COORDINATOR_TIMEOUT:
             raise NetworkError(
                 f"{self._name} found no coordinator at {places} in {COORDINATOR_TIMEOUT:g} s ({reason}); is the "
-                "launcher or agent 0 running there, and does a firewall block the port?"
+                f"launcher or {own_words().name(0)} running there, and does a firewall block the port?"
             )
         if now > self._next_message:
             advice = "it may still be starting" if now - self._started < _STARTING_SECONDS else _OPEN_THE_PORT
@@ -293,12 +299,13 @@ def _read_message(sock: socket.socket, decoder: Decoder) -> Message | None:
             return message
 
 
-def _start_hint(labels: Sequence[int]) -> str:
-    """Returns how to start missing servers, since they may be on other machines."""
-    if not any(label >= FIRST_SERVER for label in labels):
-        return ""
-    return "; run the same command on every machine of the cluster file, or start them with stretto server"
+def _error_for(denial: Denied, event: str) -> UsageError:
+    """Returns the error for a denial. Two of its reasons are constants of the protocol, the same for all commands."""
+    if denial.reason.startswith(NOBODY_CAME):
+        return NobodyCame(denial.reason)
+    kind = RunIsOver if denial.reason == RUN_IS_OVER else UsageError
+    return kind(f"{event}: {denial.reason}")
 
 
 def _describe_missing(labels: Sequence[int]) -> str:
-    return describe_members(labels) if labels else "the others"
+    return own_words().names(labels) or "the others"

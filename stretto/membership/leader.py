@@ -7,6 +7,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from stretto.core.user_messages import LeftEarly, MinorityContinues, ModelLost, TrainingWaits, Votes
+from stretto.core.words import own_words
 from stretto.membership.effects import AgentsFinished, ContactLeader, Dial, Log, StopServer
 from stretto.membership.follower import MAX_RETRY_DELAY, Follower
 from stretto.membership.messages import (
@@ -34,24 +36,17 @@ from stretto.membership.messages import (
     View,
     Vote,
 )
-from stretto.membership.next_view import describe_members, lowest_free_label, next_view, process_name
+from stretto.membership.next_view import describe_members, lowest_free_label, next_view
 from stretto.membership.paxos import Proposal, accept, empty_vote, majority, promise, required_view
 from stretto.membership.rendezvous import label_taken
 from stretto.membership.state import LEFT, NO_BALLOT, RUN_IS_OVER
 
-MODEL_LOST: Final = "training cannot continue: all agents that had the model have failed and were restarted"
-"""A launcher ends the run when it reads this text in the output of its processes."""
-WAITS_FOR: Final = "training waits for"
-"""The beginning of messages about processes that are missing."""
 LEAVE_DELAY: Final = 1.0
 """Seconds that the leader waits after a member has left, since other agents may be about to leave too."""
 LABEL_DELAY: Final = 3.5
 """Seconds that a process waits for its label while another one has it. That one may have died, which is known after at
 most three seconds, and this one may replace it.
 """
-_HOW_TO_END_TOGETHER: Final = (
-    ". To end together, take the batches from agent.shard(), and use agent.mean() of the loss for early stopping"
-)
 _MAX_PROBES: Final = 8
 """How many missing processes are dialed at a time."""
 
@@ -163,8 +158,8 @@ class Leader(Follower, ABC):
             if self._ready_to_join[participant.uid] != setup_checksum and not participant.is_server:
                 self._reject(
                     participant.uid,
-                    f"{process_name(participant.label)} has another model, optimizer or strategy than the run: start "
-                    "it with the same script",
+                    f"{own_words().name(participant.label)} has another model, optimizer or strategy than the run: "
+                    "start it with the same script",
                 )
 
     def _update_participant(self, uid: int) -> None:
@@ -408,10 +403,7 @@ class Leader(Follower, ABC):
         finished = [self._label(uid) for uid in sorted(removed)]
         training = [agent.label for agent in view.agents if agent.uid not in left]
         if finished and training:
-            advice = "" if removed <= self._stopped else _HOW_TO_END_TOGETHER
-            self._effects.append(
-                Log(f"{describe_members(finished)} left while {describe_members(training)} continued to train{advice}")
-            )
+            self._effects.append(Log(LeftEarly(tuple(finished), tuple(training), removed <= self._stopped)))
 
     def _on_promise(self, uid: int, message: Promise) -> None:
         proposal = self._proposal
@@ -465,51 +457,37 @@ class Leader(Follower, ABC):
 
     def _continue_without_majority(self, proposal: Proposal) -> bool:
         """Decides on the next view with the votes that are present, if that is permitted. Returns whether it is."""
-        permission = self._permission_without_majority(proposal)
-        if permission is None:
+        available = self._agent_uids & proposal.reports.keys() - self._suspected.keys()
+        is_allowed = self._min_agents is not None and len(available) >= self._min_agents
+        if self._unanswered(proposal) or not (is_allowed or self._has_majority_of_remaining(proposal)):
             return False
         view = proposal.view or required_view(proposal.votes.values()) or self._make_next_view(proposal)
         if view is None:
             return False
-        agents = f"{len(view.agents)} agent{'s' * (len(view.agents) > 1)}"
-        self._effects.append(Log(f"training continues with {agents} without a majority, {permission}"))
+        self._effects.append(Log(MinorityContinues(len(view.agents), is_allowed)))
         self._decide(view)
         return True
 
-    def _permission_without_majority(self, proposal: Proposal) -> str | None:
-        """Returns why no majority is needed; None if one is."""
-        if self._unanswered(proposal):
-            return None
-        available = self._agent_uids & proposal.reports.keys() - self._suspected.keys()
-        if self._min_agents is not None and len(available) >= self._min_agents:
-            return "as --min-agents allows"
+    def _has_majority_of_remaining(self, proposal: Proposal) -> bool:
+        """Returns whether some voters will not return, and most of the others support the proposal."""
         needed = [uid for uid in self.view.voters if self._label(uid) not in self._given_up]
-        if len(needed) < len(self.view.voters) and len(proposal.supporters.intersection(needed)) >= majority(needed):
-            return "because the others will not return"
-        return None
+        return len(needed) < len(self.view.voters) and len(proposal.supporters.intersection(needed)) >= majority(needed)
 
-    def _blocked_message(self, proposal: Proposal) -> str:
-        """Returns a message that says what the decision waits for, and what to do."""
+    def _blocked_message(self, proposal: Proposal) -> TrainingWaits | ModelLost:
+        """Returns what the decision waits for."""
         slow = self._unanswered(proposal) if proposal.view is None else set()
         if slow:
-            return f"{WAITS_FOR} {describe_members([self._label(uid) for uid in slow])} to report its progress"
+            return TrainingWaits(tuple(self._label(uid) for uid in slow))
         votes, needed, voters = len(proposal.supporters), majority(self.view.voters), len(self.view.voters)
         if votes >= needed:
             holders = [agent for agent in self.view.agents if agent.uid not in proposal.reports and agent.has_model]
             absent = [agent.label for agent in holders]
             if holders and all(self._holder_of_label(agent.uid, agent.label) for agent in holders):
-                return f"{MODEL_LOST} ({describe_members(absent)}); start the whole run again"
-            one_of = "one of " if len(absent) > 1 else ""
-            return (
-                f"{WAITS_FOR} {one_of}{describe_members(absent)}: no other process has the model; start "
-                f"{'them' if one_of else 'it'} again"
-            )
+                return ModelLost(tuple(absent))
+            return TrainingWaits(tuple(absent), needs_model=True)
         absent = [self._label(uid) for uid in self.view.voters if uid not in proposal.supporters]
         agents = max(1, len(self._agent_uids & proposal.reports.keys()))
-        return (
-            f"{WAITS_FOR} {describe_members(absent)}: {votes} of {voters} votes are present, {needed} are "
-            f"needed; start them again, or use --min-agents {agents}"
-        )
+        return TrainingWaits(tuple(absent), Votes(votes, voters, needed, agents))
 
     def _dial_missing(self) -> None:
         """Dials some of the missing processes, others each time: they may be waiting for this one."""

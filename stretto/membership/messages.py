@@ -16,6 +16,7 @@ import msgspec
 from msgspec import Meta, Struct, field
 
 from stretto.core import FIRST_SERVER
+from stretto.core.world import COORDINATOR_LABEL as COORDINATOR_LABEL
 from stretto.errors import ProtocolError
 
 MAX_MESSAGE_BYTES: Final = 1 << 23
@@ -23,8 +24,6 @@ MAX_MESSAGE_BYTES: Final = 1 << 23
 MAX_AGENTS: Final = FIRST_SERVER
 MAX_BUCKETS: Final = 1 << 14
 
-COORDINATOR_LABEL: Final = -1
-"""The label of a coordinator that is a separate process."""
 UNASSIGNED_LABEL: Final = -2
 """The label of a process that is to get the lowest free label."""
 STORE_UID: Final = (1 << 31) - 1

@@ -7,9 +7,10 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from stretto.core import FIRST_SERVER, Network, name_of
+from stretto.core import FIRST_SERVER, Network
+from stretto.core.words import Words
 from stretto.membership.interrupted_round import can_join, compatible_reports, join_round
-from stretto.membership.messages import COORDINATOR_LABEL, STORE_UID, Participant, Report, View
+from stretto.membership.messages import STORE_UID, Participant, Report, View
 
 
 def initial_view(coordinator: Participant, network: Network, *, store: bool = False) -> View:
@@ -123,24 +124,13 @@ def lowest_free_label(labels: Collection[int], *, is_server: bool = False) -> in
 
 
 def process_name(label: int, *, is_server: bool = False) -> str:
-    """Returns the name of a process in messages, such as ``agent 3``."""
-    if label == COORDINATOR_LABEL:
-        return "the coordinator"
-    return name_of(label) if label >= 0 else "a server" if is_server else "an agent"
+    """Returns the name of a process in the event log, such as ``agent 3``."""
+    return Words().name(label, is_server=is_server)
 
 
 def describe_members(labels: Collection[int]) -> str:
-    """Returns the names of several processes, such as ``agents 1, 3 and the coordinator``."""
-    agents = sorted(label for label in labels if 0 <= label < FIRST_SERVER)
-    servers = sorted(label - FIRST_SERVER for label in labels if label >= FIRST_SERVER)
-    names = [_describe("agent", agents)] if agents else []
-    names += [_describe("server", servers)] if servers else []
-    return " and ".join(names + (["the coordinator"] if COORDINATOR_LABEL in labels else []))
-
-
-def _describe(kind: str, numbers: Sequence[int]) -> str:
-    more = f" and {len(numbers) - 8} more" if len(numbers) > 8 else ""
-    return f"{kind}{'s' if len(numbers) > 1 else ''} {', '.join(map(str, numbers[:8]))}{more}"
+    """Returns the names of several processes in the event log, such as ``agents 1, 3 and the coordinator``."""
+    return Words().names(labels)
 
 
 def _count(number: int, noun: str) -> str:

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from stretto.core import FIRST_SERVER
+from stretto.core.words import own_words
 from stretto.membership.messages import COORDINATOR_LABEL, UNASSIGNED_LABEL, Hello, Participant
-from stretto.membership.next_view import describe_members, process_name
 
 
 @dataclass(slots=True)
@@ -43,22 +43,23 @@ class Rendezvous:
         """Returns why a process cannot join, or None if it can."""
         participant = hello.participant
         label, is_server = participant.label, participant.is_server
-        name = process_name(label, is_server=is_server)
+        words = own_words()
+        name = words.name(label, is_server=is_server)
         if hello.num_agents != self.num_agents:
             return (
-                f"{name} expects {hello.num_agents} agents, but the coordinator expects {self.num_agents}; start all "
-                "with the same number"
+                f"{name} expects {hello.num_agents} {words.agents}, but the coordinator expects {self.num_agents}; "
+                "start all with the same number"
             )
         if not is_server and (label >= self.num_agents or label == COORDINATOR_LABEL):
-            return f"{name} is not one of {self.num_agents} agents; ranks are 0 to {self.num_agents - 1}"
+            return f"{name} is not one of {self.num_agents} {words.agents}; ranks are 0 to {self.num_agents - 1}"
         for other in self.present.values():
             if label != UNASSIGNED_LABEL and other.label == label and other.uid != participant.uid:
                 return label_taken(other)
         is_new = participant.uid not in self.present
         if not is_server and is_new and len(self._present_of_kind(is_server=False)) == self.num_agents:
             return (
-                f"all {self.num_agents} agents are connected and wait for {describe_members(self.missing_labels())}; "
-                "join when training has started"
+                f"all {self.num_agents} {words.agents} are connected and wait for "
+                f"{words.names(self.missing_labels())}; join when training has started"
             )
         return None
 
@@ -113,8 +114,10 @@ class Rendezvous:
 
 def label_taken(other: Participant) -> str:
     """Returns the error message for a process that has the same label as ``other``."""
-    article, kind, number = ("a", "server", "number") if other.is_server else ("an", "agent", "rank")
+    words = own_words()
+    kind, number = ("server", "number") if other.is_server else (words.agent, "rank")
+    article = "an" if kind == "agent" else "a"
     return (
-        f"there is {article} {process_name(other.label)} already (process {other.pid}); give every {kind} its own "
+        f"there is {article} {words.name(other.label)} already (process {other.pid}); give every {kind} its own "
         f"{number}"
     )

@@ -16,6 +16,9 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
+from msgspec.structs import replace
+
+from stretto.core.user_messages import Slow, TrainingWaits, UserMessage
 from stretto.errors import NetworkError, UsageError
 from stretto.membership.connection import Credentials
 from stretto.membership.control_channel import ControlChannel
@@ -40,10 +43,8 @@ from stretto.membership.effects import (
     StopServer,
     Suspected,
 )
-from stretto.membership.leader import WAITS_FOR
 from stretto.membership.listener import listen
 from stretto.membership.messages import STORE_UID, Hello, Prepare, Propose, View, encode
-from stretto.membership.next_view import process_name
 from stretto.membership.standing import Standing, is_waiting_expected, load_gateways, load_given_up, save_standing
 from stretto.membership.state_machine import MembershipStateMachine
 from stretto.membership.stores.base import Store
@@ -102,7 +103,7 @@ class Callbacks:
     on_connection_request: Callable[[int, int], object] = _ignore
     on_note: Callable[[bytes], object] = _ignore
     on_data_call: Callable[[socket.socket], object] = socket.socket.close
-    log: Callable[[str], object] = _ignore
+    log: Callable[[UserMessage | str], object] = _ignore
     log_event: Callable[..., object] = _ignore
     on_error: Callable[[Exception], object] = _ignore
 
@@ -366,21 +367,20 @@ class MembershipService:
                 self._callbacks.on_connection_request(uid, meeting_point)
             case Deliver(data):
                 self._callbacks.on_note(data)
-            case Log(text) if text.startswith(WAITS_FOR):
-                self._callbacks.log(text + self._describe_attempts())
-            case Log(text):
-                self._callbacks.log(text)
+            case Log(TrainingWaits() as waits):
+                self._callbacks.log(self._with_attempts(waits))
+            case Log(notice):
+                self._callbacks.log(notice)
             case Suspected(_, label, kind, reason):
                 self._callbacks.log_event("suspect", peer=label, what=kind, why=reason)
 
-    def _describe_attempts(self) -> str:
-        """Returns what to append to a message about missing members: why the attempts to reach them have failed."""
+    def _with_attempts(self, waits: TrainingWaits) -> TrainingWaits:
+        """Returns the message with the reasons why the attempts to reach the missing members have failed."""
         connected = self._control.connected_uids()
         missing = [one for one in self._machine.view.members if one.uid in self._failures and one.uid not in connected]
-        reasons = [f"{process_name(one.label)}: {self._failures[one.uid]}" for one in missing[:3]]
-        if reasons and (gateways := self._gateways()) and not self.lines.shared():
-            reasons.append(f"no gateway answers at {', '.join(gateways[:SHARED_GATEWAYS])}")
-        return f". The latest attempts: {'; '.join(reasons)}" if reasons else ""
+        attempts = tuple((one.label, self._failures[one.uid]) for one in missing[:3])
+        silent = self._gateways()[:SHARED_GATEWAYS] if attempts and not self.lines.shared() else ()
+        return replace(waits, attempts=attempts, silent_gateways=tuple(silent))
 
     def _warn(self, text: str) -> None:
         """Logs a warning, unless it is empty or the same as the last one."""
@@ -403,7 +403,7 @@ class MembershipService:
             for straggler in detector.observe(time.monotonic(), rounds):
                 label = labels[straggler.uid]
                 self._callbacks.log_event("suspect", peer=label, what="slow", why=straggler.description)
-                self._callbacks.log(f"agent {label} is slow: {straggler.description}")
+                self._callbacks.log(Slow(label, straggler.description))
 
     # Joining processes without a coordinator
 

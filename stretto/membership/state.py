@@ -6,6 +6,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from stretto.core.words import own_words
 from stretto.membership.effects import Disconnect, Effect, Log, Send, StartTimer, Suspected
 from stretto.membership.failure_detector import BrokenPairs
 from stretto.membership.messages import (
@@ -253,7 +254,7 @@ class MembershipState:
         self._send(uid, Denied(reason))
         self._disconnect(uid)
         if reason != RUN_IS_OVER:
-            self._effects.append(Log(f"rejected {self._name(uid)}: {reason}"))
+            self._effects.append(Log(f"rejected {own_words().name(self._label(uid))}: {reason}"))
 
     @property
     def _proposal_recipients(self) -> set[int]:

@@ -18,6 +18,7 @@ from typing import Final, Self, final
 from msgspec.structs import replace
 
 from stretto.core import Network
+from stretto.core.words import own_words
 from stretto.membership.effects import ConnectTo, Deliver, Effect, Log, Rejected, SaveVote, StopServer
 from stretto.membership.leader import LEAVE_DELAY, Leader
 from stretto.membership.messages import (
@@ -40,7 +41,7 @@ from stretto.membership.messages import (
     Vote,
     Waiting,
 )
-from stretto.membership.next_view import describe_members, first_view, initial_view, process_name
+from stretto.membership.next_view import first_view, initial_view
 from stretto.membership.rendezvous import Rendezvous
 from stretto.membership.state import NOBODY_CAME
 
@@ -430,7 +431,7 @@ class MembershipStateMachine(Leader):
 
     def _stop_waiting(self, rendezvous: Rendezvous) -> None:
         """No other process has come for a long time. Perhaps the others have finished, and these were restarted."""
-        missing = describe_members(rendezvous.missing_labels())
+        missing = own_words().names(rendezvous.missing_labels())
         if rendezvous.begin_without_missing_agents():
             self._effects.append(
                 Log(f"{missing} did not come in {rendezvous.patience:g} s: the run continues from its last checkpoint")
@@ -446,14 +447,15 @@ class MembershipStateMachine(Leader):
         That happens if the first agent was restarted, and with it the coordinator.
         """
         uid = hello.participant.uid
+        words = own_words()
         if hello.leads and rendezvous.training is None:
-            self._effects.append(Log("the other agents are still training: who has waited here joins them"))
+            self._effects.append(Log(f"the other {words.agents} are still training: who has waited here joins them"))
         if hello.leads:
             rendezvous.training = hello.participant
         else:
             rendezvous.refused = (
-                f"{process_name(hello.participant.label)} is still in an earlier training, which cannot continue "
-                "because most of its agents are gone: end it, or start all with --min-agents 1"
+                f"{words.name(hello.participant.label)} is still in an earlier training, which cannot continue "
+                f"because most of its {words.agents} are gone: end it, or start all with {words.min_agents_option} 1"
             )
         self._disconnect(uid)
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import msgspec
 
+from stretto.core.words import own_words
 from stretto.membership.messages import Vote
 
 _decoder = msgspec.msgpack.Decoder(Vote)
@@ -42,8 +43,8 @@ def save_vote(folder: Path, label: int, vote: Vote | None) -> str:
         path.unlink(missing_ok=True)
         temporary.unlink(missing_ok=True)
         return (
-            f"the vote of agent {label} cannot be written to {folder} ({e.strerror or e}). Training continues, but if "
-            "most agents are killed at once now, you have to restart the run"
+            f"the vote of {own_words().name(label)} cannot be written to {folder} ({e.strerror or e}). "
+            f"Training continues, but if most {own_words().agents} are killed at once now, you have to restart the run"
         )
     if was_missing:
         return f"{folder} was deleted and has been created again; exclude it from the cleanup of temporary files"

@@ -253,8 +253,8 @@ class SimulatedProcess(ABC):
                 world.clock.after(seconds, self, partial(self.membership_event, "on_timer", name))
             case SaveVote(vote):
                 world.save_vote(self, vote)
-            case Log(text):
-                self.notices.append(text)
+            case Log(notice):
+                self.notices.append(str(notice))
             case Rejected(why):
                 world.reject(self, why)
             case _:

@@ -27,6 +27,7 @@ from typing import NamedTuple
 
 from stretto.core import Member
 from stretto.core.logging import logger
+from stretto.core.words import own_words
 from stretto.errors import NetworkError, PeerLost, Refused
 from stretto.transport.addresses import is_this_machine, split
 from stretto.transport.dialing import call, race
@@ -396,7 +397,7 @@ class Connector:
         """Authenticate a connection that we dialled; return whether the peer uses it. If not, it is usually dialling
         us.
         """
-        claim, who = Claim(Purpose.LINK, 0, self._own.uid, peer), f"the agent at {route.name}"
+        claim, who = Claim(Purpose.LINK, 0, self._own.uid, peer), f"the {own_words().agent} at {route.name}"
         sock = self._call(sock, claim, who, encrypts=route.is_remote, may_relay=may_relay)
         try:
             sock.settimeout(None)
@@ -424,15 +425,16 @@ class Connector:
         lanes = {number: one for number, one in results.items() if isinstance(one, socket.socket)}
         if not lanes and self._open and peer in self._dialed:
             logger.warning(
-                f"{self._own.name} cannot open further connections ({route.name}: {results[first]}), so its exchanges "
-                f"may not fill this long link; let firewalls allow {LANES} connections for each pair of machines"
+                f"{own_words().name(self._own.label)} cannot open further connections ({route.name}: "
+                f"{results[first]}), so its exchanges may not fill this long link; let firewalls allow {LANES} "
+                "connections for each pair of machines"
             )
         self._loop.call_soon(lambda: on_done(lanes))
 
     def _connect_lane(self, peer: int, route: _Route, may_relay: bool, number: int) -> socket.socket:
         with route.turn:
             sock = route.connect()
-        claim, who = Claim(Purpose.LANE, number, self._own.uid, peer), f"the agent at {route.name}"
+        claim, who = Claim(Purpose.LANE, number, self._own.uid, peer), f"the {own_words().agent} at {route.name}"
         sock = self._call(sock, claim, who, encrypts=route.is_remote, may_relay=may_relay)
         try:
             configure(sock)

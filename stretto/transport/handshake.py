@@ -31,6 +31,7 @@ from dataclasses import dataclass, replace
 from enum import IntEnum
 from typing import Final, Literal
 
+from stretto.core.words import own_words
 from stretto.errors import PeerLost, Refused, UsageError
 
 VERSION: Final = 8
@@ -273,7 +274,7 @@ class Handshake:
                 f"{self._peer_name} is {_process_name(peer.rank)} and expects {_process_name(peer.peer)}; "
                 f"this is {_process_name(own.rank)} and expects {_process_name(own.peer)}; check the addresses"
             )
-        return f"{self._peer_name} has another secret; give every agent the same STRETTO_SECRET"
+        return f"{self._peer_name} has another secret; give every {own_words().agent} the same {own_words().secret}"
 
     def _hello_bytes(self, peer: int) -> bytes:
         c = self._claim
@@ -314,7 +315,7 @@ def authenticate(sock: socket.socket, handshake: Handshake, timeout: float = TIM
         raise
     except TimeoutError:
         raise Refused(
-            f"{handshake.peer_name} did not prove the secret within {timeout:g} s; is it a Stretto agent?"
+            f"{handshake.peer_name} did not prove the secret within {timeout:g} s; is it a Stretto {own_words().agent}?"
         ) from None
     except OSError as e:
         raise PeerLost(
@@ -345,4 +346,4 @@ def _send_rejection(sock: socket.socket, farewell: bytes) -> None:
 
 
 def _process_name(rank: int) -> str:
-    return {ANYONE: "anyone", COORDINATOR: "the coordinator"}.get(rank, f"agent {rank}")
+    return {ANYONE: "anyone", COORDINATOR: "the coordinator"}.get(rank, f"{own_words().agent} {rank}")

@@ -23,7 +23,7 @@ from stretto.agent import join as joining
 from stretto.agent.agent import Agent
 from stretto.core import steps_between
 from stretto.errors import TurnedAway, UsageError
-from stretto.membership import RUN_IS_OVER
+from stretto.membership.join import RunIsOver
 
 LIMIT = 5
 
@@ -160,7 +160,7 @@ def test_a_script_whose_agent_comes_when_the_run_is_over_ends_with_one_line(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(sys, "excepthook", sys.__excepthook__)
-    monkeypatch.setattr(joining, "connect", Mock(side_effect=UsageError(f"rejected: {RUN_IS_OVER}")))
+    monkeypatch.setattr(joining, "connect", Mock(side_effect=RunIsOver("rejected")))
     with pytest.raises(TurnedAway, match="agent 1 ends") as raised:
         joining.join(environ=identity("127.0.0.1:1", 1, 2))
     with pytest.raises(SystemExit, match=str(TurnedAway.exit_code)):

@@ -4,19 +4,20 @@ import ast
 import re
 from pathlib import Path
 
+import msgspec
 import pytest
 
 import stretto
 from stretto.cli.attach import attach
 from stretto.cli.join import join
+from stretto.core import user_messages as kinds
+from stretto.core.words import Words
 from stretto.hooks.settings import Options
 from stretto.joined.protocol.reporting.first_lines import describe_factor
 from stretto.joined.protocol.run_state import RunConfig
-from stretto.launch.wording import briefly, speak_of_machines
 
 ROOT = Path(stretto.__file__).parent
 OWN = ["cli/join.py", "joined/**/*.py", "hooks/**/*.py", "launch/hosts/admission.py", "launch/hosts/notices.py"]
-REWORDED = ["membership/*.py", "transport/handshake.py", "launch/supervisor.py", "launch/agent_process.py"]
 NEVER_SAID = r"^--[a-z-]+=|with --checkpoint so that it can resume|With --link"
 """Arguments of other programs, and messages that only ``stretto run`` reaches."""
 
@@ -44,34 +45,36 @@ def test_messages_about_hosts_advise_only_options_of_stretto_join():
     assert not [text for text in messages if foreign_options(text) and not re.search(NEVER_SAID, text)]
 
 
-@pytest.mark.parametrize("pattern", OWN + REWORDED)
+@pytest.mark.parametrize("pattern", OWN)
 def test_messages_name_only_what_stretto_join_has(pattern):
     messages = [f"stretto: {text}" for path in ROOT.glob(pattern) for text in texts(ast.parse(path.read_text()))]
     assert messages
-    said = "\n".join(map(speak_of_machines, messages) if pattern in REWORDED else messages)
+    said = "\n".join(messages)
     assert not foreign_options(said)
     assert not re.findall(r".*(?:\bagents?\b|(?<!\.)prepare\(\)|STRETTO_SECRET).*", said)
 
 
-@pytest.mark.parametrize(
-    "text",
-    ["agent.py, agents/a.py", "agent", "(agent)", "/my agent 2", "train --model agent --min-agents 2", "agent 1.py"],
-)
-def test_the_words_of_the_user_stay(text):
-    assert speak_of_machines(f"stretto: agent 1 failed: {text}") == f"stretto: machine 1 failed: {text}"
-    assert speak_of_machines(f"0| result: agent 3 won {text}") == f"0| result: agent 3 won {text}"
+def test_every_kind_of_message_has_a_sentence_for_stretto_join():
+    messages = [
+        kinds.WaitingToStart(0, False, (1, 2), "a:1"),
+        kinds.TrainingWaits((1,), kinds.Votes(1, 3, 2, 1), attempts=((1, "no answer"),)),
+        kinds.TrainingWaits((1, 2), needs_model=True),
+        kinds.ModelLost((0, 1)),
+        kinds.MinorityContinues(1, is_allowed=True),
+        kinds.LeftEarly((0,), (1, 2), were_stopped=False),
+        kinds.Slow(1, "the others wait for it"),
+        kinds.CannotConnect(0, 1, "no answer"),
+        kinds.RemovedFromRun(1, "agent 1 was lost"),
+        kinds.JoinedLate(7),
+        *(kind("a sentence") for kind in (kinds.Detail, kinds.CommonWarning, kinds.HostWarning)),
+    ]
+    assert set(map(type, messages)) == set(kinds.UserMessage.__subclasses__())
+    assert [kinds.decode(msgspec.json.encode(one).decode()) for one in messages] == messages
+    said = "\n".join(one.describe(Words(is_joined=True, hosts={0: "a", 1: "b"}, own_host="a")) for one in messages)
+    assert "agent" not in said and not foreign_options(said)
 
 
 @pytest.mark.parametrize(("shares", "factor"), [((1, 1, 1), "1.73"), ((3, 1), "1.15"), ((1,) * 9, "2.83")])
 def test_the_factor_of_the_learning_rate_is_stated(shares, factor):
     config = RunConfig(options=Options(), machines=len(shares), shares=shares)
     assert f"get {factor} times" in describe_factor(config, makes_fewer_steps=True)
-
-
-def test_what_every_machine_says_is_shown_once():
-    shown, texts = [], ["stretto: it saw this machine's share", "epoch 1", "stretto: this script trains alone"]
-    lines = [f"{machine}| {text}" for text in texts for machine in (1, 0)]
-    show = briefly(lambda line, _: shown.append(line))
-    for line in lines:
-        show(line, True)
-    assert shown == [lines[0], *lines[2:]]

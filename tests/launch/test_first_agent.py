@@ -33,7 +33,15 @@ SECRET = "0123456789abcdef0123456789abcdef"
 
 def join(address: str, rank: int, size: int, log: list[str]) -> JoinResult:
     return join_run(
-        address, SECRET, rank, size, addresses=(), control_addresses=(), host="here", pid=os.getpid(), log=log.append
+        address,
+        SECRET,
+        rank,
+        size,
+        addresses=(),
+        control_addresses=(),
+        host="here",
+        pid=os.getpid(),
+        log=lambda one: log.append(str(one)),
     )
 
 

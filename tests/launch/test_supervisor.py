@@ -24,9 +24,11 @@ from support.launched_scripts import (
     wait_until,
 )
 
+from stretto.core.words import Words
 from stretto.errors import DataError, ScriptFailed, UsageError
 from stretto.launch.endings import Ending, save_ending
 from stretto.launch.local import LaunchOptions, run_agents
+from stretto.launch.output import read_message
 from stretto.launch.supervisor import Supervisor
 from stretto.membership.standing import Standing, save_standing
 
@@ -324,7 +326,8 @@ def test_a_signal_gives_agents_time_to_save_and_a_second_one_ends_them(
 def test_that_the_training_waits_is_not_said_if_an_error_is_the_cause(tmp_path: Path) -> None:
     act = (
         f"import sys, time\ngate = {str(tmp_path / 'gate')!r}\n"
-        "if rank == 0: print('stretto: training waits for agent 1', file=sys.stderr); open(gate, 'w')\n"
+        """waits = '{"kind": "TrainingWaits", "missing": [1]}'\n"""
+        "if rank == 0: print(waits, file=open(os.environ['STRETTO_MESSAGES'], 'w'), flush=True); open(gate, 'w')\n"
         "if rank == 0: time.sleep(600)\n"
         "while not os.path.exists(gate): time.sleep(0.01)\nraise ValueError('the cause')\n"
     )
@@ -350,10 +353,10 @@ def test_that_the_training_waits_is_said_unless_it_has_gone_on(goes_on: bool) ->
     lines: list[str] = []
     with Supervisor(lambda line, _: lines.append(line), piped=True) as supervisor:
         supervisor.start(0, script("pass"), {"STRETTO_STATE": str(supervisor.folder)})
-        supervisor._on_line("0| stretto: training waits for agent 1", True)
+        supervisor._on_line(read_message('{"kind": "TrainingWaits", "missing": [1]}', Words(), "0| "), True)
         save_standing(supervisor.folder, 0, Standing("member", 2) if goes_on else None)
         supervisor._show_waiting_notices(math.inf)
-    assert lines == ([] if goes_on else ["0| stretto: training waits for agent 1"])
+    assert lines == ([] if goes_on else ["0| stretto: training waits for agent 1 to report its progress"])
 
 
 def test_an_agent_that_cannot_save_its_last_checkpoint_ends_no_other_one(tmp_path: Path) -> None:

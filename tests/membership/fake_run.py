@@ -142,7 +142,7 @@ class FakeRun(FakeNetwork):
             case Rejected():
                 self.kill(process)
             case Log(text):
-                process.log.append(text)
+                process.log.append(str(text))
             case _:
                 self.call_communicator(process, effect)
 

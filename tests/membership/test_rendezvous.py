@@ -123,7 +123,7 @@ def test_who_waits_is_told_that_another_agent_was_refused(monkeypatch: pytest.Mo
     monkeypatch.setattr(join_module, "_QUIET_SECONDS", 0.0)
     log: list[str] = []
     with Coordinator(2, SECRET, "127.0.0.1") as c, ThreadPoolExecutor(1) as pool:
-        waiting = pool.submit(join, c, 0, 2, log=log.append)
+        waiting = pool.submit(join, c, 0, 2, log=lambda one: log.append(str(one)))
         wait_until(lambda: c.missing_labels() == (1,))
         with pytest.raises(Refused, match="has another secret"):
             join(c, 1, 2, secret="another long and random secret")

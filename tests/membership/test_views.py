@@ -132,7 +132,7 @@ def test_a_joining_agent_without_any_answer_gives_up() -> None:
     joining = MembershipStateMachine.for_participant(Participant(9, 0, "here", 1, (), ()), view(report(1, 5)), 1)
     assert count_rejections(run_alone(joining, 250)) == 0
     joining = MembershipStateMachine.for_participant(Participant(9, 0, "here", 1, (), ()), view(report(1, 5)), 1)
-    message = "no process has answered for 5 minutes: the run has ended, or all its agents have failed; start it again"
+    message = "no process has answered for 5 minutes: the run has ended, or all its members have failed; start it again"
     assert Rejected(message) in run_alone(joining, 350)
 
 

@@ -200,8 +200,8 @@ def test_a_missing_server_is_named_with_the_command_to_start_it(monkeypatch: pyt
     said = threading.Event()
     words: list[str] = []
 
-    def say(line: str) -> None:
-        words.append(line)
+    def say(message: object) -> None:
+        words.append(str(message))
         said.set()
 
     def come(coordinator: Coordinator) -> None:

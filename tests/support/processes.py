@@ -253,7 +253,9 @@ def _fork_coordinator(size: int, address_pipe: int, min_agents: int | None, word
             signal.signal(signal.SIGINT, signal.default_int_handler)
             gc.freeze()
             say = partial(print, file=words.open("w"), flush=True)
-            with Coordinator(size, SECRET, "127.0.0.1", log=say, min_agents=min_agents) as coordinator:
+            with Coordinator(
+                size, SECRET, "127.0.0.1", log=lambda one: say(str(one)), min_agents=min_agents
+            ) as coordinator:
                 os.write(address_pipe, coordinator.address.encode())
                 while os.getppid() == test:  # (if the tests are killed, nobody kills this process)
                     time.sleep(0.5)

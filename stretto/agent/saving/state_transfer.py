@@ -8,9 +8,9 @@ from torch import Tensor
 
 from stretto.agent.saving.checkpointing import RunCheckpointer
 from stretto.checkpoint import packing
-from stretto.core.logging import logger
 from stretto.core.round import RoundResult
 from stretto.core.torch_internals import hide_writes
+from stretto.core.user_messages import JoinedLate, report
 from stretto.errors import TurnedAway
 from stretto.training.position import Position
 from stretto.training.state import TrainingState
@@ -60,7 +60,7 @@ class StateTransfer:
         with hide_writes(x for model in models for x in (*model.parameters(), *model.buffers())):
             self._step.on_state_received(state)
         self._checkpointer.join_run(state["run"], state["lineage"])
-        logger.info(f"this agent has joined the run after step {self._position.run_steps:,}")
+        report(JoinedLate(self._position.run_steps))
 
     def on_members_changed(self, result: RoundResult) -> None:
         """Agents have joined or left in a round that belongs to no training step."""

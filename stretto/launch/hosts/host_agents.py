@@ -3,30 +3,26 @@
 from __future__ import annotations
 
 import math
-import re
 import sys
 import time
 from typing import Final, Self
 
 from stretto.core.redaction import redact
+from stretto.core.user_messages import TrainingWaits
 from stretto.launch.agent_process import AgentProcess
 from stretto.launch.hosts.run import AgentState, AgentStatus, HostStatus, Outcome, Run
 from stretto.launch.hosts.run_folder import RUN_VARIABLE, RunFolder
 from stretto.launch.hosts.script_files import changed_files
 from stretto.launch.hosts.situation import Situation
 from stretto.launch.local import agent_environment
+from stretto.launch.output import kind_of, message_of
 from stretto.launch.supervisor import NobodyLeft, Supervisor
-from stretto.launch.wording import AGENTS, speak_of_machines
 from stretto.membership.coordinator_process import CoordinatorOptions
-from stretto.membership.leader import WAITS_FOR
 from stretto.membership.standing import expect_waiting, save_gateways, save_given_up
 
 _MAX_CAUSE_LINES: Final = 200
 _REJOIN_SECONDS: Final = 30.0
 """Agents that were cut off may still wait for so long after their host is back."""
-_ABOUT_WAITING: Final = re.compile(r"stretto: .*(?: waits for | is slow: | cannot connect to )")
-_ABOUT_OWN_FAILURE: Final = re.compile(r"stretto: the command of machine \d+ ended with exit code \d+; ")
-_FAILED_MACHINE: Final = re.compile(r"^stretto: machine \d+(?= failed: )")
 _STATES: Final[dict[str, AgentState]] = {
     "member": "training",
     "blocked": "blocked",
@@ -66,6 +62,7 @@ class HostAgents:
             keep_hidden=self._keep_hidden,
             set_aside=folder.write_line if run.job.command and not run.is_invited else None,
         )
+        self.supervisor.words = run.words(index)
 
     def __enter__(self) -> Self:
         self.supervisor.__enter__()
@@ -76,6 +73,8 @@ class HostAgents:
 
     def follow(self, situation: Situation) -> None:
         """Start the agents when there are others to train with, and tell them about the other hosts."""
+        if situation.run.hosts != self._run.hosts:
+            self.supervisor.words = situation.run.words(self._index)
         self._run = situation.run
         if (gateways := situation.gateways(self._index)) != self._gateways:
             self._gateways = gateways
@@ -112,7 +111,7 @@ class HostAgents:
             return None
         cause = self._cause[:1] + self._cause[1:][-_MAX_CAUSE_LINES:]
         code = self.supervisor.failed_exit_code if self._run.job.command else error.exit_code
-        text = re.sub(r"^agent \d+", "the training", str(error)) if self._run.job.command else error
+        text = f"the training {self.supervisor.failure_description}" if self._run.job.command else error
         return Outcome(kind="failed", exit_code=code, wall=time.time(), reason=f"on {host}, {text}", cause=tuple(cause))
 
     @property
@@ -128,39 +127,24 @@ class HostAgents:
         return not all(agent.is_over for agent in self.supervisor.agents)
 
     def _write_line(self, line: str, is_error: bool) -> None:
-        if not self._run.is_invited:
-            self._write_line_of_host(line, is_error)
-        elif not (is_error and f"stretto: {WAITS_FOR} " in line):  # (the supervisor says it, with other advice)
+        misses_hosts = time.monotonic() - self._missed_hosts_at < _REJOIN_SECONDS
+        if isinstance(message_of(line), TrainingWaits) and (self._run.is_invited or misses_hosts):
+            return  # The supervisor names the lost hosts. The advice of an agent, --min-agents, would split the run.
+        kind = kind_of(line, is_error)
+        error = self.supervisor.error
+        if self._run.is_invited:
             line = line.removeprefix(f"{self._index}| ")
-            if line.startswith("stretto: "):
-                line = AGENTS.sub(self._name_machines, line)
-            self._folder.write_line("err" if is_error else "out", speak_of_machines(line))
+        elif kind in ("err", "common") and error is not None and not isinstance(error, NobodyLeft):
+            kind = "cause"
+            self._cause.append(line[:1000])
+        self._folder.write_line(kind, line)
 
     def _keep_hidden(self, line: str) -> None:
-        """A launcher shows only the cause that has ended the run. ``stretto logs`` shows those of all hosts."""
+        """Keep a line for ``stretto logs``. A launcher shows only the cause that has ended the run."""
         if self._run.is_invited:
             self._write_line(line, True)
         else:
-            self._folder.write_line("cause", speak_of_machines(line) if self._run.job.command else line)
-
-    def _name_machines(self, found: re.Match[str]) -> str:
-        labels = [int(number) for number in found[1].split(", ")]
-        return self._run.names(labels) if max(labels) < len(self._run.hosts) else found[0]
-
-    def _write_line_of_host(self, line: str, is_error: bool) -> None:
-        if is_error and f"stretto: {WAITS_FOR} " in line and time.monotonic() - self._missed_hosts_at < _REJOIN_SECONDS:
-            return  # The supervisor names the lost hosts. The advice of an agent, --min-agents, would split the run.
-        if is_error and _ABOUT_WAITING.search(line):
-            line += _name_hosts(line, self._run, self._index)
-        if self._run.job.command:
-            name = self._run.hosts[self._index].name
-            line = _FAILED_MACHINE.sub(lambda found: f"{found[0]} ({name})", speak_of_machines(line))
-        if is_error and _ABOUT_OWN_FAILURE.search(line):
-            line += f" (on {self._run.hosts[self._index].name})"
-        is_cause = is_error and self.supervisor.error is not None and not isinstance(self.supervisor.error, NobodyLeft)
-        if is_cause:
-            self._cause.append(line[:1000])
-        self._folder.write_line("cause" if is_cause else "err" if is_error else "out", line)
+            self._folder.write_line("cause", line)
 
     def _start_if_possible(self, situation: Situation) -> None:
         run = situation.run
@@ -229,11 +213,3 @@ class HostAgents:
         if standing is None:
             return AgentStatus(agent.label, "joining" if agent.is_latecomer else "starting")
         return AgentStatus(agent.label, _STATES[standing.state], view)
-
-
-def _name_hosts(line: str, run: Run, own: int) -> str:
-    """Return what to append to a message about agents: the other hosts on which they are."""
-    labels = sorted({int(number) for numbers in AGENTS.findall(line) for number in numbers.split(", ")})
-    hosts = {label: index for label in labels if (index := run.host_of(label)) not in (None, own)}
-    places = [f"agent {label} is on {run.names([index])}" for label, index in hosts.items() if index is not None]
-    return f" ({', '.join(places)})" if places else ""

@@ -40,7 +40,6 @@ from stretto.launch.hosts.run_folder import RunFolder
 from stretto.launch.hosts.situation import Situation
 from stretto.launch.hosts.ssh import HostError, Session
 from stretto.launch.hosts.tunnels import Tunnels
-from stretto.launch.wording import speak_of_machines
 from stretto.membership.messages import COORDINATOR_LABEL
 
 _STEP_SECONDS: Final = 0.2
@@ -63,7 +62,7 @@ _REVIVE_INTERVAL: Final = 10.0
 
 
 class HostSupervisor:
-    """Supervises host ``index`` of a run."""
+    """The supervisor of host ``index`` of a run."""
 
     def __init__(self, folder: RunFolder, index: int, peers: PeerSupervisors, events: EventLog) -> None:
         self._folder, self._index, self._peers, self._events = folder, index, peers, events
@@ -343,7 +342,7 @@ class HostSupervisor:
     def _restart(self, situation: Situation) -> None:
         run = situation.run
         restarts = run.attempt.restarts.after_death(monotonic() - self._attempt_began - _SETTLE_SECONDS)
-        lost = "no remaining agent has the model"
+        lost = f"no remaining {run.words(self._index).agent} has the model"
         if run.job.options.checkpoint is None and not run.job.command:
             self._fail(run, f"{lost}; start the run again, with --checkpoint so that it can resume by itself")
         elif restarts.refusal is not None:
@@ -357,8 +356,7 @@ class HostSupervisor:
         self._peers.update(replace(run, outcome=outcome))
 
     def _print(self, text: str, kind: str = "err") -> None:
-        line = f"stretto: {text}"
-        self._folder.write_line(kind, speak_of_machines(line) if self._is_joined else line)
+        self._folder.write_line(kind, f"stretto: {text}")
 
     def _report_hosts(self, situation: Situation) -> None:
         """Say which hosts are lost or back. The first host in contact speaks for all."""
@@ -385,13 +383,13 @@ class HostSupervisor:
         self._had_quorum = not is_cut_off
 
     def _confirm_losses(self, situation: Situation, lost: frozenset[int]) -> frozenset[int]:
-        """A host that is cut off misses the others one by one, and finds them again one by one."""
+        """Return the hosts that have stayed lost. One that is cut off misses and finds the others one by one."""
         missed = lost if 2 * len(situation.statuses) >= len(situation.awaited) else frozenset()
         indices = range(len(situation.run.hosts))
         return frozenset(i for i in indices if self._has_lasted(f"lost {i}", i in missed, _SETTLE_SECONDS))
 
     def _choose_kind(self, situation: Situation, index: int) -> str:
-        """Joined machines that train say themselves which of them come and go, and what follows from that."""
+        """Return the kind of line for a loss or a return. Joined machines that train report these themselves."""
         is_told = self._is_joined and situation.is_training and situation.run.hosts[index].agents
         return "quiet-err" if is_told else "err"
 
@@ -437,9 +435,11 @@ class HostSupervisor:
         except HostError as e:
             if e.is_refusal:  # more attempts could get this machine banned
                 self._refusing.add(index)
+                effect = "brings it back" if self._is_joined else "starts its agents again"
                 self._print(
                     f"{run.hosts[self._index].name} cannot log in to {run.hosts[index].name} ({e.reason}); if that has "
-                    "rebooted, stretto attach starts its agents again"
+                    f"rebooted, stretto attach {effect}",
+                    "quiet-err",
                 )
         time.sleep(_REVIVE_INTERVAL)
 

@@ -34,7 +34,6 @@ from stretto.launch.hosts.run_folder import (
 from stretto.launch.hosts.ssh import address_of, run_script
 from stretto.launch.process_poller import LineHandler
 from stretto.launch.supervisor import SAME_SIGNAL_SECONDS
-from stretto.launch.wording import speak_of_machines
 from stretto.transport import addresses
 from stretto.transport.secret import new_secret
 
@@ -473,7 +472,7 @@ def _exit_code(client: RunClient, show: LineHandler) -> int:
         show(f"stretto: {_describe_uninformed(client)}", True)
     if outcome.kind == "failed":
         if run.job.command:  # (the code is that of the user's command)
-            show(speak_of_machines(f"stretto: {outcome.reason}"), True)
+            show(f"stretto: {outcome.reason}", True)
             return outcome.exit_code
         raise {kind.exit_code: kind for kind in (UsageError, NetworkError)}.get(outcome.exit_code, ScriptFailed)(
             outcome.reason

@@ -234,7 +234,7 @@ class _Follower:
         _check_port(run.hosts[index].port)
         self._start_at = time.monotonic() + _START_INTERVAL
         if folder.count_starts():
-            folder.write_line("err", f"stretto: the supervisor of {run.hosts[index].name} is started again")
+            folder.write_line("quiet-err", f"stretto: the supervisor of {run.hosts[index].name} is started again")
         self._supervisor = folder.start_supervisor(lock)
 
 

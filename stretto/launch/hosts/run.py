@@ -17,6 +17,7 @@ from typing import Final, Literal, TypeAlias
 from msgspec import Struct
 from msgspec.structs import replace
 
+from stretto.core.words import Words
 from stretto.launch.agent_process import RestartPolicy
 from stretto.launch.endings import Ending, OpenFailure
 from stretto.launch.environment import LINKS_WITH_GATEWAYS
@@ -282,6 +283,15 @@ class Run(Struct, frozen=True, kw_only=True):
 
     def host_of(self, label: int) -> int | None:
         return next((index for index in range(len(self.hosts)) if label in self.labels(index)), None)
+
+    def words(self, index: int) -> Words:
+        """Return the words for the messages of a host."""
+        return Words(
+            is_joined=bool(self.job.command),
+            is_invited=self.is_invited,
+            hosts={label: host.name for at, host in enumerate(self.hosts) for label in self.labels(at)},
+            own_host="" if self.is_invited else self.hosts[index].name,
+        )
 
     def names(self, indices: Iterable[int]) -> str:
         return ", ".join(self.hosts[index].name for index in sorted(indices))

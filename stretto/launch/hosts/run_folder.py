@@ -76,6 +76,7 @@ class Line(NamedTuple):
 
     * ``out``, ``err``: from standard output or error.
     * ``quiet-out``, ``quiet-err``: the same, but a brief display leaves it out.
+    * ``common``: a warning that every machine may have. A brief display shows that of the first one.
     * ``recalled``: repeats a quiet line, because its command has failed.
     * ``waiting``: the host cannot train without others.
     * ``cause``: the error that has ended the run.

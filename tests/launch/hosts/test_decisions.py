@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import reduce
@@ -21,6 +22,7 @@ from stretto.launch.hosts.peers import LOST_SECONDS, PeerSupervisors
 from stretto.launch.hosts.run import AgentStatus, HostStatus, Message, Outcome, Run, plan_attempt
 from stretto.launch.hosts.run_folder import RunFolder
 from stretto.launch.hosts.situation import Situation
+from stretto.launch.output import read_message
 
 
 def status(run: Run, index: int, description: str) -> HostStatus:
@@ -236,14 +238,18 @@ def test_a_cut_off_host_does_not_advise_to_train_alone(others: str | None, is_sh
     folder.begin_attempt(seen.run.attempt.key)  # (so it starts no agents)
     agents = HostAgents(seen, 2, folder)
     agents.follow(seen)
-    agents._write_line("2| stretto: training waits for agents 0, 1: start them again, or use --min-agents 1", True)
+    agents._write_line(read_message('{"kind": "TrainingWaits", "missing": [0, 1]}', seen.run.words(2), "2| "), True)
     assert bool(folder.read("output.log", 0)[0]) == is_shown
 
 
 def test_the_error_of_a_joined_script_names_its_host(clock: Clock) -> None:
     run, folder = planned(1, 1), RunFolder("run", 1)
     folder.save(run := replace(run, job=replace(run.job, command=("train",))))
-    HostAgents(situation(run, "", ""), 1, folder)._write_line("stretto: agent 1 failed: MemoryError", True)
+    with HostAgents(situation(run, "", ""), 1, folder) as agents:
+        agents.supervisor.start(1, [sys.executable, "-Sc", "raise MemoryError"], {"STRETTO_STATE": str(folder.path)})
+        while (failure := agents.failure("b")) is None:
+            agents.supervisor.poll()
+    assert failure.reason == "on b, the training ended with exit code 1"
     assert folder.read("output.log", 0)[0][0].endswith("machine 1 (b) failed: MemoryError")
 
 
