@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from .encoding import Message
-from .shared.recipes import EPOCHS, SLICES, Recipe
+from .shared.recipes import EPOCHS, Recipe, may_change_loss
 
 
 @dataclass(frozen=True)
@@ -111,7 +111,7 @@ class DataState(Message):
 
     @property
     def slices_unknown_loss(self) -> bool:
-        return self.division == SLICES and self.recipe.slices > 1 and not self.recipe.is_mean
+        return may_change_loss(self.division, self.recipe)
 
 
 @dataclass(frozen=True, kw_only=True)

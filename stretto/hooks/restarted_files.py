@@ -43,12 +43,12 @@ class CatchUpFiles:
     @property
     def is_behind(self) -> bool:
         """Whether the script is at a place in its training that the run has passed."""
-        return get_worker_info() is None and (not self._data.controller.may_save or self._data.is_repeating)
+        return get_worker_info() is None and (not self._data.controller.orders.may_save or self._data.is_repeating)
 
     def on_step(self) -> None:
         """Call it in each optimizer step, where a script has finished its saves."""
         self._follow()
-        if self._data.controller.is_fast_forwarding:
+        if self._data.controller.orders.is_fast_forwarding:
             self._guard.install()  # A script that has trained so far is behind after this step.
         if self._has_originals and self.is_behind:
             self._has_originals = False
@@ -63,7 +63,7 @@ class CatchUpFiles:
 
     def _follow(self) -> None:
         has_caught_up = not self.is_behind
-        if has_caught_up == self._has_caught_up or not self._data.controller.has_synced or get_worker_info():
+        if has_caught_up == self._has_caught_up or not self._data.controller.syncs.has_synced or get_worker_info():
             return
         self._has_caught_up = has_caught_up
         if has_caught_up and self._has_undone:
@@ -78,7 +78,7 @@ class CatchUpFiles:
         if not self._has_caught_up:
             self._has_originals = True
             self._log.add(path)
-        elif not (self._data.controller.is_run_by_trainer and any(map(is_checkpoint_name, path.parts))):
+        elif not (self._data.controller.training.is_run_by_trainer and any(map(is_checkpoint_name, path.parts))):
             self._log.add_to_archive(path)  # (a framework has the leader's history of its own checkpoints)
 
 

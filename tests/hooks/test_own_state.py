@@ -17,6 +17,7 @@ from stretto.hooks.script.callback_files import CallbackFiles
 from stretto.hooks.script.callback_states import Callback, CallbackStates
 from stretto.hooks.script.own_state import OwnState
 from stretto.hooks.script.schedule_states import ScheduleStates
+from stretto.hooks.step.divisions import DIVISIONS
 
 
 @pytest.mark.parametrize(
@@ -61,7 +62,9 @@ class Script:
         self.group = self.optimizer.param_groups[0]
         self.deviations = []
         self.controller = SimpleNamespace(
-            machine=0, shares_steps=True, global_step=0, is_step_complete=True, note_deviation=self.deviations.append
+            training=SimpleNamespace(machine=0, note_deviation=self.deviations.append),
+            division=DIVISIONS["batches"],
+            counter=SimpleNamespace(global_step=0, is_step_complete=True),
         )
         schedules = ScheduleStates({self.optimizer: 0})
         schedules.add_optimizer(self.optimizer)
@@ -73,7 +76,7 @@ class Script:
     def train(self, steps):
         for _ in range(steps):
             self.optimizer.step()
-            self.controller.global_step += 1
+            self.controller.counter.global_step += 1
             self.state.after_step()
             self._describe(is_in_step=True)
             self.scheduler.step()
@@ -81,7 +84,7 @@ class Script:
             self._describe(is_in_step=False)
 
     def _describe(self, is_in_step):
-        step, own = self.controller.global_step, self.state.describe(is_in_step=is_in_step)
+        step, own = self.controller.counter.global_step, self.state.describe(is_in_step=is_in_step)
         self.histories[step, is_in_step] = TrainingHistory(training=0, global_step=step, state="", own=own)
 
 

@@ -13,6 +13,7 @@ from stretto.hooks.messages import Resume
 from stretto.hooks.script.learning_rates import LearningRates
 from stretto.hooks.script.schedules import Schedules
 from stretto.hooks.settings import Options
+from stretto.hooks.step.divisions import DIVISIONS
 
 SCHEDULERS = {
     "cosine": lambda o: lr.CosineAnnealingLR(o, 100),
@@ -32,7 +33,10 @@ def train(make, steps, left_out=0, ticks=lambda step: 1, also=lambda optimizer, 
     """Return the rates inside the steps, and the script's own. An epoch has five steps."""
     optimizer, rates = torch.optim.SGD([torch.zeros(1)], 1.0), LearningRates(None)
     division = SimpleNamespace(
-        controller=SimpleNamespace(shares_steps=False), left_out_steps=0, has_divided_loader=True, is_divided=True
+        controller=SimpleNamespace(division=DIVISIONS["epochs"]),
+        left_out_steps=0,
+        has_divided_loader=True,
+        is_divided=True,
     )
     schedules = Schedules(Options(), division, pytest.fail)
     schedules.add(scheduler := make(optimizer))
@@ -138,7 +142,7 @@ def divide(make, steps, kind=torch.optim.Adam):
     optimizer, said = kind([weight := torch.zeros(1)], 1.0), []
     weight.grad = torch.ones(1)
     division = SimpleNamespace(
-        controller=SimpleNamespace(shares_steps=False),
+        controller=SimpleNamespace(division=DIVISIONS["epochs"]),
         left_out_steps=0,
         has_divided_loader=False,
         is_divided=True,

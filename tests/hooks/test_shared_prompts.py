@@ -9,6 +9,7 @@ import pytest
 from stretto.hooks.frameworks import grpo
 from stretto.hooks.shared.errors import UsageError
 from stretto.hooks.shared.recipes import BATCHES, Recipe
+from stretto.hooks.step.divisions import DIVISIONS
 
 _OVERRIDDEN = ("get_batch_samples", "_generate_and_score_completions", "_calculate_rewards")
 
@@ -27,7 +28,7 @@ def _make_trainer(**settings):
 
 def _share(trainer, machines=2):
     """Return what is said."""
-    context = Mock(controller=SimpleNamespace(machines=machines, has_synced=True, division=BATCHES, shares_steps=True))
+    context = Mock(controller=Mock(training=Mock(machines=machines), division=DIVISIONS[BATCHES]))
     assert grpo.share_prompts(context, trainer, None, Recipe(), None)
     return [call.args[0] for call in context.say_once.call_args_list]
 

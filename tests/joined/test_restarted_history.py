@@ -40,7 +40,8 @@ def test_a_history_counts_on_the_best_checkpoint_before_that_has_arrived():
         state=SimpleNamespace(log_history=[], best_model_checkpoint="out/checkpoint-4"),
         callback_handler=SimpleNamespace(callbacks=[]),
     )
-    history = RankHistory(SimpleNamespace(global_step=9, steps_since_sync=1), SimpleNamespace(training=1), MagicMock())
+    controller = SimpleNamespace(counter=SimpleNamespace(global_step=9), syncs=SimpleNamespace(steps_since_sync=1))
+    history = RankHistory(controller, SimpleNamespace(training=1), MagicMock())
     with history.following(TrainerState(trainer, None)):
         assert history.describe().checkpoints == {(0, "checkpoint-4"), (0, "checkpoint-8")}
 
@@ -94,8 +95,9 @@ def test_the_step_of_a_checkpoint_of_lightning_counts_whatever_its_name():
 def begin_second_training(*, offset):
     """The first one has had 100 steps, and the run is at step 160."""
     context = restart(offsets={} if offset is None else {f"{OFFSET} 2 after step 100": offset})
+    context.controller.begin_sync()
     context.controller.end_sync(Resume(60, 100, fast_forward_until=160, is_active=False))
-    context.controller.adopt_recipe(Recipe(counts_steps=True), has_told_length=False)
+    context.controller.training.adopt_recipe(Recipe(counts_steps=True), has_told_length=False)
     context.rank.leader.begin_training()
     context.rank.leader._ask = lambda _: Answer(value=offset and str(offset))
     return context
@@ -107,7 +109,7 @@ def test_a_later_training_counts_the_steps_of_its_checkpoint_as_the_run_does():
     assert context.choose_checkpoint("out/checkpoint-70") == "out/checkpoint-50"
     context.count_loaded_steps(50)
     context.controller.announce_step(51, needs_full_sync=False)
-    assert context.controller.completed_steps == 150 and context.controller.is_fast_forwarding
+    assert context.controller.counter.completed_steps == 150 and context.controller.orders.is_fast_forwarding
 
 
 @pytest.mark.parametrize(("offset", "loaded"), [(None, 50), (100, 60), (70, 20)], ids=["unknown", "late", "early"])

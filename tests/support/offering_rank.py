@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from unittest.mock import Mock
 
 import torch
@@ -25,7 +26,8 @@ class OfferingRank:
         self._precision = Precision(bits)
         self._memory = torch.zeros(8 * sum(p.numel() + 2 for p in weights), dtype=torch.uint8)
         self._optimizer = torch.optim.SGD(weights)
-        self._controller = Mock(deviation=None, **{"recipe.generates": False, "on_reduced.return_value": 1.0})
+        training = Mock(deviation=None, **{"recipe.generates": False})
+        self._controller = Mock(training=training, interruptible=nullcontext, **{"on_reduced.return_value": 1.0})
         clock = WorkClock()
         clock.now = lambda: self.now
         clock.lap()
@@ -49,7 +51,7 @@ class OfferingRank:
         self._optimizer.zero_grad()
         for turn in range(passes):
             contribution = Contribution(self._step, turn, weight=1.0, fraction=1.0)
-            self._controller.foresee_contribution.return_value = contribution
+            self._controller.work.foresee_contribution.return_value = contribution
             self._controller.contribute.return_value = contribution
             self._exchange.begin_backward()
             (sum(p.square().sum() for p in self.weights) / 2).backward()

@@ -20,7 +20,6 @@ import torch
 from torch.utils.data import DataLoader
 
 from ..shared.counters import read_counters
-from ..shared.recipes import BATCHES
 from ..step.controller import StepController
 from .checks.probes import has_position
 from .lazy_batches import LazyBatch, LazyIterator, can_defer
@@ -40,15 +39,7 @@ _WRAPPERS: Final = 3
 
 @dataclass
 class Deferral:
-    """An adapter draws from the passes over this source.
-
-    Attributes:
-        obstacle: why all batches must be loaded. There is no source then.
-        choose: gets the number of batches in a step, and returns those to load; None for the assigned ones.
-        per_step: the batches in a whole step; 0 for those of the recipe.
-        evaluates: whether no batch is wanted in advance. ``batches`` then has all of them.
-        is_lazy: whether it has drawn from a lazy pass.
-    """
+    """The way in which an adapter draws lazily from one source."""
 
     source: Source | None
     obstacle: str
@@ -61,6 +52,8 @@ class Deferral:
 
 
 class LazyLoading:
+    """The choice of the batches that this rank loads, while an adapter draws them."""
+
     def __init__(self, controller: StepController, sources: Sources, say: Callable[[str], None]) -> None:
         self._controller = controller
         self._sources = sources
@@ -97,7 +90,7 @@ class LazyLoading:
             self._deferral = outer
 
     def explain(self, reason: str) -> None:
-        if reason not in self._reasons and self._controller.division == BATCHES:
+        if reason not in self._reasons and self._controller.division.skips_batches:
             self._reasons.add(reason)
             self._say(f"Each machine loads all batches, because {reason}.")
 
@@ -110,7 +103,9 @@ class LazyLoading:
     def start(self, current: Pass, loader: DataLoader[Any], make_iterator: Callable[[], Any]) -> Any:
         """Return an iterator that can become lazy."""
         is_due = self._may_begin(current, loader)
-        may_train = current.divided and self._controller.shares_steps and self._controller.recipe.framework
+        may_train = (
+            current.divided and self._controller.division.plans_steps and self._controller.training.recipe.framework
+        )
         if not (is_due or may_train) or not can_defer(loader):
             return make_iterator()
         current.order.cursor.is_held = is_due  # (otherwise the workers would load the first batches at once)
@@ -152,29 +147,31 @@ class LazyLoading:
             deferral.batches = lazy.list_rest()
             return lazy
         # A slice is cut when its indices are read, so that must happen no earlier than it has to.
-        spacing = self._count_per_step(deferral) if self._controller.division == BATCHES else 1
+        spacing = self._count_per_step(deferral) if self._controller.division.skips_batches else 1
         is_wanted = partial(self._is_wanted, one.current, deferral)
         lazy = LazyIterator(one.inner, one.drawn, is_wanted, spacing, deferral.place)
         self._iterators.add(lazy)
         return lazy
 
     def _count_per_step(self, deferral: Deferral) -> int:
-        return deferral.per_step or self._controller.recipe.micro_batches
+        return deferral.per_step or self._controller.training.recipe.micro_batches
 
     def _is_wanted(self, current: Pass, deferral: Deferral, number: int) -> bool:
         controller = self._controller
         usual = self._count_per_step(deferral)
         ahead, index = divmod(number - current.discarded - current.drawn_at_last_step, usual)
-        step = controller.completed_steps + 1 + ahead
-        if ahead < 0 or (controller.fast_forwards(step) and controller.recipe.counts_steps):
+        step = controller.counter.current_step + ahead
+        if ahead < 0 or (controller.orders.fast_forwards(step) and controller.training.recipe.counts_steps):
             return False
         first = current.skipped - current.discarded + number - index
         count = usual if current.length is None else max(1, min(usual, current.length - first))
-        return index in (deferral.choose(count) or controller.assignment_for(step, count).micro_batches or [count - 1])
+        return index in (
+            deferral.choose(count) or controller.orders.assignment_for(step, count).micro_batches or [count - 1]
+        )
 
 
 class _PassIterator:
-    """It has the other attributes of the loader's own iterator."""
+    """The iterator of a pass that may become lazy. It has the other attributes of the loader's own iterator."""
 
     def __init__(
         self, current: Pass, loader: DataLoader[Any], inner: Any, draw: Callable[[_PassIterator], Any]

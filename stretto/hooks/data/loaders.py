@@ -95,7 +95,7 @@ class Loaders:
     def length(self, loader: DataLoader[Any], own_length: int) -> int:
         """Return ``len(loader)``. With a sampler, the loader's own length is already that of the shard."""
         source = self.sources.of(loader)
-        if self.sources.may_train and not self.seat.controller.shares_steps:
+        if self.sources.may_train and self.seat.has_shard:
             source.told_shard = self._divides_now(source)
             source.told_batches = own_length * (source.told_shard and is_divided_by_samples(loader.batch_sampler))
         return self.seat.count(own_length) if source.is_stream and self._divides_now(source) else own_length

@@ -129,7 +129,7 @@ class _Patches:
         inner = getattr(loader, "base_dataloader", loader)
         current = None  # (before 0.34, it is a subclass)
         self._prepared[inner] = None
-        for sampler, seed in self._own_seeds.items() if self._loaders.seat.controller.shares_steps else ():
+        for sampler, seed in self._own_seeds.items() if self._loaders.seat.controller.division.is_in_lockstep else ():
             sampler.initial_seed = seed
         for batch in original(loader):
             current = current or _adopt(self._prepared[inner], loader)

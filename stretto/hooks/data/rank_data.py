@@ -133,7 +133,9 @@ class RankData:
 
     def on_recipe(self, recipe: Recipe, loader: object = None) -> None:
         """Note what a framework is about to train, and on which loader."""
-        self.controller.adopt_recipe(recipe, has_told_length=self.has_divided_loader or self._progress.steps > 0)
+        self.controller.training.adopt_recipe(
+            recipe, has_told_length=self.has_divided_loader or self._progress.steps > 0
+        )
         self.name_training(loader)
 
     def name_training(self, loader: object) -> None:
@@ -210,7 +212,7 @@ class RankData:
             is_resumed_inside_epoch=self._resumes.is_inside_epoch,
             skipping_sampler=self._resumes.find_skipping_sampler(),
             reading=self._bookmark.reading,
-            division=self.controller.division,
+            division=self.controller.division.name,
             recipe=self.recipe,
             read_ahead=self.slices.read_ahead,
         )
@@ -219,7 +221,7 @@ class RankData:
     def recipe(self) -> Recipe:
         """The framework's recipe, with what the training loader has shown."""
         ranks = torch.distributed.get_world_size() if has_process_group() else 1  # noqa: TID251
-        recipe = replace(self.controller.recipe, ranks=ranks)
+        recipe = replace(self.controller.training.recipe, ranks=ranks)
         if (current := self._progress.leading or self._progress.latest) is None:
             return recipe
         slices = self.slices.count_slices(current.source) if recipe.can_slice else 1

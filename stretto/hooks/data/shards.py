@@ -39,6 +39,11 @@ class Seat:
     may_fill: bool = False
 
     @property
+    def has_shard(self) -> bool:
+        """Whether the training loader yields only a part of each epoch."""
+        return self.controller.division.shards_epochs
+
+    @property
     def fills(self) -> bool:
         """Whether a shard that would lack a batch gets the last position of the epoch too. Then all end together."""
         return self.may_fill and self.turns.are_equal
@@ -49,8 +54,8 @@ class Seat:
 
     @property
     def turns(self) -> Turns:
-        """This machine's positions in an epoch. With shared steps, each machine goes through all of them."""
-        return _WHOLE if self.controller.shares_steps else self.shard
+        """This machine's positions in an epoch. Without a shard, it goes through all of them."""
+        return self.shard if self.has_shard else _WHOLE
 
 
 def divide(sampler: Any, seat: Seat, order: Order, *, is_padded: bool = False) -> Any:
@@ -70,7 +75,7 @@ def divide(sampler: Any, seat: Seat, order: Order, *, is_padded: bool = False) -
         shard = _copy_with(sampler, sampler=divide(sampler.sampler, seat, order))
         if isinstance(shard.sampler, _SampleShard):
             shard.sampler.batching = shard.batch_size, shard.drop_last
-        return _LastPair(shard) if not (is_padded or seat.controller.shares_steps) and _ends_with_one(shard) else shard
+        return _LastPair(shard) if seat.has_shard and not is_padded and _ends_with_one(shard) else shard
     if type(sampler) is DistributedSampler:
         if order.digest is None:  # len() also comes here, perhaps after set_epoch() for the next pass
             order.digest = digest(length_of(sampler.dataset), sampler.shuffle and sampler.seed + sampler.epoch)
@@ -85,7 +90,7 @@ def is_divided_by_samples(batches: Any) -> bool:
 def find_rest(whole: Any, order: Order, seat: Seat, *, is_padded: bool = False) -> Any:
     """Return a sampler like ``whole`` for what a finished pass has withheld."""
     rest = order.withheld or []
-    if seat.controller.shares_steps:
+    if not seat.has_shard:
         return rest
     if is_accelerate_wrapper(whole):
         is_padded |= hasattr(whole, "num_processes")
@@ -265,7 +270,7 @@ class _BatchShard:
         return self.seat.count(len(self.sampler))
 
     def __iter__(self) -> Iterator[Any]:
-        if self.seat.controller.recipe.generates:  # (its adapter divides the prompts)
+        if self.seat.controller.training.recipe.generates:  # (its adapter divides the prompts)
             return ShardIterator(lambda: iter(self.sampler), self.seat, self.order)
         return ShardIterator(lambda: iter(self.sampler), self.seat, self.order, _RepeatedGroups(self.sampler).check)
 

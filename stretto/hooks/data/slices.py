@@ -12,7 +12,6 @@ from typing import Any
 
 from torch import Tensor
 
-from ..shared.recipes import SLICES
 from ..step.controller import StepController
 from .optional_numpy import HAS_NUMPY, np
 from .orders import Order
@@ -22,7 +21,7 @@ from .sources import Source
 
 
 class Slices:
-    """``read_ahead``: the most steps by which a loader has been ahead of the script."""
+    """The slices that this rank's loaders have cut. ``read_ahead``: the most steps by which one has been ahead."""
 
     def __init__(self, controller: StepController, progress: DataProgress) -> None:
         self._controller = controller
@@ -37,7 +36,9 @@ class Slices:
 
     def cut(self, source: Source, batches: Any, order: Order) -> Any:
         """Return a batch sampler with the slices of these ``batches``."""
-        return _Sampler(batches, partial(self._cut, source, order)) if self._controller.shares_steps else batches
+        if self._controller.division.shards_epochs:
+            return batches
+        return _Sampler(batches, partial(self._cut, source, order))
 
     def count_slices(self, source: Source) -> int:
         """Return into how many the batches of a source can be cut; 0 if none has been seen that can."""
@@ -53,24 +54,24 @@ class Slices:
         current = self._progress.latest
         end = 0 if current is None else current.discarded + current.drawn
         found = [] if current is None else current.order.slices[end - count : end]
-        return found if len(found) == count and self._controller.division == SLICES else []
+        return found if len(found) == count and self._controller.division.cuts_batches else []
 
     def _cut(self, source: Source, order: Order, batch: Any) -> Any:
         if not _is_list_of_indices(batch):
             return batch
         current = self._passes.get(source)
         size = self._sizes.setdefault(source, (current.batch_size if current is not None else 0) or len(batch))
-        if self._controller.division != SLICES:
+        if not self._controller.division.cuts_batches:
             order.slices.append(None)
             return batch
         number, ahead = self._locate(current, order)
         self.read_ahead = max(self.read_ahead, ahead)
-        step = self._controller.completed_steps + 1 + ahead
-        part = self._controller.assignment_for(step, self._controller.recipe.micro_batches)
+        step = self._controller.counter.current_step + ahead
+        part = self._controller.orders.assignment_for(step, self._controller.training.recipe.micro_batches)
         if not source.trains:
             order.slices.append(None)
             return batch
-        own = part.slice(len(batch), size, number) if part.micro_batches else range(0)
+        own = self._controller.division.cut(part, len(batch), size, number)
         order.slices.append(len(own) / len(batch))
         own = own or range(2)  # (the script needs a batch, and batch norm a pair)
         if order.withheld is not None and (rest := [*batch[: own.start], *batch[own.stop :]]):
@@ -85,7 +86,7 @@ class Slices:
             waiting -= current.discarded + current.drawn_at_last_step
         elif current is not None:  # (an endless loader reads on into the next epoch)
             waiting += (current.length or 0) - current.drawn_at_last_step
-        batches = max(self._controller.recipe.micro_batches, self._progress.batches_per_step)
+        batches = max(self._controller.training.recipe.micro_batches, self._progress.batches_per_step)
         return number, max(0, waiting) // batches * self._progress.steps_per_batch
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ..shared.recipes import SLICES
 from .passes import DataProgress, Pass
 from .shards import Seat
 from .sources import Source, Sources
@@ -12,10 +11,12 @@ from .sources import Source, Sources
 
 def withholds(seat: Seat, source: Source) -> bool:
     """Return whether a divided pass over this source lacks samples."""
-    return not seat.controller.shares_steps or (seat.controller.division == SLICES and source.trains)
+    return seat.has_shard or (seat.controller.division.cuts_batches and source.trains)
 
 
 class Watch:
+    """The observer that finds out which loaders train, and which evaluate."""
+
     def __init__(self, seat: Seat, sources: Sources, progress: DataProgress) -> None:
         self._seat = seat
         self._sources = sources
@@ -43,7 +44,7 @@ class Watch:
             return
         if current.divided and withholds(self._seat, source):
             return
-        if self._seat.controller.shares_steps:
+        if not self._seat.has_shard:
             source.evaluates = not source.trains
         elif self._progress.steps and not source.trains:
             source.evaluates = True

@@ -54,6 +54,8 @@ _ENDING: Final = ("wait_for_everyone", "unwrap_model", "save")
 
 
 class AccelerateAdapter:
+    """The patches that turn a loop around Accelerate into calls of the controller."""
+
     def __init__(self, context: AdapterContext) -> None:
         self._context = context
         self._controller = context.controller
@@ -107,7 +109,7 @@ class AccelerateAdapter:
     def _construct(self, original: Callable[..., None], accelerator: Any, /, *args: Any, **kwargs: Any) -> None:
         original(accelerator, *args, **kwargs)
         batches = accelerator.gradient_accumulation_steps
-        is_free = self._events is not None and not self._controller.is_run_by_trainer
+        is_free = self._events is not None and not self._controller.training.is_run_by_trainer
         if is_free and batches > 1 and not counts_batches_itself(accelerator):
             self._accelerator = accelerator
             self._context.data.on_recipe(Recipe(framework=_NAME, micro_batches=batches))
@@ -134,7 +136,7 @@ class AccelerateAdapter:
 
     def _backward(self, original: Callable[..., Any], accelerator: Any, /, *args: Any, **kwargs: Any) -> Any:
         """If the script writes all gradients between two micro-batches, it clips a sum that no machine will have."""
-        if self._events is None or self._controller.is_run_by_trainer:
+        if self._events is None or self._controller.training.is_run_by_trainer:
             return self._note_call(_BACKWARD, original, accelerator, *args, **kwargs)
         versions = _read_versions(accelerator)
         if len(versions) == len(self._versions) > 1 and all(map(operator.gt, versions, self._versions)):
@@ -145,12 +147,12 @@ class AccelerateAdapter:
 
     def _accumulate(self, original: Callable[..., None], accelerator: Any, /, *args: Any, **kwargs: Any) -> None:
         original(accelerator, *args, **kwargs)
-        if self._controller.is_run_by_trainer:
+        if self._controller.training.is_run_by_trainer:
             return
         if self._is_sharing and accelerator is not self._accelerator:
             self._begin_later_training(accelerator)
         self._note(_ACCUMULATE)
-        self._controller.set_accumulating(not accelerator.sync_gradients)
+        self._controller.all_reduce.set_accumulating(not accelerator.sync_gradients)
         if self._is_sharing and not self._has_batch:
             raise UsageError(
                 "the script trains batches that do not come from its loader, as with itertools.cycle(), so they "
@@ -161,14 +163,14 @@ class AccelerateAdapter:
 
     def _begin_later_training(self, accelerator: Any) -> None:
         """Another accelerator has got its first micro-batch. Its first step is whole, and is judged anew."""
-        if self._controller.plan is not None:
+        if self._controller.work.plan is not None:
             raise UsageError(
                 "the script goes on with another Accelerator and the same loader, so its micro-batches cannot be "
                 "shared; keep one Accelerator, or add --divide epochs"
             )
         self._accelerator = accelerator
         self._is_sharing = False
-        self._controller.begin_training()
+        self._controller.counter.begin_training()
         self._events = _LOAD
         self._sampler = self._latest_sampler
         self._rates = None
@@ -188,16 +190,16 @@ class AccelerateAdapter:
     def _on_step(self) -> None:
         events = self._events
         self._events = None
-        if events is None or self._controller.recipe.framework != _NAME:
+        if events is None or self._controller.training.recipe.framework != _NAME:
             return
-        if self._clips_early and self._controller.shares_steps:
-            self._controller.note_deviation(because(Cause.CLIPS_EARLY))
+        if self._clips_early and self._controller.division.plans_steps:
+            self._controller.training.note_deviation(because(Cause.CLIPS_EARLY))
         # Several optimizers may take turns by the number of the batch, which the loop would count wrongly.
         optimizers = vars(self._accelerator).get("_optimizers", ())
         take_turns = len(optimizers) > 1 and 0 < len(self._stepped) < len(optimizers)
         if _REGULAR_STEP.fullmatch(events) and self._accelerator.gradient_state.sync_gradients and not take_turns:
-            self._is_sharing = self._controller.shares_steps
-            if self._is_sharing and not self._controller.has_synced:
+            self._is_sharing = self._controller.division.plans_steps
+            if self._is_sharing and not self._controller.syncs.has_synced:
                 replace(torch.nn.Module, "state_dict", self._read_weights)
         else:
             self._context.say_once(
@@ -210,7 +212,7 @@ class AccelerateAdapter:
     # The loader
 
     def _iterate(self, original: Callable[..., Iterator[Any]], loader: Any) -> Iterator[Any]:
-        if self._controller.is_run_by_trainer or not self._context.data.may_train:
+        if self._controller.training.is_run_by_trainer or not self._context.data.may_train:
             return original(loader)
         if self._sampler is _LATER_SAMPLER and isinstance(loader.dataset, IterableDataset):
             self._context.data.name_training(loader)  # (otherwise only the script's first stream would train)
@@ -230,10 +232,10 @@ class AccelerateAdapter:
         controller = self._controller
         sampler = sampler_of(loader)
         self._begin_epoch(sampler)
-        steps_before = controller.completed_steps
+        steps_before = controller.counter.completed_steps
         try:
             for number, batch in enumerate(self._draw(batches, loader)):
-                if controller.completed_steps > steps_before and not self._is_in_loop:
+                if controller.counter.completed_steps > steps_before and not self._is_in_loop:
                     self._sampler = sampler
                 trains = sampler is self._sampler
                 self._is_in_loop |= trains
@@ -242,7 +244,7 @@ class AccelerateAdapter:
                 self._note(_LOAD if trains else _OTHER)
                 yield from self._choose(batch, loader, number) if trains and self._is_sharing else [load(batch)]
         except GeneratorExit:
-            if sampler is self._sampler and controller.completed_steps > steps_before and not self._reads_sync:
+            if sampler is self._sampler and controller.counter.completed_steps > steps_before and not self._reads_sync:
                 self._doubt("has left its loop without ever reading sync_gradients")
             raise
         finally:
@@ -263,7 +265,7 @@ class AccelerateAdapter:
 
     def _doubt(self, sign: str) -> None:
         if self._is_sharing:
-            self._controller.note_deviation(because(Cause.COUNTS_MICRO_BATCHES))
+            self._controller.training.note_deviation(because(Cause.COUNTS_MICRO_BATCHES))
             self._context.say_once(
                 f"the script {sign}. If it decides by a number of batches, it trains otherwise than alone, since it "
                 "gets only this machine's micro-batches; let it count when accelerator.sync_gradients is true"
@@ -289,11 +291,11 @@ class AccelerateAdapter:
         ends_step = left == 1 or ends_epoch
         self._queue = None if ends_step else queue
         for own in queue.swap(batch, ends_step=ends_step):
-            steps_before = self._controller.completed_steps
+            steps_before = self._controller.counter.completed_steps
             yield load(own)
             self._context.rank.side_effects.after_micro_batch()
             if ends_step and accelerator.step != counted and accelerator.distributed_type != "DEEPSPEED":
-                self._check_step(was_made=self._controller.completed_steps > steps_before)
+                self._check_step(was_made=self._controller.counter.completed_steps > steps_before)
             if accelerator.step == counted and not ends_epoch:
                 self._context.say_once(
                     "the script has read its training loader outside accumulate(), and got only this machine's "
@@ -310,8 +312,8 @@ class AccelerateAdapter:
     def _reduce_first(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """The step needs its all-reduce even if the script has skipped the last backward pass."""
         controller = self._controller
-        is_own_loop = self._accelerator is not None and not controller.is_run_by_trainer
-        if is_own_loop and controller.owes_all_reduce and self._accelerator.gradient_state.sync_gradients:
+        is_own_loop = self._accelerator is not None and not controller.training.is_run_by_trainer
+        if is_own_loop and controller.all_reduce.is_owed and self._accelerator.gradient_state.sync_gradients:
             self._context.rank.gradients.complete()
         return original(*args, **kwargs)
 
@@ -333,7 +335,7 @@ class AccelerateAdapter:
 
     def _read_weights(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """After its loop, a script may save without Accelerate. The all-reduce has kept its weights equal anyway."""
-        if is_main_thread() and not self._controller.all_reduces:
+        if is_main_thread() and not self._controller.all_reduce.is_enabled:
             return self._sync_first("state_dict", original, *args, **kwargs)
         return original(*args, **kwargs)
 
@@ -342,21 +344,21 @@ class AccelerateAdapter:
         folder = next(iter(args[1:]), kwargs.get("output_dir"))
         if (
             name == "save_state"
-            and not context.controller.may_save
+            and not context.controller.orders.may_save
             and folder
             and any(Path(folder).glob("random_states_*"))
         ):
             return folder  # (that checkpoint has the weights of its step, which this script lacks)
         has_ended = self._sampler is not None and not self._is_in_loop
-        is_due = has_ended or (name in _SAVING and context.controller.shares_steps)
+        is_due = has_ended or (name in _SAVING and context.controller.division.is_in_lockstep)
         if (
             is_due
-            and not context.controller.is_run_by_trainer
+            and not context.controller.training.is_run_by_trainer
             and name not in self._lone_calls
             and not context.rank.try_before_save()
         ):
             self._lone_calls.add(name)
-            if name in _SAVING and not context.controller.all_reduces:
+            if name in _SAVING and not context.controller.all_reduce.is_enabled:
                 context.say_once(
                     f"only some ranks call {name}(), so what it saves lacks the other machines' steps since the last "
                     "exchange. Call it on all ranks to avoid that"

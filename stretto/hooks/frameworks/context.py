@@ -51,7 +51,9 @@ class AdapterContext:
 
     @contextmanager
     def run_by_trainer(self) -> Iterator[None]:
-        self.controller.enter_trainer()
+        """Inside, a framework runs the whole loop."""
+        self.controller.training.set_run_by_trainer(True)
+        self.controller.counter.expect_new_numbers()
         self.rank.micro_batches.restart()
         try:
             yield
@@ -63,7 +65,9 @@ class AdapterContext:
             self.rank.end_training(has_failed=isinstance(e, _MACHINE_FAULTS) and not is_sweep)
             raise
         finally:
-            self.controller.leave_trainer()
+            self.controller.training.set_run_by_trainer(False)
+            self.controller.all_reduce.set_accumulating(False)
+            self.controller.abandon_step()
             self.data.on_recipe(Recipe())
 
     def count_loaded_steps(self, loaded: int) -> None:
@@ -73,34 +77,34 @@ class AdapterContext:
             UsageError: the script cannot reach the run's step from there.
         """
         controller = self.controller
-        before = controller.completed_steps
-        if not (before and controller.shares_steps) or self.rank.leader.is_leaving:
+        before = controller.counter.completed_steps
+        if not (before and controller.division.is_in_lockstep) or self.rank.leader.is_leaving:
             return
         offset = self.rank.leader.share_offset(before - loaded)
-        if offset is None and (loaded in (0, before) or not controller.is_fast_forwarding):
+        if offset is None and (loaded in (0, before) or not controller.orders.is_fast_forwarding):
             return  # (a run that an earlier release has saved knows no offsets)
         if offset is None or not self._can_skip_to(offset + loaded):
             raise UsageError(
                 f"training {self.rank.leader.training} of this script begins after its step {loaded:,}, from which it "
                 "cannot catch up with the run. Let it begin as it did the first time, or start anew without --resume"
             )
-        controller.count_on_from(offset + loaded)
+        controller.abandon_step(continue_from=offset + loaded)
 
     def _can_skip_to(self, step: int) -> bool:
         controller = self.controller
-        if step <= controller.completed_steps:
-            return step == controller.completed_steps
-        passes_run = controller.is_fast_forwarding and not controller.fast_forwards(step + 1)
-        return controller.recipe.counts_steps and not passes_run
+        if step <= controller.counter.completed_steps:
+            return step == controller.counter.completed_steps
+        passes_run = controller.orders.is_fast_forwarding and not controller.orders.fast_forwards(step + 1)
+        return controller.training.recipe.counts_steps and not passes_run
 
     def locate(self, ended_epoch: int | None) -> str:
         """Name the script's place in its training. Divided epochs may end after other steps on each machine."""
-        if ended_epoch is None or self.controller.shares_steps:
-            return f"after step {self.controller.global_step}"
+        if ended_epoch is None or self.controller.division.is_in_lockstep:
+            return f"after step {self.controller.counter.global_step}"
         return f"after epoch {ended_epoch}"
 
     def begin_step(self, count: int, *, scales_loss: bool = False) -> StepPlan:
-        if not self.controller.completed_steps:
+        if not self.controller.counter.completed_steps:
             self.rank.clock.lap()  # The set-up is no part of the first step.
         return self.controller.begin_step(count, scales_loss=scales_loss)
 
@@ -117,7 +121,7 @@ class AdapterContext:
         """``owner`` is the object whose ``training_step`` computes it, if there is one."""
         self.rank.side_effects.before_micro_batch(owner)
         self.rank.micro_batches.begin()
-        self.controller.begin_micro_batch(sliced)
+        self.controller.work.begin_micro_batch(sliced)
 
     # The history
 
@@ -125,7 +129,7 @@ class AdapterContext:
     def lacks_weights(self) -> bool:
         """Whether the script has yet to catch up, so that its checkpoint would be wrong, and displace true ones."""
         controller = self.controller
-        return not controller.may_save or (self.rank.leader.is_restarted and not controller.has_synced)
+        return not controller.orders.may_save or (self.rank.leader.is_restarted and not controller.syncs.has_synced)
 
     @property
     def must_ignore_notice(self) -> bool:
@@ -136,19 +140,19 @@ class AdapterContext:
         return None if self.must_ignore_notice else save(*args, **kwargs)
 
     def note_skipped_evaluation(self) -> None:
-        self._skipped_step = self.controller.global_step
+        self._skipped_step = self.controller.counter.global_step
 
     def adopt_history(self) -> bool:
         """Return whether the framework has now got the leader's state of this very step."""
         step = self.rank.history.adopt_if_due()
         if step is not None and step > self._skipped_step:
             self._skipped_step = 0
-        if self._skipped_step and self.controller.may_save:
+        if self._skipped_step and self.controller.orders.may_save:
             self.say_once(
                 "this script has skipped evaluations, and no machine has their results. Its best checkpoint and its "
                 "early stopping do not consider them"
             )
-        return step == self.controller.global_step
+        return step == self.controller.counter.global_step
 
     def share_ending(self) -> None:
         self.rank.history.share_ending()
@@ -167,7 +171,7 @@ class AdapterContext:
         """
         self.rank.wait_for_checkpoints()
         leader = self.rank.leader
-        has_caught_up = leader.is_restarted and self.controller.may_save and not leader.is_leaving
+        has_caught_up = leader.is_restarted and self.controller.orders.may_save and not leader.is_leaving
         if path and has_caught_up and not os.path.exists(path):
             raise UsageError(
                 f"the best checkpoint, {path}, was saved while this script was away, and no machine could supply it. "
@@ -193,13 +197,16 @@ class AdapterContext:
         In a later training, it must not pass the step either at which it is to get the run's weights.
         """
         controller = self.controller
-        if not controller.shares_steps:
+        if not controller.division.is_in_lockstep:
             return math.inf
         end = self.rank.leader.find_end()
-        offset = self.rank.leader.find_offset() if controller.completed_steps else None
+        offset = self.rank.leader.find_offset() if controller.counter.completed_steps else None
         if offset is None:
-            return end - controller.completed_steps
-        return min(end, controller.orders.fast_forward_until if controller.is_fast_forwarding else math.inf) - offset
+            return end - controller.counter.completed_steps
+        return (
+            min(end, controller.orders.latest.fast_forward_until if controller.orders.is_fast_forwarding else math.inf)
+            - offset
+        )
 
 
 class MicroBatchQueue:
@@ -216,7 +223,7 @@ class MicroBatchQueue:
         self._index += 1
         if ends_step or self._index in self._plan.computed:
             self._held[self._index] = (micro_batch, self._context.data.slices.latest)
-        for index in self._context.controller.take_micro_batches(self._index, ends_step=ends_step):
+        for index in self._context.controller.work.take_micro_batches(self._index, ends_step=ends_step):
             due, sliced = self._held.pop(index)
             self._context.begin_micro_batch(sliced, owner)
             yield due

@@ -108,7 +108,7 @@ class _ScriptSaves:
         if get_worker_info() is not None:
             return original(*args, **kwargs)
         paths = [x for x in (*args, *kwargs.values()) if isinstance(x, (str, os.PathLike))]
-        if paths and not self._context.controller.global_step:
+        if paths and not self._context.controller.counter.global_step:
             return original(*args, **kwargs)
         self._end_if_timed()
         self._context.say_once(
@@ -125,7 +125,7 @@ class _ScriptSaves:
         return original(*args, **kwargs)
 
     def _end_if_timed(self) -> None:
-        if self._context.controller.has_synced and threading.current_thread() is threading.main_thread():
+        if self._context.controller.syncs.has_synced and threading.current_thread() is threading.main_thread():
             self._context.rank.try_before_save()
 
     def rename(self, original: Callable[..., None], /, src: Any, *args: Any, **kwargs: Any) -> None:
@@ -154,11 +154,13 @@ def _begin_fitting(context: AdapterContext, original: Callable[[Any], None], loo
     trainer = loop.trainer
     trainer.val_check_batch = trainer.num_training_batches
     steps = trainer.estimated_stepping_batches
-    if context.controller.recipe.framework and 0 < steps < math.inf:
+    if context.controller.training.recipe.framework and 0 < steps < math.inf:
         is_fixed = steps == trainer.max_steps or trainer.limit_train_batches == trainer.num_training_batches
-        if context.data.has_divided_loader and not (is_fixed or context.controller.shares_steps):
-            steps *= context.controller.machines
-        recipe = dataclasses.replace(context.controller.recipe, steps=steps, last_step=steps if is_fixed else None)
+        if context.data.has_divided_loader and context.controller.division.shards_epochs and not is_fixed:
+            steps *= context.controller.training.machines
+        recipe = dataclasses.replace(
+            context.controller.training.recipe, steps=steps, last_step=steps if is_fixed else None
+        )
         context.data.on_recipe(recipe)
 
 

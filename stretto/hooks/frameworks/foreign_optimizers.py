@@ -33,7 +33,10 @@ class _StandIn(Optimizer):
 
 
 class ForeignOptimizers:
-    """``step_with_scaler`` runs a function that may skip the step of an optimizer."""
+    """The patches that show the hooks those optimizers which are not PyTorch's.
+
+    ``step_with_scaler`` runs a function that may skip the step of an optimizer.
+    """
 
     def __init__(self, step_with_scaler: Callable[[Optimizer, Callable[[], Any]], Any]) -> None:
         self._step_with_scaler = step_with_scaler

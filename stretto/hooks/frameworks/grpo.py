@@ -22,7 +22,8 @@ from torch.torch_version import TorchVersion
 
 from ..data.lazy_batches import load
 from ..shared.errors import UsageError
-from ..shared.recipes import EPOCHS, Recipe
+from ..shared.recipes import Recipe
+from ..step.values import TokenCount
 from .context import AdapterContext, counts_batches_itself
 from .patching import assigned, has, replaced
 from .transformers_step import TrainerStep
@@ -67,18 +68,18 @@ def share_prompts(
         groups = args.train_batch_size * args.gradient_accumulation_steps // args.num_generations
         recipe = replace(recipe, micro_batches=groups, slices=1, can_slice=False, generates=True)
         remedy = "add --divide steps"
-        if groups < controller.machines:
-            least = math.ceil(controller.machines * args.num_generations / args.train_batch_size)
+        if groups < controller.training.machines:
+            least = math.ceil(controller.training.machines * args.num_generations / args.train_batch_size)
             remedy = f"raise gradient_accumulation_steps to at least {least}, so that each GPU gets a prompt"
     context.data.on_recipe(recipe, loader)
-    division = controller.division if controller.has_synced else controller.wanted_division
-    if recipe.generates and division != EPOCHS:
-        if recipe.micro_batches < controller.machines:
+    division = controller.division if controller.syncs.has_synced else controller.training.wanted_division
+    if recipe.generates and division.plans_steps:
+        if recipe.micro_batches < controller.training.machines:
             context.say_once(f"a step has fewer prompts than there are machines, so some are spares; {remedy}")
         return SharedPrompts(context, trainer, step, loader)
     problem = f"the machines cannot share the prompts of each step of {type(trainer).__name__}; {remedy}"
     repeats = getattr(args, "steps_per_generation", 1) * getattr(args, "num_iterations", 1)
-    if repeats > 1 or controller.shares_steps:
+    if repeats > 1 or controller.division.plans_steps:
         raise UsageError(f"{problem}. Or give each machine its own files, and add --data own")
     context.say_once(problem)
     return None
@@ -122,6 +123,8 @@ def _find_last(count: int) -> range:
 
 
 class SharedPrompts:
+    """The steps of a GRPO training, in which each prompt with its completions is one micro-batch."""
+
     def __init__(self, context: AdapterContext, trainer: Any, step: TrainerStep, loader: Any) -> None:
         self._deferral = context.data.loading.prepare(loader, _find_last, trainer.args.gradient_accumulation_steps)
         self._context = context
@@ -143,17 +146,17 @@ class SharedPrompts:
         self._calls_left = len(batches)
         if batches:
             self._step.announce()
-            usual = self._controller.recipe.micro_batches
+            usual = self._controller.training.recipe.micro_batches
             self._step.begin(usual if self._step.is_skipped else len(load(batches[-1])) // self._size)
         return batches, None
 
     def train(self, original: Callable[..., Any], model: Any, rows: list[Any], /, *args: Any, **kwargs: Any) -> Any:
         """Return zero, and with the last batch the loss of the whole step."""
-        if (plan := self._controller.plan) is None:
+        if (plan := self._controller.work.plan) is None:
             return original(model, rows, *args, **kwargs)
         self._calls_left -= 1
         self._step.on_batch(ends_step=not self._calls_left)
-        if self._controller.is_fast_forwarding:
+        if self._controller.orders.is_fast_forwarding:
             self._metrics.clear()
         if self._calls_left or self._step.is_skipped:
             return self._step.zero()
@@ -184,9 +187,9 @@ class SharedPrompts:
         with self._as_whole_step(passes), replaced(trainer, compute_loss=weigh):
             for left in reversed(range(passes)):
                 if not left:  # (the gradients may travel during the last backward pass)
-                    self._controller.take_micro_batches(count - 1, ends_step=True)
+                    self._controller.work.take_micro_batches(count - 1, ends_step=True)
                 with assigned(trainer.accelerator, "sync_gradients", not left):
-                    loss = loss + self._controller.loss_scale() * train()
+                    loss = loss + self._controller.work.loss_scale() * train()
         self._keep_metrics(len(groups))
         return loss
 
@@ -207,8 +210,8 @@ class SharedPrompts:
             return len(groups) / count
         tokens = float(inputs["num_items_in_batch"])
         self._divisor = self._divisor or max(1.0, tokens) * count / len(groups)
-        self._tokens[groups[0]] = tokens if self._controller.loss_scale() else 0.0
-        self._controller.weigh_whole_by_tokens(self._divisor, sum(self._tokens.values()))
+        self._tokens[groups[0]] = tokens if self._controller.work.loss_scale() else 0.0
+        self._controller.work.weigh_by_tokens(TokenCount(self._divisor, sum(self._tokens.values())))
         return tokens / self._divisor
 
     # The logs
@@ -224,8 +227,10 @@ class SharedPrompts:
         sums = {name: [sum(x * w for x, w in own), sum(w for _, w in own)] for name, own in self._metrics.items()}
         self._metrics.clear()
         found = []
-        if self._controller.all_reduces:
-            parts = self._context.rank.leader.gather(f"logs of step {self._controller.global_step}", json.dumps(sums))
+        if self._controller.all_reduce.is_enabled:
+            parts = self._context.rank.leader.gather(
+                f"logs of step {self._controller.counter.global_step}", json.dumps(sums)
+            )
             found = [json.loads(texts[0]) for texts in parts.values()]
         for name in dict.fromkeys(name for one in found or [sums] for name in one):
             total, weight = map(sum, zip(*(one[name] for one in found or [sums] if name in one), strict=True))

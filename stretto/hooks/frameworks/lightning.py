@@ -40,6 +40,8 @@ _NEEDED: Final = (
 
 
 class LightningAdapter:
+    """The patches that follow each call of Lightning's ``fit()``."""
+
     def __init__(self, context: AdapterContext) -> None:
         self._context = context
         self._calls: Any = None
@@ -60,7 +62,7 @@ class LightningAdapter:
 
     def _run(self, original: Callable[..., Any], trainer: Any, model: Any, /, *args: Any, **kwargs: Any) -> Any:
         self._loggers.patch(map(type, trainer.loggers))
-        if trainer.state.fn != "fit" or self._context.controller.is_run_by_trainer or not self._knows(trainer):
+        if trainer.state.fn != "fit" or self._context.controller.training.is_run_by_trainer or not self._knows(trainer):
             return original(trainer, model, *args, **kwargs)
         self._context.rank.leader.begin_training()
         if "ckpt_path" in kwargs:
@@ -145,7 +147,7 @@ class _Fitting:
         if not self._is_automatic:
             return Recipe()
         ends_by_steps = (
-            trainer.max_steps > 0 and trainer.max_epochs in (None, -1) and not self._controller.completed_steps
+            trainer.max_steps > 0 and trainer.max_epochs in (None, -1) and not self._controller.counter.completed_steps
         )
         last_step = trainer.max_steps if ends_by_steps else None
         return Recipe(
@@ -159,12 +161,12 @@ class _Fitting:
         if (
             trainer.ckpt_path
             and trainer.current_epoch
-            and controller.shares_steps
+            and not controller.division.shards_epochs
             and trainer.num_training_batches < math.inf
         ):
             steps = trainer.current_epoch * (trainer.num_training_batches // max(_list_accumulations(trainer)))
             if trainer.global_step < 0.75 * steps:
-                self._context.data.on_recipe(replace_fields(controller.recipe, checkpoint="divided"))
+                self._context.data.on_recipe(replace_fields(controller.training.recipe, checkpoint="divided"))
 
     def _train_batch(self, original: Callable[..., Any], owner: Any, optimizer: Any, index: int, inputs: Any) -> Any:
         trainer = self._trainer
@@ -176,13 +178,13 @@ class _Fitting:
         self._controller.announce_step(
             trainer.global_step + 1, needs_full_sync=trainer.global_step + 1 == trainer.max_steps
         )
-        if not self._controller.shares_steps:
+        if not self._controller.division.plans_steps:
             return original(owner, optimizer, index, inputs)
         left = trainer.accumulate_grad_batches - index % trainer.accumulate_grad_batches
         queue = self._queue or MicroBatchQueue(self._context, min(left, trainer.num_training_batches - index))
         ends_step = not trainer.fit_loop._should_accumulate()
         self._queue = None if ends_step else queue
-        self._controller.set_accumulating(True)
+        self._controller.all_reduce.set_accumulating(True)
         for own in (
             [] if self._can_skip_step() else queue.swap(inputs, ends_step=ends_step, owner=trainer.lightning_module)
         ):
@@ -210,19 +212,19 @@ class _Fitting:
         stoppers = [one for one in trainer.callbacks if is_one_of(one, {"EarlyStopping"})]
         for one in (*stoppers, *(config for config in trainer.lr_scheduler_configs if config.reduce_on_plateau)):
             if one.monitor in names:
-                self._controller.note_deviation(because(Cause.FOLLOWS_OWN_METRIC, one.monitor))
+                self._controller.training.note_deviation(because(Cause.FOLLOWS_OWN_METRIC, one.monitor))
 
     def _can_skip_step(self) -> bool:
         """The last step of an epoch computes a batch, because the hooks that follow expect what it logs."""
         trainer = self._trainer
-        return self._controller.is_fast_forwarding and not trainer.is_last_batch
+        return self._controller.orders.is_fast_forwarding and not trainer.is_last_batch
 
     def _compute(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Lightning unscales and clips after its closure, which runs inside the step of the optimizer."""
         result = original(*args, **kwargs)
-        if self._is_automatic and self._controller.shares_steps and self._queue is None:
+        if self._is_automatic and self._controller.division.plans_steps and self._queue is None:
             self._context.rank.gradients.complete(0.0 if result.loss is None else result.loss.sum())
-            if self._controller.is_fast_forwarding:
+            if self._controller.orders.is_fast_forwarding:
                 for p in self._trainer.lightning_module.parameters():
                     p.grad = None if self._trainer.scaler is None else p.grad
         return result
@@ -245,7 +247,7 @@ class _Fitting:
 
     def _call_own_hook(self, original: Callable[..., Any], name: str, /, *args: Any, **kwargs: Any) -> Any:
         trainer = self._trainer
-        if not self._controller.shares_steps:
+        if not self._controller.division.is_in_lockstep:
             return original(trainer, name, *args, **kwargs)
         if name == "on_before_zero_grad":  # Each machine calls it once in each step.
             self._context.rank.side_effects.after_micro_batch()
@@ -261,7 +263,7 @@ class _Fitting:
         if self._context.rank.history.is_past() or self._context.must_ignore_notice:
             return True
         is_last_epoch = 0 < (trainer.max_epochs or 0) <= trainer.current_epoch + trainer.is_last_batch
-        return not self._controller.may_save and trainer.global_step != trainer.max_steps and not is_last_epoch
+        return not self._controller.orders.may_save and trainer.global_step != trainer.max_steps and not is_last_epoch
 
     def _should_validate(self, original: Callable[..., bool], /, *args: Any, **kwargs: Any) -> bool:
         """A scheduler that waits for a plateau fails without its metric."""
@@ -284,7 +286,7 @@ class _Fitting:
         return False
 
     def _sync_first(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if self._controller.shares_steps and not self._trainer.interrupted:
+        if self._controller.division.is_in_lockstep and not self._trainer.interrupted:
             self._context.rank.try_before_save()
         return original(*args, **kwargs)
 

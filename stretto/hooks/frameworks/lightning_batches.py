@@ -19,6 +19,8 @@ class _NoBatch:
 
 
 class LightningBatches:
+    """The training batches of one ``fit()``, which are loaded only where they are computed."""
+
     def __init__(self, context: AdapterContext, trainer: Any) -> None:
         self._context = context
         self._trainer = trainer
@@ -42,7 +44,7 @@ class LightningBatches:
 
     def _draw(self, original: Callable[[Any], Any], fetcher: Any) -> Any:
         controller = self._context.controller
-        is_shared = controller.shares_steps and controller.recipe.framework
+        is_shared = controller.division.plans_steps and controller.training.recipe.framework
         if fetcher is not self._trainer.fit_loop._data_fetcher or not is_shared:
             return original(fetcher)
         if self._loader is not self._trainer.train_dataloader:
@@ -72,7 +74,7 @@ class LightningBatches:
         if not isinstance(batch, _NoBatch):
             self.show(batch)
             return run(), batch
-        self._context.controller.note_deviation(because(Cause.EMPTY_BATCH))
+        self._context.controller.training.note_deviation(because(Cause.EMPTY_BATCH))
         with replaced(trainer.strategy, training_step=skip):
             run()
         return None

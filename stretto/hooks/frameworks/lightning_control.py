@@ -18,7 +18,7 @@ _STOPPING_HOOKS: Final = ("on_train_start", "on_train_batch_end", "on_validation
 
 
 class LightningControl:
-    """One call of ``fit()``."""
+    """The leader's decisions and metrics during one call of ``fit()``."""
 
     def __init__(self, context: AdapterContext, trainer: Any) -> None:
         self._context = context
@@ -61,7 +61,7 @@ class LightningControl:
             self._context.count_loaded_steps(self._trainer.global_step)
         if hook in ("on_train_batch_start", "on_validation_start", "on_train_epoch_end"):
             self._metrics = {}
-        if has_monitors and self._is_monitored(hook) and self._context.controller.may_save:
+        if has_monitors and self._is_monitored(hook) and self._context.controller.orders.may_save:
             own = {name: x for name, x in self._trainer.callback_metrics.items() if _is_number(x)}
             shared = self._leader.share(f"metrics {hook} {self._place}", {name: x.item() for name, x in own.items()})
             self._metrics = {name: torch.full_like(own[name], x) for name, x in shared.items() if name in own}

@@ -16,7 +16,10 @@ _WRITERS: Final = ("log_metrics", "log_graph", "save", "finalize", "after_save_c
 
 
 class Loggers:
-    """``package`` is the name under which the script has imported Lightning."""
+    """The patches that let only the leader write to Lightning's trackers.
+
+    ``package`` is the name under which the script has imported Lightning.
+    """
 
     def __init__(self, leader: Leader, package: str) -> None:
         self._leader = leader

@@ -26,7 +26,7 @@ def is_one_of(callback: object, names: set[str]) -> bool:
 
 
 class LightningState:
-    """Implements :class:`~stretto.hooks.script.history.FrameworkState`."""
+    """What Lightning remembers of a training. Implements :class:`~stretto.hooks.script.history.FrameworkState`."""
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer

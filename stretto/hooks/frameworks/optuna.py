@@ -13,6 +13,8 @@ from .patching import replace
 
 
 class OptunaAdapter:
+    """The patches that give each trial the leader's values."""
+
     def __init__(self, context: AdapterContext) -> None:
         self._leader = context.rank.leader
         self._pruned: set[tuple[str, int]] = set()

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from ..data.lazy_batches import LazyBatch, load
 from ..shared.errors import UsageError
-from ..shared.recipes import BATCHES, EPOCHS, Recipe
+from ..shared.recipes import Recipe
 from .context import AdapterContext, counts_batches_itself
 from .grpo import SharedPrompts, share_prompts
 from .patching import replace, replaced
@@ -43,6 +43,8 @@ _NEEDED_OF_CLASS: Final = (
 
 
 class TrainerAdapter:
+    """The patches that follow each training and evaluation of a ``Trainer``."""
+
     def __init__(self, context: AdapterContext) -> None:
         self._context = context
 
@@ -59,7 +61,7 @@ class TrainerAdapter:
             return original(*args, **kwargs)
 
     def _train(self, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if self._context.controller.is_run_by_trainer:
+        if self._context.controller.training.is_run_by_trainer:
             return original(trainer, *args, **kwargs)
         self._context.rank.leader.begin_training()
         if not self._knows(trainer):
@@ -101,7 +103,7 @@ class _Training:
         self._trainer = trainer
         self._checkpoint: str | None = None
         self._has_recipe = False
-        self._earlier_steps = context.controller.global_step
+        self._earlier_steps = context.controller.counter.global_step
         self._step = TrainerStep(context, trainer, self._state)
         self._work: SharedMicroBatches | SharedPrompts | None = None
         self._operations: int | None = None
@@ -140,20 +142,26 @@ class _Training:
         if not self._has_recipe:
             self._has_recipe = True
             recipe = read_recipe(self._trainer, loader, self._checkpoint)
-            if self._controller.completed_steps:  # (the run counts on through a later training)
+            if self._controller.counter.completed_steps:  # (the run counts on through a later training)
                 recipe = replace_fields(
-                    recipe, steps=0, last_step=recipe.last_step and self._controller.completed_steps + recipe.last_step
+                    recipe,
+                    steps=0,
+                    last_step=recipe.last_step and self._controller.counter.completed_steps + recipe.last_step,
                 )
             self._work = self._choose_work(recipe, loader)
             self._check_resume()
-            if self._controller.has_synced and self._controller.division == BATCHES and recipe.micro_batches == 1:
+            if self._controller.syncs.has_synced and self._is_undivided(recipe):
                 context.say_once(
                     "this later training runs undivided, since slices might change its loss. To share it, accumulate "
                     "a micro-batch for each machine"
                 )
-            if self._controller.shares_steps and self._trainer.is_deepspeed_enabled:
-                self._controller.give_up_all_reduce("DeepSpeed")
+            if self._controller.division.is_in_lockstep and self._trainer.is_deepspeed_enabled:
+                self._controller.all_reduce.give_up("DeepSpeed")
         return loader
+
+    def _is_undivided(self, recipe: Recipe) -> bool:
+        division = self._controller.division
+        return recipe.micro_batches == 1 and not (division.cuts_batches or division.shards_epochs)
 
     def _choose_work(self, recipe: Recipe, loader: Any) -> SharedMicroBatches | SharedPrompts | None:
         context = self._context
@@ -167,21 +175,21 @@ class _Training:
     def _check_resume(self) -> None:
         """``Trainer`` computes its epoch from the steps of the checkpoint and the length of its loader."""
         controller = self._controller
-        is_divided = controller.wanted_division == EPOCHS and self._context.data.has_divided_loader
-        is_shortened = is_divided and controller.recipe.steps > self._trainer.args.num_train_epochs
-        if is_shortened and controller.recipe.resumes_whole_epochs:
+        is_divided = controller.training.wanted_division.shards_epochs and self._context.data.has_divided_loader
+        is_shortened = is_divided and controller.training.recipe.steps > self._trainer.args.num_train_epochs
+        if is_shortened and controller.training.recipe.resumes_whole_epochs:
             raise UsageError(
                 f"{self._checkpoint} is from one machine, or from machines that have shared their steps. With divided "
                 "epochs, Trainer would skip epochs after it; add --divide steps"
             )
-        if controller.shares_steps and controller.recipe.checkpoint == "divided":
+        if not controller.division.shards_epochs and controller.training.recipe.checkpoint == "divided":
             self._context.say_once(
                 f"the epochs of {self._checkpoint} had fewer steps, so Trainer repeats some of their data. If joined "
                 "machines have divided those epochs, stop, and add --divide epochs"
             )
 
     def _load_batches(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if self._work is not None and self._controller.shares_steps:
+        if self._work is not None and self._controller.division.plans_steps:
             return self._work.draw(original, *args, **kwargs)
         loaded = original(*args, **kwargs)
         if len(loaded[0]):
@@ -200,7 +208,11 @@ class _Training:
     def _check_calls(self) -> None:
         """A step has ended. The loop must have loaded and computed it through the methods that this adapter wraps."""
         controller = self._controller
-        if self._step.has_seen_batch or not controller.shares_steps or controller.recipe.micro_batches == 1:
+        if (
+            self._step.has_seen_batch
+            or not controller.division.plans_steps
+            or controller.training.recipe.micro_batches == 1
+        ):
             return
         problem = "this Trainer bypasses get_batch_samples or training_step, so its micro-batches cannot be shared"
         if self._context.options.divide == "steps":
@@ -224,27 +236,27 @@ class _Training:
 
     def _end_step(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         self._step.check()
-        if self._controller.global_step > self._earlier_steps:
+        if self._controller.counter.global_step > self._earlier_steps:
             self._check_calls()
         self._step.close()
         trainer = self._trainer
         control = self._trainer.control
         context = self._context
         if control.should_training_stop or (
-            self._controller.shares_steps and (control.should_save or control.should_evaluate)
+            self._controller.division.is_in_lockstep and (control.should_save or control.should_evaluate)
         ):
             context.rank.before_save()
         if context.adopt_history():
             self._adopted_step = trainer.state.global_step
             args = (args[0].fill_(self._state.unlogged_loss), None, *args[2:])  # (it has no norm of the gradients)
-        if context.must_ignore_notice or not (self._controller.may_save or control.should_training_stop):
+        if context.must_ignore_notice or not (self._controller.orders.may_save or control.should_training_stop):
             control.should_save = False
             # A trial must report the metrics that the run has kept, since they decide whether it is pruned.
             if control.should_evaluate and not trainer.state.is_hyper_param_search:
                 self._skip_evaluation()
                 control.should_evaluate = False
-        if trainer.state.global_step > self._adopted_step and self._controller.fast_forwards(
-            self._controller.completed_steps
+        if trainer.state.global_step > self._adopted_step and self._controller.orders.fast_forwards(
+            self._controller.counter.completed_steps
         ):
             control.should_log = False
             vars(trainer)["_globalstep_last_logged"] = trainer.state.global_step

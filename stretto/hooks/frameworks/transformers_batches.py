@@ -18,7 +18,6 @@ from torch import Tensor
 from ..data.lazy_batches import load, load_all
 from ..shared.errors import UsageError
 from ..shared.reasons import Cause, because
-from ..shared.recipes import BATCHES
 from ..step.values import StepPlan, TokenCount
 from .batch_values import list_values
 from .context import AdapterContext
@@ -42,6 +41,8 @@ class _MicroBatch:
 
 
 class SharedMicroBatches:
+    """The wrappers of ``get_batch_samples`` and ``training_step`` that compute only this machine's part."""
+
     def __init__(self, context: AdapterContext, trainer: Any, step: TrainerStep, loader: Any) -> None:
         self._context = context
         self._controller = context.controller
@@ -65,7 +66,7 @@ class SharedMicroBatches:
     # get_batch_samples
 
     def _choose_loaded(self, count: int) -> range | None:
-        is_in_part = self._controller.division == BATCHES and count == self._controller.recipe.micro_batches
+        is_in_part = self._controller.division.skips_batches and count == self._controller.training.recipe.micro_batches
         return None if is_in_part else range(count)
 
     def draw(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -89,7 +90,7 @@ class SharedMicroBatches:
         self._tokens = LoadedTokens(self._trainer, [], None)
         if self._step.is_skipped:
             return batches, None
-        if self._is_full(batches) and self._controller.division == BATCHES:
+        if self._is_full(batches) and self._controller.division.skips_batches:
             self._begin_step(len(batches))
             is_lazy = self._deferral.is_lazy
             with self._context.timing(self._deferral):
@@ -113,28 +114,28 @@ class SharedMicroBatches:
             self._begin_step(len(batches))
 
     def _is_full(self, batches: list[Any]) -> bool:
-        return len(batches) == self._controller.recipe.micro_batches and not self._micro_batches
+        return len(batches) == self._controller.training.recipe.micro_batches and not self._micro_batches
 
     def _begin_step(self, count: int) -> None:
         self._count = count
         self._loss = 0.0
         self._planned_steps += 1
         plan = self._step.begin(count)
-        if self._controller.needs_all_reduce:
+        if self._controller.all_reduce.is_needed:
             self._weigh_slices(plan)
 
     def _weigh_slices(self, plan: StepPlan) -> None:
         """``Trainer`` has counted the tokens of only this machine's slices."""
         tokens = self._tokens
         slices = [*(one.sliced for one in self._micro_batches), *self._slices]
-        is_one_mean = plan.count == 1 and tokens.has_labels and self._controller.recipe.is_mean
+        is_one_mean = plan.count == 1 and tokens.has_labels and self._controller.training.recipe.is_mean
         if None in slices or not (tokens.is_mean_of_step or is_one_mean):
             return
         if tokens.are_equal_on_ranks and len(tokens) == plan.count:
             own = tokens.count(index for index in plan.assigned if slices[index])
-            self._controller.weigh_by_tokens(TokenCount(float(tokens.count(range(plan.count))), float(own)))
+            self._controller.work.weigh_by_tokens(TokenCount(float(tokens.count(range(plan.count))), float(own)))
         elif tokens.has_sequences:
-            self._controller.note_deviation(because(Cause.UNCOUNTED_TOKENS))
+            self._controller.training.note_deviation(because(Cause.UNCOUNTED_TOKENS))
 
     # training_step
 
@@ -164,7 +165,7 @@ class SharedMicroBatches:
         return loss
 
     def _compute_due(self, *, ends_step: bool) -> None:
-        due = self._controller.take_micro_batches(len(self._micro_batches) - 1, ends_step=ends_step)
+        due = self._controller.work.take_micro_batches(len(self._micro_batches) - 1, ends_step=ends_step)
         for index in due:
             # DeepSpeed steps after any backward pass that synchronizes.
             with assigned(self._trainer.accelerator, "sync_gradients", ends_step and index == due[-1]):
@@ -177,7 +178,7 @@ class SharedMicroBatches:
             self._loss += self._compute([index])
             self._context.rank.micro_batches.extend()
             self._context.rank.side_effects.after_micro_batch()
-        if self._repeats_batches and self._controller.deviation is not None:
+        if self._repeats_batches and self._controller.training.deviation is not None:
             raise UsageError(
                 f"{type(self._trainer).__name__} repeats its batches and counts its calls of training_step, so "
                 "machines that share a step would drop samples. Add --data own, and give each machine its own files"
@@ -188,7 +189,7 @@ class SharedMicroBatches:
         for micro_batch in (self._micro_batches[index] for index in indices):
             with assigned(self._trainer, _DIVISOR, micro_batch.divisor):
                 own = self._denominator.observe(micro_batch.train)
-            if scale := self._controller.loss_scale():  # (a loss that does not count may be NaN)
+            if scale := self._controller.work.loss_scale():  # (a loss that does not count may be NaN)
                 loss = loss + scale * own
         return loss
 
@@ -198,10 +199,10 @@ class SharedMicroBatches:
 
     def _complete_step(self) -> Tensor | float:
         """Complete the gradients, and return the loss to log. With local steps, that is a mean over the own tokens."""
-        plan = self._controller.plan
+        plan = self._controller.work.plan
         assert plan is not None
         tokens = self._tokens
-        is_local = not self._controller.all_reduces
+        is_local = not self._controller.all_reduce.is_enabled
         loss = self._context.rank.gradients.complete(self._loss, self._take_over)
         if is_local and tokens.is_mean_of_step and len(tokens) == plan.count:
             expected = tokens.count(range(plan.count)) * len(plan.computed) / plan.count

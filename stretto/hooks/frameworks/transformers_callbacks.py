@@ -20,7 +20,10 @@ _REPORTS: Final = ("on_log", "on_evaluate", "on_predict")
 
 
 class TrainerCallbacks:
-    """Each machine saves its own checkpoints, since any may become the leader. So it remains rank 0 for all else."""
+    """The patches that give callbacks the leader's metrics, and let only the leader track and upload.
+
+    Each machine saves its own checkpoints, since any may become the leader. So it remains rank 0 for all else.
+    """
 
     def __init__(self, context: AdapterContext) -> None:
         self._context = context
@@ -42,7 +45,7 @@ class TrainerCallbacks:
         own_state = self._context.rank.own_state
         if event == "on_evaluate":
             own_state.end_setup()
-        tracks = self._leader.is_here and self._context.controller.may_save
+        tracks = self._leader.is_here and self._context.controller.orders.may_save
         if tracks and handler in self._untracked:
             self._take_over(original, handler, event, *args)
         if not tracks and event == "on_train_begin":
@@ -87,8 +90,8 @@ class TrainerCallbacks:
             return
         own = {name: _to_number(x) for name, x in metrics.items() if isinstance(x, Real)}
         own.pop("epoch", None)
-        place = f"metrics {locate(self._context, state)}" if controller.is_run_by_trainer else "metrics"
-        is_kept = state.is_hyper_param_search or not controller.is_run_by_trainer
+        place = f"metrics {locate(self._context, state)}" if controller.training.is_run_by_trainer else "metrics"
+        is_kept = state.is_hyper_param_search or not controller.training.is_run_by_trainer
         shared = self._leader.share(place, own, is_kept=is_kept)
         for entry in (metrics, *state.log_history[-1:]):
             entry.update({name: x for name, x in shared.items() if name in entry})
@@ -126,7 +129,7 @@ class TrainerCallbacks:
 
     def _push(self, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
         """After a training, the others wait for the upload, so that one of them can repeat it."""
-        is_after_training = self._leader.training and not self._context.controller.is_run_by_trainer
+        is_after_training = self._leader.training and not self._context.controller.training.is_run_by_trainer
         if not (is_after_training and trainer.is_world_process_zero()):
             return self._push_if_leading(original, trainer, *args, **kwargs)
         results: list[Any] = []

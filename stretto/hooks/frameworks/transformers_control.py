@@ -24,7 +24,7 @@ _FLAGS: Final = {
 
 
 class SharedControl:
-    """One attempt of ``train()``, with this batch size."""
+    """The leader's decisions during one attempt of ``train()``, which has this batch size."""
 
     def __init__(self, context: AdapterContext, trainer: Any, batch_size: int) -> None:
         self._context = context
@@ -64,7 +64,7 @@ class SharedControl:
             self._leader.watch_signals()
         due = self._leader.find_due() if event == "on_step_end" else frozenset()
         wished = _read(control) - before - due
-        if not self._context.controller.may_save:
+        if not self._context.controller.orders.may_save:
             wished.discard(_END_EPOCH)  # (the run has ended its epoch here too, and keeps no record of that)
         if wished and (wished := wished - self._find_scheduled(event, args, state)):
             due |= self._leader.decide(f"{event} {locate(self._context, state)}", wished)

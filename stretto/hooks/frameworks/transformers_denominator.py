@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 
 from ..data.lazy_batches import load_all
+from ..step.values import TokenCount
 from .context import AdapterContext
 from .patching import replaced
 from .transformers_predictions import is_from_library
@@ -30,7 +31,10 @@ _RECENT: Final = 64
 
 
 class Denominator:
-    """``own_factor`` makes the loss of a local step a mean over this machine's tokens."""
+    """The number of tokens by which ``Trainer`` divides the losses of a step.
+
+    ``own_factor`` makes the loss of a local step a mean over this machine's tokens.
+    """
 
     def __init__(self, context: AdapterContext, trainer: Any) -> None:
         self._context = context
@@ -57,7 +61,7 @@ class Denominator:
 
     def find(self, batches: list[Any], count_tokens: Callable[[Any], Any], *, is_lazy: bool) -> Any:
         """Return the number for the step that has just been planned, in the form of ``count_tokens()``."""
-        plan = self._controller.plan
+        plan = self._controller.work.plan
         assert plan is not None
         self._batches = batches
         self._count_tokens = count_tokens
@@ -66,7 +70,7 @@ class Denominator:
             return None
         own = self._sum(plan.computed)
         self._recent.extend(_to_number(self._counts[index]) for index in plan.computed)
-        if is_lazy and (self._divides_loss or not self._controller.needs_all_reduce):
+        if is_lazy and (self._divides_loss or not self._controller.all_reduce.is_needed):
             self._total = max(1, round(own + fmean(self._recent) * (plan.count - len(plan.computed))))
         else:
             if is_lazy:
@@ -83,7 +87,7 @@ class Denominator:
             self._covered.update(indices)
             load_all([self._batches[index] for index in sorted(self._covered)])
         if self._divides_loss and self._total is not None:
-            self._controller.weigh_whole_by_tokens(self._total, self._sum(self._covered))
+            self._controller.work.weigh_by_tokens(TokenCount(float(self._total), float(self._sum(self._covered))))
 
     def _load(self, indices: Iterable[int]) -> None:
         missing = sorted(set(indices) - self._counts.keys())
@@ -96,7 +100,7 @@ class Denominator:
 
     def _gather(self) -> None:
         own = json.dumps([(index, _to_number(count)) for index, count in self._counts.items()])
-        place = f"tokens of step {self._controller.completed_steps + 1}, {self._controller.recipe.shape}"
+        place = f"tokens of step {self._controller.counter.current_step}, {self._controller.training.recipe.shape}"
         for parts in self._context.rank.leader.gather(place, own).values():
             if len(parts) == self._args.world_size:
                 self._counts = dict(json.loads(parts[self._args.process_index])) | self._counts

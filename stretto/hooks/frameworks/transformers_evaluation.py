@@ -47,8 +47,10 @@ def divide_evaluation(
     """Replaces ``evaluation_loop``."""
     controller = context.controller
     loader = args[0] if args else kwargs.get("dataloader")
-    has_shared_weights = controller.may_save and (controller.all_reduces or not controller.before_save())
-    if not (controller.has_synced and has_shared_weights) or context.options.data == "own":
+    has_shared_weights = controller.orders.may_save and (
+        controller.all_reduce.is_enabled or not controller.syncs.is_due_before_save
+    )
+    if not (controller.syncs.has_synced and has_shared_weights) or context.options.data == "own":
         return original(trainer, *args, **kwargs)
     deferral = context.data.loading.prepare(loader, evaluates=True)
     obstacle = find_obstacle(trainer, is_prediction="Prediction" in (*args[1:2], kwargs.get("description")))
@@ -90,6 +92,8 @@ class EvaluationTurn(Message):
 
 
 class _Evaluation:
+    """One evaluation, whose batches the machines divide."""
+
     def __init__(self, context: AdapterContext, trainer: Any, loader: Any, deferral: Deferral) -> None:
         self._context = context
         self._trainer = trainer
@@ -193,14 +197,14 @@ class _Evaluation:
             self._share = None
             self._prefetch(missing)
             return
-        own = missing[list(machines).index(self._context.controller.machine) :: len(machines)]
+        own = missing[list(machines).index(self._context.controller.training.machine) :: len(machines)]
         self._share = own[: max(1, int(_TURN_BYTES // max(1, nbytes)))]
 
     def _count_spared(self, machines: dict[int, list[EvaluationTurn]]) -> None:
         """The speedup compares with the fastest machine."""
         turns = {machine: ranks[0] for machine, ranks in machines.items() if ranks[0].predictions}
         seconds = min((turn.seconds / turn.batches for turn in turns.values()), default=0.0)
-        turns.pop(self._context.controller.machine, None)
+        turns.pop(self._context.controller.training.machine, None)
         self._context.rank.clock.spare(seconds * sum(turn.batches for turn in turns.values()))
 
     def _pays(self, turns: list[EvaluationTurn], nbytes: float, machines: int) -> bool:

@@ -42,6 +42,8 @@ _ARRAY_NUMEL: Final = 1 << 20
 
 @dataclass(frozen=True)
 class EncodedTensor(Message):
+    """A tensor in a form that a message can hold."""
+
     dtype: str
     shape: tuple[int, ...]
     data: str
@@ -73,7 +75,10 @@ class Prediction(Message):
 
 
 class Predictor:
-    """It applies ``preprocess_logits_for_metrics`` in place of the loop, since that may shrink the logits by far."""
+    """The code that computes one batch of a divided evaluation.
+
+    It applies ``preprocess_logits_for_metrics`` in place of the loop, since that may shrink the logits by far.
+    """
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer

@@ -20,7 +20,7 @@ _OF_TRAINER: Final = ("_total_loss_scalar", "_globalstep_last_logged", "_initial
 
 
 class TrainerState:
-    """Implements :class:`~stretto.hooks.script.history.FrameworkState`.
+    """What ``Trainer`` remembers of a training. Implements :class:`~stretto.hooks.script.history.FrameworkState`.
 
     Attributes:
         unlogged_loss: the sum of the losses since the last log. ``Trainer`` may keep its own in a local variable.

@@ -16,6 +16,8 @@ from .transformers_state import TrainerState
 
 
 class TrainerStep:
+    """The calls that announce, begin and fast-forward a step of ``Trainer``."""
+
     def __init__(self, context: AdapterContext, trainer: Any, state: TrainerState) -> None:
         self._state = state
         self._context = context
@@ -32,14 +34,14 @@ class TrainerStep:
     def _needs_full_sync(self, number: int) -> bool:
         args = self._trainer.args
         state = self._trainer.state
-        if not self._controller.shares_steps:
+        if not self._controller.division.is_in_lockstep:
             return bool(number == args.max_steps or (number == state.max_steps and args.num_train_epochs % 1))
         plans = (args.save_strategy, state.save_steps), (args.eval_strategy, state.eval_steps)
         return number == state.max_steps or any(by == "steps" and every and not number % every for by, every in plans)
 
     def begin(self, count: int) -> StepPlan:
         plan = self._context.begin_step(count, scales_loss=self._trainer.is_deepspeed_enabled)
-        self._controller.set_accumulating(True)
+        self._controller.all_reduce.set_accumulating(True)
         if self.is_skipped:
             self._turn_optimizer_off()
         return plan
@@ -47,7 +49,7 @@ class TrainerStep:
     @property
     def is_skipped(self) -> bool:
         """DeepSpeed steps the scheduler in its backward pass, so it computes even while it fast-forwards."""
-        return self._controller.is_fast_forwarding and not self._trainer.is_deepspeed_enabled
+        return self._controller.orders.is_fast_forwarding and not self._trainer.is_deepspeed_enabled
 
     def _turn_optimizer_off(self) -> None:
         trainer = self._trainer

@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from ..data import RankData
 from ..gradient_messages import Overlap, Proceed, ReadGradients, ScalerState, WriteGradients
 from ..messages import Order
+from ..shared.reasons import Cause, because
 from ..shared.torch_internals import has_addresses, has_process_group, local_tensor, multiply_all
 from ..step.values import Contribution
 from .connection import MachineConnection
@@ -43,6 +44,8 @@ def _load(kernels: str) -> CDLL | None:
 
 
 class GradientExchange:
+    """A rank's side of the all-reduce: it offers the gradients, and puts the result in their place."""
+
     def __init__(
         self,
         data: RankData,
@@ -79,7 +82,7 @@ class GradientExchange:
         """Send early, if this pass is likely the last. Several ranks would yet average their gradients among them."""
         if self._pause_left or self._early is not None or has_process_group():
             return
-        if (contribution := self._controller.foresee_contribution()) is None:
+        if (contribution := self._controller.work.foresee_contribution()) is None:
             return
         tiled = TiledGradients(self._optimizers, self._kernels)
         if len(tiled.tiles) > 1 and all(p.is_leaf and has_addresses(p.device) for p in tiled.parameters):
@@ -123,15 +126,16 @@ class GradientExchange:
             compute: computes further micro-batches, and returns the sum of their losses.
         """
         controller = self._controller
-        if not controller.needs_all_reduce:
+        if not controller.all_reduce.is_needed:
             factor = controller.finish_locally()
             self._multiply(factor)
             return loss * factor
         can_recompute = compute is not None and self._data.slices.latest is None
         while True:
-            contribution = controller.contribute(can_recompute=can_recompute)
-            answer = self._all_reduce(contribution, float(loss))
-            self._multiply(controller.on_reduced(contribution, answer))
+            with controller.interruptible():
+                contribution = controller.contribute(can_recompute=can_recompute)
+                answer = self._all_reduce(contribution, float(loss))
+                self._multiply(controller.on_reduced(contribution, answer))
             if compute is None or not answer.recompute:
                 return answer.loss if answer.is_reduced else loss * contribution.mean_factor
             loss = loss + compute(answer.recompute)
@@ -161,7 +165,7 @@ class GradientExchange:
                 scaler=scaler,
                 overlap=self._confirm_early(tiled, contribution.weight / scale),
                 loss=loss * contribution.weight if contribution.weight else 0.0,
-                deviation=self._controller.deviation,
+                deviation=self._controller.training.deviation,
                 seconds=self._end_lap(),
                 origin=self._find_origin(tiled),
                 content=tiled.digest_gradients() if connection.ranks > 1 else 0,
@@ -187,7 +191,7 @@ class GradientExchange:
 
     def _measure_norm(self, tiled: TiledGradients) -> float:
         """A rare reward gives a large gradient that no other machine could confirm. There, only NaN is suspect."""
-        return tiled.measure_norm() * (0.0 if self._controller.recipe.generates else 1.0)
+        return tiled.measure_norm() * (0.0 if self._controller.training.recipe.generates else 1.0)
 
     def _find_origin(self, tiled: TiledGradients) -> tuple[float, ...]:
         return (crc32(self._data.recipe.shape.encode()), *tiled.sketch_weights()) if self._reduced is None else ()
@@ -199,13 +203,15 @@ class GradientExchange:
 
     def check(self, optimizer: Optimizer) -> None:
         """After a step, check that the optimizer has used only gradients that the all-reduce reaches."""
-        if not self._controller.all_reduces:
+        if not self._controller.all_reduce.is_enabled:
             return
         used = {id(p) for p in parameters_of([optimizer]) if p.grad is not None}
         if not used.issubset(self._reduced or ()):
-            self._controller.give_up_all_reduce(type(optimizer).__name__)
-        elif used:
-            self._controller.check_update()
+            self._controller.all_reduce.give_up(type(optimizer).__name__)
+        elif used and self._controller.all_reduce.is_owed:
+            self._controller.training.note_deviation(
+                because(Cause.UNREDUCED_STEP, self._controller.counter.current_step)
+            )
 
     def withhold(self, optimizer: Optimizer) -> None:
         """Without gradients, an optimizer changes neither the weights nor its state."""

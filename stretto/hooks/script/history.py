@@ -38,6 +38,8 @@ class FrameworkState(OwnObjects, Protocol):
 
 
 class RankHistory:
+    """The history that this rank reports at its sync points, or takes from the leader."""
+
     def __init__(self, controller: StepController, leader: Leader, own: OwnState) -> None:
         self._own = own
         self._controller = controller
@@ -63,11 +65,11 @@ class RankHistory:
 
     def on_sync(self) -> None:
         if self._loaded_step is None:
-            self._loaded_step = self._controller.global_step - self._controller.steps_since_sync
+            self._loaded_step = self._controller.counter.global_step - self._controller.syncs.steps_since_sync
 
     def describe(self, *, is_in_step: bool = True) -> TrainingHistory | None:
         """Each entry of the logs is described only once."""
-        step = self._controller.global_step
+        step = self._controller.counter.global_step
         own = self._own.describe(is_in_step=is_in_step)
         if (framework := self._framework) is None:
             if own is None:
@@ -104,7 +106,7 @@ class RankHistory:
     def adopt_if_due(self) -> int | None:
         """Give the framework the history that has come, once the script has reached its step. Return that step."""
         history = self._received
-        if history is None or self._framework is None or self._controller.global_step < history.global_step:
+        if history is None or self._framework is None or self._controller.counter.global_step < history.global_step:
             return None
         self._received = None
         is_outdated = self._is_past or history.global_step <= (self._loaded_step or 0)
@@ -118,20 +120,20 @@ class RankHistory:
 
     def is_past(self) -> bool:
         """Return whether the script has fast-forwarded to the end of a training that the run has left behind."""
-        self._is_past |= self._leader.has_ended and not self._controller.may_save
+        self._is_past |= self._leader.has_ended and not self._controller.orders.may_save
         return self._is_past
 
     def share_ending(self) -> None:
         """The run keeps the framework's last state, and a script that comes here later takes it."""
         framework = self._framework
-        if framework is None or not self._controller.shares_steps or self._leader.is_leaving:
+        if framework is None or not self._controller.division.is_in_lockstep or self._leader.is_leaving:
             return
         if self.is_past():
             state, logs, *callbacks = json.loads(self._leader.share_ending(""))
             framework.load_state_dict(state, logs)
             if callbacks:  # (a run that an earlier release has saved has none)
                 self._own.adopt_callbacks(callbacks[0])
-        elif self._controller.may_save:
+        elif self._controller.orders.may_save:
             self._own.check_files(has_ended=True)
             ending = [framework.state_dict(), framework.logs, self._own.describe_callbacks()]
             self._leader.share_ending(_to_json(ending))

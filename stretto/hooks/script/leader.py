@@ -105,19 +105,21 @@ class Leader:
             self.on_own_stop()
         if self.is_leaving:
             return frozenset(wished)
-        step = self._controller.global_step
+        step = self._controller.counter.global_step
         ahead = {one.action for one in self._decisions if one.global_step > step and one.action != STOP}
         new = sorted(action for action in wished if action not in ahead and not self._is_denied(action))
         actions = frozenset[str]()
-        if new and self._controller.may_save:
+        if new and self._controller.orders.may_save:
             wishes = tuple(Decision(action, self.training, step) for action in new)
             actions = self._ask_together(Question(topic=place, global_step=step, wishes=wishes)).actions
-        self._denied |= {action: step for action in wished if action not in actions and self._controller.may_save}
+        self._denied |= {
+            action: step for action in wished if action not in actions and self._controller.orders.may_save
+        }
         return actions
 
     def _is_denied(self, action: str) -> bool:
         """A clock that is ahead of the leader's wishes the same in each step. Asking again would hold up each."""
-        return not self.is_here and self._denied.get(action, -2) >= self._controller.global_step - 1
+        return not self.is_here and self._denied.get(action, -2) >= self._controller.counter.global_step - 1
 
     @property
     def _decisions(self) -> list[Decision]:
@@ -125,7 +127,7 @@ class Leader:
 
     def find_due(self) -> frozenset[str]:
         """Return the actions that the run takes after the step that has just ended."""
-        step = self._controller.global_step
+        step = self._controller.counter.global_step
         due = {one.action for one in self._decisions if one.global_step == step and one.action != RETRY}
         if self._find_reached(STOP, 0) is None:
             return frozenset(due)
@@ -134,7 +136,7 @@ class Leader:
 
     def find_missed_stop(self) -> int | None:
         """Return the step in which the run has stopped this training, unless ``min_epochs`` has made it go on."""
-        has_gone_on = self._stop_seen_at not in (None, self._controller.global_step)
+        has_gone_on = self._stop_seen_at not in (None, self._controller.counter.global_step)
         return None if has_gone_on else self._find_reached(STOP, 0)
 
     def find_retry(self, batch_size: int) -> int | None:
@@ -143,11 +145,11 @@ class Leader:
 
     def _find_reached(self, action: str, batch_size: int) -> int | None:
         steps = (one.global_step for one in self._decisions if (one.action, one.batch_size) == (action, batch_size))
-        return next((step for step in steps if step <= self._controller.global_step), None)
+        return next((step for step in steps if step <= self._controller.counter.global_step), None)
 
     def call_retry(self, batch_size: int) -> tuple[int, bool]:
         """Let all scripts give up this batch size. Return after which step, and whether they wait at a sync point."""
-        step = self._controller.global_step
+        step = self._controller.counter.global_step
         wish = Decision(RETRY, self.training, step, batch_size)
         answer = self._ask_together(Question(topic=RETRY, global_step=step, wishes=(wish,)))
         decided = (one.global_step for one in self._decisions if one.at(step) == wish)
@@ -169,17 +171,19 @@ class Leader:
 
     @property
     def _ending(self) -> str:
-        return f"{ENDING} {self.training} after step {self._controller.global_step}"
+        return f"{ENDING} {self.training} after step {self._controller.counter.global_step}"
 
     def find_end(self) -> float:
         """Return the step after which the run has stopped or ended the training that begins now; infinity if none."""
         endings = (topic for topic in self._briefing.endings if topic.startswith(f"{ENDING} {self.training} "))
         steps = [*map(step_of_ending, endings), *(one.global_step for one in self._decisions if one.action == STOP)]
-        return min((step for step in steps if step > self._controller.global_step), default=math.inf)
+        return min((step for step in steps if step > self._controller.counter.global_step), default=math.inf)
 
     def share_ending(self, own: str) -> str:
         """Let the run keep the leader's last state of this training, and return that. All ranks must call it."""
-        question = Question(topic=self._ending, global_step=self._controller.global_step, value=own, is_kept=True)
+        question = Question(
+            topic=self._ending, global_step=self._controller.counter.global_step, value=own, is_kept=True
+        )
         return self._ask_together(question).value or own
 
     def find_offset(self) -> int | None:
@@ -191,7 +195,7 @@ class Leader:
 
     def share_offset(self, own: int) -> int | None:
         """Let the run keep the leader's offset of the training that begins, and return that. All ranks must call it."""
-        step = self._controller.global_step
+        step = self._controller.counter.global_step
         topic = f"{OFFSET} {self.training} after step {step}"
         value = self._ask_together(Question(topic=topic, global_step=step, value=str(own), is_kept=True)).value
         return None if value is None else int(value)
@@ -222,8 +226,10 @@ class Leader:
             topic = f"{topic}, training {self.training}"
             self._topics[topic] += 1
             topic = f"{topic}, number {self._topics[topic]}"
-        is_patient = not self._controller.is_run_by_trainer
-        return Question(topic=topic, global_step=self._controller.global_step, is_kept=is_kept, is_patient=is_patient)
+        is_patient = not self._controller.training.is_run_by_trainer
+        return Question(
+            topic=topic, global_step=self._controller.counter.global_step, is_kept=is_kept, is_patient=is_patient
+        )
 
     def _ask_together(self, question: Question) -> Answer:
         if has_process_group():

@@ -59,7 +59,7 @@ class OwnState:
         self._schedules = schedules
         self._output = output
         self._wait_for_files = wait_for_files
-        self._files = CallbackFiles(controller.machine)
+        self._files = CallbackFiles(controller.training.machine)
         self._callbacks = CallbackStates()
         self._objects: OwnObjects | None = None
         self._is_set_up = False
@@ -74,7 +74,7 @@ class OwnState:
         try:
             yield
         finally:
-            self._has_past |= self._controller.may_save  # (it is there when the next training begins)
+            self._has_past |= self._controller.orders.may_save  # (it is there when the next training begins)
             self._objects = None
             self._callbacks = CallbackStates()
 
@@ -104,11 +104,11 @@ class OwnState:
                 self._schedules.add_scheduler(scheduler, is_new=False)
 
     def running_callback(self) -> AbstractContextManager[None]:
-        counts = self._objects is not None and self._is_set_up and self._controller.may_save
-        return self._files.recording() if counts and self._controller.shares_steps else nullcontext()
+        counts = self._objects is not None and self._is_set_up and self._controller.orders.may_save
+        return self._files.recording() if counts and self._controller.division.is_in_lockstep else nullcontext()
 
     def describe(self, *, is_in_step: bool) -> OwnHistory | None:
-        if not self._controller.shares_steps:
+        if not self._controller.division.is_in_lockstep:
             return None
         return OwnHistory(
             is_in_step=is_in_step,
@@ -130,7 +130,7 @@ class OwnState:
     def after_step(self) -> None:
         self.end_setup()
         self._schedules.on_step()
-        if self._controller.is_step_complete:
+        if self._controller.counter.is_step_complete:
             self.adopt_if_due(is_in_step=True)
 
     def before_save(self) -> None:
@@ -150,7 +150,7 @@ class OwnState:
         if self._received is None:
             return
         step, history = self._received
-        here = self._controller.global_step, not is_in_step
+        here = self._controller.counter.global_step, not is_in_step
         there = step, not history.is_in_step
         if here < there:
             return
@@ -160,7 +160,7 @@ class OwnState:
         self._adopt_schedules(json.loads(history.schedules), is_late=here > there)
         self._files.expect(history.files, self._roots)
         if here > there:
-            self._controller.note_deviation(because(Cause.LACKS_STATE, f"the exact state of step {step:,}"))
+            self._controller.training.note_deviation(because(Cause.LACKS_STATE, f"the exact state of step {step:,}"))
 
     def adopt_callbacks(self, leading: str) -> None:
         self._watch()
@@ -176,22 +176,26 @@ class OwnState:
     def check_restart(self, *, has_checkpoint: bool) -> None:
         """Name what a restarted script lacks if no history comes: with divided epochs, or from its own checkpoint."""
         controller = self._controller
-        if self._has_past or self._received is not None or not (controller.has_synced and controller.may_save):
+        if (
+            self._has_past
+            or self._received is not None
+            or not (controller.syncs.has_synced and controller.orders.may_save)
+        ):
             return
-        if controller.shares_steps and not has_checkpoint:
+        if controller.division.is_in_lockstep and not has_checkpoint:
             return
         lacking = self._callbacks.list_changed(self._roots, has_checkpoint=has_checkpoint)
         if not has_checkpoint:
             lacking += self._schedules.list_following_metrics()
-        self._report(lacking, _CHECKPOINT_ADVICE if controller.shares_steps else _EPOCHS_ADVICE)
+        self._report(lacking, _CHECKPOINT_ADVICE if controller.division.is_in_lockstep else _EPOCHS_ADVICE)
 
     def _report(self, lacking: Sequence[str], advice: str) -> None:
         if not (new := sorted(set(lacking) - self._told)):
             return
         self._told.update(new)
         names = ", ".join(new[:_MAX_NAMES]) + (f" and {len(new) - _MAX_NAMES:,} more" if new[_MAX_NAMES:] else "")
-        self._controller.note_deviation(because(Cause.LACKS_STATE, names))
+        self._controller.training.note_deviation(because(Cause.LACKS_STATE, names))
         logger.warning(
-            f"the script of machine {self._controller.machine} trains on, but could not get {names} from the "
+            f"the script of machine {self._controller.training.machine} trains on, but could not get {names} from the "
             f"leader. Its result may ignore the earlier steps, as in its choice of the best model. {advice}"
         )

@@ -120,9 +120,13 @@ class Rank:
 
     def _save_step(self, _: Optimizer, state: dict[str, Any]) -> None:
         controller = self._controller
-        if self._model is not None and controller.shares_steps and not controller.recipe.counts_steps:
+        if (
+            self._model is not None
+            and controller.division.is_in_lockstep
+            and not controller.training.recipe.counts_steps
+        ):
             for group in state["param_groups"]:
-                group[_SAVED_STEP] = controller.global_step
+                group[_SAVED_STEP] = controller.counter.global_step
 
     def _connect(self) -> MachineConnection:
         if self._connection is None:
@@ -159,18 +163,22 @@ class Rank:
 
     def _count_loss(self, output: object) -> None:
         if (loss := self.backward.keep_loss(output)) is not None:
-            fraction = self._controller.batch_fraction(self._data.slices.latest)
+            fraction = self._controller.work.batch_fraction(self._data.slices.latest)
             self.losses.add(loss, fraction, None if self._outermost is None else self._calls)
 
     def report_evaluation(self, metrics: Mapping[str, object]) -> None:
         """A script that lags has evaluated old weights."""
-        if self._connection is not None and self._controller.may_save and (loss := find_loss(metrics)) is not None:
-            self._connection.publish_evaluation(self._controller.global_step, loss)
+        if (
+            self._connection is not None
+            and self._controller.orders.may_save
+            and (loss := find_loss(metrics)) is not None
+        ):
+            self._connection.publish_evaluation(self._controller.counter.global_step, loss)
 
     @property
     def loss_scale(self) -> float:
         """A nested backward pass, as of activation checkpointing, gets gradients that are scaled already."""
-        return 1.0 if self.backward.depth > 1 else self._controller.loss_scale(self._data.slices.latest)
+        return 1.0 if self.backward.depth > 1 else self._controller.work.loss_scale(self._data.slices.latest)
 
     def after_backward(self, *, has_failed: bool) -> None:
         self.backward.depth -= 1
@@ -211,8 +219,8 @@ class Rank:
         self._model.tensors.before_step(name, optimizer.param_groups)
         self._inner_optimizers.check(parameters, has_new_tensors=len(self._model.tensors) > known)
         limits = self._schedules.find_limits(optimizer)
-        self._rates[name] = self._learning_rates.apply(optimizer, name, self._controller.orders, limits)
-        if not self._controller.may_update(parameters):
+        self._rates[name] = self._learning_rates.apply(optimizer, name, self._controller.orders.latest, limits)
+        if not self._controller.orders.may_update(parameters):
             self.gradients.withhold(optimizer)
 
     def _find_parameter_set(self, optimizer: Optimizer) -> ParameterSet:
@@ -235,9 +243,9 @@ class Rank:
 
     def _begin_training(self, optimizer: Optimizer) -> None:
         counted = max(count_steps(optimizer), *(group.get(_SAVED_STEP, 0) for group in optimizer.param_groups))
-        seen = self._controller.global_step + self._empty_steps
+        seen = self._controller.counter.global_step + self._empty_steps
         self._has_loaded_state = counted > seen or (seen == 0 and any(optimizer.state.values()))
-        self._controller.begin_training(loaded_steps=counted if counted > seen else None)
+        self._controller.counter.begin_training(loaded_steps=counted if counted > seen else None)
         self._model = RankModel(self._modules, self._connect())
 
     def after_step(self, optimizer: Optimizer, *_: object) -> None:
@@ -277,43 +285,45 @@ class Rank:
     def _after_updates(self, updated: Iterable[ParameterSet]) -> None:
         controller = self._controller
         for parameters in updated:
-            is_new_step = controller.is_new_step(parameters)
+            is_new_step = controller.counter.is_new_step(parameters)
             if is_new_step:
                 self._tell_observers()
             controller.end_step(parameters, self._epoch)
             if is_new_step and self._model is not None:
-                if self._has_loaded_state and not controller.has_synced:
-                    self._data.on_resume(controller.global_step)
+                if self._has_loaded_state and not controller.syncs.has_synced:
+                    self._data.on_resume(controller.counter.global_step)
                 if self._has_attempted_last_step():
-                    controller.request_full_sync()
+                    controller.syncs.request_full_sync()
         if self._connection is None or self._model is None:
             return
         if self._connection.rank == 0:
-            self._connection.publish_steps(controller.steps_since_sync)
-            self._connection.publish_unfinished(controller.is_run_by_trainer or self.leader.is_leaving)
+            self._connection.publish_steps(controller.syncs.steps_since_sync)
+            self._connection.publish_unfinished(controller.training.is_run_by_trainer or self.leader.is_leaving)
         for scheduler in self.plateaus:
             self._schedule_states.add_scheduler(scheduler, is_new=False)
         self.own_state.after_step()
-        if controller.is_sync_due:
+        if controller.syncs.is_due:
             self._sync(self._model)
         # Between all-reduces, a round compares all weights, and has no outer step that an edit could mislead.
-        if controller.is_step_complete and not (controller.all_reduces or controller.is_fast_forwarding):
+        if controller.counter.is_step_complete and not (
+            controller.all_reduce.is_enabled or controller.orders.is_fast_forwarding
+        ):
             self._model.edits.record()
 
     def _tell_observers(self) -> None:
         """Tell all that count or time the steps that one has ended."""
-        if self._controller.shares_steps:
-            self.clock.end_step(self._controller.workload)
-            self.micro_batches.end_step(self._controller.workload)
+        if self._controller.division.is_in_lockstep:
+            self.clock.end_step(self._controller.work.workload)
+            self.micro_batches.end_step(self._controller.work.workload)
         for callback in self._step_callbacks:
             callback()
         self.backward.count_step()
-        self.losses.end_step(self._controller.contributed_micro_batches)
+        self.losses.end_step(self._controller.work.contributed_micro_batches)
         self._data.on_step()
         self._schedules.on_step()
         if self._model is not None:
             self._model.edits.count_step()
-            if not self._controller.steps_since_sync:
+            if not self._controller.syncs.steps_since_sync:
                 self._interval.after_first_step()
 
     @property
@@ -332,13 +342,13 @@ class Rank:
         """From now on, the script may exit without counting as lost, unless the training has failed."""
         if self._connection is not None:
             self._connection.publish_unfinished(self.leader.is_leaving or has_failed)
-        if (step := self.leader.find_missed_stop()) is not None and not self._controller.may_save:
-            self._controller.count_on_from(step)  # (a spare learns of a stop one step late)
+        if (step := self.leader.find_missed_stop()) is not None and not self._controller.orders.may_save:
+            self._controller.abandon_step(continue_from=step)  # (a spare learns of a stop one step late)
 
     def abandon_training(self, step: int, *, needs_sync: bool) -> None:
         """An error has interrupted a step. The other machines give up the training after this one."""
         self._leave_optimizer()
-        self._controller.count_on_from(step)
+        self._controller.abandon_step(continue_from=step)
         if needs_sync:
             self.before_save()
 
@@ -363,16 +373,16 @@ class Rank:
     def _needs_sync_before_save(self) -> bool:
         if self.gradients.is_sending:
             return False  # A signal handler saves inside a backward pass. All machines have these weights.
-        if self.leader.is_leaving and self._controller.all_reduces:
+        if self.leader.is_leaving and self._controller.all_reduce.is_enabled:
             return False  # It has the weights, and the others have gone on.
-        return self._is_linked and self._outermost is None and self._controller.before_save()
+        return self._is_linked and self._outermost is None and self._controller.syncs.is_due_before_save
 
     def _are_all_ranks_here(self) -> bool:
         connection = self._connect()
-        return connection.propose(Proposal(connection.ranks, self._controller.global_step))
+        return connection.propose(Proposal(connection.ranks, self._controller.counter.global_step))
 
     def on_epoch_end(self) -> None:
-        if not self._controller.awaits_last_step(self._epoch):
+        if not self._controller.syncs.awaits_last_step(self._epoch):
             self.before_save()
 
     def on_zero_grad(self) -> None:
@@ -381,26 +391,30 @@ class Rank:
             self.before_save()
 
     def _has_attempted_last_step(self) -> bool:
-        if self._settings.options.last_step is None or self._connection is None or not self._is_linked:
+        last_step = self._settings.options.last_step
+        if last_step is None or self._connection is None or not self._is_linked:
             return False
-        return self._controller.reaches_last_step(self.backward.skipped_steps) and self._are_all_ranks_here()
+        return self._controller.counter.reaches(last_step, self.backward.skipped_steps) and self._are_all_ranks_here()
 
     # Each sync point
 
     def _sync(self, model: RankModel, *, before_save: bool = False) -> None:
-        self._controller.begin_sync(before_save=before_save)
-        self.history.on_sync()
-        if self.leader.is_restarted:
-            self.own_state.check_restart(has_checkpoint=self._has_loaded_state)
-        if self._controller.needs_full_sync:
-            self.own_state.check_files()
-        arrival = self._describe(is_in_step=not before_save)
-        needs_mirrors = arrival.needs_full_sync and len(self._optimizers) > 1
-        mirrors = keeping_mirrors(self._modules, model.tensors.living.values()) if needs_mirrors else nullcontext()
-        with self.clock.stopped(), mirrors:
-            orders = model.sync(arrival, list(self._optimizers), Companions(self.backward.scaler, list(self.plateaus)))
-        self._interval.after_sync(is_full=arrival.needs_full_sync)
-        self._controller.end_sync(orders, before_save=before_save)
+        with self._controller.interruptible():
+            self._controller.begin_sync(before_save=before_save)
+            self.history.on_sync()
+            if self.leader.is_restarted:
+                self.own_state.check_restart(has_checkpoint=self._has_loaded_state)
+            if self._controller.syncs.needs_full_sync:
+                self.own_state.check_files()
+            arrival = self._describe(is_in_step=not before_save)
+            needs_mirrors = arrival.needs_full_sync and len(self._optimizers) > 1
+            mirrors = keeping_mirrors(self._modules, model.tensors.living.values()) if needs_mirrors else nullcontext()
+            with self.clock.stopped(), mirrors:
+                orders = model.sync(
+                    arrival, list(self._optimizers), Companions(self.backward.scaler, list(self.plateaus))
+                )
+            self._interval.after_sync(is_full=arrival.needs_full_sync)
+            self._controller.end_sync(orders, before_save=before_save)
         if orders.steps is None:
             self._is_linked = False
         else:
@@ -416,10 +430,10 @@ class Rank:
         return Arrival(
             rank=self._connect().rank,
             ranks=self._connect().ranks,
-            global_step=controller.global_step,
-            steps=controller.steps_since_sync,
+            global_step=controller.counter.global_step,
+            steps=controller.syncs.steps_since_sync,
             seconds=self._interval.seconds,
-            needs_full_sync=controller.needs_full_sync,
+            needs_full_sync=controller.syncs.needs_full_sync,
             loss=loss,
             loss_weight=loss_weight,
             used_rate=self._learning_rates.take_used(),
@@ -429,8 +443,8 @@ class Rank:
             spared_seconds=self.clock.spared,
             work=self.clock.describe(),
             parts=self.micro_batches.describe(),
-            deviation=controller.deviation,
-            hides_gradients=controller.hides_gradients,
+            deviation=controller.training.deviation,
+            hides_gradients=controller.all_reduce.hides_gradients,
             history=self.history.describe(is_in_step=is_in_step) if self._connect().rank == 0 else None,
             rates=rates,
             data=self._data.describe(),

@@ -123,7 +123,7 @@ class Schedules:
         Raises:
             UsageError: ``--divide-schedule`` has no effect, or cannot divide one of the schedulers.
         """
-        if self._data.controller.shares_steps:  # (the script makes all its steps)
+        if not self._data.controller.division.shards_epochs:  # (the script makes all its steps)
             return
         self._steps = self._steps + 1
         epoch = self._data.place.epoch

@@ -29,7 +29,7 @@ class SideEffects:
         self._modules = modules
         self._optimizers = optimizers
         self._controller = controller
-        self._recipe = controller.recipe
+        self._recipe = controller.training.recipe
         self._owner: object = None
         self._before: dict[tuple[str, object], object] = {}
         self._step = -1
@@ -39,23 +39,25 @@ class SideEffects:
         """``owner`` is the object whose ``training_step`` computes it, if there is one."""
         self._before = {}
         controller = self._controller
-        if controller.completed_steps == self._step or controller.recipe.micro_batches == 1:
+        if controller.counter.completed_steps == self._step or controller.training.recipe.micro_batches == 1:
             return
-        self._step = controller.completed_steps
-        self._steps = self._steps + 1 if controller.recipe is self._recipe else 1  # (each training has its own)
-        self._recipe = controller.recipe
+        self._step = controller.counter.completed_steps
+        self._steps = (
+            self._steps + 1 if controller.training.recipe is self._recipe else 1
+        )  # (each training has its own)
+        self._recipe = controller.training.recipe
         is_due = self._steps.bit_count() == 1 or self._steps % _LONGEST_PAUSE == 0
-        if is_due and self._steps > 1 and controller.deviation is None:
+        if is_due and self._steps > 1 and controller.training.deviation is None:
             self._owner = owner
             self._before = dict(self._read())
 
     def after_micro_batch(self, *, may_go_on: bool = False) -> None:
         """``may_go_on``: whether more of the script's code for this micro-batch follows, and another call."""
-        is_same_step = self._controller.plan is not None and self._controller.completed_steps == self._step
+        is_same_step = self._controller.work.plan is not None and self._controller.counter.completed_steps == self._step
         if self._before and is_same_step:
             changed = (key[0] for key, value in self._read() if self._before.get(key, value) != value)
             if name := next(changed, None):
-                self._controller.note_deviation(because(Cause.CHANGES_WITH_MICRO_BATCHES, name))
+                self._controller.training.note_deviation(because(Cause.CHANGES_WITH_MICRO_BATCHES, name))
         if not may_go_on:
             self._before = {}
             self._owner = None

@@ -17,7 +17,7 @@ _SHORT_TRAINING: Final = 2000
 
 @dataclass(frozen=True, kw_only=True)
 class Recipe(Message):
-    """The defaults describe a plain loop.
+    """What is known of a script's steps. The defaults describe a plain loop.
 
     Attributes:
         framework: the name of the framework that runs the loop.
@@ -62,6 +62,11 @@ class Recipe(Message):
 class Choice(NamedTuple):
     division: str
     reason: Reason | None = None
+
+
+def may_change_loss(division: str, recipe: Recipe) -> bool:
+    """Return whether this division may compute another loss than the script alone."""
+    return division == SLICES and recipe.slices > 1 and not recipe.is_mean
 
 
 def choose(wanted: str, recipe: Recipe, machines: int) -> Choice:

@@ -1,1 +1,1 @@
-"""What a rank decides in a training step. Real scripts and the simulator run the same code."""
+"""What a rank decides in a training step, without tensors, sockets or clocks. Start with ``controller``."""

@@ -28,7 +28,7 @@ class ParameterSet(NamedTuple):
 
 
 class OptimizerCalls:
-    """A step of the loop begins when a set is updated again.
+    """The calls of ``step()`` in the latest steps. A step of the loop begins when a set is updated again.
 
     Attributes:
         begins_step: whether the latest call was the first one of its step.

@@ -26,8 +26,13 @@ class StepPlan:
 
     @property
     def computed(self) -> range:
-        """A machine without work repeats the last micro-batch, because its script must make the step too."""
+        """The micro-batches to compute. A machine without work repeats the last one, since its script must step too."""
         return self.assigned or range(self.count - 1, self.count)
+
+    @property
+    def local_factor(self) -> float:
+        """The factor that makes the gradients a mean over the computed micro-batches."""
+        return self.count / len(self.computed)
 
 
 @dataclass(frozen=True)
@@ -61,7 +66,7 @@ class Contribution:
         return self.weight / denominator if denominator else 0.0
 
     def to_message(self, *, norm: float, **details: Any) -> Gradients:
-        """``norm`` is that of the unscaled gradients as the rank holds them."""
+        """Return the offer. ``norm`` is that of the unscaled gradients as the rank holds them."""
         return Gradients(
             global_step=self.global_step,
             turn=self.turn,
@@ -77,10 +82,35 @@ class Contribution:
 
 
 class TokenCount(NamedTuple):
-    """The framework divides the losses of a step by the ``loaded`` tokens. The machine's own slices have ``own``."""
+    """The tokens by which the framework divides a step's losses, and those of this machine's ``own`` work."""
 
-    loaded: float
+    divisor: float
     own: float
+
+
+class OwnPart(NamedTuple):
+    """What a division is told about this machine's part of the step in progress.
+
+    Attributes:
+        usual_fraction: of a step, before it is rounded to micro-batches and samples.
+        plan: None unless an adapter has begun the step.
+        covered: how many micro-batches of the plan count from this machine, with those that it has taken over.
+        tokens: None unless the loss is a mean over tokens.
+    """
+
+    usual_fraction: float
+    plan: StepPlan | None
+    covered: int
+    tokens: TokenCount | None
+    framework_accumulates: bool
+
+
+class Weighting(NamedTuple):
+    """How gradients count in an all-reduce. :class:`Contribution` explains the fields."""
+
+    weight: float
+    fraction: float
+    tokens: float | None = None
 
 
 class EpochProgress(NamedTuple):

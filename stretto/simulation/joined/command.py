@@ -74,7 +74,7 @@ class ToyCommand:
         self.gradient = np.zeros(training.cells, np.float32)
         self.optimizer_state = np.array([self.start.optimizer_state], np.float32)
         self.controller = StepController(settings)
-        self.controller.begin_training(loaded_steps=self.start.global_step)
+        self.controller.counter.begin_training(loaded_steps=self.start.global_step)
         self.rows: dict[Slot, int] = {}
         self.report: Report | None = None
         self.offer: Gradients | None = None
@@ -91,11 +91,11 @@ class ToyCommand:
 
     @property
     def global_step(self) -> int:
-        return self.controller.global_step
+        return self.controller.counter.global_step
 
     @property
     def new_steps(self) -> int:
-        return self.controller.steps_since_sync
+        return self.controller.syncs.steps_since_sync
 
     @property
     def checksum(self) -> int:
@@ -175,9 +175,9 @@ class ToyCommand:
         self.report = replace(
             report,
             is_first=not self.rows,
-            needs_full_sync=self.controller.needs_full_sync,
-            hides_gradients=self.controller.hides_gradients,
-            has_changed_buffers=self.controller.needs_full_sync and self.training.has_buffer,
+            needs_full_sync=self.controller.syncs.needs_full_sync,
+            hides_gradients=self.controller.all_reduce.hides_gradients,
+            has_changed_buffers=self.controller.syncs.needs_full_sync and self.training.has_buffer,
             new=[(x, zlib.crc32(initial[row].tobytes())) for row, x in enumerate(slots) if x not in self.rows],
             has_loaded_state=self.start.global_step > 0,
             optimizers=frozenset("0"),

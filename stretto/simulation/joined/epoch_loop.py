@@ -34,7 +34,7 @@ class EpochLoop:
                 self._save()
             self._find_batch()
             self._step()
-            if command.controller.is_sync_due:
+            if command.controller.syncs.is_due:
                 yield from self._arrive()
             yield self._seconds
 
@@ -50,7 +50,7 @@ class EpochLoop:
             self._epoch = self._epoch + 1
             self._batch = 0
             self._left_out = 0
-        elif (order := self._command.controller.orders.data) is not None and not self._left_out:
+        elif (order := self._command.controller.orders.latest.data) is not None and not self._left_out:
             batch = min(self._size - 1, (order.epoch - self._epoch) * self._size + order.position)
             self._batch, self._left_out = max(self._batch, batch), max(0, batch - self._batch)
 

@@ -19,7 +19,6 @@ from stretto.hooks.data_messages import DataState, Reading
 from stretto.hooks.gradient_messages import Overlap
 from stretto.hooks.messages import StepParts, Work
 from stretto.hooks.shared.assignments import StepAssignment
-from stretto.hooks.shared.recipes import SLICES
 from stretto.hooks.step.values import EpochProgress
 from stretto.joined.protocol.status import Report
 from stretto.simulation.joined.command import PARAMETERS, START_SECONDS, Pauses, ToyCommand
@@ -41,10 +40,10 @@ class StepLoop:
         self._size = self._training.batches[0]
         self._recipe = replace(toy.recipe, is_mean=True)
         self._controller = command.controller
-        self._controller.adopt_recipe(toy.recipe, has_told_length=False)
+        self._controller.training.adopt_recipe(toy.recipe, has_told_length=False)
         if toy.hides_gradients:
-            self._controller.give_up_all_reduce("the toy")
-        self._is_sliced = self._controller.division == SLICES
+            self._controller.all_reduce.give_up("the toy")
+        self._is_sliced = self._controller.division.cuts_batches
         self._read_ahead = toy.read_ahead if self._is_sliced else 0
         self._loaded: dict[int, StepAssignment] = {}
         """By step, the assignment by which the loader has cut its slices."""
@@ -70,21 +69,21 @@ class StepLoop:
         if has_framework:
             controller.announce_step(step, needs_full_sync=ends_epoch or saves)
         self._load(step)
-        if controller.is_fast_forwarding:
+        if controller.orders.is_fast_forwarding:
             self._work.clear()
             yield self._toy.fast_forward_seconds
         else:
             yield from self._train(step)
-        if controller.may_update(PARAMETERS):
+        if controller.orders.may_update(PARAMETERS):
             self._update(step)
         self._command.end_step(EpochProgress(self._size, may_have_ended=ends_epoch))
-        if controller.is_sync_due:
+        if controller.syncs.is_due:
             yield from self._sync()
-        if (ends_epoch or (saves and has_framework)) and controller.before_save():
+        if (ends_epoch or (saves and has_framework)) and controller.syncs.is_due_before_save:
             yield from self._sync(before_save=True)
-        if ends_epoch and has_framework and controller.may_save:
+        if ends_epoch and has_framework and controller.orders.may_save:
             yield from self._command.evaluate()
-        if saves and (controller.may_save or not has_framework):
+        if saves and (controller.orders.may_save or not has_framework):
             self._save()
 
     @property
@@ -97,18 +96,18 @@ class StepLoop:
         end_of_epoch = step + -step % self._size
         for later in range(step, min(step + self._read_ahead, end_of_epoch) + 1):
             if later not in self._loaded:
-                self._loaded[later] = self._controller.assignment_for(later, self._recipe.micro_batches)
+                self._loaded[later] = self._controller.orders.assignment_for(later, self._recipe.micro_batches)
 
     def _train(self, step: int) -> Pauses:
         controller = self._controller
         count = self._recipe.micro_batches
         if self._recipe.framework:
             counted = controller.begin_step(count).assigned
-            indices = [n for i in range(count) for n in controller.take_micro_batches(i, ends_step=i == count - 1)]
+            indices = [n for i in range(count) for n in controller.work.take_micro_batches(i, ends_step=i == count - 1)]
         else:
-            counted = controller.assignment_for(step, count).micro_batches
+            counted = controller.orders.assignment_for(step, count).micro_batches
             indices = [0]
-        workload = controller.workload or 1.0
+        workload = controller.work.workload or 1.0
         self._work.append(Work(workload, workload * self._seconds_alone))
         yield self._work[-1].seconds
         self._sizes = {}
@@ -122,8 +121,8 @@ class StepLoop:
         """Return the size of a micro-batch's gradient. Its loss is a mean, divided by the number of micro-batches."""
         sliced = len(self._slice(step, index)) / self._recipe.batch_size if self._is_sliced else None
         if self._recipe.framework:
-            self._controller.begin_micro_batch(sliced)
-        return self._controller.loss_scale(sliced) / self._recipe.micro_batches
+            self._controller.work.begin_micro_batch(sliced)
+        return self._controller.work.loss_scale(sliced) / self._recipe.micro_batches
 
     def _add_cell(self, step: int, indices: Sequence[int], size: float) -> None:
         command = self._command
@@ -150,15 +149,9 @@ class StepLoop:
         command.weights[-1, command.cells[-1]] += self._training.has_buffer
 
     def _slice(self, step: int, batch: int) -> range:
-        part = self._loaded[step]
         size = self._recipe.batch_size
-        if not self._is_sliced:
-            return range(size)
-        return (
-            part.slice(size, size, (step - 1) % self._size * self._recipe.micro_batches + batch)
-            if part.micro_batches
-            else range(0)
-        )
+        number = (step - 1) % self._size * self._recipe.micro_batches + batch
+        return self._controller.division.cut(self._loaded[step], size, size, number)
 
     def _all_reduce(self, step: int) -> Pauses:
         command = self._command
@@ -166,7 +159,7 @@ class StepLoop:
         seconds = self._work[-1].seconds
         tiles = (self._training.tiles,)
         overlap = None
-        if self._toy.sends_early and not self._origin and (foreseen := controller.foresee_contribution()):
+        if self._toy.sends_early and not self._origin and (foreseen := controller.work.foresee_contribution()):
             # Now and then, a gradient changes after it was sent.
             is_final = (step + command.machine) % _CHANGES_EVERY > 0
             self._fill_gradient(foreseen.weight * is_final, is_summand=True)
@@ -188,7 +181,7 @@ class StepLoop:
             fraction = len(indices) / self._recipe.micro_batches
             seconds = fraction * self._seconds_alone
             yield seconds
-            self._add_cell(step, indices, fraction * controller.loss_scale())
+            self._add_cell(step, indices, fraction * controller.work.loss_scale())
         self._origin = ()
         if not command.answer.is_reduced:
             self._fill_gradient(factor * offered.fraction, is_summand=True)
@@ -211,7 +204,7 @@ class StepLoop:
             is_divided=True,
             steps_per_epoch=self._size,
             reading=Reading(epoch=epoch, position=(before + 1) * samples, size=self._size * samples, order=str(epoch)),
-            division=self._controller.division,
+            division=self._controller.division.name,
             recipe=self._recipe,
             read_ahead=self._read_ahead,
         )

@@ -11,6 +11,8 @@ from joined_clusters import FAR, run
 
 from stretto.hooks.shared.recipes import Recipe
 from stretto.hooks.step.controller import StepController
+from stretto.hooks.step.orders import RunOrders
+from stretto.hooks.step.work import StepWork
 from stretto.joined.protocol.divisions import StepTally
 from stretto.joined.protocol.state_transfer import StateTransfer
 from stretto.simulation import Fault, InvariantError
@@ -243,8 +245,9 @@ def test_a_planted_fault_is_found(monkeypatch, target, planted, training, kind, 
 )
 def test_a_fault_in_the_loss_scale_of_the_controller_is_found(monkeypatch, method, spoil, training):
     assert "missed no sample" in said(run(training))
-    own = getattr(StepController, method)
-    monkeypatch.setattr(StepController, method, lambda *args: spoil(own, *args))
+    owner = StepWork if method == "loss_scale" else StepController
+    own = getattr(owner, method)
+    monkeypatch.setattr(owner, method, lambda *args: spoil(own, *args))
     with pytest.raises(InvariantError, match=r"wrong factor|no sum of steps"):
         run(training)
 
@@ -252,12 +255,12 @@ def test_a_fault_in_the_loss_scale_of_the_controller_is_found(monkeypatch, metho
 @pytest.mark.parametrize(
     ("method", "planted"),
     [
-        ("fast_forwards", lambda self, step: step < self.orders.fast_forward_until),
+        ("fast_forwards", lambda self, step: step < self.latest.fast_forward_until),
         ("may_update", lambda *_: True),
     ],
     ids=["a step too few", "the optimizer stays on"],
 )
 def test_a_fault_in_the_fast_forwarding_of_the_controller_is_found(monkeypatch, method, planted):
-    monkeypatch.setattr(StepController, method, planted)
+    monkeypatch.setattr(RunOrders, method, planted)
     with pytest.raises(InvariantError):
         run(sharing(2, steps=12), Fault(1.5, "crash", (1,)))

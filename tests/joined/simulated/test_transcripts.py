@@ -20,14 +20,20 @@ def describe_answer(_, offered, answer):
 
 def describe_orders(controller, orders):
     text = "is active" if orders.is_active else "is not admitted"
-    return f"{text}, and fast-forwards to step {orders.fast_forward_until}" if controller.is_fast_forwarding else text
+    return (
+        f"{text}, and fast-forwards to step {orders.fast_forward_until}"
+        if controller.orders.is_fast_forwarding
+        else text
+    )
 
 
 CALLS = {
-    "begin_step": lambda controller, _: f"computes {list(controller.plan.assigned)}",
+    "begin_step": lambda controller, _: f"computes {list(controller.work.plan.assigned)}",
     "contribute": lambda *_: "contributes",
     "on_reduced": describe_answer,
-    "end_step": lambda controller, *_: "skips" if controller.fast_forwards(controller.global_step) else "updates",
+    "end_step": lambda controller, *_: (
+        "skips" if controller.orders.fast_forwards(controller.counter.global_step) else "updates"
+    ),
     "begin_sync": lambda *_: "waits for a round",
     "end_sync": describe_orders,
 }
@@ -43,8 +49,8 @@ def transcript(monkeypatch):
 
         def call(controller, *args, **kwargs):
             result = original(controller, *args, **kwargs)
-            step = controller.global_step + (controller.plan is not None)
-            lines.append((controller, step, f"{step} {describe(controller, *args)}: {controller.phase.name}"))
+            step = controller.counter.global_step + (controller.work.plan is not None)
+            lines.append((controller, step, f"{step} {describe(controller, *args)}: {controller._phases.current.name}"))
             return result
 
         monkeypatch.setattr(StepController, name, call)

@@ -40,7 +40,7 @@ class ChoiceChecks:
         self._preview = None
         if preview is None or preview is self._progress.leading or preview.drawn > 1 or self._is_trusted:
             return
-        if not self._seat.controller.shares_steps:
+        if self._seat.has_shard:
             self._say(
                 f"Before its training, the script has taken one batch of {preview.source}, which differs between the "
                 "machines. If it computes a scale or a statistic from that batch, take it inside torch.no_grad()."
@@ -55,7 +55,7 @@ class ChoiceChecks:
         for each in self._progress.find_beginning(used):
             if each.steps == 1 and each.drew_last and each.drawn > leading.drawn and each.thread == get_ident():
                 self._warn_of_shard(each.source)  # Ignite asks for no batch after the last one
-            elif each.source.is_in_order and not (each.finished or self._seat.controller.shares_steps):
+            elif each.source.is_in_order and self._seat.has_shard and not each.finished:
                 self._warn_of_turns(each.source)
 
     def on_start(self, current: Pass) -> None:
@@ -77,7 +77,7 @@ class ChoiceChecks:
 
     def _on_evaluation(self, current: Pass) -> None:
         source = current.source
-        if self._seat.controller.shares_steps and not (current.divided and withholds(self._seat, source)):
+        if not self._seat.has_shard and not (current.divided and withholds(self._seat, source)):
             return
         only_evaluates = not source.trains and self._progress.steps > 0 and self._choice == "auto"
         if current.divided and only_evaluates:
@@ -157,11 +157,7 @@ class ChoiceChecks:
                 f"The last pass over {last.source} has left out what the run had trained. If the script repeats that "
                 "pass from memory, as itertools.cycle() does, it lacks these samples: loop over the loader instead."
             )
-        if (
-            self._progress.steps == PATIENCE
-            and self._progress.leading is None
-            and not self._seat.controller.shares_steps
-        ):
+        if self._progress.steps == PATIENCE and self._progress.leading is None and self._seat.has_shard:
             self._say(
                 "No DataLoader is divided. Each machine draws from its own random stream. If the script reads its data "
                 "in a fixed order, give each machine its own files with {machine} in the command, and add --data own."

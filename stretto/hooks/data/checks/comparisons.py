@@ -64,7 +64,7 @@ class Comparisons:
         Where the index determines the sample, divided batches can be equal only by chance.
         """
         leading = self._progress.leading
-        is_needless = self._seat.controller.shares_steps or (leading is not None and leading.source in self._told_apart)
+        is_needless = not self._seat.has_shard or (leading is not None and leading.source in self._told_apart)
         return "" if is_needless or self._is_trusted else self._progress.samples
 
     @property
@@ -109,7 +109,7 @@ class Comparisons:
         except Exception as e:  # the dataset may need other keys than numbers
             return f"reading them by number raises {type(e).__name__}. If a reading uses a sample up, add --trust-data"
         # The data with which a framework begins its shared steps are no rollouts, whenever the loader was made.
-        is_fixed = source.is_named and self._seat.controller.shares_steps and not self._progress.steps
+        is_fixed = source.is_named and self._seat.controller.division.is_in_lockstep and not self._progress.steps
         self._unsent[source] = Probe(
             samples, source.may_be_generated and not is_fixed, split_digest(dataset_of(loader))
         )

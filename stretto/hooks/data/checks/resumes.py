@@ -56,9 +56,7 @@ class ResumeChecks:
         current = self._progress.leading
         if current is None or current.skipped or current.restored or self._bookmark.loaded_steps is None:
             return None
-        return (
-            current if current.divided and current.unknown_sampler and not self._seat.controller.shares_steps else None
-        )
+        return current if current.divided and current.unknown_sampler and self._seat.has_shard else None
 
     def _batches_before_skipping(self) -> int:
         """If a resumed batch sampler yields fewer batches than its dataset fills, return the latter number; else 0."""

@@ -1,0 +1,50 @@
+"""Whole micro-batches: each machine computes some of those that a step accumulates. That is right for any loss.
+
+The framework divides each loss by the number of micro-batches, so the machines' gradients only need adding. If several
+machines compute the same micro-batch, as in a step that no adapter has planned, each counts with its fraction of it.
+"""
+
+from __future__ import annotations
+
+from ...messages import Resume
+from ...shared.assignments import Assignment, StepAssignment, assign_step
+from ...shared.recipes import BATCHES
+from ..values import OwnPart, Weighting
+
+
+class MicroBatchDivision:
+    """The division that deals out the micro-batches of each step."""
+
+    name = BATCHES
+    shards_epochs = False
+    cuts_batches = False
+    skips_batches = True
+    plans_steps = True
+    is_in_lockstep = True
+
+    def fraction_of(self, assignment: Assignment, machine: int) -> float:
+        return assignment.fraction_of(machine)
+
+    def assign(self, assignment: Assignment, machine: int, step: int, count: int, usual: int) -> StepAssignment:
+        return assign_step(assignment, machine, step, count, usual)
+
+    def cut(self, own: StepAssignment, samples: int, batch_size: int, number: int) -> range:
+        return range(samples)
+
+    def loss_scale(self, own: OwnPart, sliced: float | None) -> float:
+        if own.plan is None:
+            return 1.0
+        return own.plan.slice_fraction if own.plan.assigned else 0.0
+
+    def weigh(self, own: OwnPart) -> Weighting:
+        if own.plan is None:
+            return Weighting(weight=own.usual_fraction, fraction=own.usual_fraction)
+        fraction = own.covered / own.plan.count * own.plan.slice_fraction
+        if own.tokens is None:
+            return Weighting(weight=1.0, fraction=fraction)
+        # The framework has divided by an estimate of the step's tokens. The all-reduce divides by the true number.
+        return Weighting(weight=own.tokens.divisor, fraction=fraction, tokens=own.tokens.own * own.plan.slice_fraction)
+
+    def fast_forward_until(self, orders: Resume) -> int:
+        """Return the run's step. Up to there, the script gets no micro-batch."""
+        return orders.fast_forward_until

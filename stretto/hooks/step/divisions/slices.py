@@ -1,0 +1,78 @@
+"""Slices: each machine computes some samples of each batch. That is right if the loss is a mean over samples or tokens.
+
+The script takes a slice for a whole batch, so its loss is a mean over the slice. The gradient of the batch is the mean
+of the slices' gradients, weighted by their sizes. A slice gets that weight from two factors: the *loss scale*, by which
+Stretto multiplies the loss before ``backward()``, and the *weight*, which the all-reduce applies. That computes::
+
+    sum(weight * gradient) / sum(fraction)      over the machines; or / sum(tokens), if they count tokens
+
+The fractions add up to 1. If a machine is lost, they add up to less, and the result is a mean over the others.
+
+Take two equally fast machines, so that each usually has 1/2, and a batch of 5 samples. This machine gets 3 of them,
+with 30 of the batch's 40 tokens. The loss scale times the weight, divided by the sum, is then:
+
+    ============================  ============  ==========  ===========  ======
+    loop                          loss scale    weight      sum          result
+    ============================  ============  ==========  ===========  ======
+    plain                         (3/5)/(1/2)   1/2         1/2 + 1/2    3/5
+    framework, mean over samples  3/5           1           1/2 + 1/2    3/5
+    framework, mean over tokens   1/2           30/(1/2)    30 + 10      30/40
+    ============================  ============  ==========  ===========  ======
+
+A plain loop does not say which backward pass is its last, so each is all-reduced. If it accumulates, ``.grad`` already
+has the earlier result on every machine. Weights that add up to 1 count that once.
+"""
+
+from __future__ import annotations
+
+from ...messages import Resume
+from ...shared.assignments import Assignment, StepAssignment, assign_step
+from ...shared.recipes import SLICES
+from ..values import OwnPart, Weighting
+
+
+class SliceDivision:
+    """The division that cuts each batch among the machines."""
+
+    name = SLICES
+    shards_epochs = False
+    cuts_batches = True
+    skips_batches = False
+    plans_steps = True
+    is_in_lockstep = True
+
+    def fraction_of(self, assignment: Assignment, machine: int) -> float:
+        return assignment.fraction_of(machine)
+
+    def assign(self, assignment: Assignment, machine: int, step: int, count: int, usual: int) -> StepAssignment:
+        """Return the micro-batches that this machine slices. If a step has several, groups of machines share each."""
+        return assign_step(assignment, machine, step, count, usual)
+
+    def cut(self, own: StepAssignment, samples: int, batch_size: int, number: int) -> range:
+        return own.slice(samples, batch_size, number) if own.micro_batches else range(0)
+
+    def loss_scale(self, own: OwnPart, sliced: float | None) -> float:
+        """Return the loss scale. ``sliced`` is the 3/5 of the table, or None for the first batches, which are whole."""
+        if own.plan is None:  # A plain loop, or a first step that the framework's adapter only watches.
+            if sliced is None or own.framework_accumulates or not own.usual_fraction:
+                return 1.0
+            return sliced / own.usual_fraction
+        if not own.plan.assigned or sliced == 0:
+            return 0.0  # The script needs a batch, so it has got samples that count on another machine.
+        if sliced is None or own.tokens is not None:
+            return own.plan.slice_fraction  # The usual 1/2. A count of tokens could overflow float16.
+        return sliced
+
+    def weigh(self, own: OwnPart) -> Weighting:
+        """Return the weight, and this machine's part of the sum."""
+        if own.plan is None:
+            return Weighting(weight=own.usual_fraction, fraction=own.usual_fraction)
+        fraction = own.covered / own.plan.count * own.plan.slice_fraction  # Its micro-batches, and its part of each.
+        if own.tokens is None:
+            return Weighting(weight=1.0, fraction=fraction)
+        # Undoing the loss scale and the framework's divisor leaves the gradient of a sum over the own tokens.
+        return Weighting(weight=own.tokens.divisor / own.plan.slice_fraction, fraction=fraction, tokens=own.tokens.own)
+
+    def fast_forward_until(self, orders: Resume) -> int:
+        """Return the run's step. Up to there, :meth:`cut` leaves the script no sample that counts."""
+        return orders.fast_forward_until

@@ -1,0 +1,62 @@
+"""What the run has told a rank: which work is its own, and how far it must fast-forward first.
+
+A rank *fast-forwards* through the steps that the run has made without it. Its script runs its loop, so that the loader
+and the scheduler advance, but it contributes nothing and its optimizer changes nothing.
+"""
+
+from __future__ import annotations
+
+from ..messages import Resume
+from ..shared.assignments import Assignment, StepAssignment, assignment_at
+from .counter import StepCounter
+from .optimizer_calls import ParameterSet
+from .training import ScriptTraining
+
+
+class RunOrders:
+    """The orders of the last sync point, which are in ``latest``, applied to the script's step."""
+
+    def __init__(self, first_fractions: tuple[float, ...], training: ScriptTraining, counter: StepCounter) -> None:
+        self._training = training
+        self._counter = counter
+        self._assignments: tuple[Assignment, ...] = (Assignment(0, first_fractions),)
+        self.latest = Resume(steps=1)
+
+    def follow(self, orders: Resume) -> None:
+        self.latest = orders
+        self._assignments = orders.assignments or self._assignments
+
+    def assignment_for(self, step: int, count: int) -> StepAssignment:
+        """Return this machine's work in a step of ``count`` micro-batches. A loader may ask for a later step."""
+        if self.fast_forwards(step):
+            return StepAssignment()
+        training = self._training
+        assignment = assignment_at(self._assignments, step)
+        return training.division.assign(assignment, training.machine, step, count, training.recipe.micro_batches)
+
+    @property
+    def usual_fraction(self) -> float:
+        """This machine's fraction of the step in progress, before it is rounded to micro-batches and samples."""
+        assignment = assignment_at(self._assignments, self._counter.current_step)
+        return self._training.division.fraction_of(assignment, self._training.machine)
+
+    def fast_forwards(self, step: int) -> bool:
+        """Return whether the run has made this step without this script."""
+        return step <= self._training.division.fast_forward_until(self.latest)
+
+    @property
+    def is_fast_forwarding(self) -> bool:
+        """Whether the run has made the step in progress without this script."""
+        return self.fast_forwards(self._counter.current_step)
+
+    def may_update(self, parameters: ParameterSet) -> bool:
+        """Return whether the optimizer that is about to step may change these parameters, and its own state."""
+        return not self.fast_forwards(self._counter.global_step + self._counter.is_new_step(parameters))
+
+    @property
+    def may_save(self) -> bool:
+        """Whether the script has the weights of its latest step, and so may evaluate and save."""
+        step = self._counter.global_step
+        if self.latest.is_active and step == self.latest.fast_forward_until:
+            return True  # It was admitted with the weights of this very step.
+        return step == 0 or not self.fast_forwards(step)

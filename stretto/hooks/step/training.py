@@ -1,0 +1,52 @@
+"""What a rank knows of its script's training, and the division that follows from it."""
+
+from __future__ import annotations
+
+from ..settings import Settings
+from ..shared.reasons import Reason
+from ..shared.recipes import Recipe
+from .divisions import Division, choose_division, choose_later_division
+
+
+class ScriptTraining:
+    """The training that the script is running.
+
+    Attributes:
+        machine, machines: the number of this machine, and how many there were when this script started.
+        recipe, division: what is known of the script's steps, and how the machines divide them.
+        is_run_by_trainer: whether a framework runs the whole loop.
+        deviation: why an adapter doubts that the script trains as it does alone.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        self.machine = settings.machine
+        self.machines = settings.machines
+        self.recipe = Recipe()
+        self.division = self.wanted_division
+        self._division_of_run: Division | None = None
+        self.is_run_by_trainer = False
+        self.deviation: Reason | None = None
+
+    @property
+    def wanted_division(self) -> Division:
+        """The division that suits the recipe. If the rank begins with another one, the run restarts the commands."""
+        return choose_division(self._settings, self.recipe)
+
+    def adopt_recipe(self, recipe: Recipe, *, has_told_length: bool) -> None:
+        """Change to the division that suits this recipe, unless that would change a ``len()`` that the script has."""
+        self.recipe = recipe
+        if self._division_of_run is not None:
+            self.division = choose_later_division(self._division_of_run, self._settings, recipe)
+        elif not has_told_length or self.division.shards_epochs == self.wanted_division.shards_epochs:
+            self.division = self.wanted_division
+
+    def settle_division(self) -> None:
+        """Call it after each sync point. At the first one, the run has accepted the division."""
+        self._division_of_run = self._division_of_run or self.division
+
+    def set_run_by_trainer(self, is_run_by_trainer: bool) -> None:
+        self.is_run_by_trainer = is_run_by_trainer
+
+    def note_deviation(self, reason: Reason) -> None:
+        self.deviation = self.deviation or reason
