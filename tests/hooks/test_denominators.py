@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from stretto.hooks.frameworks import transformers_denominator
+from stretto.hooks.frameworks.transformers import denominator as transformers_denominator
 
 
 @pytest.mark.parametrize(("module", "may_estimate"), [("trl.trainer.sft_trainer", True), ("__main__", False)])

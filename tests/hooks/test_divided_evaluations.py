@@ -9,8 +9,8 @@ from torch.utils.data import DataLoader
 
 from stretto.hooks.data import RankData
 from stretto.hooks.data.lazy_batches import LazyIterator
-from stretto.hooks.frameworks.transformers_evaluation import _Evaluation
-from stretto.hooks.frameworks.transformers_predictions import Predictor
+from stretto.hooks.frameworks.transformers.evaluation import _Evaluation
+from stretto.hooks.frameworks.transformers.predictions import Predictor
 
 
 def _make_trainer(**attributes):

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from stretto.hooks.frameworks import grpo
+from stretto.hooks.frameworks.transformers import grpo
 from stretto.hooks.shared.errors import UsageError
 from stretto.hooks.shared.recipes import BATCHES, Recipe
 from stretto.hooks.step.divisions import DIVISIONS

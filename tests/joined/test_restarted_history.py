@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from stretto.hooks.frameworks.context import AdapterContext
-from stretto.hooks.frameworks.transformers_state import TrainerState
+from stretto.hooks.frameworks.transformers.state import TrainerState
 from stretto.hooks.leader_messages import ENDING, OFFSET, STOP, Answer, Briefing, Decision, TrainingHistory
 from stretto.hooks.messages import Resume
 from stretto.hooks.script.history import RankHistory

@@ -12,9 +12,9 @@ from .accelerate import AccelerateAdapter
 from .context import AdapterContext
 from .dry_run import prevent_writes
 from .foreign_optimizers import ForeignOptimizers
-from .lightning import LightningAdapter
+from .lightning.adapter import LightningAdapter
 from .optuna import OptunaAdapter
-from .transformers import TrainerAdapter
+from .transformers.adapter import TrainerAdapter
 
 
 def install(rank: Rank, data: RankData, settings: Settings, say: Callable[[str], None]) -> None:

@@ -10,11 +10,11 @@ from typing import Any, Final, Literal
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from ..data.digests import length_of
-from ..data.sources import batch_samplers_of
-from ..shared.recipes import Recipe
-from ..shared.torch_internals import NormBase
-from .context import counts_batches_itself
+from ...data.digests import length_of
+from ...data.sources import batch_samplers_of
+from ...shared.recipes import Recipe
+from ...shared.torch_internals import NormBase
+from ..context import counts_batches_itself
 
 _TRAINERS_OF_MEANS: Final = ("transformers.trainer", "trl.trainer.sft_trainer", "llamafactory.train.sft.trainer")
 """The modules whose ``compute_loss`` returns the model's loss."""

@@ -18,13 +18,13 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
-from ..data.lazy_batches import load_all
-from ..step.values import TokenCount
-from .context import AdapterContext
-from .patching import replaced
-from .transformers_predictions import is_from_library
-from .transformers_recipe import has_mean_loss
-from .transformers_tokens import LoadedTokens
+from ...data.lazy_batches import load_all
+from ...step.values import TokenCount
+from ..context import AdapterContext
+from ..patching import replaced
+from .predictions import is_from_library
+from .recipe import has_mean_loss
+from .tokens import LoadedTokens
 
 _RECENT: Final = 64
 """A micro-batch of another machine is taken to have the mean tokens of so many own ones."""

@@ -10,19 +10,19 @@ from dataclasses import replace as replace_fields
 from functools import partial
 from typing import Any, Final
 
-from ..data.lazy_batches import LazyBatch, load
-from ..shared.errors import UsageError
-from ..shared.recipes import Recipe
-from .context import AdapterContext, counts_batches_itself
+from ...data.lazy_batches import LazyBatch, load
+from ...shared.errors import UsageError
+from ...shared.recipes import Recipe
+from ..context import AdapterContext, counts_batches_itself
+from ..patching import replace, replaced
+from .batches import SharedMicroBatches
+from .callbacks import TrainerCallbacks
+from .control import SharedControl
+from .evaluation import divide_evaluation
 from .grpo import SharedPrompts, share_prompts
-from .patching import replace, replaced
-from .transformers_batches import SharedMicroBatches
-from .transformers_callbacks import TrainerCallbacks
-from .transformers_control import SharedControl
-from .transformers_evaluation import divide_evaluation
-from .transformers_recipe import read_recipe
-from .transformers_state import TrainerState
-from .transformers_step import TrainerStep
+from .recipe import read_recipe
+from .state import TrainerState
+from .step import TrainerStep
 
 _NEEDED: Final = (
     "_inner_training_loop",

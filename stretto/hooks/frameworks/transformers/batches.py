@@ -15,16 +15,16 @@ from typing import Any, Final
 
 from torch import Tensor
 
-from ..data.lazy_batches import load, load_all
-from ..shared.errors import UsageError
-from ..shared.reasons import Cause, because
-from ..step.values import StepPlan, TokenCount
+from ...data.lazy_batches import load, load_all
+from ...shared.errors import UsageError
+from ...shared.reasons import Cause, because
+from ...step.values import StepPlan, TokenCount
+from ..context import AdapterContext
+from ..patching import assigned
 from .batch_values import list_values
-from .context import AdapterContext
-from .patching import assigned
-from .transformers_denominator import Denominator
-from .transformers_step import TrainerStep
-from .transformers_tokens import LoadedTokens
+from .denominator import Denominator
+from .step import TrainerStep
+from .tokens import LoadedTokens
 
 _CHECKED_STEPS: Final = 2
 _DIVISOR: Final = "current_gradient_accumulation_steps"

@@ -8,11 +8,11 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
-from ..leader_messages import STOP
-from ..shared.errors import RetryElsewhere
-from .context import AdapterContext
-from .patching import replaced
-from .transformers_callbacks import locate
+from ...leader_messages import STOP
+from ...shared.errors import RetryElsewhere
+from ..context import AdapterContext
+from ..patching import replaced
+from .callbacks import locate
 
 _END_EPOCH: Final = "end epoch"
 _FLAGS: Final = {

@@ -17,17 +17,17 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from ..data.digests import digest, length_of, split_digest
-from ..data.lazy_batches import LazyBatch
-from ..data.lazy_loading import Deferral
-from ..encoding import Message, decode, encode
-from ..script.modules import fingerprint
-from ..shared.devices import wait_for
+from ...data.digests import digest, length_of, split_digest
+from ...data.lazy_batches import LazyBatch
+from ...data.lazy_loading import Deferral
+from ...encoding import Message, decode, encode
+from ...script.modules import fingerprint
+from ...shared.devices import wait_for
+from ..context import AdapterContext
+from ..patching import assigned, replaced
 from .batch_values import list_values
-from .context import AdapterContext
-from .patching import assigned, replaced
-from .transformers_callbacks import locate
-from .transformers_predictions import Prediction, Predictor, find_obstacle
+from .callbacks import locate
+from .predictions import Prediction, Predictor, find_obstacle
 
 _LEAST_BATCHES: Final = 3
 _FINGERPRINT_NUMEL: Final = 256

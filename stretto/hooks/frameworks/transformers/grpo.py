@@ -20,13 +20,13 @@ from typing import Any, Final
 from torch import Tensor
 from torch.torch_version import TorchVersion
 
-from ..data.lazy_batches import load
-from ..shared.errors import UsageError
-from ..shared.recipes import Recipe
-from ..step.values import TokenCount
-from .context import AdapterContext, counts_batches_itself
-from .patching import assigned, has, replaced
-from .transformers_step import TrainerStep
+from ...data.lazy_batches import load
+from ...shared.errors import UsageError
+from ...shared.recipes import Recipe
+from ...step.values import TokenCount
+from ..context import AdapterContext, counts_batches_itself
+from ..patching import assigned, has, replaced
+from .step import TrainerStep
 
 _MODULE: Final = "trl.trainer.grpo_trainer"
 _METHODS: Final = (

@@ -16,10 +16,10 @@ from zlib import crc32
 import torch
 from torch import Tensor
 
-from ..data.optional_numpy import np
-from ..encoding import Message
-from ..shared.torch_internals import count_writes
-from .patching import assigned
+from ...data.optional_numpy import np
+from ...encoding import Message
+from ...shared.torch_internals import count_writes
+from ..patching import assigned
 
 _LIBRARIES: Final = (
     "torch",

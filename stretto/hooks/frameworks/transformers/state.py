@@ -11,9 +11,9 @@ from typing import Any, Final
 
 from torch import Tensor
 
-from ..script.attributes import is_of_framework
-from ..script.callback_states import Callback
-from .transformers_callbacks import is_own_callback
+from ...script.attributes import is_of_framework
+from ...script.callback_states import Callback
+from .callbacks import is_own_callback
 
 _OF_STATE: Final = ("best_metric", "best_global_step")
 _OF_TRAINER: Final = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step")

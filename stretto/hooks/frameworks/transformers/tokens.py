@@ -8,7 +8,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
-from .transformers_recipe import CAUSAL_MODELS, base_model
+from .recipe import CAUSAL_MODELS, base_model
 
 _IGNORED: Final = -100
 

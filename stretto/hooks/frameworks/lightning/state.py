@@ -10,9 +10,9 @@ from typing import Any, Final
 
 import torch
 
-from ..script.attributes import is_of_framework
-from ..script.callback_states import Callback
-from .lightning_loggers import FILE_LOGGERS
+from ...script.attributes import is_of_framework
+from ...script.callback_states import Callback
+from .loggers import FILE_LOGGERS
 
 MONITORS: Final = {"Checkpoint", "EarlyStopping"}
 """The callbacks that must not see a step that the run has made without this script."""

@@ -7,11 +7,11 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from ..data.lazy_batches import LazyBatch
-from ..data.lazy_loading import Deferral
-from ..shared.reasons import Cause, because
-from .context import AdapterContext
-from .patching import has, replaced, skip
+from ...data.lazy_batches import LazyBatch
+from ...data.lazy_loading import Deferral
+from ...shared.reasons import Cause, because
+from ..context import AdapterContext
+from ..patching import has, replaced, skip
 
 
 class _NoBatch:

@@ -8,11 +8,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ..shared.errors import UsageError
-from ..step.values import StepPlan
-from .context import AdapterContext
-from .patching import replaced, skip
-from .transformers_state import TrainerState
+from ...shared.errors import UsageError
+from ...step.values import StepPlan
+from ..context import AdapterContext
+from ..patching import replaced, skip
+from .state import TrainerState
 
 
 class TrainerStep:

@@ -12,14 +12,14 @@ from typing import Any, Final
 
 import torch
 
-from ..shared.reasons import Cause, because
-from ..shared.recipes import Recipe
-from .context import AdapterContext, MicroBatchQueue
-from .lightning_batches import LightningBatches
-from .lightning_control import LightningControl
-from .lightning_loggers import Loggers
-from .lightning_state import MONITORS, LightningState, is_one_of
-from .patching import assigned, has, replace, replaced
+from ...shared.reasons import Cause, because
+from ...shared.recipes import Recipe
+from ..context import AdapterContext, MicroBatchQueue
+from ..patching import assigned, has, replace, replaced
+from .batches import LightningBatches
+from .control import LightningControl
+from .loggers import Loggers
+from .state import MONITORS, LightningState, is_one_of
 
 _NAME: Final = "Lightning"
 _NEEDED: Final = (

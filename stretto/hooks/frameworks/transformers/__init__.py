@@ -1,0 +1,1 @@
+"""The adapter of Hugging Face's ``Trainer``, and of TRL's subclasses. Start with ``adapter``."""
