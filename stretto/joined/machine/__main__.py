@@ -14,7 +14,8 @@ import torch
 
 from stretto.core.linux import usable_cores
 from stretto.core.logging import logger
-from stretto.errors import StrettoError, UsageError
+from stretto.core.user_messages import CommonWarning, report
+from stretto.errors import StrettoError, TurnedAway, UsageError
 from stretto.joined.launch import Launch
 from stretto.joined.machine.adapter import Connection
 from stretto.joined.machine.disk import ThisDisk
@@ -83,7 +84,7 @@ def _let_failed_machine_exit_first(stop: _Stop, failure: CommandFailed) -> None:
     if not stop.exit_code and failure.code - 128 not in (signal.SIGINT, signal.SIGTERM):  # (these end no run)
         stop.rounds = None
         time.sleep(_BLAME_SECONDS)
-    logger.error(str(failure))
+    report(CommonWarning(str(failure)))
 
 
 def main(launch: Launch) -> int:
@@ -101,8 +102,10 @@ def main(launch: Launch) -> int:
     except StrettoError as e:
         if isinstance(e, CommandFailed) and e.label != connection.label and not launch.is_invited:
             failure_elsewhere = e
-        else:
+        elif isinstance(e, TurnedAway):
             logger.error(str(e))
+        else:
+            report(CommonWarning(str(e)))
         code = e.code if isinstance(e, CommandFailed) else e.exit_code
     finally:
         if stop.disk is not None:

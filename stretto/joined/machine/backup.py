@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from stretto.core.logging import logger
 from stretto.core.redaction import redact
+from stretto.core.user_messages import CommonWarning, report
 from stretto.errors import DataError, StrettoError, UsageError
 from stretto.joined import output_folder
 from stretto.joined.backup.keeper import BackupKeeper, describe_backup
@@ -132,7 +133,8 @@ class MachineBackup:
                     f"--backup: {e}. Each machine needs the credentials, and the package for this kind of URL in "
                     f"{sys.executable}"
                 ) from None
-            logger.warning(f"the run continues from what its machines have saved, without a look at the backup: {e}")
+            text = f"the run continues from what its machines have saved, without a look at the backup: {e}"
+            report(CommonWarning(text))
         return max(found, key=lambda one: one.backup.worth, default=None)
 
     def _check_outside_output(self) -> None:

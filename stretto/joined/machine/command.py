@@ -16,6 +16,7 @@ import psutil
 
 from stretto.core.linux import ignores_signal
 from stretto.core.logging import logger
+from stretto.core.user_messages import PIPE_VARIABLE
 from stretto.errors import UsageError
 from stretto.hooks.encoding import encode
 from stretto.hooks.settings import VARIABLE, Settings
@@ -66,7 +67,7 @@ def _keep_variables(command: Sequence[str], environ: Mapping[str, str]) -> list[
     program, option, following = [*command, "", ""][:3]
     if os.path.basename(program) != "env" or option not in _CLEARING_OPTIONS or following.startswith("-"):
         return list(command)
-    names = (VARIABLE, "PYTHONHASHSEED", "OMP_NUM_THREADS", "CUDA_VISIBLE_DEVICES")
+    names = (VARIABLE, PIPE_VARIABLE, "PYTHONHASHSEED", "OMP_NUM_THREADS", "CUDA_VISIBLE_DEVICES")
     kept = [f"{name}={environ[name]}" for name in names if name in environ]
     return [program, option, f"PYTHONPATH={_STARTUP}", *kept, *command[2:]]
 
@@ -110,6 +111,7 @@ def _environment(launch: Launch, settings: Settings, of_user: Mapping[str, str])
     """Return the variables of the command."""
     environ = dict(of_user)
     environ[VARIABLE] = encode(settings).decode()
+    environ[PIPE_VARIABLE] = os.environ.get(PIPE_VARIABLE, "")
     environ["PYTHONPATH"] = _with_hooks(environ.get("PYTHONPATH"))
     environ.setdefault("PYTHONHASHSEED", str(settings.options.seed))  # (scripts build vocabularies from sets)
     if settings.is_dry_run:

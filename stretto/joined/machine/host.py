@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from stretto.core.event_log import EventLog
 from stretto.core.linux import free_memory
 from stretto.core.logging import logger
+from stretto.core.user_messages import CommonWarning, HostWarning, UserMessage, report
 from stretto.hooks.leader_messages import Briefing
 from stretto.hooks.messages import Buffer
 from stretto.joined.launch import Launch
@@ -64,8 +65,8 @@ class ThisHost:
     def sleep(self, seconds: float) -> None:
         time.sleep(seconds)
 
-    def say(self, text: str) -> None:
-        logger.info(text)
+    def say(self, message: UserMessage | str) -> None:
+        report(message)
 
     def warn(self, text: str) -> None:
         logger.warning(text)
@@ -133,4 +134,4 @@ class ThisHost:
     def check_memory(self, slots: Sequence[Slot]) -> None:
         """Only warn: the need is an estimate, and there may be swap space."""
         if warning := find_lack_of_memory(slots, free_memory(), self._sharing_memory):
-            logger.warning(warning)
+            report(CommonWarning(warning) if self._sharing_memory > 1 else HostWarning(warning))

@@ -17,6 +17,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from stretto.core.logging import logger
+from stretto.core.user_messages import Detail, report
 from stretto.errors import DataError, StrettoError
 from stretto.hooks.files.undo_log import list_open_files
 from stretto.joined import output_folder
@@ -138,7 +139,9 @@ class MachineResult:
             return False
         if self._fetching is None and leader is not None and self._service is not None:
             if _have_like_files(machine, leader, config):
-                logger.info(f"machine {machine} fetches the files of machine {leader.name} before its command starts")
+                report(
+                    Detail(f"machine {machine} fetches the files of machine {leader.name} before its command starts")
+                )
                 self._fetching = threading.Thread(target=self._catch_up, args=(self._service, machine), daemon=True)
                 self._fetching.start()
             else:
@@ -165,7 +168,7 @@ class MachineResult:
         except (OSError, StrettoError) as e:
             logger.warning(f"machine {machine} starts without the leader's files ({e}). It still gets the weights")
         else:
-            logger.info(f"the leader's files have come: {copy.summary}")
+            report(Detail(f"the leader's files have come: {copy.summary}"))
             _mention_missing(copy, ())
 
     def update(self, script: RunningScript, leader: Status, config: RunConfig) -> None:

@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-from stretto.core import native
+from stretto.core import native, user_messages
 from stretto.core.logging import logger
 from stretto.errors import UsageError
 from stretto.hooks.encoding import decode
@@ -408,7 +408,7 @@ class RunningScript:
     def restart_if_failed(self) -> None:
         """Other scripts are training, so this one can rejoin them. If all scripts fail, none is restarted."""
         if warning := self._life.plan_restart(self.global_step):
-            logger.warning(warning)
+            user_messages.report(user_messages.HostWarning(warning))
 
     @property
     def is_start_due(self) -> bool:

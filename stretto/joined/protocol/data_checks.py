@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from itertools import combinations
 from typing import Final
 
-from stretto.core.logging import logger
+from stretto.core.user_messages import CommonWarning, report
 from stretto.errors import Disagreement, UsageError
 from stretto.hooks.data.choice import DIFFERENT_DATA_ADVICE
 from stretto.hooks.data_messages import Measure, Probe
@@ -120,7 +120,7 @@ def _check_probes(participants: Sequence[Participant]) -> None:
                 raise Disagreement(text)
             warnings.setdefault(subject, text)
     for text in warnings.values():
-        logger.warning(text)
+        report(CommonWarning(text))
 
 
 def remember_datasets(state: RunState, participants: Sequence[Participant]) -> RunState:

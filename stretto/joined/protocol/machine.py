@@ -15,6 +15,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from stretto.core.user_messages import UserMessage
 from stretto.errors import Disagreement, NetworkError, ScriptFailed, StrettoError, UsageError
 from stretto.hooks.leader_messages import RETRY
 from stretto.hooks.shared.reasons import Reason
@@ -159,10 +160,10 @@ class Machine:
             self._host.remove_mark()
             self._close_script()
 
-    def _say(self, text: str) -> None:
+    def _say(self, message: UserMessage | str) -> None:
         """Say what concerns the whole run. Where the user sees the output of all machines, the oldest one speaks."""
         if self._host.speaks_for_all or self._group.labels[0] == self._group.label:
-            self._host.say(text)
+            self._host.say(message)
 
     def _join(self) -> None:
         self._host.show_output(False)

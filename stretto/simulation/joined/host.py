@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
+from stretto.core.user_messages import UserMessage
 from stretto.hooks.leader_messages import Briefing
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.protocol.layout import Slot
@@ -51,7 +52,8 @@ class ToyHost:
     def sleep(self, seconds: float) -> None:
         self._timer.sleep(seconds)
 
-    def say(self, text: str) -> None:
+    def say(self, message: UserMessage | str) -> None:
+        text = str(message)
         self.lines.append(text)
         self._process.log_message(text)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final
 
+from stretto.core.user_messages import Detail, UserMessage
 from stretto.hooks.leader_messages import RETRY, Decision
 from stretto.hooks.shared.reasons import Reason
 from stretto.joined.protocol import attendance, rates
@@ -32,7 +33,7 @@ _VACANT_SHARD: Final = (
 class Notices:
     """The lines that a run prints between its start and its end. ``say`` shows a line."""
 
-    def __init__(self, say: Callable[[str], None]) -> None:
+    def __init__(self, say: Callable[[UserMessage | str], None]) -> None:
         self._say = say
         self._next_notice = _FIRST_NOTICE_SECONDS
         self._slow_steps: dict[int, int] = {}
@@ -228,10 +229,11 @@ class Notices:
             )
         elif one.report.is_first and one.global_step < plan.state.global_step:
             how = "" if one.report.data.recipe.counts_steps else ". Its loop still computes a little, so it may never"
-            self._say(
+            text = (
                 f"machine {self._name(one.machine)} fast-forwards through {plan.state.global_step - one.global_step:,} "
                 f"finished steps, and gets no work until it has caught up{how}"
             )
+            self._say(text if how else Detail(text))
 
     def _describe_changes(self, before: RunState, state: RunState) -> None:
         old = before.sharing.assignments[-1]
