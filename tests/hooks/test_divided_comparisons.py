@@ -86,7 +86,8 @@ def test_a_dataset_with_other_keys_trains_and_a_note_says_that_it_is_not_compare
 
 @pytest.fixture
 def warned(monkeypatch):
-    monkeypatch.setattr("stretto.core.logging.logger.warning", (lines := []).append)
+    lines = []
+    monkeypatch.setattr("stretto.core.logging.logger.handle", lambda record: lines.append(record.getMessage()))
     return lines
 
 

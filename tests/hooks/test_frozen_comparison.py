@@ -71,7 +71,7 @@ def test_a_tensor_that_cannot_be_read_is_named_and_left_out(monkeypatch):
             raise NotImplementedError
 
     said = []
-    monkeypatch.setattr(script.logger, "warning", said.append)
+    monkeypatch.setattr("stretto.core.logging.logger.warning", said.append)
     assert describe(weights(), weights(9).as_subclass(Opaque)) == describe(weights())
     assert "ModuleDict.base.1 (NotImplementedError)" in said[0]
 
