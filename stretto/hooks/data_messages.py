@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from .encoding import Message
-from .shared.recipes import EPOCHS, Recipe, may_change_loss
+from .shared.recipes import DEFAULT_DIVISION, Recipe, may_change_loss
 
 
 @dataclass(frozen=True)
@@ -105,7 +105,7 @@ class DataState(Message):
     max_shortening: int = 0
     skipping_sampler: str = ""
     reading: Reading | None = None
-    division: str = EPOCHS
+    division: str = DEFAULT_DIVISION
     recipe: Recipe = field(default_factory=Recipe)
     read_ahead: int = 0
 

@@ -7,12 +7,18 @@ import pytest
 
 import stretto
 from stretto.hooks.shared.reasons import Cause, because
+from stretto.hooks.step.divisions import DIVISIONS
 from stretto.joined.protocol.replicas import TRANSITIONS, ReplicaProgress, ReplicaState
 from stretto.joined.protocol.reporting.reasons import explain
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.sharing import AllReduceState
 
 ROOT = Path(stretto.__file__).parent
+DIVISION_NAMES = {
+    *(name.upper() for name in DIVISIONS),
+    *(type(division).__name__ for division in DIVISIONS.values()),
+    *("DIVISIONS", "SharedSteps", "DividedEpochs"),
+}
 OTHER_VALUES = {"status", "report", "row", "plan", "self", "order"}
 """Variables of other types, which have a field or two in common with these states."""
 
@@ -52,6 +58,20 @@ def reads_mode(node):
     return isinstance(node, ast.Attribute) and node.attr == "is_default"
 
 
+def asks_for_division(node):
+    """Return whether this uses the name or the class of a division, or compares a division with a text."""
+    if isinstance(node, ast.Attribute) and node.attr == "shares_steps":
+        return "overview" not in ast.unparse(node.value)  # (a logged field)
+    if isinstance(node, ast.Call) and ast.unparse(node.func) in ("isinstance", "type"):
+        return "division" in ast.unparse(node.args[0])
+    if isinstance(node, ast.Match):
+        return "division" in ast.unparse(node.subject)
+    if isinstance(node, ast.Compare):
+        texts = {one.value for one in ast.walk(node) if isinstance(one, ast.Constant)}
+        return not texts.isdisjoint(DIVISIONS) and "division" in ast.unparse(node)
+    return not DIVISION_NAMES.isdisjoint(getattr(node, field, None) for field in ("id", "attr", "name"))
+
+
 def files_that(check, *folders):
     paths = (path for folder in folders for path in (ROOT / folder).rglob("*.py"))
     return {str(path.relative_to(ROOT)) for path in paths if any(map(check, ast.walk(ast.parse(path.read_text()))))}
@@ -78,6 +98,11 @@ def test_only_one_factory_decides_by_the_named_strategy():
     assert readers == {"joined/protocol/sync/__init__.py"}
 
 
+def test_no_file_outside_the_divisions_asks_which_one_is_in_use():
+    askers = files_that(asks_for_division, "hooks", "joined", "simulation/joined")
+    assert {path for path in askers if "/divisions/" not in path} == {"hooks/shared/recipes.py"}, "it chooses one"
+
+
 @pytest.mark.parametrize(
     ("check", "planted"),
     [
@@ -87,10 +112,15 @@ def test_only_one_factory_decides_by_the_named_strategy():
         (writes_replica_state, "replace(own, state=ReplicaState.ACTIVE, missed=0)"),
         (writes_controller, "self._controller.global_step += 1"),
         (writes_controller, "setattr(context.controller, 'plan', None)"),
+        (asks_for_division, "controller.division.name == 'slices'"),
+        (asks_for_division, "config.division in ('epochs', '')"),
+        (asks_for_division, "isinstance(controller.division, kind)"),
+        (asks_for_division, "from ..shared.recipes import BATCHES"),
+        (asks_for_division, "config.shares_steps"),
         (writes_rank, "self._context.rank.backward.depth = 0"),
     ],
 )
-def test_a_second_writer_is_found(check, planted):
+def test_a_planted_violation_is_found(check, planted):
     assert any(map(check, ast.walk(ast.parse(planted))))
 
 

@@ -12,6 +12,7 @@ from .reasons import Cause, Reason, because
 EPOCHS: Final = "epochs"
 BATCHES: Final = "batches"
 SLICES: Final = "slices"
+DEFAULT_DIVISION: Final = EPOCHS
 _SHORT_TRAINING: Final = 2000
 
 
