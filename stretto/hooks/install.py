@@ -80,10 +80,10 @@ def install() -> None:
 
 def _guard_files(guard: FileGuard, rank: Rank, data: RankData) -> None:
     if guard.log.config.protects_all:
-        guard_compiled_writers(guard, is_behind=lambda: False)
+        guard_compiled_writers(guard, lacks_weights=lambda: False)
         return
     files = CatchUpFiles(guard, data)
-    guard_compiled_writers(guard, is_behind=lambda: files.is_behind)
+    guard_compiled_writers(guard, lacks_weights=lambda: files.lacks_weights)
     rank.add_step_callback(files.on_step)
     _call_after(Optimizer, lambda _: guard.end_setup(), ["__init__"])
 

@@ -22,6 +22,7 @@ from .files.undo_log import list_open_files
 from .frameworks.patching import replace
 from .shared.checkpoints import is_checkpoint_name
 from .shared.import_watch import when_imported
+from .shared.logging import logger
 
 _TICK_SECONDS: Final = 0.02
 """The times of files come from a coarse clock."""
@@ -37,13 +38,20 @@ class CatchUpFiles:
         self._has_caught_up = not self._log.config.is_needed_at_once
         self._has_originals = self._log.config.is_needed_at_once
         self._has_undone = False
+        self._created: set[Path] = set()
         guard.before_change = self._follow
+        guard.on_creation = self._note_creation
         guard.keep = self._keep
+
+    @property
+    def lacks_weights(self) -> bool:
+        """Whether the script fast-forwards, so that it would save the weights of another step."""
+        return get_worker_info() is None and not self._data.controller.orders.may_save
 
     @property
     def is_behind(self) -> bool:
         """Whether the script is at a place in its training that the run has passed."""
-        return get_worker_info() is None and (not self._data.controller.orders.may_save or self._data.is_repeating)
+        return self.lacks_weights or self._data.is_repeating
 
     def on_step(self) -> None:
         """Call it in each optimizer step, where a script has finished its saves."""
@@ -58,8 +66,9 @@ class CatchUpFiles:
     def _undo(self) -> None:
         """Put back what disturbs nothing. The script may yet create a folder that it has deleted."""
         open_files = list_open_files()
+        has_trained = not self._data.controller.division.is_in_lockstep  # Then its model may really be the best.
         with self._guard.paused():
-            self._log.undo(lambda path: path not in open_files and path.parent.exists())
+            self._log.undo(lambda path: path not in open_files and path.parent.exists(), keeps_changes=has_trained)
 
     def _follow(self) -> None:
         has_caught_up = not self.is_behind
@@ -68,11 +77,27 @@ class CatchUpFiles:
         self._has_caught_up = has_caught_up
         if has_caught_up and self._has_undone:
             self._undo()
+        self._name_created()
         self._guard.since = time.time()
         time.sleep(_TICK_SECONDS)
         with self._guard.paused():
             self._log.archive_all()
             self._log.mark_caught_up(has_caught_up)
+
+    def _note_creation(self, path: Path) -> None:
+        if self.is_behind:
+            self._created.add(path)
+
+    def _name_created(self) -> None:
+        """Warn of the new files that were written too early. They must stay, since the script may count on them."""
+        created = sorted(path for path in self._created if path.exists() and path.stat().st_mtime >= self._guard.since)
+        self._created = set()
+        if created:
+            names = repr(os.path.relpath(created[0])) + (f" and {len(created) - 1:,} more" if created[1:] else "")
+            logger.warning(
+                f"the script of machine {self._data.controller.training.machine} has created {names} while it caught "
+                "up. A model or a metric in such a file is of a later step than the script says"
+            )
 
     def _keep(self, path: Path) -> None:
         if not self._has_caught_up:
@@ -82,12 +107,12 @@ class CatchUpFiles:
             self._log.add_to_archive(path)  # (a framework has the leader's history of its own checkpoints)
 
 
-def guard_compiled_writers(guard: FileGuard, is_behind: Callable[[], bool]) -> None:
+def guard_compiled_writers(guard: FileGuard, lacks_weights: Callable[[], bool]) -> None:
     """Cover the usual writers of models, which raise no audit event."""
 
     def save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         target = args[1] if len(args) > 1 else kwargs.get("f", kwargs.get("filename"))
-        if isinstance(target, (str, os.PathLike)) and is_behind() and _has_content(target):
+        if isinstance(target, (str, os.PathLike)) and lacks_weights() and _has_content(target):
             return None  # The next step would undo it. On a shared disk, it may be the leader's newest file.
         guard.before_write(target)
         return original(*args, **kwargs)

@@ -173,11 +173,11 @@ def describe_replaced(folder: Path) -> str:
 
 def describe_archive(folder: Path) -> str:
     """Return a warning about the files that restarted scripts have replaced in an output folder; empty if none."""
-    if not (names := list_files(folder / ARCHIVE)):
+    if not (names := {os.path.basename(name) for name in list_files(folder / ARCHIVE)}):
         return ""
     return (
         "a restarted script has replaced files, perhaps without knowing its past, such as its best loss. Compare them "
-        f"with the earlier ones in {folder / ARCHIVE}: {name_some(names)}"
+        f"with the other versions in {folder / ARCHIVE}: {name_some(names)}"
     )
 
 

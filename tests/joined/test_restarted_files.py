@@ -55,6 +55,8 @@ def overfit(machine, patience=99, improves_in=None):
         (out / "samples" / str(epoch) / "loss").write_text(str(loss))
         assert ARCHIVE not in os.listdir(out)
         torch.save(epoch, out / "last.pt")
+        if epoch == 3 and Path("again").exists():
+            torch.save(loss, out / "third.pt")
         if epoch in (1, improves_in):
             torch.save(loss, out / "best.pt")
             (out / "best.pkl").write_bytes(pickle.dumps(loss))
@@ -114,7 +116,9 @@ def resume(join, monkeypatch, tmp_path):
 def test_what_a_script_writes_before_it_has_caught_up_replaces_no_file(resume, division):
     before, ended = resume(division)
     assert ended.code == 0 and read_best() == before
-    assert torch.load("out-0/last.pt") == 8
+    assert torch.load("out-0/last.pt") == 8 and "created 'out-0/third.pt' while it caught up" in ended.said
+    undone = list(Path("out-0", ARCHIVE).glob("*/while-catching-up/best.pt"))
+    assert len(undone) == (division == "--divide=epochs"), "there, the script has trained that model"
     assert Path("out-0/log").read_text().split()[-1] == "8", "a file that the script holds open stays its own"
 
 
@@ -123,7 +127,7 @@ def test_a_file_that_it_replaces_afterward_is_kept_and_named(resume):
     [archive] = Path("out-0", ARCHIVE).iterdir()
     for path in Path().glob("out-0/best.*"):
         assert (archive / path.name).read_bytes() == before[path] != path.read_bytes()
-    assert ended.code == 0 and f"{archive.name}/best.pt" in ended.said
+    assert ended.code == 0 and f"{ARCHIVE}: 'best.pkl', 'best.pt'," in ended.said
 
 
 @DIVISIONS

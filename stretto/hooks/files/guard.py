@@ -32,6 +32,7 @@ class FileGuard:
         since: files from before this time are protected.
         before_change: is called first, and may change the other attributes.
         keep: saves the original of a protected file.
+        on_creation: gets the path of each new file.
     """
 
     def __init__(self, log: UndoLog) -> None:
@@ -40,6 +41,7 @@ class FileGuard:
         self._is_set_up = False
         self.before_change: Callable[[], None] = lambda: None
         self.keep: Callable[[Path], None] = log.add
+        self.on_creation: Callable[[Path], None] = lambda _: None
         self._is_installed = False
         self._paused_threads: set[int] = set()
 
@@ -87,7 +89,9 @@ class FileGuard:
             return
         path = Path(os.path.realpath(os.fsdecode(name)))
         with self._changing(path):
-            if os.path.isfile(path) and os.access(path, os.W_OK) and self._is_protected(path):
+            if not os.path.lexists(path) and self._is_result(path):
+                self.on_creation(path)
+            elif os.path.isfile(path) and os.access(path, os.W_OK) and self._is_protected(path):
                 self.keep(path)
                 detach(path, keeps_content=keeps_content)
 
@@ -110,16 +114,19 @@ class FileGuard:
             ) from e
 
     def _is_protected(self, path: Path) -> bool:
-        """Empty files, such as locks, and caches are not. A fetched file is dated by another machine's clock."""
+        """Return whether a file is an earlier result. An empty one, such as a lock, is not."""
+        found = path.lstat()
+        changed = min(found.st_mtime, found.st_ctime)  # (a fetched file is dated by another machine's clock)
+        return found.st_size > 0 and changed < self.since and self._is_result(path)
+
+    def _is_result(self, path: Path) -> bool:
+        """Return whether a path may have a result, rather than a cache or data that the set-up prepares."""
         is_inside = path.is_relative_to(self.log.config.root)
         if not (self._is_set_up or self.log.config.protects_all or (is_inside and self.log.config.protects_setup)):
             return False
         if not is_inside and str(path).startswith(_SYSTEM):
             return False
-        if any(part.startswith(_CACHES) for part in os.path.relpath(path, self.log.config.root).split(os.sep)):
-            return False
-        found = path.lstat()
-        return found.st_size > 0 and min(found.st_mtime, found.st_ctime) < self.since
+        return not any(part.startswith(_CACHES) for part in os.path.relpath(path, self.log.config.root).split(os.sep))
 
 
 def _resolve(name: Any, folder_descriptor: int) -> Path:

@@ -14,6 +14,7 @@ from .config import UndoConfig
 
 ARCHIVE: Final = ".before-restart"
 """The folder in which the user finds the originals that were not put back."""
+_UNDONE: Final = "while-catching-up"
 
 
 class UndoLog:
@@ -39,12 +40,15 @@ class UndoLog:
         with suppress(FileNotFoundError), Path(self.config.folder, "renamed").open("ab") as file:
             file.write(os.fsencode(target) + b"\0")
 
-    def undo(self, is_wanted: Callable[[Path], bool] = lambda _: True) -> None:
-        """Put the originals back."""
+    def undo(self, is_wanted: Callable[[Path], bool] = lambda _: True, *, keeps_changes: bool = False) -> None:
+        """Put the originals back. With ``keeps_changes``, the archive gets the files that they displace."""
         self._remove_renamed()
         for original, path in self._list():
-            if is_wanted(path):
-                move_file(original, path)
+            if not is_wanted(path):
+                continue
+            if keeps_changes and path.is_file() and _identify(path) != _identify(original):
+                move_file(path, self._place_in_archive(path, _UNDONE))
+            move_file(original, path)
 
     def _remove_renamed(self) -> None:
         if not (notes := Path(self.config.folder, "renamed")).exists():
@@ -66,10 +70,9 @@ class UndoLog:
     def _list(self) -> list[tuple[Path, Path]]:
         return [(one, "/" / one.relative_to(self._originals)) for one in walk_files(self._originals)]
 
-    def _place_in_archive(self, path: Path) -> Path:
-        return self.config.archive / path.relative_to(
-            self.config.root if path.is_relative_to(self.config.root) else "/"
-        )
+    def _place_in_archive(self, path: Path, folder: str = "") -> Path:
+        base = self.config.root if path.is_relative_to(self.config.root) else "/"
+        return Path(self.config.archive, folder, path.relative_to(base))
 
     @property
     def caught_up_at(self) -> float | None:
