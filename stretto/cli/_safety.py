@@ -26,7 +26,7 @@ def safety_of(run: Run) -> Safety | None:
     launch = launch_of(run)
     safety = find_safety(run.name, launch)
     if launch.has_backup_at_home and run.outcome is None and not RunFolder(run.name, None).is_backed_up:
-        return safety._replace(text=f"{safety.text}. This machine makes backups only during stretto attach")
+        return safety._replace(text=f"{safety.text}. No terminal is attached here; stretto attach renews the backup")
     return safety
 
 

@@ -279,6 +279,13 @@ def test_a_file_of_a_script_that_has_died_since_its_last_step_replaces_no_whole_
     assert Path("new/last.pt").read_text() == "whole"
 
 
+def test_no_regular_backup_is_taken_if_the_script_ends_meanwhile(leader, monkeypatch):
+    leader.save(1)
+    monkeypatch.setattr(StepNote, "wait_for_step", WAIT_FOR_STEP)
+    with BackupSource(leader.launch, leader.place, None) as source:
+        assert source.take() is None
+
+
 def test_files_are_sent_once_and_a_backup_waits_until_the_limit_allows_it(leader):
     leader.save(1, size=700_000)
     assert leader.back_up() and leader.back_up()

@@ -108,6 +108,7 @@ class BackupSource:
         self._looks: dict[str, Look] = {}
         self._gaps: list[str] = []
         self._lacking: set[bytes] = set()
+        self._has_ended = False
         self._outgoing = Outgoing(place)
         self._stored = {entry.digest for entry in (*previous.output, previous.state)} if previous else set()
         self._offsets: dict[str, tuple[Look, int]] = {}
@@ -141,6 +142,8 @@ class BackupSource:
             self._wait_for_recent_state()
             backup = self._take_new(number, budget)
             if not is_last:
+                if self._has_ended:  # (the result follows, or another leader's backup, or the last one)
+                    return None
                 self._keep(backup)
         self._locate_pieces(backup)
         return replace(backup, wall=time.time())
@@ -272,9 +275,11 @@ class BackupSource:
 
     def _look_between_checkpoints(self, folder: Path) -> list[Look] | None:
         """Return None if the script has ended, or writes all the time."""
-        with suppress(OSError, _NotTraining):
+        try:
             return look_between_checkpoints(folder, StepNote(self._place).wait_for_step, lambda _: True)
-        return None
+        except (OSError, _NotTraining) as e:
+            self._has_ended = isinstance(e, _NotTraining)
+            return None
 
     def _describe_all(self, folder: Path, looks: list[Look], checkpoints: Selection) -> list[FolderEntry]:
         looks = sorted(looks, key=lambda look: -look.modified)
