@@ -8,16 +8,15 @@ from __future__ import annotations
 
 import json
 import logging
-import os
-from typing import ClassVar, Final, Union
+from typing import ClassVar, Union
 
 import msgspec
 
 from stretto.core.logging import logger
 from stretto.core.words import Words, own_words
 from stretto.core.world import FIRST_SERVER
-
-PIPE_VARIABLE: Final = "STRETTO_MESSAGES"
+from stretto.hooks.shared.launcher_pipe import PIPE_VARIABLE as PIPE_VARIABLE
+from stretto.hooks.shared.launcher_pipe import is_shown_by_default, send_to_launcher
 
 
 class UserMessage(msgspec.Struct, frozen=True, tag=True, tag_field="kind"):
@@ -48,25 +47,6 @@ def report(message: UserMessage | str) -> None:
     was_sent = is_for_launcher and send_to_launcher(msgspec.to_builtins(message))
     if not (was_sent and is_default):
         logger.log(message.level, str(message))
-
-
-def is_shown_by_default(level: int) -> bool:
-    """Return whether the user has neither silenced nor redirected the messages of this level."""
-    handlers = [type(handler).__name__ for handler in logger.handlers]
-    return logger.isEnabledFor(level) and handlers == ["DefaultHandler"] and not (logger.propagate or logger.filters)
-
-
-def send_to_launcher(fields: dict[str, object]) -> bool:
-    """Send the kind and the fields of a message, and return whether a launcher listens."""
-    if not (path := os.environ.get(PIPE_VARIABLE)):
-        return False
-    try:
-        with open(os.open(path, os.O_WRONLY | os.O_NONBLOCK), "wb") as pipe:  # (it fails if there is no reader)
-            os.set_blocking(pipe.fileno(), True)
-            pipe.write(f"{json.dumps(fields)}\n".encode())
-    except OSError:
-        return False
-    return True
 
 
 def decode(line: str) -> UserMessage:

@@ -31,7 +31,7 @@ from .script.store_port import replace_store_ports
 from .script.transparency import hide_hooks
 from .settings import VARIABLE, Settings
 from .shared.import_watch import when_imported
-from .shared.logging import logger
+from .shared.launcher_pipe import warn_for_all
 from .shared.torch_internals import never_compiled
 
 
@@ -160,4 +160,4 @@ def _say(text: str) -> None:
     """Show a message once on each machine."""
     is_distributed = dist.is_available() and dist.is_initialized()
     if (dist.get_rank() == 0) if is_distributed else os.environ.get("RANK", "0") == "0":
-        logger.warning(text)
+        warn_for_all(text)

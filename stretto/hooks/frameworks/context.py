@@ -37,6 +37,10 @@ class AdapterContext:
         self._said: set[str] = set()
         self._skipped_step = 0  # That of the latest evaluation whose result the framework lacks.
 
+    def _say_of_this_script(self, text: str) -> None:
+        """Say what has happened only here. It names the machine, so no terminal takes it for a repetition."""
+        self.say_once(f"on machine {self.controller.training.machine}, {text}")
+
     def say_once(self, text: str) -> None:
         if text not in self._said:
             self._said.add(text)
@@ -148,7 +152,7 @@ class AdapterContext:
         if step is not None and step > self._skipped_step:
             self._skipped_step = 0
         if self._skipped_step and self.controller.orders.may_save:
-            self.say_once(
+            self._say_of_this_script(
                 "this script has skipped evaluations, and no machine has their results. Its best checkpoint and its "
                 "early stopping do not consider them"
             )
@@ -158,7 +162,7 @@ class AdapterContext:
         self.rank.history.share_ending()
         if self.rank.history.is_past():
             self._skipped_step = 0
-            self.say_once(
+            self._say_of_this_script(
                 "this script has fast-forwarded through a training that the run had finished. It has its metrics, but "
                 "not its last weights. A model that the script saves now is wrong, unless it loads a checkpoint first"
             )
@@ -188,7 +192,7 @@ class AdapterContext:
             return named
         earlier = next((str(one) for one in reversed(list_whole(path.parent)) if read_step(one) < limit), None)
         flaw = "is too late for the run to take it up" if is_whole(path) else "was not written to its end"
-        self.say_once(f"{path} {flaw}, so this script starts from {earlier or 'its first step'}")
+        self._say_of_this_script(f"{path} {flaw}, so this script starts from {earlier or 'its first step'}")
         return earlier
 
     def _find_checkpoint_limit(self) -> float:

@@ -17,7 +17,7 @@ from typing import Any, Final
 from ..leader_messages import CallbackFile
 from ..shared.checkpoints import is_checkpoint_name
 from ..shared.import_watch import when_imported
-from ..shared.logging import logger
+from ..shared.launcher_pipe import warn_for_all
 from ..shared.saved_files import locate, sample_digest
 
 _COMPILED_WRITERS: Final = (
@@ -64,7 +64,7 @@ class CallbackFiles:
 
     def _wrap(self, name: str, place: int, module: ModuleType) -> None:
         if not hasattr(module, name):
-            logger.warning(f"this {module.__name__} has no {name}, so what callbacks save with it is not copied")
+            warn_for_all(f"this {module.__name__} has no {name}, so what callbacks save with it is not copied")
             return
         original: Callable[..., Any] = getattr(module, name)
 

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from ..messages import FrozenTensor
 from ..shared.checksum import checksum
-from ..shared.logging import logger
+from ..shared.launcher_pipe import warn_for_all
 from .parts import local_part, plain_parts
 
 _HALF_TYPES: Final = (torch.float16, torch.bfloat16)
@@ -41,7 +41,7 @@ class FrozenWeights:
                 unread.append(f"{name} ({type(e).__name__})")
         if unread:
             more = f" and {len(unread) - 1:,} more" if len(unread) > 1 else ""
-            logger.warning(
+            warn_for_all(
                 f"cannot read the tensor {unread[0]}{more} for the comparison of frozen weights; make sure that all "
                 "machines load the same pretrained model"
             )

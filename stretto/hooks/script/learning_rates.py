@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from ..messages import Resume
-from ..shared.logging import logger
+from ..shared.launcher_pipe import warn_for_all
 from ..shared.torch_internals import count_writes
 
 _ADAM: Final = re.compile("adam|adadelta", re.IGNORECASE)
@@ -119,7 +119,7 @@ class LearningRates:
         if not self._has_warned and (self._factor not in (None, 1) or used is not former):
             self._has_warned = True
             advice = "" if self._factor == 1 else ". If that rate is not what the script means, pass --lr-factor 1"
-            logger.warning(
+            warn_for_all(
                 f"an optimizer has set its learning rate to {group['lr']} inside its step, and gets no factor "
                 f"from now on{advice}"
             )
