@@ -176,7 +176,7 @@ def describe_archive(folder: Path) -> str:
     if not (names := {os.path.basename(name) for name in list_files(folder / ARCHIVE)}):
         return ""
     return (
-        "a restarted script has replaced files, perhaps without knowing its past, such as its best loss. Compare them "
+        "a restarted script has replaced or lacked files, and may have forgotten its best loss. Compare the result "
         f"with the other versions in {folder / ARCHIVE}: {name_some(names)}"
     )
 

@@ -36,7 +36,7 @@ def test_a_history_counts_on_the_best_checkpoint_before_that_has_arrived():
     save(8)
     trainer = SimpleNamespace(
         _get_output_dir=lambda _: "out",
-        args=SimpleNamespace(save_total_limit=2),
+        args=SimpleNamespace(save_total_limit=2, save_strategy="steps"),
         state=SimpleNamespace(log_history=[], best_model_checkpoint="out/checkpoint-4"),
         callback_handler=SimpleNamespace(callbacks=[]),
     )

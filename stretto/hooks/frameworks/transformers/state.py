@@ -65,6 +65,7 @@ class TrainerState:
             "state": _pick(self._trainer.state, _OF_STATE),
             "trainer": _pick(self._trainer, _OF_TRAINER),
             "best": self._best,
+            "save_strategy": self._trainer.args.save_strategy,
             "loss": float(self.unlogged_loss),
             "callbacks": {name: [one.state() for one in alike] for name, alike in self._find_stateful().items()},
         }
