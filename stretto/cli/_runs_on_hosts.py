@@ -16,8 +16,8 @@ import click
 
 from stretto.cli import _event_logs, _progress_line, _tracking
 from stretto.errors import DataError
-from stretto.joined.home_backup import follow_with_backup
-from stretto.joined.unfinished import describe_resuming
+from stretto.joined.hosts.home_backup import follow_with_backup
+from stretto.joined.hosts.unfinished import describe_resuming
 from stretto.launch.display import Display, has_terminal
 from stretto.launch.hosts.client import RunClient
 from stretto.launch.hosts.launcher import attach, find_run

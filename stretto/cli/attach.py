@@ -9,7 +9,7 @@ import click
 
 from stretto.cli import _runs_on_hosts
 from stretto.errors import UsageError
-from stretto.joined import invited, on_hosts
+from stretto.joined.hosts import invited, on_hosts
 from stretto.joined.launcher import launch_of
 from stretto.joined.result import collecting
 from stretto.joined.result.places import check_place

@@ -6,7 +6,7 @@ import click
 
 from stretto.core.linux import require_linux
 from stretto.errors import UsageError
-from stretto.joined.invitation import MAX_MACHINES, Invitation, check_addresses, with_port
+from stretto.joined.hosts.invitation import MAX_MACHINES, Invitation, check_addresses, with_port
 from stretto.launch.cluster_file import DEFAULT_PORT
 from stretto.transport.secret import new_secret
 
@@ -30,7 +30,7 @@ def invite(run: str | None, machines: int | None, address: tuple[str, ...]) -> N
     if machines or address:
         raise UsageError("an invitation in advance needs both --machines and --address, and no RUN")
     require_linux("stretto invite without --machines and --address")
-    from stretto.joined.invited import invitation_line  # noqa: PLC0415  (these need Linux)
+    from stretto.joined.hosts.invited import invitation_line  # noqa: PLC0415  (these need Linux)
     from stretto.launch.hosts import launcher  # noqa: PLC0415
 
     found = launcher.find_run(run, is_only=True)

@@ -22,12 +22,12 @@ from stretto.core.linux import usable_cores
 from stretto.errors import UsageError
 from stretto.hooks.data import check_choice
 from stretto.hooks.settings import ALLREDUCE, ALLREDUCE_BY_BITS, Options
-from stretto.joined import invitation as invitations
-from stretto.joined import invited, on_hosts, unfinished
 from stretto.joined.backup.buckets import check_url, list_requirements
 from stretto.joined.backup.reporting import describe_plan
-from stretto.joined.home_backup import mention_old_backups, send_backup
-from stretto.joined.invitation import read_invitation
+from stretto.joined.hosts import invitation as invitations
+from stretto.joined.hosts import invited, on_hosts, unfinished
+from stretto.joined.hosts.home_backup import mention_old_backups, send_backup
+from stretto.joined.hosts.invitation import read_invitation
 from stretto.joined.launch import BACKUP_LIMIT, Launch
 from stretto.joined.launcher import (
     check_options,

@@ -14,8 +14,8 @@ from rich.table import Table
 from stretto.cli import _options, _output, _runs_on_hosts
 from stretto.cli._machine_table import describe_training, draw_loss, show_machines
 from stretto.cli._safety import safety_of
+from stretto.joined.hosts.unfinished import describe_resuming
 from stretto.joined.result.collecting import describe_whereabouts
-from stretto.joined.unfinished import describe_resuming
 from stretto.launch.hosts import launcher
 from stretto.launch.hosts.client import Contact, RunClient
 from stretto.launch.hosts.run import Run

@@ -8,8 +8,8 @@ from stretto.errors import DataError
 from stretto.hooks.settings import Options
 from stretto.joined.backup.keeper import BackupKeeper
 from stretto.joined.backup.store import Backup
+from stretto.joined.files.output_folder import FolderEntry
 from stretto.joined.launch import BACKUP_LIMIT
-from stretto.joined.output_folder import FolderEntry
 
 STATE = 1_229_500_000
 """The bytes of the saved state. A checkpoint of ``Trainer`` has as many."""

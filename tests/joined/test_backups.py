@@ -21,12 +21,12 @@ from stretto.joined.backup.secret_files import SecretFinder
 from stretto.joined.backup.selection import Selection
 from stretto.joined.backup.source import BackupSource, StepNote
 from stretto.joined.backup.store import BackupStore
+from stretto.joined.hosts.on_hosts import can_resume
 from stretto.joined.launch import Launch
 from stretto.joined.machine.backup import FoundBackup, MachineBackup
 from stretto.joined.machine.saving import Saver
-from stretto.joined.on_hosts import can_resume
-from stretto.joined.saved_header import encode_header, read_header
-from stretto.joined.saved_run import read_run
+from stretto.joined.saved.header import encode_header, read_header
+from stretto.joined.saved.run import read_run
 from stretto.launch.hosts.run import Outcome
 from stretto.launch.hosts.run_folder import RunFolder
 from stretto.monitoring import Run
@@ -354,7 +354,7 @@ def test_after_all_scripts_have_failed_the_last_leader_writes_a_last_backup(lead
 
 
 def test_a_finished_run_can_be_resumed_from_its_bucket_until_its_result_is_home(leader, monkeypatch):
-    monkeypatch.setattr("stretto.joined.on_hosts.launch_of", lambda _: leader.launch)
+    monkeypatch.setattr("stretto.joined.hosts.on_hosts.launch_of", lambda _: leader.launch)
     run = SimpleNamespace(name=RUN, outcome=Outcome(kind="finished", exit_code=0, wall=0, first_host=0))
     assert can_resume(run)
     (home := RunFolder(RUN, None)).create()

@@ -18,9 +18,9 @@ from stretto.cli import main
 from stretto.errors import DataError, UsageError
 from stretto.joined.backup.store import BackupStore
 from stretto.joined.backup.upkeep import BucketUpkeep
-from stretto.joined.invitation import VARIABLE, Invitation
+from stretto.joined.hosts.invitation import VARIABLE, Invitation
+from stretto.joined.hosts.unfinished import describe_resuming
 from stretto.joined.launcher import launch_of
-from stretto.joined.unfinished import describe_resuming
 from stretto.launch.display import Display
 from stretto.launch.hosts import launcher, remote
 from stretto.launch.hosts.client import Contact
@@ -64,10 +64,10 @@ def join(tmp_path, monkeypatch, capfd):
     for module in ("joined.invited", "launch.hosts.launcher"):
         monkeypatch.setattr(f"stretto.{module}.new_name", lambda _: f"run-{next(numbers)}")
     monkeypatch.setattr(RunFolder, "start_supervisor", start_supervisor)
-    monkeypatch.setattr("stretto.joined.terminal.Terminal.follow", lambda _: 0)
+    monkeypatch.setattr("stretto.joined.hosts.terminal.Terminal.follow", lambda _: 0)
     monkeypatch.setattr("stretto.launch.hosts.launcher.check_hosts", lambda x, *_, **__: (tuple(x), frozenset(), {}))
     monkeypatch.setattr("stretto.cli._runs_on_hosts.follow", start_hosts)
-    monkeypatch.setattr("stretto.joined.on_hosts._ask_hosts", lambda run, _: run)
+    monkeypatch.setattr("stretto.joined.hosts.on_hosts._ask_hosts", lambda run, _: run)
     monkeypatch.setattr("stretto.joined.result.preparing._inspect_all", lambda _: {})
     monkeypatch.setattr("stretto.joined.result.calls.Hosts.gather_offers", lambda _: ({}, {}))
     monkeypatch.setattr("stretto.cli.join.send_backup", lambda _: None)
@@ -242,7 +242,7 @@ def test_a_resume_names_the_lost_run_when_nothing_is_left_of_the_new_one(join, m
     join("--hosts=a,b -- sh")
     back_up(20)
     join("--hosts=c,d -- sh")
-    monkeypatch.setattr("stretto.joined.on_hosts._ask_hosts", lambda *_: None)
+    monkeypatch.setattr("stretto.joined.hosts.on_hosts._ask_hosts", lambda *_: None)
     assert "add --resume-from run-0" in join("--hosts=c,d --resume -- sh", is_refused=True)
 
 
@@ -263,7 +263,7 @@ def test_a_machine_that_cannot_read_the_bucket_names_the_runs_that_it_has_starte
 
 def test_a_bucket_that_does_not_answer_does_not_hold_up_a_new_run(join, monkeypatch):
     ended = threading.Event()
-    monkeypatch.setattr("stretto.joined.unfinished._ANSWER_SECONDS", 0.01)
+    monkeypatch.setattr("stretto.joined.hosts.unfinished._ANSWER_SECONDS", 0.01)
     monkeypatch.setattr("stretto.joined.backup.buckets.read_backups", lambda _: ended.wait() and [])
     try:
         assert "cannot look for earlier backups" in join("--hosts=a,b --backup=unknown://runs -- sh")

@@ -16,7 +16,7 @@ from support.ports import free_port
 from stretto.cli import main
 from stretto.errors import UsageError
 from stretto.hooks.settings import Options, Settings
-from stretto.joined.invitation import Invitation, read_invitation
+from stretto.joined.hosts.invitation import Invitation, read_invitation
 from stretto.joined.launch import Launch
 from stretto.joined.launcher import STOP_NOTICE
 from stretto.joined.machine import command

@@ -9,8 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 import msgspec
 import pytest
 
-from stretto.joined import output_folder
-from stretto.joined.copy_progress import CopyProgress
+from stretto.joined.files import output_folder
+from stretto.joined.files.copy_progress import CopyProgress
 
 
 def copy(source, target, wait_for_step=lambda: None):
@@ -107,7 +107,7 @@ def test_logs_that_grow_in_turns_block_nothing(tmp_path):
 
 
 def test_a_long_copy_shows_its_progress(monkeypatch):
-    monkeypatch.setattr("stretto.joined.copy_progress._FIRST_SECONDS", 0.001)
+    monkeypatch.setattr("stretto.joined.files.copy_progress._FIRST_SECONDS", 0.001)
     lines = queue.Queue()
     progress = CopyProgress("fetching", lines.put)
     progress.expect(8_000_000)

@@ -14,9 +14,9 @@ from test_joined_runs import join as join
 
 from stretto.hooks.files.undo_log import ARCHIVE
 from stretto.hooks.install import install
+from stretto.joined.files.output_files import look_at_all
 from stretto.joined.launch import Launch
 from stretto.joined.machine.earlier_files import close_undo_log, open_undo_log
-from stretto.joined.output_files import look_at_all
 from stretto.launch.hosts.run_folder import RUN_VARIABLE, RunFolder
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]

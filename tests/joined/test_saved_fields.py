@@ -9,7 +9,7 @@ from pathlib import Path
 from msgspec import inspect
 
 from stretto.joined.launch import Launch
-from stretto.joined.saved_format import SavedHeader
+from stretto.joined.saved.format import SavedHeader
 from stretto.launch.hosts.run import Run
 
 FIELDS = Path(__file__).with_name("format-1-fields.txt")

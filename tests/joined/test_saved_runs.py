@@ -17,7 +17,7 @@ from stretto.errors import DataError, UsageError
 from stretto.hooks.messages import Buffer
 from stretto.joined.machine import saving
 from stretto.joined.protocol.layout import Slot
-from stretto.joined.saved_run import SavedRun, read_run
+from stretto.joined.saved.run import SavedRun, read_run
 from stretto.launch.hosts.run_folder import RUN_VARIABLE, RunFolder
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]

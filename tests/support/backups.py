@@ -3,8 +3,8 @@
 import hashlib
 
 from stretto.joined.backup.store import Backup, BackupStore, hash_command
+from stretto.joined.files.output_folder import FolderEntry
 from stretto.joined.launch import Launch
-from stretto.joined.output_folder import FolderEntry
 
 
 def write_backup(store: BackupStore, run: str, launch: Launch, step: int) -> None:

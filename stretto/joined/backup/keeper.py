@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from stretto.joined.backup.pacing import MAX_AGE, Pacing
 from stretto.joined.backup.store import Backup, BackupStore, ReadFile
-from stretto.joined.output_files import megabytes
-from stretto.joined.output_folder import FolderEntry
+from stretto.joined.files.output_files import megabytes
+from stretto.joined.files.output_folder import FolderEntry
 
 _QUIET_SECONDS: Final = 600.0
 _MAX_GAPS: Final = 10

@@ -11,10 +11,10 @@ from msgspec.structs import replace
 
 from stretto.hooks.files.undo_log import ARCHIVE
 from stretto.hooks.shared.checkpoints import is_checkpoint_name
-from stretto.joined import output_folder
 from stretto.joined.backup.store import Backup, BackupStore
-from stretto.joined.output_files import look_at_all
-from stretto.joined.output_folder import FolderEntry
+from stretto.joined.files import output_folder
+from stretto.joined.files.output_files import look_at_all
+from stretto.joined.files.output_folder import FolderEntry
 
 
 def find_lost(backup: Backup, entries: Sequence[FolderEntry], host: int | None) -> list[FolderEntry]:

@@ -14,7 +14,7 @@ from typing import IO, Final, TypeAlias
 import msgspec
 
 from stretto.joined.backup.store import Backup
-from stretto.joined.output_files import Look, Stamp
+from stretto.joined.files.output_files import Look, Stamp
 from stretto.launch.hosts.run_folder import RunFolder
 
 _IDLE_SECONDS: Final = 600.0

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 from typing import Final
 
-from stretto.joined.output_files import Look
+from stretto.joined.files.output_files import Look
 
 _SECRET_NAME: Final = re.compile(r"(token|secret|password|(api|access|account|secret)[-_]?key)$", re.IGNORECASE)
 _SECRET_VALUE: Final = re.compile(r"[^<\[\s]\S{7,}")

@@ -21,12 +21,12 @@ from stretto.joined.backup.lost_files import find_lost
 from stretto.joined.backup.outgoing import Outgoing
 from stretto.joined.backup.selection import Selection
 from stretto.joined.backup.store import Backup, hash_command
+from stretto.joined.files.output_files import Look, look_at_all, look_between_checkpoints, name_some
+from stretto.joined.files.output_folder import FolderEntry, describe_entry, read_chunks
 from stretto.joined.launch import Launch
-from stretto.joined.output_files import Look, look_at_all, look_between_checkpoints, name_some
-from stretto.joined.output_folder import FolderEntry, describe_entry, read_chunks
 from stretto.joined.protocol.divisions import division_of
 from stretto.joined.protocol.resuming import is_at_end
-from stretto.joined.saved_header import Header, read_header
+from stretto.joined.saved.header import Header, read_header
 from stretto.launch.hosts.run_folder import RunFolder
 
 _POLL_SECONDS: Final = 0.1

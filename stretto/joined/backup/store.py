@@ -27,8 +27,8 @@ from stretto.checkpoint.retries import StoreFailure
 from stretto.errors import DataError
 from stretto.hooks.settings import Options
 from stretto.joined.backup.upkeep import remove_unneeded
-from stretto.joined.output_folder import FolderEntry, read_chunks
-from stretto.joined.saved_header import Worth
+from stretto.joined.files.output_folder import FolderEntry, read_chunks
+from stretto.joined.saved.header import Worth
 
 _FILES: Final = "files"
 _MANIFEST: Final = re.compile(r"\d+-[0-9a-f]+\.json")

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 
-from stretto.joined import output_folder
 from stretto.joined.backup.store import Backup, ReadFile
-from stretto.joined.output_folder import FolderEntry, Stream
+from stretto.joined.files import output_folder
+from stretto.joined.files.output_folder import FolderEntry, Stream
 
 
 def serve_files(backup: Backup, read: ReadFile, reader: Stream, writer: Stream) -> None:

@@ -15,14 +15,14 @@ from stretto.core.logging import logger
 from stretto.core.redaction import redact
 from stretto.core.user_messages import CommonWarning, report
 from stretto.errors import DataError, StrettoError, UsageError
-from stretto.joined import output_folder
 from stretto.joined.backup.keeper import BackupKeeper, describe_backup
 from stretto.joined.backup.outgoing import Outgoing
 from stretto.joined.backup.secret_files import SecretFinder
 from stretto.joined.backup.source import BackupSource, StepNote
 from stretto.joined.backup.store import Backup, BackupStore
 from stretto.joined.backup.upkeep import BucketUpkeep
-from stretto.joined.copy_progress import CopyProgress
+from stretto.joined.files import output_folder
+from stretto.joined.files.copy_progress import CopyProgress
 from stretto.joined.launch import Launch
 from stretto.joined.machine.host import ThisHost
 from stretto.joined.result.places import folder_of

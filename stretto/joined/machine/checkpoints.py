@@ -17,11 +17,11 @@ from stretto.core.logging import logger
 from stretto.hooks.leader_messages import OwnHistory, TrainingHistory
 from stretto.hooks.shared.checkpoints import is_checkpoint_name, is_whole, list_checkpoints
 from stretto.hooks.shared.saved_files import locate, sample_digest
-from stretto.joined import output_folder
+from stretto.joined.files import output_folder
+from stretto.joined.files.output_files import list_files
+from stretto.joined.files.output_folder import Stream
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.output import FileService
-from stretto.joined.output_files import list_files
-from stretto.joined.output_folder import Stream
 
 
 class _Request(msgspec.Struct):

@@ -36,8 +36,8 @@ from stretto.joined.protocol.resuming import is_at_end
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Status
 from stretto.joined.result.places import folder_of
-from stretto.joined.saved_header import NOTHING
-from stretto.joined.saved_run import SavedRun, read_run, write_run
+from stretto.joined.saved.header import NOTHING
+from stretto.joined.saved.run import SavedRun, read_run, write_run
 from stretto.launch.hosts.launcher import new_name
 from stretto.launch.hosts.run import Job
 from stretto.launch.hosts.run_folder import RUN_VARIABLE, RunFolder, host_folders, remove_old_weights

@@ -13,8 +13,8 @@ from stretto.core.logging import logger
 from stretto.errors import DataError
 from stretto.hooks.files.config import UndoConfig
 from stretto.hooks.files.undo_log import ARCHIVE, UndoLog, move_file, remove_empty_folders, walk_files
+from stretto.joined.files.output_files import OWN, archive_beside
 from stretto.joined.launch import Launch
-from stretto.joined.output_files import OWN, archive_beside
 from stretto.joined.result.places import folder_of
 
 

@@ -23,8 +23,8 @@ from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.ports import Block, Bucket, Exchange, Host, Script
 from stretto.joined.protocol.run_state import RunConfig, RunState
-from stretto.joined.saved_header import Header
-from stretto.joined.saved_run import SavedRun
+from stretto.joined.saved.header import Header
+from stretto.joined.saved.run import SavedRun
 from stretto.joined.strategy import default_strategy
 from stretto.strategies.steady_outer import Steady
 

@@ -11,7 +11,7 @@ from stretto.hooks.messages import StateTensor
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.protocol.ports import Script
 from stretto.joined.protocol.state_transfer import pack_buckets
-from stretto.joined.saved_run import OptimizerState
+from stretto.joined.saved.run import OptimizerState
 
 
 def copy_from(script: Script, memory: SharedMemory, global_step: int) -> OptimizerState | None:

@@ -15,9 +15,9 @@ from typing import Final
 
 from stretto.core.logging import logger
 from stretto.errors import NetworkError
-from stretto.joined import output_folder
-from stretto.joined.copy_progress import CopyProgress
-from stretto.joined.output_folder import Copy, Stream
+from stretto.joined.files import output_folder
+from stretto.joined.files.copy_progress import CopyProgress
+from stretto.joined.files.output_folder import Copy, Stream
 from stretto.membership.standing import load_gateways
 from stretto.transport.addresses import split
 from stretto.transport.dialing import call

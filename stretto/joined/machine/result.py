@@ -20,14 +20,14 @@ from stretto.core.logging import logger
 from stretto.core.user_messages import Detail, report
 from stretto.errors import DataError, StrettoError
 from stretto.hooks.files.undo_log import list_open_files
-from stretto.joined import output_folder
+from stretto.joined.files import output_folder
+from stretto.joined.files.output_files import OWN, Listing, describe_archive, list_files, name_some
+from stretto.joined.files.output_folder import Copy, Stream
 from stretto.joined.launch import Launch
 from stretto.joined.machine.earlier_files import return_archive
 from stretto.joined.machine.host import ThisHost
 from stretto.joined.machine.output import FileService
 from stretto.joined.machine.script import RunningScript
-from stretto.joined.output_files import OWN, Listing, describe_archive, list_files, name_some
-from stretto.joined.output_folder import Copy, Stream
 from stretto.joined.protocol.divisions import division_of
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.ports import Group

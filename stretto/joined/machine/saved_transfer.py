@@ -10,8 +10,8 @@ from stretto.checkpoint.state_tree import dtype_named
 from stretto.errors import NetworkError
 from stretto.joined.machine.library import Collectives
 from stretto.joined.protocol.gathering import gather
-from stretto.joined.saved_header import Header
-from stretto.joined.saved_run import SavedRun
+from stretto.joined.saved.header import Header
+from stretto.joined.saved.run import SavedRun
 
 _LOST_WITH_RUN: Final = "a machine was lost while it sent the saved run; start the run again with --resume"
 

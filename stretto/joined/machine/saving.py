@@ -21,7 +21,7 @@ from typing import Final
 from stretto.checkpoint import checksum
 from stretto.core.logging import logger
 from stretto.joined.protocol.run_state import RunState
-from stretto.joined.saved_run import SavedRun, write_run
+from stretto.joined.saved.run import SavedRun, write_run
 from stretto.launch.hosts.run_folder import SAVE_REQUEST
 
 _POLL_SECONDS: Final = 0.25

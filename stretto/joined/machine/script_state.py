@@ -15,7 +15,7 @@ from stretto.joined.machine.checkpoints import Checkpoints, take_from
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.script import RunningScript
 from stretto.joined.protocol.ports import Script
-from stretto.joined.saved_run import OptimizerState
+from stretto.joined.saved.run import OptimizerState
 
 _BUSY: Final = 0.01
 """The optimizer state is copied in each round if that takes at most this part of the time."""

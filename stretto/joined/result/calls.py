@@ -13,12 +13,12 @@ from typing import Any, Final
 
 import msgspec
 
-from stretto.joined import output_folder
 from stretto.joined.backup.store import Backup, BackupStore, ReadFile
 from stretto.joined.backup.transfer import confirm, request_file, serve_files
-from stretto.joined.copy_progress import CopyProgress
+from stretto.joined.files import output_folder
+from stretto.joined.files.copy_progress import CopyProgress
+from stretto.joined.files.output_folder import Copy, Stream
 from stretto.joined.launcher import say
-from stretto.joined.output_folder import Copy, Stream
 from stretto.joined.result import remote
 from stretto.joined.result.remote import Ask, Offer, Request, SendBackup, SendFile, SendFolder, TakeBackup, Weights
 from stretto.launch.hosts import ssh

@@ -13,9 +13,9 @@ from msgspec.structs import replace
 from stretto.errors import DataError
 from stretto.joined.backup.lost_files import restore_lost
 from stretto.joined.backup.store import BackupStore
+from stretto.joined.files.output_files import describe_archive, in_both, list_files, name_some
+from stretto.joined.files.output_folder import Copy
 from stretto.joined.launcher import launch_of, say
-from stretto.joined.output_files import describe_archive, in_both, list_files, name_some
-from stretto.joined.output_folder import Copy
 from stretto.joined.result.calls import Hosts
 from stretto.joined.result.places import check_place, folder_of
 from stretto.joined.result.records import Ticket, load_ticket, save_ticket

@@ -13,7 +13,7 @@ import psutil
 from msgspec import Struct
 
 from stretto.errors import UsageError
-from stretto.joined.output_files import (
+from stretto.joined.files.output_files import (
     REPLACED,
     Listing,
     describe_replaced,

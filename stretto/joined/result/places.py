@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Final
 
 from stretto.errors import UsageError
+from stretto.joined.files.output_files import OWN
 from stretto.joined.launch import Launch
-from stretto.joined.output_files import OWN
 from stretto.launch.state_folder import state_folder
 
 _USER_IDS: Final = range(1000, 60000)

@@ -10,9 +10,9 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from stretto.errors import UsageError
+from stretto.joined.files.output_files import OWN, REPLACED, Listing, in_both, list_empty_folders, list_files, name_some
 from stretto.joined.launch import Launch
 from stretto.joined.launcher import launch_of, say
-from stretto.joined.output_files import OWN, REPLACED, Listing, in_both, list_empty_folders, list_files, name_some
 from stretto.joined.result.calls import Hosts
 from stretto.joined.result.handover import Survey, describe_kept, find_outdated
 from stretto.joined.result.places import folder_of

@@ -11,7 +11,7 @@ from typing import TypeVar
 import msgspec
 from msgspec import Struct
 
-from stretto.joined.output_files import Listing
+from stretto.joined.files.output_files import Listing
 from stretto.launch.hosts.run_folder import RunFolder, replace_file
 from stretto.launch.state_folder import state_folder
 

@@ -14,17 +14,17 @@ import msgspec
 from msgspec import Struct
 
 from stretto.errors import DataError, UsageError
-from stretto.joined import output_folder
 from stretto.joined.backup.source import BackupSource, StepNote
 from stretto.joined.backup.store import Backup, BackupStore
 from stretto.joined.backup.transfer import request_file, serve_files
+from stretto.joined.files import output_folder
+from stretto.joined.files.output_files import in_both, list_files
+from stretto.joined.files.output_folder import Stream
 from stretto.joined.launch import Launch
-from stretto.joined.output_files import in_both, list_files
-from stretto.joined.output_folder import Stream
 from stretto.joined.result import handover
 from stretto.joined.result.places import check_place
 from stretto.joined.result.records import Holding, load_holding, load_owner
-from stretto.joined.saved_header import NOTHING, Worth, read_header
+from stretto.joined.saved.header import NOTHING, Worth, read_header
 from stretto.launch.hosts.run_folder import RunFolder, host_folders
 
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 from stretto.errors import DataError
 from stretto.joined.backup.store import BackupStore
+from stretto.joined.files.output_folder import write_file
 from stretto.joined.launcher import say
-from stretto.joined.output_folder import write_file
 from stretto.joined.result.calls import Hosts
-from stretto.joined.saved_run import SavedRun, read_run
+from stretto.joined.saved.run import SavedRun, read_run
 from stretto.launch.hosts.run import Run
 from stretto.launch.hosts.run_folder import (
     KEPT_STATES,

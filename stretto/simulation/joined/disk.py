@@ -21,8 +21,8 @@ from stretto.joined.protocol.divisions import sync_mode_of
 from stretto.joined.protocol.ports import Script
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.status import Status
-from stretto.joined.saved_header import decode_header, encode_header
-from stretto.joined.saved_run import OptimizerState, SavedRun
+from stretto.joined.saved.header import decode_header, encode_header
+from stretto.joined.saved.run import OptimizerState, SavedRun
 
 _SAVED_ROUNDS: Final = 0.3
 

@@ -21,7 +21,7 @@ from stretto.errors import DataError, UsageError
 from stretto.hooks.messages import StateTensor
 from stretto.hooks.script.buffers import to_tensor
 from stretto.joined.protocol.layout import Slot
-from stretto.joined.saved_header import Header, decode_header, encode_header
+from stretto.joined.saved.header import Header, decode_header, encode_header
 
 FORMAT: Final = 1
 """Fields with defaults may be added within a format."""

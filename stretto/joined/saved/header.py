@@ -15,7 +15,6 @@ from stretto.hooks.leader_messages import CallbackFile, Decision, OwnHistory, Tr
 from stretto.hooks.messages import Buffer, StateTensor
 from stretto.hooks.shared.assignments import Assignment
 from stretto.hooks.shared.reasons import Cause, because
-from stretto.joined import saved_format as saved
 from stretto.joined.protocol.divisions import division_of, sync_mode_of
 from stretto.joined.protocol.equal_inputs import Comparison
 from stretto.joined.protocol.layout import Slot
@@ -24,6 +23,7 @@ from stretto.joined.protocol.replicas import ReplicaProgress, state_after_resume
 from stretto.joined.protocol.reporting.reasons import explain
 from stretto.joined.protocol.run_state import Cadence, RunConfig, RunState
 from stretto.joined.protocol.sharing import AllReduceState, Sharing, Timing
+from stretto.joined.saved import format as saved
 
 Worth: TypeAlias = tuple[bool, int]
 """Whether a state is complete, and its step. A resume takes the greatest."""

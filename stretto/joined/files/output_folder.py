@@ -24,8 +24,8 @@ import msgspec
 from msgspec import Struct
 
 from stretto.hooks.files.undo_log import ARCHIVE
-from stretto.joined.copy_progress import CopyProgress
-from stretto.joined.output_files import (
+from stretto.joined.files.copy_progress import CopyProgress
+from stretto.joined.files.output_files import (
     OWN,
     REPLACED,
     Look,

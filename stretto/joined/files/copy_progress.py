@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Final, Self
 
-from stretto.joined.output_files import megabytes
+from stretto.joined.files.output_files import megabytes
 
 _FIRST_SECONDS: Final = 5.0
 _MAX_SECONDS: Final = 30.0

@@ -18,10 +18,10 @@ from stretto.joined.backup import buckets
 from stretto.joined.backup.reporting import AT_HOME, find_at_home
 from stretto.joined.backup.store import Backup, hash_command
 from stretto.joined.backup.upkeep import has_finished
+from stretto.joined.hosts.on_hosts import is_unfinished
 from stretto.joined.launch import Launch
 from stretto.joined.launcher import is_same_training, launch_of, say
-from stretto.joined.on_hosts import is_unfinished
-from stretto.joined.saved_header import read_header
+from stretto.joined.saved.header import read_header
 from stretto.launch.hosts.run import Run
 from stretto.launch.hosts.run_folder import RunFolder, host_folders, known_runs
 

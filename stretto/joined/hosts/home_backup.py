@@ -14,11 +14,11 @@ from stretto.errors import DataError, StrettoError
 from stretto.joined.backup.keeper import BackupKeeper
 from stretto.joined.backup.reporting import AT_HOME, describe_safety, find_at_home
 from stretto.joined.backup.store import Backup, BackupStore
+from stretto.joined.files.output_files import megabytes
 from stretto.joined.launcher import launch_of, say
-from stretto.joined.output_files import megabytes
 from stretto.joined.result.calls import Hosts
 from stretto.joined.result.remote import AskWorth, SendBackup
-from stretto.joined.saved_header import Worth
+from stretto.joined.saved.header import Worth
 from stretto.launch.hosts.launcher import collect_signals
 from stretto.launch.hosts.run import Run
 from stretto.launch.hosts.run_folder import RunFolder, known_runs

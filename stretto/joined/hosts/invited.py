@@ -22,9 +22,11 @@ from typing import Final
 from msgspec.structs import replace
 
 from stretto.errors import NetworkError, Refused, ScriptFailed, UsageError
-from stretto.joined import unfinished
 from stretto.joined.backup.reporting import describe_plan
-from stretto.joined.invitation import VARIABLE, Invitation, read_invitation, with_port
+from stretto.joined.hosts import unfinished
+from stretto.joined.hosts.invitation import VARIABLE, Invitation, read_invitation, with_port
+from stretto.joined.hosts.on_hosts import is_unfinished
+from stretto.joined.hosts.terminal import Terminal
 from stretto.joined.launch import Launch
 from stretto.joined.launcher import (
     check_options,
@@ -39,10 +41,8 @@ from stretto.joined.launcher import (
     resuming_from_bucket,
     say,
 )
-from stretto.joined.on_hosts import is_unfinished
 from stretto.joined.result.handover import survey
 from stretto.joined.result.places import check_place, folder_of
-from stretto.joined.terminal import Terminal
 from stretto.launch.agent_process import RestartPolicy
 from stretto.launch.cluster_file import DEFAULT_PORT
 from stretto.launch.display import Display

@@ -1,0 +1,1 @@
+"""Lists and copies the folder of ``--output``, for other machines, the backup and the result."""
