@@ -53,6 +53,12 @@ def hangups() -> Iterator[None]:
     signal.signal(signal.SIGHUP, before)
 
 
+@pytest.fixture(scope="session")
+def opacus() -> None:
+    """Import Opacus. That takes seconds, so its tests share one worker through the group ``privacy``."""
+    pytest.importorskip("opacus", reason="pip install opacus")
+
+
 @pytest.fixture
 def forked_agents(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the launcher fork agents from this process, so that they need not import PyTorch again."""

@@ -20,8 +20,7 @@ from stretto.federated.randomness import Randomness
 from stretto.federated.rounds import Federation
 from stretto.federated.updates import Update
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("privacy")]  # (for its import of opacus)
-pytest.importorskip("opacus", reason="pip install opacus")
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("privacy"), pytest.mark.usefixtures("opacus")]
 
 CLIENTS, USUAL, CLIP = 6, 0.01, 0.1
 STRATEGIES = ("fedavg", "fedavgm", "fedprox", "fedadam", "fedyogi", "fedadagrad", "scaffold", "fednova", "fedbuff")

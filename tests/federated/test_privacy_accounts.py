@@ -19,8 +19,7 @@ from stretto.federated.rounds import Federation
 from stretto.federated.storage import FederationStorage
 from stretto.federated.updates import Update
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("privacy")]  # (for its import of opacus)
-accountants = pytest.importorskip("opacus.accountants", reason="pip install opacus")
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("privacy"), pytest.mark.usefixtures("opacus")]
 LAYOUT = Layout((Entry(("w",), "float32", (1,)),))
 
 
@@ -48,7 +47,7 @@ def finish(server: Federation) -> list[tuple[int, str]]:
 
 
 def opacus_epsilon(*uses: tuple[float, float, int], delta: float = 1e-6) -> Any:
-    accountant = accountants.RDPAccountant()
+    accountant = pytest.importorskip("opacus.accountants").RDPAccountant()
     accountant.history = list(uses)
     return pytest.approx(accountant.get_epsilon(delta), rel=0.005)
 

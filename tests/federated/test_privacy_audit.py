@@ -18,9 +18,7 @@ from support.federations import connect, server
 from stretto.federated import Client, Round, simulate
 from stretto.federated.randomness import Randomness
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("privacy")]  # (for its import of opacus)
-pytest.importorskip("opacus", reason="pip install opacus")
-stats = pytest.importorskip("scipy.stats")
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("privacy"), pytest.mark.usefixtures("opacus")]
 
 DELTA = 0.02
 """So large that a few hundred runs can see what happens with this probability."""
@@ -41,6 +39,7 @@ def train(client: Client, number: int, record: float) -> None:
 
 def observed_epsilon(lower: list[float], higher: list[float], error: float = 1e-3) -> float:
     """Return a lower bound on epsilon that is wrong with at most the probability ``error`` (Clopper and Pearson)."""
+    stats = pytest.importorskip("scipy.stats")
     thresholds, runs, bounds = np.linspace(-4, 4, 33), len(lower), [0.0]
     level = error / (4 * len(thresholds))
     for sign, one, other in ((1, higher, lower), (-1, lower, higher)):

@@ -22,8 +22,7 @@ from stretto.federated import Client, FedAvg, serve
 from stretto.federated.randomness import SECURE
 from stretto.federated.wire import MessageSocket
 
-pytestmark = [pytest.mark.network, pytest.mark.xdist_group("privacy")]  # (for its import of opacus)
-pytest.importorskip("opacus", reason="pip install opacus")
+pytestmark = [pytest.mark.network, pytest.mark.xdist_group("privacy"), pytest.mark.usefixtures("opacus")]
 NOISY = "fedavg(1, noise=gaussian(1.0, 0.001))"
 
 

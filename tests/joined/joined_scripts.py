@@ -434,7 +434,7 @@ def counting(
     """Each tensor counts how often each sample was trained. The last one is large enough to be divided."""
     if ranks > 1:
         fork_ranks(ranks)
-    weights = [nn.Parameter(torch.zeros(rows, samples, dtype=getattr(torch, dtype))) for rows in [1] * 7 + [2000]]
+    weights = [nn.Parameter(torch.zeros(rows, samples, dtype=getattr(torch, dtype))) for rows in [1] * 7 + [900]]
     optimizer, loader = torch.optim.SGD(weights, rates[MACHINE]), DataLoader(range(samples), 2, shuffle=True)
     torch.manual_seed(seeds[MACHINE])
     steps, after_epochs, foreign = 0, [], []

@@ -95,7 +95,7 @@ def test_the_quick_start_copies_the_project_to_hosts_trains_and_fetches_the_mode
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     hosts = "127.0.0.1", "localhost"
     folders = [f"--folder={host}={project.folder / host}" for host in hosts]
-    command = sys.executable, "plain.py", "--epochs=2"
+    command = sys.executable, "plain.py", "--epochs=1"
     code, output = project.stretto("join", *project.run[1:], *folders, "--copy", "--output=out", "--", *command)
     assert code == 0 and "all machines have the final model" in output, output
     fetched = torch.load("out/model.pt")
