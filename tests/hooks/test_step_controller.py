@@ -37,7 +37,7 @@ def after(*calls, division="batches"):
     [
         ([], {"contribute", "on_reduced", "end_sync"}),
         (["begin_step"], {"on_reduced", "end_sync"}),
-        (["begin_step", "contribute"], CALLS.keys() - {"on_reduced"}),
+        (["begin_step", "contribute"], CALLS.keys() - {"on_reduced", "after_backward"}),
         (["begin_step", "contribute", "on_reduced"], {"on_reduced", "end_sync"}),
         (["begin_sync"], CALLS.keys() - {"end_sync", "after_backward"}),
     ],
@@ -49,6 +49,10 @@ def test_a_call_in_the_wrong_phase_raises_and_no_other_does(before, wrong):
             after(*before, call)
     for call in CALLS.keys() - wrong:
         after(*before, call)
+
+
+def test_a_signal_handler_may_save_between_the_backward_pass_and_its_all_reduce():
+    assert after("after_backward", "begin_sync", "end_sync").contribute().fraction == 0.5
 
 
 @pytest.mark.parametrize("wait", ["contribute", "begin_sync"])

@@ -54,6 +54,7 @@ class StepController:
     def __init__(self, settings: Settings) -> None:
         self._has_last_step = settings.options.last_step is not None
         self._phases = Phases()
+        self._is_sync_inside_step = False
         self.training = ScriptTraining(settings)
         self.counter = StepCounter()
         self.orders = RunOrders(settings.fractions, self.training, self.counter)
@@ -63,7 +64,7 @@ class StepController:
 
     @property
     def division(self) -> Division:
-        """That of the present training. It may change, so do not keep it."""
+        """The division of the present training. It may change, so do not keep it."""
         return self.training.division
 
     def announce_step(self, number: int, *, needs_full_sync: bool) -> None:
@@ -131,12 +132,14 @@ class StepController:
 
     def begin_sync(self, *, before_save: bool = False) -> None:
         """Call it before the rank waits at a sync point."""
+        is_inside_step = self.work.plan is not None or self.all_reduce.is_owed  # (a signal handler saves anywhere)
         self._phases.advance(Call.BEGIN_SYNC)
+        self._is_sync_inside_step = is_inside_step
         self.syncs.begin(before_save=before_save)
 
     def end_sync(self, orders: Resume, *, before_save: bool = False) -> None:
         """Follow the new orders: how long to train, with which assignments, and how far to fast-forward first."""
-        self._phases.advance(Call.END_SYNC if self.work.plan is None else Call.END_SYNC_INSIDE_STEP)
+        self._phases.advance(Call.END_SYNC_INSIDE_STEP if self._is_sync_inside_step else Call.END_SYNC)
         self.training.settle_division()
         self.syncs.end(before_save=before_save)
         self.all_reduce.follow(orders)

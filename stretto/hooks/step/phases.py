@@ -57,6 +57,7 @@ TRANSITIONS: Final[dict[Phase, dict[Call, Phase]]] = {
     Phase.IDLE: _WHILE_SCRIPT_RUNS,
     Phase.COMPUTING: {**_WHILE_SCRIPT_RUNS, Call.CONTRIBUTE: Phase.REDUCING},
     Phase.REDUCING: {
+        Call.AFTER_BACKWARD: Phase.REDUCING,  # Another thread may compute gradients, as for a saliency map.
         Call.RECOMPUTE: Phase.COMPUTING,
         Call.END_ALL_REDUCE: Phase.UPDATING,
         Call.INTERRUPT: Phase.INTERRUPTED,
@@ -65,7 +66,7 @@ TRANSITIONS: Final[dict[Phase, dict[Call, Phase]]] = {
     Phase.SYNCING: {
         Call.END_SYNC: Phase.IDLE,
         Call.END_SYNC_INSIDE_STEP: Phase.COMPUTING,
-        Call.AFTER_BACKWARD: Phase.SYNCING,  # Another thread may compute gradients, as for a saliency map.
+        Call.AFTER_BACKWARD: Phase.SYNCING,
         Call.INTERRUPT: Phase.INTERRUPTED,
     },
     Phase.INTERRUPTED: _WHILE_SCRIPT_RUNS,
