@@ -33,7 +33,7 @@ _OWN_ERROR: Final = "stretto.errors."
 
 
 class MessageLine(str):
-    """A line that was written from a ``message``. It keeps its place among the other lines of its process."""
+    """A line that was written from a ``message``."""
 
     message: UserMessage
 
@@ -44,7 +44,7 @@ def read_message(sent: str, words: Words, prefix: str) -> str:
         message = decode(sent)
     except ValueError:  # (Stretto may have been upgraded during the run)
         return f"{prefix}stretto: {sent}"
-    line = MessageLine(f"{prefix}stretto: {message.describe(words)}")
+    line = MessageLine(f"{prefix}stretto: {' '.join(message.describe(words).splitlines())}")
     line.message = message
     return line
 

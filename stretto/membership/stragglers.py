@@ -12,6 +12,8 @@ from dataclasses import dataclass, field
 from statistics import median
 from typing import Final
 
+from stretto.core.words import own_words
+
 LATE_FACTOR: Final = 5.0
 """An agent is late after this many times the typical duration of a round."""
 MIN_DELAY: Final = 3.0
@@ -56,10 +58,10 @@ class SlowAgent:
     @property
     def description(self) -> str:
         """A text that follows the name of the agent."""
-        return (
-            f"the others wait for it at least {self.share:.0%} of the time; give it fewer samples, as with "
-            "agent.shard(..., balance=True), or train without it"
+        remedy = (
+            "a smaller --share" if own_words().is_joined else "fewer samples, as with agent.shard(..., balance=True)"
         )
+        return f"the others wait for it at least {self.share:.0%} of the time; give it {remedy}, or train without it"
 
 
 @dataclass(slots=True)

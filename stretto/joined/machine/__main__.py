@@ -15,7 +15,7 @@ import torch
 from stretto.core.linux import usable_cores
 from stretto.core.logging import logger
 from stretto.core.user_messages import CommonWarning, report
-from stretto.errors import StrettoError, TurnedAway, UsageError
+from stretto.errors import DataError, StrettoError, TurnedAway, UsageError
 from stretto.joined.launch import Launch
 from stretto.joined.machine.adapter import Connection
 from stretto.joined.machine.disk import ThisDisk
@@ -102,7 +102,7 @@ def main(launch: Launch) -> int:
     except StrettoError as e:
         if isinstance(e, CommandFailed) and e.label != connection.label and not launch.is_invited:
             failure_elsewhere = e
-        elif isinstance(e, TurnedAway):
+        elif isinstance(e, (TurnedAway, DataError)):  # (these concern this machine, or its disk)
             logger.error(str(e))
         else:
             report(CommonWarning(str(e)))
