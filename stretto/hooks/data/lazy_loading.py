@@ -66,7 +66,10 @@ class LazyLoading:
     def prepare(
         self, loader: Any, choose: _Choose = lambda _: None, per_step: int = 0, *, evaluates: bool = False
     ) -> Deferral:
-        """``loader`` is the object over which the framework loops."""
+        """Return how an adapter may draw lazily from this loader.
+
+        ``loader`` is the object over which the framework loops.
+        """
         is_prepared = (type(loader).__module__, type(loader).__name__) == ("accelerate.data_loader", "DataLoaderShard")
         inner = getattr(loader, "base_dataloader", None) if is_prepared else loader
         source = self._sources.of(inner) if isinstance(inner, DataLoader) and can_defer(inner) else None

@@ -122,7 +122,10 @@ class AdapterContext:
         return self.rank.micro_batches.loading() if deferral.is_lazy else nullcontext()
 
     def begin_micro_batch(self, sliced: float | None, owner: object) -> None:
-        """``owner`` is the object whose ``training_step`` computes it, if there is one."""
+        """Call it before the forward pass of each micro-batch.
+
+        ``owner`` is the object whose ``training_step`` computes it, if there is one.
+        """
         self.rank.side_effects.before_micro_batch(owner)
         self.rank.micro_batches.begin()
         self.controller.work.begin_micro_batch(sliced)

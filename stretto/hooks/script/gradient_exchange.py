@@ -75,7 +75,10 @@ class GradientExchange:
 
     @property
     def has_gradients(self) -> bool:
-        """Equal on all ranks, although a rank may have no shard with a gradient."""
+        """Whether there are gradients to all-reduce.
+
+        Equal on all ranks, although a rank may have no shard with a gradient.
+        """
         return any(p.grad is not None or has_process_group() for p in parameters_of(self._optimizers))
 
     def begin_backward(self) -> None:
@@ -214,7 +217,10 @@ class GradientExchange:
             )
 
     def withhold(self, optimizer: Optimizer) -> None:
-        """Without gradients, an optimizer changes neither the weights nor its state."""
+        """Hide an optimizer's gradients until :meth:`give_back`.
+
+        Without gradients, an optimizer changes neither the weights nor its state.
+        """
         for p in parameters_of([optimizer]):
             self._withheld.append((p, p.grad))
             p.grad = None

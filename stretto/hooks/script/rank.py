@@ -167,7 +167,7 @@ class Rank:
             self.losses.add(loss, fraction, None if self._outermost is None else self._calls)
 
     def report_evaluation(self, metrics: Mapping[str, object]) -> None:
-        """A script that lags has evaluated old weights."""
+        """Publish the loss of an evaluation. A script that lags has evaluated old weights."""
         if (
             self._connection is not None
             and self._controller.orders.may_save
@@ -177,7 +177,10 @@ class Rank:
 
     @property
     def loss_scale(self) -> float:
-        """A nested backward pass, as of activation checkpointing, gets gradients that are scaled already."""
+        """The factor on the loss of this backward pass.
+
+        A nested backward pass, as of activation checkpointing, gets gradients that are scaled already.
+        """
         return 1.0 if self.backward.depth > 1 else self._controller.work.loss_scale(self._data.slices.latest)
 
     def after_backward(self, *, has_failed: bool) -> None:
@@ -386,7 +389,10 @@ class Rank:
             self.before_save()
 
     def on_zero_grad(self) -> None:
-        """A library that skips the step that ``--steps`` names only drops the gradients."""
+        """Call it at ``zero_grad()``.
+
+        A library that skips the step that ``--steps`` names only drops the gradients.
+        """
         if self._outermost is None and not self.backward.depth and self._has_attempted_last_step():
             self.before_save()
 

@@ -52,7 +52,10 @@ class SideEffects:
             self._before = dict(self._read())
 
     def after_micro_batch(self, *, may_go_on: bool = False) -> None:
-        """``may_go_on``: whether more of the script's code for this micro-batch follows, and another call."""
+        """Call it after a micro-batch, to find the state that it has changed.
+
+        ``may_go_on``: whether more of the script's code for this micro-batch follows, and another call.
+        """
         is_same_step = self._controller.work.plan is not None and self._controller.counter.completed_steps == self._step
         if self._before and is_same_step:
             changed = (key[0] for key, value in self._read() if self._before.get(key, value) != value)

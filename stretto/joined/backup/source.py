@@ -84,7 +84,9 @@ class _NotTraining(Exception):
 
 
 class BackupSource:
-    """A context manager. It holds large files open, since the script may delete a checkpoint during a slow copy.
+    """The files that this machine offers for a backup.
+
+    A context manager. It holds large files open, since the script may delete a checkpoint during a slow copy.
 
     Args:
         previous: the backup that the store has.

@@ -47,7 +47,10 @@ _KEEP_SECONDS: Final = 600.0
 
 
 class ThisDisk(Disk):
-    """A machine of ``--local`` has no folder of a run, and saves only final weights that its script has not."""
+    """This machine's storage for the saved run and its result.
+
+    A machine of ``--local`` has no folder of a run, and saves only final weights that its script has not.
+    """
 
     def __init__(self, launch: Launch, host: ThisHost, group: Collectives, model: Model, memory: SharedMemory) -> None:
         self._launch = launch

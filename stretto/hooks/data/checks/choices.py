@@ -16,7 +16,10 @@ _STEPS_FOR_NAMED: Final = 32
 
 
 class ChoiceChecks:
-    """Each method that begins with ``on_`` may raise :class:`UsageError`."""
+    """The checks that the right loader was divided.
+
+    Each method that begins with ``on_`` may raise :class:`UsageError`.
+    """
 
     def __init__(
         self, seat: Seat, sources: Sources, progress: DataProgress, say: Callable[[str], None], *, is_trusted: bool

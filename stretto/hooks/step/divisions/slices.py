@@ -2,13 +2,15 @@
 
 The script takes a slice for a whole batch, so its loss is a mean over the slice. The gradient of the batch is the mean
 of the slices' gradients, weighted by their sizes. A slice gets that weight from two factors: the *loss scale*, by which
-Stretto multiplies the loss before ``backward()``, and the *weight*, which the all-reduce applies. That computes::
+Stretto multiplies the loss before ``backward()``, and the *weight*, by which it multiplies the resulting gradient.
+The all-reduce then computes::
 
     sum(weight * gradient) / sum(fraction)      over the machines; or / sum(tokens), if they count tokens
 
-The fractions add up to 1. If a machine is lost, they add up to less, and the result is a mean over the others.
+A *fraction* is a machine's usual part of a step, before it is rounded to whole samples. The fractions add up to 1. If a
+machine is lost, they add up to less, which scales the others' gradients up.
 
-Take two equally fast machines, so that each usually has 1/2, and a batch of 5 samples. This machine gets 3 of them,
+Take two equally fast machines, each with the fraction 1/2, and a batch of 5 samples. This machine gets 3 of them,
 with 30 of the batch's 40 tokens. The loss scale times the weight, divided by the sum, is then:
 
     ============================  ============  ==========  ===========  ======
@@ -19,8 +21,8 @@ with 30 of the batch's 40 tokens. The loss scale times the weight, divided by th
     framework, mean over tokens   1/2           30/(1/2)    30 + 10      30/40
     ============================  ============  ==========  ===========  ======
 
-A plain loop does not say which backward pass is its last, so each is all-reduced. If it accumulates, ``.grad`` already
-has the earlier result on every machine. Weights that add up to 1 count that once.
+A plain loop needs both factors, because each of its backward passes is all-reduced. If it accumulates, every machine's
+``.grad`` still has the result of the last one. Only weights that add up to 1 leave that part unchanged.
 """
 
 from __future__ import annotations
@@ -52,15 +54,15 @@ class SliceDivision:
         return own.slice(samples, batch_size, number) if own.micro_batches else range(0)
 
     def loss_scale(self, own: OwnPart, sliced: float | None) -> float:
-        """Return the loss scale. ``sliced`` is the 3/5 of the table, or None for the first batches, which are whole."""
-        if own.plan is None:  # A plain loop, or a first step that the framework's adapter only watches.
+        """Return the loss scale. ``sliced`` is the 3/5 of the table, or None until the loader is known to train."""
+        if own.plan is None:  # A plain loop. Accelerate's first step has no plan either, and is computed whole.
             if sliced is None or own.framework_accumulates or not own.usual_fraction:
                 return 1.0
             return sliced / own.usual_fraction
         if not own.plan.assigned or sliced == 0:
-            return 0.0  # The script needs a batch, so it has got samples that count on another machine.
+            return 0.0  # This machine has no samples, so its script has got a dummy batch.
         if sliced is None or own.tokens is not None:
-            return own.plan.slice_fraction  # The usual 1/2. A count of tokens could overflow float16.
+            return own.plan.slice_fraction  # The 1/2. Scaling the loss by the tokens could overflow float16.
         return sliced
 
     def weigh(self, own: OwnPart) -> Weighting:
@@ -70,7 +72,7 @@ class SliceDivision:
         fraction = own.covered / own.plan.count * own.plan.slice_fraction  # Its micro-batches, and its part of each.
         if own.tokens is None:
             return Weighting(weight=1.0, fraction=fraction)
-        # Undoing the loss scale and the framework's divisor leaves the gradient of a sum over the own tokens.
+        # The framework has divided the loss by its 30 tokens. Undoing that and the loss scale leaves a sum over them.
         return Weighting(weight=own.tokens.divisor / own.plan.slice_fraction, fraction=fraction, tokens=own.tokens.own)
 
     def fast_forward_until(self, orders: Resume) -> int:

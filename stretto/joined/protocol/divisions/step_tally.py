@@ -49,6 +49,7 @@ def settle(state: RunState, plan: Plan, survivors: Collection[int | None]) -> Sh
 
 
 def compare_orders(sharing: Sharing, active: Sequence[Participant], *, is_synchronous: bool) -> Sharing:
+    """Return the sharing with the seeds that scripts need to get the run's order of samples."""
     # A script that has resumed without its generators has another order. It gets the run's from its next epoch on.
     first = min(active, key=lambda one: one.machine in sharing.returned)
     if (leading := first.report.data.reading) is None:

@@ -50,7 +50,10 @@ class _RoundEnd(NamedTuple):
 
 
 class Progress:
-    """``show`` gets an overview when the state of a machine changes, and else at most once a second."""
+    """The builder of the run's overview.
+
+    ``show`` gets an overview when the state of a machine changes, and else at most once a second.
+    """
 
     def __init__(self, now: Callable[[], float], show: Callable[[Overview], None]) -> None:
         self._now = now
