@@ -79,18 +79,16 @@ def _find_periodic(paths: list[Path], history: TrainingHistory) -> set[str]:
     try:
         state = json.loads(history.state)
         if of_trainer := [path for path in paths if step_of(path.name)]:
-            return _find_periodic_of_trainer(of_trainer, state.get("save_strategy")) - {state["best"]}
+            return _find_periodic_of_trainer(of_trainer, state["save_strategy"]) - {state["best"]}
         return _find_periodic_of_lightning(state["callbacks"])
     except (OSError, ValueError, LookupError, TypeError, ZeroDivisionError):
         return set()
 
 
-def _find_periodic_of_trainer(paths: list[Path], strategy: str | None) -> set[str]:
+def _find_periodic_of_trainer(paths: list[Path], strategy: str) -> set[str]:
     """Beside those of ``save_strategy``, a callback may save one whenever the model has improved."""
     states = {path.name: json.loads((path / "trainer_state.json").read_bytes()) for path in paths}
     newest = states[paths[-1].name]
-    if strategy is None:  # (the saved state does not name it)
-        strategy = "no" if any(key.startswith("eval_") for log in newest["log_history"] for key in log) else "steps"
     periodic = set()
     if strategy == "steps":
         periodic = {name for name, state in states.items() if step_of(name) % state["save_steps"] == 0}
