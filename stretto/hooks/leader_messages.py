@@ -5,6 +5,7 @@ A script that needs the others sends a :class:`Question`, and waits for an :clas
 
 from __future__ import annotations
 
+import json
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -50,6 +51,7 @@ class Briefing(Message):
         has_begun: whether the run has trained.
         endings: the topics of the trainings that have ended.
         offsets: by topic, those of the later trainings that have begun.
+        history_step: in a resume, the step of the saved state, if its history has what a checkpoint lacks.
     """
 
     leads: bool = True
@@ -57,6 +59,7 @@ class Briefing(Message):
     has_begun: bool = False
     endings: tuple[str, ...] = ()
     offsets: dict[str, int] = field(default_factory=dict)
+    history_step: int | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -147,6 +150,12 @@ class OwnHistory(Message):
     roots: tuple[str, ...] = ()
     files: tuple[CallbackFile, ...] = ()
 
+    @property
+    def exceeds_checkpoint(self) -> bool:
+        """Whether the callbacks have files or state that a framework's checkpoint does not restore."""
+        callbacks = json.loads(self.callbacks).values()
+        return bool(self.files) or any(one["changed"] and not one.get("is_in_checkpoints") for one in callbacks)
+
 
 @dataclass(frozen=True, kw_only=True)
 class TrainingHistory(Message):
@@ -159,7 +168,7 @@ class TrainingHistory(Message):
         checkpoints, removed: those that are there, and those that it has deleted; each with the index of its folder.
             The best ones count as being there, also if they have yet to come from another machine.
         needed: if it keeps all checkpoints, the names of those that it needs beside the newest one.
-        own: None with divided epochs.
+        own: None in a saved run that lacks it.
     """
 
     training: int

@@ -151,6 +151,8 @@ class Arrival(Message):
         ignores_factor: whether an optimizer is of a kind that gets no default factor on its learning rate.
         frozen: in the first arrival, a JSON list with a ``FrozenTensor`` for each tensor that is not trained.
         has_loaded_state: whether the first optimizer had a state before its first step.
+        lacks_past: whether it has restarted with divided epochs, and its callbacks and schedulers are not the run's.
+        takes_past_after: set once it has caught up in its shard. It then waits for a history of a later step than this.
         is_elastic_restart: whether torchrun has restarted the ranks.
         work, parts: the times of its shared steps, once enough of them are measured.
         hides_gradients: whether its optimizers use gradients that the machines cannot all-reduce.
@@ -184,6 +186,8 @@ class Arrival(Message):
     data: DataState = field(default_factory=DataState)
     frozen: str = ""
     has_loaded_state: bool = False
+    lacks_past: bool = False
+    takes_past_after: int | None = None
     is_elastic_restart: bool = False
     work: Work | None = None
     parts: StepParts | None = None

@@ -51,7 +51,8 @@ class Keeper:
         self.model.save(**values)
 
 
-def trainer(steps=40, place="folder", schedule="greedy", evaluates="steps", resumes=False, **fate):
+def trainer(steps=40, place="folder", schedule="greedy", evaluates="steps", resumes=False, epochs=0, saves=4, **fate):
+    """It counts its steps, unless it trains for a number of ``epochs``."""
     import transformers
 
     class Tracker(transformers.TrainerCallback):
@@ -66,7 +67,7 @@ def trainer(steps=40, place="folder", schedule="greedy", evaluates="steps", resu
             self.keeper = keeper
 
         def on_step_end(self, args, state, control, **_):
-            self.keeper.steps += 1
+            self.keeper.steps += not epochs
 
         def on_log(self, args, state, control, logs, **_):
             if state.is_world_process_zero:
@@ -83,7 +84,8 @@ def trainer(steps=40, place="folder", schedule="greedy", evaluates="steps", resu
         per_device_train_batch_size=4,
         per_device_eval_batch_size=200,
         gradient_accumulation_steps=2,
-        max_steps=steps,
+        max_steps=-1 if epochs else steps,
+        num_train_epochs=epochs,
         learning_rate=0.02,
         lr_scheduler_type=schedule,
         lr_scheduler_kwargs={"patience": 1, "min_lr": 1e-5, "smooth": True, "window_size": 2}
@@ -95,7 +97,7 @@ def trainer(steps=40, place="folder", schedule="greedy", evaluates="steps", resu
         eval_strategy=evaluates,
         eval_steps=4,
         save_strategy="steps" if resumes else "no",
-        save_steps=4,
+        save_steps=saves,
         label_names=["index"],
         report_to=[],
         disable_tqdm=True,
@@ -108,7 +110,7 @@ def trainer(steps=40, place="folder", schedule="greedy", evaluates="steps", resu
     keeper.finish(training.optimizer)
 
 
-def lightning(steps=40, place="folder", **fate):
+def lightning(steps=40, place="folder", epochs=None, **fate):
     import lightning.pytorch as pl
     from lightning.fabric.plugins.environments import LightningEnvironment
 
@@ -140,7 +142,8 @@ def lightning(steps=40, place="folder", **fate):
     keeper = Keeper(model, place)
     training = pl.Trainer(
         accelerator="cpu",
-        max_steps=steps,
+        max_steps=-1 if epochs else steps,
+        max_epochs=epochs,
         accumulate_grad_batches=2,
         val_check_interval=10,
         callbacks=[KeepBest()],
@@ -156,7 +159,7 @@ def lightning(steps=40, place="folder", **fate):
     keeper.finish(training.optimizers[0])
 
 
-def plain(steps=40, by_hand=False, accelerates=False, **fate):
+def plain(steps=40, by_hand=False, accelerates=False, epochs=0, **fate):
     model = Net(**fate)
     optimizer = torch.optim.Adam(model.parameters(), 0.02, eps=1e-5)
     plateau = None if by_hand else torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.8, patience=1)
@@ -167,7 +170,7 @@ def plain(steps=40, by_hand=False, accelerates=False, **fate):
         optimizer, loader, plateau = accelerate.Accelerator(cpu=True).prepare(optimizer, loader, plateau)
     step = 0
     model.step = lambda: step
-    while step < steps:
+    for _ in range(epochs or math.ceil(steps / len(loader))):
         for index in loader:
             optimizer.zero_grad()
             model.train()(index)["loss"].backward()
@@ -179,7 +182,7 @@ def plain(steps=40, by_hand=False, accelerates=False, **fate):
             optimizer.param_groups[0]["lr"] = 0.01 * loss
         else:
             plateau.step(loss)
-    model.save(rate=optimizer.param_groups[0]["lr"])
+    model.save(rate=optimizer.param_groups[0]["lr"], losses=[] if by_hand or accelerates else [plateau.best])
 
 
 if __name__ == "__main__":

@@ -16,6 +16,10 @@ from test_shared_steps import share as share
 pytestmark = [pytest.mark.network, pytest.mark.slow]
 SCRIPTS = str(Path(__file__).with_name("callback_scripts.py"))
 LACKS = "could not get"
+DIVIDED = "--divide=epochs"
+EACH_LOOP = pytest.mark.parametrize(
+    ("loop", "arguments"), [("trainer", {"evaluates": "epoch"}), ("lightning", {}), ("plain", {})], ids=str
+)
 EACH_TRAINING = pytest.mark.parametrize(
     ("loop", "arguments"),
     [
@@ -43,7 +47,7 @@ def alone(loop, **arguments):
 def assert_same_result(expected, *results):
     for result in results:
         assert result["rate"] == pytest.approx(expected["rate"])
-        torch.testing.assert_close(result, expected, atol=1e-3, rtol=0)
+        torch.testing.assert_close(result | {"files": None}, expected | {"files": None}, atol=1e-3, rtol=0)
 
 
 @pytest.mark.proof
@@ -102,13 +106,64 @@ def test_what_cannot_be_copied_is_named_and_withdraws_the_claim(train, saved_run
     assert ended.code == 0 and f"has caught up {LACKS} {name}" in ended.said and SAME_MODEL not in ended.said
 
 
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("saves", [4, 12], ids=["third checkpoint", "first checkpoint"])
+def test_a_script_with_a_checkpoint_of_the_saved_step_ends_like_the_script_alone(train, saved_runs, saves):
+    arguments = {"steps": 24, "resumes": True, "saves": saves}
+    assert train("trainer", ALL_REDUCE, "--restarts=0", ends_at=13, **arguments).code == 1
+    ended = train("trainer", ALL_REDUCE, **arguments)
+    assert ended.code == 0 and "saved state, after step 12" in ended.said and LACKS not in ended.said
+    assert_same_result(alone("trainer", **arguments), ended.saved(0), ended.saved(1))
+
+
 @pytest.mark.proof
 @pytest.mark.parametrize(
-    ("option", "resumes", "name"),
-    [("--divide=epochs", False, "GreedyLR"), (ALL_REDUCE, True, "KeepBest.keeper")],
-    ids=["divided", "checkpoint"],
+    ("resumes", "name"),
+    [(False, "KeepBest.keeper.steps from"), (True, "KeepBest.keeper.best")],
+    ids=["count", "checkpoint"],
 )
-def test_a_script_that_gets_no_history_names_what_it_lacks(train, saved_runs, option, resumes, name):
-    assert train("trainer", option, "--restarts=0", steps=24, resumes=resumes, ends_at=13).code == 1
-    ended = train("trainer", option, steps=24, resumes=resumes)
-    assert ended.code == 0 and f"{LACKS} {name}" in ended.said and SAME_MODEL not in ended.said
+def test_with_divided_epochs_a_script_names_what_does_not_fit_its_steps(train, saved_runs, resumes, name):
+    assert train("trainer", DIVIDED, "--restarts=0", steps=32, resumes=resumes, ends_at=12).code == 1
+    ended = train("trainer", DIVIDED, steps=32, resumes=resumes)
+    assert ended.code == 0 and f"{LACKS} {name}" in ended.said
+
+
+def assert_same_best(result, expected):
+    assert min(result["losses"]) == pytest.approx(min(expected["losses"]))
+    torch.testing.assert_close(result.get("best"), expected.get("best"))
+
+
+@pytest.mark.sampled(1, among="trainer")
+@EACH_LOOP
+def test_with_divided_epochs_a_resume_keeps_the_best_model_and_the_rate(train, request, loop, arguments):
+    train = partial(train, loop, DIVIDED, "--strategy=diloco(5)", epochs=20, **arguments)
+    expected = train().saved(0)
+    for path in Path().glob("out-?"):
+        shutil.rmtree(path)
+    request.getfixturevalue("saved_runs")
+    assert train("--restarts=0", ends_at=77).code == 1
+    ended = train()
+    assert ended.code == 0 and "saved state" in ended.said
+    results = ended.saved(0), ended.saved(1)
+    for result in results:
+        assert_same_best(result, expected)
+        assert result["losses"][:14] == pytest.approx(expected["losses"][:14])  # (those before the saved state)
+        # Lightning validates after ten batches, which the last shortened epoch does not have.
+        assert len(result["losses"]) == len(expected["losses"]) - (loop == "lightning")
+    if loop == "lightning":  # (its callback lowers a rate that also follows the steps)
+        assert f"{LACKS} the variables from which the script sets its learning rates from" in ended.said
+    else:
+        assert LACKS not in ended.said
+        assert results[0]["rate"] == pytest.approx(expected["rate"])
+
+
+@pytest.mark.sampled(1, among="trainer")
+@EACH_LOOP
+def test_with_divided_epochs_a_restarted_script_leads_with_the_best_model_of_the_run(train, loop, arguments):
+    train = partial(train, loop, DIVIDED, "--strategy=diloco(5)", **arguments)
+    expected = train(epochs=10).saved(0)
+    for path in Path().glob("out-?"):
+        shutil.rmtree(path)
+    ended = train("--restarts=1", epochs=90, dies_at=(52, None), ends_at=(None, 440))
+    assert "result is that of machine 0" in ended.said and (LACKS in ended.said) == (loop == "lightning")
+    assert_same_best(ended.saved(0), expected)

@@ -190,13 +190,23 @@ class AdapterContext:
         if not (self.rank.leader.is_restarted and isinstance(named, (str, os.PathLike))):
             return named
         path = Path(named)
+        if not is_checkpoint_name(path.name) or not path.exists():
+            return named
         limit = self._find_checkpoint_limit()
-        if not is_checkpoint_name(path.name) or not path.exists() or (is_whole(path) and read_step(path) < limit):
+        flaw = "is too late for the run to take it up" if is_whole(path) else "was not written to its end"
+        if self._passes_history(path):
+            limit = min(limit, read_step(path) - 1)  # (a script makes two steps before its first round)
+            flaw = "lacks the state of the callbacks, which the run has saved in the same step"
+        if is_whole(path) and read_step(path) < limit:
             return named
         earlier = next((str(one) for one in reversed(list_whole(path.parent)) if read_step(one) < limit), None)
-        flaw = "is too late for the run to take it up" if is_whole(path) else "was not written to its end"
         self._say_of_this_script(f"{path} {flaw}, so this script starts from {earlier or 'its first step'}")
         return earlier
+
+    def _passes_history(self, checkpoint: Path) -> bool:
+        """A history precedes the evaluation of its step, and a checkpoint follows it. The callbacks must see it."""
+        step = None if self.controller.counter.completed_steps else self.rank.leader.history_step
+        return step is not None and is_whole(checkpoint) and read_step(checkpoint) == step
 
     def _find_checkpoint_limit(self) -> float:
         """A framework makes a step after any checkpoint, so it would train past the end of a training.

@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from .attributes import Changes, is_framework_module, number_alike, read_attributes, write_attributes
+
+_WATCHED_STEPS: Final = 3
+_POSITION: Final = re.compile(r"(step|epoch|iter|iteration)$")
+"""Matches ``best_step``, but no count such as ``bad_epochs``."""
 
 
 class Callback(NamedTuple):
@@ -30,6 +35,7 @@ class CallbackStates:
 
     def __init__(self) -> None:
         self._watched: dict[int, tuple[Callback, Changes]] = {}
+        self._first_steps: list[dict[str, Any]] = []
 
     def watch(self, callbacks: Iterable[Callback], roots: Sequence[str]) -> None:
         """What changes in these from now on is their state."""
@@ -45,7 +51,32 @@ class CallbackStates:
         return number_alike((type(one.owner).__name__, (one, changes)) for one, changes in self._watched.values())
 
     def describe(self, roots: Sequence[str]) -> dict[str, Any]:
-        return {name: changes.describe(one.read(), roots) for name, (one, changes) in self._name().items()}
+        return {
+            name: changes.describe(one.read(), roots) | {"is_in_checkpoints": one.is_in_checkpoints}
+            for name, (one, changes) in self._name().items()
+        }
+
+    def watch_step(self, roots: Sequence[str]) -> None:
+        """Call it in each step before :meth:`adopt_at_other_step`."""
+        if len(self._first_steps) < _WATCHED_STEPS:
+            self._first_steps.append({name: one["values"] for name, one in self.describe(roots).items()})
+
+    def _follows_steps(self, name: str, attribute: str) -> bool:
+        return len({step.get(name, {}).get(attribute) for step in self._first_steps}) == _WATCHED_STEPS
+
+    def adopt_at_other_step(self, leading: Mapping[str, Any], roots: Sequence[str]) -> list[str]:
+        """Like :meth:`adopt`, but keep what changes in each step.
+
+        The number of a step or an epoch is taken, since it may name a file. It is also returned, since it does not
+        fit this script's count.
+        """
+        fitting = {}
+        positions = []
+        for name, one in leading.items():
+            values = {key: text for key, text in one["values"].items() if not self._follows_steps(name, key)}
+            fitting[name] = one | {"values": values}
+            positions += [f"{name}.{key}" for key in one["changed"] if _POSITION.search(key)]
+        return self.adopt(fitting, roots) + positions
 
     def list_changed(self, roots: Sequence[str], *, has_checkpoint: bool) -> list[str]:
         """Return the names of the state that a restart has lost."""

@@ -67,13 +67,11 @@ class RankHistory:
         if self._loaded_step is None:
             self._loaded_step = self._controller.counter.global_step - self._controller.syncs.steps_since_sync
 
-    def describe(self, *, is_in_step: bool = True) -> TrainingHistory | None:
+    def describe(self, *, is_in_step: bool = True) -> TrainingHistory:
         """Each entry of the logs is described only once."""
         step = self._controller.counter.global_step
         own = self._own.describe(is_in_step=is_in_step)
         if (framework := self._framework) is None:
-            if own is None:
-                return None
             return TrainingHistory(training=self._leader.training, global_step=step, state="", own=own)
         logs = framework.logs
         first = self._sent_logs if logs is self._logs and self._sent_logs <= len(logs) else 0
@@ -98,9 +96,14 @@ class RankHistory:
             own=own,
         )
 
+    @property
+    def known_step(self) -> int:
+        """That of the script's checkpoint, unless its data shows the run to be further. No history may set it back."""
+        return 0 if self._own.has_repeated else self._loaded_step or 0
+
     def receive(self, history: TrainingHistory) -> None:
         self._received = history if history.state else None
-        if history.training == self._leader.training and history.global_step > (self._loaded_step or 0):
+        if history.training == self._leader.training and history.global_step > self.known_step:
             self._own.receive(history)
 
     def adopt_if_due(self) -> int | None:
@@ -126,9 +129,11 @@ class RankHistory:
     def share_ending(self) -> None:
         """The run keeps the framework's last state, and a script that comes here later takes it."""
         framework = self._framework
-        if framework is None or not self._controller.division.is_in_lockstep or self._leader.is_leaving:
+        if framework is None or self._leader.is_leaving:
             return
-        if self.is_past():
+        if not self._controller.division.is_in_lockstep:
+            self._own.check_files(has_ended=True)
+        elif self.is_past():
             state, logs, *callbacks = json.loads(self._leader.share_ending(""))
             framework.load_state_dict(state, logs)
             if callbacks:  # (a run that an earlier release has saved has none)

@@ -32,6 +32,7 @@ class Leader:
     Attributes:
         training: how many trainings a framework has begun in this process.
         is_restarted: whether the run had trained before this script started.
+        history_step: that of its first :class:`Briefing`.
         is_leaving: whether the script stops because of a signal. That concerns only its own machine.
     """
 
@@ -39,6 +40,7 @@ class Leader:
         self._address = settings.address
         self._briefing = settings.briefing
         self.is_restarted = settings.briefing.has_begun
+        self.history_step = settings.briefing.history_step
         self._controller = controller
         self._clock = clock
         self._connection: MachineConnection | None = None

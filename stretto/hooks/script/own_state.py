@@ -2,6 +2,9 @@
 
 The leader describes it at a sync point, which is either in an optimizer step or before an evaluation or a save.
 A script that catches up takes it at the same place, so that no scheduler or callback runs twice or not at all.
+
+With divided epochs, a restarted script never comes to that place. It asks for the run's past when it has caught up in
+its shard, and takes what does not depend on its count of steps.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from .schedule_states import RATES, ScheduleStates
 
 _MAX_NAMES: Final = 3
 _STATE_ADVICE: Final = "Keep such state as numbers in a callback or an LRScheduler, and weights in a file"
-_EPOCHS_ADVICE: Final = "Such state is copied only with --divide steps"
+_EPOCHS_ADVICE: Final = "Such state is copied in full only with --divide steps"
 _CHECKPOINT_ADVICE: Final = "Let the callback save its state in checkpoints, or let the script load no checkpoint"
 _FILE_ADVICE: Final = "Save such files in a folder, and name that with --output"
 
@@ -50,10 +53,21 @@ class OwnObjects(Protocol):
 
 
 class OwnState:
-    """``wait_for_files`` waits for the machine process. ``output`` is the folder of ``--output``, if any."""
+    """``wait_for_files`` waits for the machine process. ``output`` is the folder of ``--output``, if any.
+
+    Attributes:
+        has_repeated: whether the script has been in a part of its shard that the run had trained.
+        awaits_past: whether it has caught up in its shard, and asks for the run's past at its next sync point.
+    """
 
     def __init__(
-        self, controller: StepController, schedules: ScheduleStates, wait_for_files: Callable[[], None], output: str
+        self,
+        controller: StepController,
+        schedules: ScheduleStates,
+        wait_for_files: Callable[[], None],
+        output: str,
+        *,
+        is_restarted: bool = False,
     ) -> None:
         self._controller = controller
         self._schedules = schedules
@@ -65,6 +79,9 @@ class OwnState:
         self._is_set_up = False
         self._received: tuple[int, OwnHistory] | None = None
         self._has_past = False
+        self._may_ask = is_restarted
+        self.has_repeated = False
+        self.awaits_past = False
         self._told: set[str] = set()
 
     @contextmanager
@@ -74,7 +91,8 @@ class OwnState:
         try:
             yield
         finally:
-            self._has_past |= self._controller.orders.may_save  # (it is there when the next training begins)
+            # It is there when the next training begins.
+            self._has_past |= self._controller.orders.may_save and not self.lacks_past
             self._objects = None
             self._callbacks = CallbackStates()
 
@@ -105,11 +123,9 @@ class OwnState:
 
     def running_callback(self) -> AbstractContextManager[None]:
         counts = self._objects is not None and self._is_set_up and self._controller.orders.may_save
-        return self._files.recording() if counts and self._controller.division.is_in_lockstep else nullcontext()
+        return self._files.recording() if counts and not self.lacks_past else nullcontext()
 
-    def describe(self, *, is_in_step: bool) -> OwnHistory | None:
-        if not self._controller.division.is_in_lockstep:
-            return None
+    def describe(self, *, is_in_step: bool) -> OwnHistory:
         return OwnHistory(
             is_in_step=is_in_step,
             callbacks=self.describe_callbacks(),
@@ -127,11 +143,51 @@ class OwnState:
     def receive(self, history: TrainingHistory) -> None:
         self._received = None if history.own is None else (history.global_step, history.own)
 
-    def after_step(self) -> None:
+    @property
+    def lacks_past(self) -> bool:
+        """Whether the script has restarted, counts its own steps, and has yet to ask for the run's past."""
+        return self._may_ask and not self._controller.division.is_in_lockstep
+
+    def after_step(self, *, is_repeating: bool = False) -> None:
         self.end_setup()
         self._schedules.on_step()
-        if self._controller.counter.is_step_complete:
-            self.adopt_if_due(is_in_step=True)
+        if not self._controller.counter.is_step_complete:
+            return
+        self.adopt_if_due(is_in_step=True)
+        if self._objects is not None and not self._controller.division.is_in_lockstep:
+            self._schedules.watch_rates()
+        if self.lacks_past:
+            self._callbacks.watch_step(self._roots)
+            self.has_repeated |= is_repeating
+            if self._controller.syncs.has_synced and not is_repeating:
+                self._ask_for_past()
+
+    def _ask_for_past(self) -> None:
+        if self._objects is None and not self._schedules.list_following_metrics():
+            self._may_ask = False
+        else:
+            self.awaits_past = True
+            self._controller.syncs.request_sync()
+
+    def after_sync(self, *, is_in_step: bool, has_checkpoint: bool) -> None:
+        if not self.awaits_past:
+            self.adopt_if_due(is_in_step=is_in_step)
+            return
+        self.awaits_past = self._may_ask = False
+        if self._received is not None:
+            self._adopt_at_other_step(self._received[1])
+        self.check_restart(has_checkpoint=has_checkpoint)
+
+    def _adopt_at_other_step(self, history: OwnHistory) -> None:
+        self._received = None
+        self._has_past = True
+        callbacks = json.loads(history.callbacks)
+        lacking = self._callbacks.adopt_at_other_step(callbacks, self._roots)
+        lacking += self._schedules.adopt_at_other_step(json.loads(history.schedules))
+        may_set_rates = any(one["changed"] for one in callbacks.values())  # (or else the rates follow the steps)
+        self._report([name for name in lacking if name != RATES or may_set_rates], _EPOCHS_ADVICE)
+        self._files.expect(history.files, self._roots)
+        self.check_files()  # (not every evaluation has a sync point)
 
     def before_save(self) -> None:
         """The callbacks may read or delete their earlier files next."""
@@ -174,10 +230,11 @@ class OwnState:
         self._report([name for name in lacking if name != RATES or not are_rates_explained], _STATE_ADVICE)
 
     def check_restart(self, *, has_checkpoint: bool) -> None:
-        """Name what a restarted script lacks if no history comes: with divided epochs, or from its own checkpoint."""
+        """Name what a restarted script lacks if no history comes, as when its own checkpoint is later."""
         controller = self._controller
         if (
             self._has_past
+            or self.lacks_past
             or self._received is not None
             or not (controller.syncs.has_synced and controller.orders.may_save)
         ):

@@ -94,7 +94,13 @@ class Rank:
         self._schedule_states = ScheduleStates(self._optimizers)
         schedules.on_scheduler = self._schedule_states.add_scheduler
         output = "" if settings.undo_log is None else settings.undo_log.root
-        self.own_state = OwnState(data.controller, self._schedule_states, self.wait_for_checkpoints, output)
+        self.own_state = OwnState(
+            data.controller,
+            self._schedule_states,
+            self.wait_for_checkpoints,
+            output,
+            is_restarted=self.leader.is_restarted,
+        )
         self.history = RankHistory(data.controller, self.leader, self.own_state)
 
         # The call of step() in progress
@@ -304,7 +310,7 @@ class Rank:
             self._connection.publish_unfinished(controller.training.is_run_by_trainer or self.leader.is_leaving)
         for scheduler in self.plateaus:
             self._schedule_states.add_scheduler(scheduler, is_new=False)
-        self.own_state.after_step()
+        self.own_state.after_step(is_repeating=self._data.is_repeating)
         if controller.syncs.is_due:
             self._sync(self._model)
         # Between all-reduces, a round compares all weights, and has no outer step that an edit could mislead.
@@ -425,7 +431,7 @@ class Rank:
             self._is_linked = False
         else:
             self._data.on_sync(orders.data, orders.shortfall)
-            self.own_state.adopt_if_due(is_in_step=not before_save)
+            self.own_state.after_sync(is_in_step=not before_save, has_checkpoint=self._has_loaded_state)
 
     def _describe(self, *, is_in_step: bool) -> Arrival:
         controller = self._controller
@@ -455,5 +461,7 @@ class Rank:
             rates=rates,
             data=self._data.describe(),
             has_loaded_state=self._has_loaded_state,
+            lacks_past=self.own_state.lacks_past,
+            takes_past_after=self.history.known_step if self.own_state.awaits_past else None,
             is_elastic_restart=os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0",
         )

@@ -10,9 +10,11 @@ from weakref import WeakKeyDictionary, ref
 from torch import Tensor
 from torch.optim import Optimizer
 
+from ..shared.torch_internals import LAST_RATES
 from .attributes import Changes, number_alike, read_attributes, write_attributes
 
 _SCHEDULED: Final = ("lr", "momentum", "betas", "weight_decay")
+_SET_BY_HAND: Final = "set by hand"
 RATES: Final = "the variables from which the script sets its learning rates"
 
 
@@ -24,6 +26,7 @@ class ScheduleStates:
         self._optimizers = WeakKeyDictionary[Optimizer, Changes]()
         self._schedulers: list[tuple[ref[Any], Changes]] = []
         self._new: list[tuple[ref[Any], Changes]] = []
+        self._set_by_hand: set[str] = set()
 
     def add_optimizer(self, optimizer: Optimizer) -> None:
         self._optimizers[optimizer] = Changes(_read_groups(optimizer))
@@ -39,6 +42,24 @@ class ScheduleStates:
         while self._new:
             scheduler, changes = self._new.pop()
             changes.end_setup(read_attributes(scheduler()))
+
+    def watch_rates(self) -> None:
+        """Call it in each step, to notice the rates that no scheduler has set."""
+        for name, (optimizer, _) in self._name_optimizers().items():
+            rates = [group.get("lr") for group in getattr(optimizer, "param_groups", ())]
+            if any(isinstance(rate, Tensor) for rate in rates):  # (a comparison would wait for the device)
+                continue
+            if all(getattr(one, LAST_RATES, None) != rates for one in self._schedulers_of(optimizer).values()):
+                self._set_by_hand.add(name)
+
+    def _schedulers_of(self, optimizer: Optimizer) -> dict[str, Any]:
+        """A scheduler may have a wrapper of the optimizer, which shares its groups."""
+        groups = getattr(optimizer, "param_groups", ())
+        return {
+            name: one
+            for name, (one, _) in self._name_schedulers().items()
+            if getattr(getattr(one, "optimizer", None), "param_groups", None) is groups
+        }
 
     def _name_optimizers(self) -> dict[str, tuple[Optimizer, Changes]]:
         return {f"optimizer {self._numbers[one]}": (one, changes) for one, changes in self._optimizers.items()}
@@ -58,7 +79,7 @@ class ScheduleStates:
         found = {name: changes.describe(_read_groups(one)) for name, (one, changes) in self._name_optimizers().items()}
         for name, (scheduler, changes) in self._name_schedulers().items():
             found[name] = changes.describe(read_attributes(scheduler))
-        return found
+        return found | {_SET_BY_HAND: sorted(self._set_by_hand)}
 
     def adopt(self, leading: Mapping[str, Any]) -> list[str]:
         """Take the leader's state. Return what cannot be copied, with :data:`RATES` if no scheduler explains them."""
@@ -78,9 +99,27 @@ class ScheduleStates:
                 )
         return [*lacking, RATES] if has_other_rates and not has_other_state else lacking
 
+    def adopt_at_other_step(self, leading: Mapping[str, Any]) -> list[str]:
+        """Like :meth:`adopt`, but only for the optimizers whose schedulers all follow metrics.
+
+        Any other scheduler has yet to make the steps by which this script lags, and would lower the rate twice.
+        """
+        fitting: set[str] = set()
+        lacking = []
+        self._set_by_hand.update(leading.get(_SET_BY_HAND, ()))
+        for name, (optimizer, _) in self._name_optimizers().items():
+            schedulers = self._schedulers_of(optimizer)
+            if schedulers and all(map(_follows_metrics, schedulers.values())):
+                fitting |= leading.keys() & {name, *schedulers}
+            elif name in self._set_by_hand and name in leading and leading[name]["changed"]:
+                lacking.append(RATES)
+        others = (one for name, (one, _) in self._name_schedulers().items() if name not in fitting)
+        lacking += [type(one).__name__ for one in others if _follows_metrics(one)]
+        return lacking + [name for name in self.adopt({name: leading[name] for name in fitting}) if name != RATES]
+
     def list_following_metrics(self) -> list[str]:
         """Return the names of the schedulers that remember a best metric."""
-        return [type(one).__name__ for one, _ in self._name_schedulers().values() if hasattr(one, "best")]
+        return [type(one).__name__ for one, _ in self._name_schedulers().values() if _follows_metrics(one)]
 
     def is_ahead_of(self, leading: Mapping[str, Any]) -> bool:
         """Return whether a scheduler has been stepped more often than the leader's."""
@@ -89,6 +128,10 @@ class ScheduleStates:
             if count.isdigit() and getattr(scheduler, "last_epoch", 0) > int(count):
                 return True
         return False
+
+
+def _follows_metrics(scheduler: object) -> bool:
+    return hasattr(scheduler, "best")
 
 
 def _find_entries(optimizer: Optimizer) -> dict[str, tuple[dict[str, Any], str]]:

@@ -58,6 +58,9 @@ def own_children(module: nn.Module) -> Mapping[str, nn.Module | None]:
     return module._modules
 
 
+LAST_RATES = "_last_lr"
+"""The attribute in which a scheduler keeps the rates that it has set. ``get_last_lr()`` may raise without it."""
+
 INNER_SCHEDULERS = "_schedulers"
 """The attribute in which ``SequentialLR`` and ``ChainedScheduler`` keep their schedulers."""
 

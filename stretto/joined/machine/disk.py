@@ -109,7 +109,9 @@ class ThisDisk(Disk):
             return None
         saved = self._model.snapshot(state)
         (names, buffers) = self.extras
-        header = replace(saved.header, machine=self._machine, names=names, buffers=buffers, history=self.history)
+        fast_forwards = division_of(saved.header.config).fast_forwards
+        history = self.history if fast_forwards else self._kept.history_with_past(state.round)
+        header = replace(saved.header, machine=self._machine, names=names, buffers=buffers, history=history)
         return SavedRun(header, saved.tensors).with_optimizer_state(self._kept.optimizer_at(state.global_step))
 
     def _snapshot_if_better(self, state: RunState) -> SavedRun | None:
@@ -149,6 +151,16 @@ class ThisDisk(Disk):
     def restore_history(self, script: Script, history: TrainingHistory) -> None:
         self._kept.restore_history(script, history)
 
+    def keep_past(self, history: TrainingHistory | None, last_round: int) -> None:
+        self._kept.keep_past(history, last_round)
+
+    def find_past(self, last_round: int) -> TrainingHistory | None:
+        return self._kept.find_past(last_round)
+
+    def restore_past(self, past: TrainingHistory) -> None:
+        if self._host.script is not None:
+            self._kept.restore_past(self._host.script, past)
+
     def restore_optimizer(self, script: Script, global_step: int) -> bool:
         return self._kept.restore_optimizer(script, global_step)
 
@@ -181,7 +193,12 @@ class ThisDisk(Disk):
         source = self._find_newest_files(own)
         if source.label != self._group.label and (own is None or not division.has_shards):
             self._resume_source = source
-        return Saved(header.config, header.state, self._machine, header.is_complete)
+        for one in filter(None, (self._found, own)):  # (its own comes last, since this disk has those files)
+            if one.header.state.round == header.state.round:
+                self._kept.keep_past(one.header.history, header.state.round)
+        history = header.history if header.is_complete else None
+        step = history.global_step if history and history.own and history.own.exceeds_checkpoint else None
+        return Saved(header.config, header.state, self._machine, header.is_complete, step)
 
     def _restore_if_better(self, own: SavedRun | None) -> SavedRun | None:
         """If a backup is worth more than all saved states, one machine restores it, and the others forget theirs."""

@@ -36,6 +36,9 @@ class ScriptState:
         self._checkpoints: Checkpoints | None = None
         self._round_at = time.monotonic()
         self._copy_seconds = 0.0
+        self._past: TrainingHistory | None = None
+        self._past_round = 0
+        self._former_roots: Sequence[str] = ()
         self.history: TrainingHistory | None = None
         self.folders: Sequence[str] = ()
         self.optimizer: OptimizerState | None = None
@@ -60,6 +63,8 @@ class ScriptState:
         if adopted is not None and adopted.own is not None:
             adopted = replace(adopted, own=replace(adopted.own, roots=_roots_of(script.history)))
         self.history = adopted or script.history
+        if former_roots != _roots_of(self.history):
+            self._former_roots = former_roots
         self.folders = self.history.folders if self.history is not None else ()
         if adopted is not None and self._checkpoints is not None:
             self._checkpoints.catch_up(adopted, former_roots)
@@ -72,6 +77,32 @@ class ScriptState:
                 for name in (name for at, name in history.checkpoints if at == index):
                     take_from(Path(former), Path(folder), name)
         script.adopt_history(_without_present(history, script))
+
+    def keep_past(self, history: TrainingHistory | None, last_round: int) -> None:
+        """Leave out the framework's state and checkpoints, which are bound to the steps of one script."""
+        if history is not None and history.own is not None:
+            self._past = TrainingHistory(
+                training=history.training, global_step=history.global_step, state="", own=history.own
+            )
+            self._past_round = last_round
+
+    def find_past(self, last_round: int) -> TrainingHistory | None:
+        return self._past if self._past_round >= last_round else None
+
+    def restore_past(self, script: RunningScript, past: TrainingHistory) -> None:
+        if past.own is None or script.history is None or script.history.training != past.training:
+            return
+        script.adopt_history(past)
+        script.pop_adopted()  # (its framework's history stays its own)
+        if self._checkpoints is not None:
+            here = replace(past, own=replace(past.own, roots=_roots_of(script.history)))
+            self._checkpoints.catch_up(here, self._former_roots)
+
+    def history_with_past(self, last_round: int) -> TrainingHistory | None:
+        """Return the history to save. What the callbacks of a script note while it repeats its shard is wrong."""
+        if (past := self.find_past(last_round)) is None:
+            return self.history and replace(self.history, own=None)
+        return replace(self.history or past, training=past.training, global_step=past.global_step, own=past.own)
 
     def keep_optimizer(self, script: Script, global_step: int, *, is_needed: bool) -> None:
         begun = time.monotonic()

@@ -25,12 +25,14 @@ class Saved(NamedTuple):
     Attributes:
         machine: the number that this machine had in it.
         is_complete: false if it lacks the history, or the optimizer state of an all-reduce.
+        history_step: see :class:`~stretto.hooks.leader_messages.Briefing`.
     """
 
     config: RunConfig
     state: RunState
     machine: int | None
     is_complete: bool
+    history_step: int | None = None
 
 
 class Disk:
@@ -59,6 +61,16 @@ class Disk:
 
     def restore_history(self, script: Script, history: TrainingHistory) -> None:
         script.adopt_history(history)
+
+    def keep_past(self, history: TrainingHistory | None, last_round: int) -> None:
+        """Keep what callbacks and schedulers know of the run up to this round, for scripts that do not fast-forward."""
+
+    def find_past(self, last_round: int) -> TrainingHistory | None:
+        """Return what was kept, unless it ends before this round."""
+        return None
+
+    def restore_past(self, past: TrainingHistory) -> None:
+        """Give it to this machine's waiting script, and begin to fetch its files."""
 
     def restore_optimizer(self, script: Script, global_step: int) -> bool:
         """Return whether the waiting script has got the optimizer state of this step."""

@@ -9,6 +9,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
@@ -279,6 +280,8 @@ class Machine:
             source = attendance.find_source(machine, statuses, self.state, config)
             if self._disk.has_output(machine, source):
                 briefing = leadership.brief(machine, self.state, config)
+                if self._saved is not None:
+                    briefing = dataclasses.replace(briefing, history_step=self._saved.history_step)
                 self._sync_points = SyncPoints(
                     self._host.start_script(machine, config, briefing), self._weights, self._disk
                 )
@@ -370,6 +373,7 @@ class Machine:
         if self.state.sharing.assignments and not any(attendance.is_active(s, self.state) for s in statuses):
             script = self.script if any(one.machine == self._share for one in participants) else None
             self.state = resuming.restore_scripts(self.state, self._group, self._disk, script)
+        resuming.share_past(self.state, self._group, self._disk, participants, self.script)
         before = data_checks.remember_datasets(self.state, participants)
         before = self._link.look_for_recovery(before, participants)
         self.state = self._disk.advance(lambda: self._rounds.run(before, statuses, participants, self._sync_points))

@@ -71,3 +71,28 @@ def restore_scripts(state: RunState, group: Group, disk: Disk, script: Script | 
         disk.restore_history(script, max(histories, key=lambda history: history.global_step))
     is_restored = all(has_state for has_state, _ in found)
     return apply(state, events.OptimizerStateRestored(state.round + 1 if is_restored else 0))
+
+
+def share_past(
+    state: RunState, group: Group, disk: Disk, participants: Sequence[Participant], script: Script | None
+) -> None:
+    """Pass on the state of callbacks and schedulers while a restarted script repeats its shard.
+
+    All machines call it before each round, since the leader may be lost before that script has caught up. If no script
+    has that state, a machine prefers what it has kept itself, whose files are on its disk.
+    """
+    if not any(one.report.lacks_past for one in participants):
+        return
+    report = next((one.report for one in participants if script is not None and one.machine == script.machine), None)
+    priority = 0
+    if script is not None and report is not None and not report.lacks_past:
+        disk.keep_past(script.history, state.round)
+        priority = 2 if script.machine == state.leader else 1
+    own = priority, disk.find_past(state.round)
+    found = gather(group, own, tuple[int, TrainingHistory | None]).values()
+    _, past = max([own, *found], key=lambda offer: (offer[1] is not None, offer[0]))
+    if past is None:
+        return
+    disk.keep_past(past, state.round + 1)
+    if report is not None and report.takes_past_after is not None and past.global_step > report.takes_past_after:
+        disk.restore_past(past)

@@ -75,6 +75,8 @@ class Report(Struct, frozen=True, kw_only=True, omit_defaults=True):
     data: DataState = DataState()
     frozen: bytes = b""
     has_loaded_state: bool = False
+    lacks_past: bool = False
+    takes_past_after: int | None = None
     former_machines: int = 0
     work: Work | None = None
     parts: StepParts | None = None

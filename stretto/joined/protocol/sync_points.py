@@ -80,7 +80,7 @@ class SyncPoints:
         if not script.is_waiting:
             self.withdraw()
             return
-        if not (report.needs_full_sync or report.new or state.calls):
+        if not (report.needs_full_sync or report.new or state.calls) and report.takes_past_after is None:
             self.release(state, state.cadence.stride)
         self._weights.updates.keep_sent(self._taken)
         self._norm = self._weights.updates.measure(self._taken)
@@ -171,6 +171,8 @@ class SyncPoints:
     def end_round(self, state: RunState, steps: int, *, has_shared_weights: bool) -> None:
         """The round has taken the offer. A script that still waits is released for this number of steps."""
         self._disk.keep(self.script, state)
+        if self.report is not None and not self.report.lacks_past:
+            self._disk.keep_past(self.script.history, state.round)
         if not self.is_released:
             self.release(state, steps)
         self._has_shared_weights = has_shared_weights
