@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from support.processes import agents
+from support.processes import DEADLINE, agents
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -58,7 +58,7 @@ def train_in_subgroup(agent: Agent, folder: str) -> dict[str, Any]:
     """Two of three members train."""
     store = dist.FileStore(f"{folder}/store", agent.size)  # type: ignore[attr-defined]
     dist.init_process_group(
-        "stretto", store=store, rank=agent.rank, world_size=agent.size, timeout=timedelta(seconds=20)
+        "stretto", store=store, rank=agent.rank, world_size=agent.size, timeout=timedelta(seconds=DEADLINE)
     )
     pair, results = dist.new_group([0, 2]), dict[str, Any]()
     if agent.rank != 1:
