@@ -148,3 +148,13 @@ def test_a_resumed_callback_can_delete_its_former_best_model_again(files, tmp_pa
         files._on_event("os.remove", (tmp_path / "best.pt", -1))
         os.remove(tmp_path / "best.pt")
     assert not files.find_lacking(accepts_later=False)
+
+
+def test_a_fetched_file_that_a_fast_forwarding_callback_deletes_is_put_back(files, tmp_path):
+    saved = files.describe([str(tmp_path)], ())
+    files.protect(saved, [str(tmp_path)])
+    with files.recording(counts=False):
+        files._on_event("os.remove", (tmp_path / "best.pt", -1))
+        os.remove(tmp_path / "best.pt")
+    files.expect(saved, [str(tmp_path)])
+    assert (tmp_path / "best.pt").read_text() == "step 8" and not list(tmp_path.glob(".stretto-*"))

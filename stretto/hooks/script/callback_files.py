@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import sys
 import tempfile
 import threading
@@ -31,7 +32,8 @@ _CACHES_AND_TRACKERS: Final = {"__pycache__", "wandb", "mlruns"}
 class CallbackFiles:
     """A file that is appended to is a log, and does not count. A copy would replace it while it is open."""
 
-    def __init__(self, machine: int) -> None:
+    def __init__(self, machine: int, wait_for_files: Callable[[], None] = lambda: None) -> None:
+        self._wait_for_files = wait_for_files
         self._machine = machine
         self._thread: int | None = None  # The one that runs a callback.
         self._has_hooks = False
@@ -39,12 +41,14 @@ class CallbackFiles:
         self._saved: dict[str, tuple[tuple[int, int], str]] = {}
         """By path, the size and time, and the digest."""
         self._awaited: dict[str, CallbackFile] = {}
+        self._protected: dict[str, str] = {}  # By path, where a copy would go.
+        self._copies: dict[str, str] = {}
 
     # This script's files
 
     @contextmanager
-    def recording(self) -> Iterator[None]:
-        """Inside, a callback runs."""
+    def recording(self, *, counts: bool = True) -> Iterator[None]:
+        """Inside, a callback runs. What it saves before the script has caught up does not count."""
         self._install_hooks()
         outer = self._thread
         self._thread = threading.get_ident()
@@ -52,6 +56,8 @@ class CallbackFiles:
             yield
         finally:
             self._thread = outer
+            if not counts:
+                self._written.clear()
             while outer is None and self._written:
                 self._keep(self._written.pop())
 
@@ -80,12 +86,15 @@ class CallbackFiles:
         if event == "open" and arguments[2] & (os.O_TRUNC | os.O_EXCL):
             self._note(arguments[0])
         elif event == "os.rename":
+            self._copy_protected(arguments[0])
             self._note(arguments[1])
-        elif event in ("os.remove", "shutil.rmtree") and self._awaited and self._thread == threading.get_ident():
+        elif event in ("os.remove", "shutil.rmtree") and self._thread == threading.get_ident():
+            self._copy_protected(arguments[0])
             self._before_removal(os.path.abspath(os.fsdecode(arguments[0])))
 
     def _note(self, path: object) -> None:
         if self._thread == threading.get_ident() and isinstance(path, (str, bytes, os.PathLike)):
+            self._copy_protected(path)
             self._written.add(os.path.abspath(os.fsdecode(path)))
 
     def _keep(self, path: str) -> None:
@@ -109,8 +118,32 @@ class CallbackFiles:
 
     # The leader's files
 
+    def protect(self, files: Iterable[CallbackFile], roots: Sequence[str]) -> None:
+        """These arrive while the callbacks still fast-forward, and may save and delete files of the same names."""
+        self._protected = {}
+        for number, file in enumerate(files):
+            for root in () if file.root is None else filter(None, roots[file.root : file.root + 1]):
+                copy = os.path.join(root, f".stretto-kept-{os.getpid()}-{number}")
+                self._protected[os.path.abspath(os.path.join(root, file.name))] = copy
+        while self._copies:  # (of an earlier history)
+            Path(self._copies.popitem()[1]).unlink(missing_ok=True)
+
+    def _copy_protected(self, changed: Any) -> None:
+        if self._thread != threading.get_ident():
+            return
+        for path in [one for one in self._protected if Path(one).is_relative_to(os.path.abspath(os.fsdecode(changed)))]:
+            self._wait_for_files()
+            with suppress(OSError):  # (the file is then named as lacking)
+                self._copies[path] = shutil.copy2(path, self._protected.pop(path))
+
     def expect(self, files: Iterable[CallbackFile], roots: Sequence[str]) -> None:
         """The machine process is fetching those of the leader's files that lie in the roots."""
+        self._protected = {}
+        while self._copies:
+            path, copy = self._copies.popitem()
+            with suppress(OSError):
+                os.makedirs(os.path.dirname(path), exist_ok=True)
+                os.replace(copy, path)
         for file in files:
             root = () if file.root is None else roots[file.root : file.root + 1]
             path = os.path.abspath(os.path.join(*root, file.name))

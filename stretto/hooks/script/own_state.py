@@ -73,7 +73,7 @@ class OwnState:
         self._schedules = schedules
         self._output = output
         self._wait_for_files = wait_for_files
-        self._files = CallbackFiles(controller.training.machine)
+        self._files = CallbackFiles(controller.training.machine, wait_for_files)
         self._callbacks = CallbackStates()
         self._objects: OwnObjects | None = None
         self._is_set_up = False
@@ -122,8 +122,9 @@ class OwnState:
                 self._schedules.add_scheduler(scheduler, is_new=False)
 
     def running_callback(self) -> AbstractContextManager[None]:
-        counts = self._objects is not None and self._is_set_up and self._controller.orders.may_save
-        return self._files.recording() if counts and not self.lacks_past else nullcontext()
+        if self._objects is None or not self._is_set_up:
+            return nullcontext()
+        return self._files.recording(counts=self._controller.orders.may_save and not self.lacks_past)
 
     def describe(self, *, is_in_step: bool) -> OwnHistory:
         return OwnHistory(
@@ -142,6 +143,7 @@ class OwnState:
 
     def receive(self, history: TrainingHistory) -> None:
         self._received = None if history.own is None else (history.global_step, history.own)
+        self._files.protect(history.own.files if history.own else (), self._roots)
 
     @property
     def lacks_past(self) -> bool:
