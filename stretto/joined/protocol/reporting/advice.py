@@ -44,7 +44,7 @@ def advise(rows: Sequence[MachineRow], *, away: float, pausing: float, is_divide
 
 def _suggest_shares(rows: Sequence[MachineRow]) -> str:
     speeds = [row.speed or 0.0 for row in rows]
-    if all(speeds):
+    if all(speeds) and all(row.share for row in rows):
         sizes = shares.from_speeds(speeds) or (1,) * len(rows)
         if any(abs(size / sum(sizes) / row.share - 1) > 0.05 for size, row in zip(sizes, rows, strict=True)):
             return advise_shares(speeds)
