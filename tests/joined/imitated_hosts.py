@@ -50,7 +50,7 @@ class World:
             "joined.result.calls.Hosts._connect": lambda hosts, index, _: self._connect(hosts.run.hosts[index].name),
             "joined.result.preparing.Copier": self._make_copier,
             "joined.machine.result.FileService": lambda *_: SimpleNamespace(),
-            "joined.on_hosts._ask_hosts": lambda run, _: self._learn(run),
+            "joined.hosts.on_hosts._ask_hosts": lambda run, _: self._learn(run),
             "launch.hosts.launcher.new_name": lambda _: f"run-{next(numbers):02}",
             "launch.hosts.launcher.check_hosts": lambda hosts, *_, **__: (tuple(hosts), frozenset(), {}),
             "launch.hosts.launcher.start_detached": lambda run, _: self._start(run),
