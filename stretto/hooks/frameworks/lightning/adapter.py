@@ -235,6 +235,7 @@ class _Fitting:
         if trainer is self._trainer:
             self._context.adopt_history()
             self._control.before_callbacks(name, has_monitors=kwargs.get("monitoring_callbacks") is not False)
+            original = partial(self._call_quietly, original)
         return self._call_hook(original, trainer, name, *args, **kwargs)
 
     def _call_hook(self, original: Callable[..., Any], trainer: Any, name: str, /, *args: Any, **kwargs: Any) -> Any:
@@ -255,8 +256,13 @@ class _Fitting:
             if self._computed is None:
                 return None
             args = (*self._computed, *args[2:])
-        with _without_monitors(trainer) if self._is_quiet() else nullcontext():
-            return original(trainer, name, *args, **kwargs)
+        return original(trainer, name, *args, **kwargs)
+
+    def _call_quietly(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Use it for callbacks only. The module's hooks contain sync points, which describe the monitors' folders."""
+        is_quiet = self._controller.division.is_in_lockstep and self._is_quiet()
+        with _without_monitors(self._trainer) if is_quiet else nullcontext():
+            return original(*args, **kwargs)
 
     def _is_quiet(self) -> bool:
         trainer = self._trainer
