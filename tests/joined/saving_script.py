@@ -60,9 +60,9 @@ def epoch(fails_at=None, loses=None):
         seen += numbers.tolist()
         torch.save(seen, f"seen-{MACHINE}.pt")
         if step == 1:
-            if Path(f"{MACHINE}.pt").exists():
+            if is_restarted := Path(f"{MACHINE}.pt").exists():
                 Path("back").touch()
-            torch.save(model.state_dict(), f"{MACHINE}.pt")
+            torch.save(model.state_dict(), f"{'restarted-' * is_restarted}{MACHINE}.pt")
 
 
 if __name__ == "__main__":

@@ -61,7 +61,7 @@ def join(tmp_path, monkeypatch, capfd):
     numbers = itertools.count()
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    for module in ("joined.invited", "launch.hosts.launcher"):
+    for module in ("joined.hosts.invited", "launch.hosts.launcher"):
         monkeypatch.setattr(f"stretto.{module}.new_name", lambda _: f"run-{next(numbers)}")
     monkeypatch.setattr(RunFolder, "start_supervisor", start_supervisor)
     monkeypatch.setattr("stretto.joined.hosts.terminal.Terminal.follow", lambda _: 0)

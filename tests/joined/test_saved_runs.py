@@ -165,10 +165,10 @@ def test_the_statistics_of_batch_norm_are_exported_and_continued(join, files):
         main(["weights", "exported"])
     exported = read_tensors(Path("exported"))[0]
     assert exported["0.running_mean"].min() > 6
-    torch.testing.assert_close(join("epoch", "--restarts=0", fails_at=3).saved(1), exported, rtol=0, atol=0)
+    torch.testing.assert_close(join("epoch", "--restarts=0", fails_at=3).saved("restarted-1"), exported, rtol=0, atol=0)
 
 
 @pytest.mark.proof
 def test_a_machine_that_returns_gets_the_statistics_of_batch_norm_with_the_weights(join):
     ended = join("epoch", "--strategy=local_sgd(4)", loses=1)
-    assert ended.code == 0 and ended.saved(1)["0.num_batches_tracked"] > 2
+    assert ended.code == 0 and ended.saved("restarted-1")["0.num_batches_tracked"] > 2
