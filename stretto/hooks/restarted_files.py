@@ -103,8 +103,14 @@ class CatchUpFiles:
         if not self._has_caught_up:
             self._has_originals = True
             self._log.add(path)
-        elif not (self._data.controller.training.is_run_by_trainer and any(map(is_checkpoint_name, path.parts))):
-            self._log.add_to_archive(path)  # (a framework has the leader's history of its own checkpoints)
+        elif not (self._knows_checkpoints and any(map(is_checkpoint_name, path.parts))):
+            self._log.add_to_archive(path)
+
+    @property
+    def _knows_checkpoints(self) -> bool:
+        """Whether a framework knows its best checkpoint: from the leader, or from the one that it has loaded."""
+        training = self._data.controller.training
+        return training.is_run_by_trainer and (training.division.is_in_lockstep or bool(training.recipe.checkpoint))
 
 
 def guard_compiled_writers(guard: FileGuard, lacks_weights: Callable[[], bool]) -> None:

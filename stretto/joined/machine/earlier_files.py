@@ -56,7 +56,7 @@ def close_undo_log(log: UndoLog, *, had_nothing_to_train: bool = False) -> None:
     """Call it when the command has ended. Its changes stand if its script had caught up, or had nothing to train."""
     try:
         if log.caught_up_at is None and not had_nothing_to_train:
-            log.undo()
+            log.undo(keeps_changes=not log.config.protects_all)
         else:
             log.archive_all()
         return_archive(log)
