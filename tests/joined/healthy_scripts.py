@@ -68,9 +68,10 @@ def baseline():
     )
     trainer = Shuffling(Counting(96, 2), arguments, train_dataset=data[24:], eval_dataset=data[:24])
     trainer.evaluate()
+    assert sorted(evaluated) == list(range(24))
+    evaluated.clear()
     trainer.train()
-    assert sorted(evaluated) == sorted(2 * list(range(24)))
-    save(weights=trainer.model.state_dict())
+    save(weights=trainer.model.state_dict(), evaluated=evaluated)
 
 
 def sharded():

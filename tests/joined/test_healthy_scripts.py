@@ -40,6 +40,8 @@ def test_the_script_ends_with_one_model(healthy, script, divide):
         assert pytest.importorskip("transformers").Trainer  # (forks then need not import it)
     ended = healthy(script, f"--divide={divide}")
     assert ended.code == 0 and ended.has_one_model()
+    if script == "baseline":  # The machines divide the evaluation that follows the training.
+        assert {*ended.saved(0)["evaluated"], *ended.saved(1)["evaluated"]} == set(range(24))
 
 
 def test_five_images_end_with_one_model_and_without_a_round_for_each_epoch(healthy):

@@ -91,14 +91,14 @@ def test_a_trainer_keeps_its_history_when_each_host_is_replaced_and_then_all_are
 
 
 LOOP = """
-import os, sys, time, torch
+import os, random, sys, time, torch
 from pathlib import Path
 torch.manual_seed(0)
 model, out = torch.nn.Linear(16, 16), Path("out")
 optimizer = torch.optim.Adam(model.parameters(), 0.001, eps=1e-3)
 if not out.exists():
     out.mkdir()
-    (out / "large").write_bytes(bytes(range(256)) * 250_000)  # (S3 gets it in parts)
+    (out / "large").write_bytes(random.Random(0).randbytes(64_000_000))  # (in pieces, of which no two are equal)
     (out / "settings").write_text(sys.argv[1])
 for x in torch.utils.data.DataLoader(torch.randn(3200, 16), 8):
     time.sleep(float(os.environ["PAUSE"]))
