@@ -30,7 +30,7 @@ jobs:
       options: --privileged --init --shm-size 2g  # tests create network namespaces and kill process trees
     env:
       DEBIAN_FRONTEND: noninteractive
-      STRETTO_DATA: /tmp/stretto-data
+      STRETTO_DATA: ${{ github.workspace }}/build/data
     steps:
       - uses: actions/checkout@v4
         with:
