@@ -27,7 +27,7 @@ from ..messages import Resume
 from ..settings import Settings
 from .all_reduce import AllReduceSchedule
 from .counter import StepCounter
-from .divisions import Division
+from .divisions import RankDivision
 from .optimizer_calls import ParameterSet
 from .orders import RunOrders
 from .phases import Call, Phases
@@ -63,7 +63,7 @@ class StepController:
         self._clear_work()
 
     @property
-    def division(self) -> Division:
+    def division(self) -> RankDivision:
         """The division of the present training. It may change, so do not keep it."""
         return self.training.division
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from ..settings import Settings
 from ..shared.reasons import Reason
 from ..shared.recipes import Recipe
-from .divisions import Division, choose_division, choose_later_division
+from .divisions import RankDivision, choose_division, choose_later_division
 
 
 class ScriptTraining:
@@ -24,12 +24,12 @@ class ScriptTraining:
         self.machines = settings.machines
         self.recipe = Recipe()
         self.division = self.wanted_division
-        self._division_of_run: Division | None = None
+        self._division_of_run: RankDivision | None = None
         self.is_run_by_trainer = False
         self.deviation: Reason | None = None
 
     @property
-    def wanted_division(self) -> Division:
+    def wanted_division(self) -> RankDivision:
         """The division that suits the recipe. If the rank begins with another one, the run restarts the commands."""
         return choose_division(self._settings, self.recipe)
 

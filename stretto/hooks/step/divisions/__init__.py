@@ -7,22 +7,22 @@ from typing import Final
 from ...settings import Settings
 from ...shared.recipes import BATCHES, SLICES, Recipe, choose
 from .epochs import EpochDivision
-from .interface import Division
+from .interface import RankDivision
 from .micro_batches import MicroBatchDivision
 from .slices import SliceDivision
 
-__all__ = ["DIVISIONS", "Division", "choose_division", "choose_later_division"]
+__all__ = ["DIVISIONS", "RankDivision", "choose_division", "choose_later_division"]
 
-_ALL: Final[tuple[Division, ...]] = (EpochDivision(), MicroBatchDivision(), SliceDivision())
+_ALL: Final[tuple[RankDivision, ...]] = (EpochDivision(), MicroBatchDivision(), SliceDivision())
 DIVISIONS: Final = {division.name: division for division in _ALL}
 
 
-def choose_division(settings: Settings, recipe: Recipe) -> Division:
+def choose_division(settings: Settings, recipe: Recipe) -> RankDivision:
     """Return the run's division if that is fixed, and otherwise the one that suits this recipe."""
     return DIVISIONS[choose(settings.division or settings.options.divide, recipe, settings.machines).division]
 
 
-def choose_later_division(of_run: Division, settings: Settings, recipe: Recipe) -> Division:
+def choose_later_division(of_run: RankDivision, settings: Settings, recipe: Recipe) -> RankDivision:
     """Return the division of a later training: the run's, but slices only if its own loss allows them."""
     may_slice = recipe.can_slice and (recipe.is_mean or settings.options.divide == "steps")
     return DIVISIONS[BATCHES] if of_run.name == SLICES and not may_slice else of_run

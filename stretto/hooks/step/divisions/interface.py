@@ -9,7 +9,7 @@ from ...shared.assignments import Assignment, StepAssignment
 from ..values import OwnPart, Weighting
 
 
-class Division(Protocol):
+class RankDivision(Protocol):
     """A way to divide a training. It has no state, so a rank can change it when it learns more about its script.
 
     Attributes:
