@@ -33,6 +33,13 @@ class ScriptTraining:
         """The division that suits the recipe. If the rank begins with another one, the run restarts the commands."""
         return choose_division(self._settings, self.recipe)
 
+    @property
+    def runs_whole_loop(self) -> bool:
+        """Whether all machines run a plain loop on the same whole batches, and so need the same random numbers."""
+        if self.recipe.framework or self.is_run_by_trainer or not self.division.is_in_lockstep:
+            return False
+        return self._division_of_run is None or self.recipe.micro_batches > 1
+
     def adopt_recipe(self, recipe: Recipe, *, has_told_length: bool) -> None:
         """Change to the division that suits this recipe, unless that would change a ``len()`` that the script has."""
         self.recipe = recipe
