@@ -5,7 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from stretto.hooks.shared.assignments import Assignment, assign_step, fit
-from stretto.hooks.shared.recipes import Recipe, choose
+from stretto.hooks.shared.division_choice import choose
+from stretto.hooks.shared.recipes import Recipe
 
 SPEEDS = st.lists(st.sampled_from([0, 0.1, 1, 1, 1.7, 3]), min_size=1, max_size=9).filter(any)
 

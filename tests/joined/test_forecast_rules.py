@@ -5,7 +5,8 @@ import pytest
 from stretto.hooks.data_messages import DataState, Reading
 from stretto.hooks.messages import StepParts
 from stretto.hooks.settings import Options
-from stretto.hooks.shared.recipes import Recipe, choose
+from stretto.hooks.shared.division_choice import choose
+from stretto.hooks.shared.recipes import Recipe
 from stretto.joined.forecast.advice import recommend
 from stretto.joined.forecast.estimates import AssumedLink, estimate
 from stretto.joined.forecast.profile import GradientProfile, ScriptProfile

@@ -100,7 +100,8 @@ def test_only_one_factory_decides_by_the_named_strategy():
 
 def test_no_file_outside_the_divisions_asks_which_one_is_in_use():
     askers = files_that(asks_for_division, "hooks", "joined", "simulation/joined")
-    assert {path for path in askers if "/divisions/" not in path} == {"hooks/shared/recipes.py"}, "it chooses one"
+    outside = {path for path in askers if "/divisions/" not in path}
+    assert outside == {"hooks/shared/recipes.py", "hooks/shared/division_choice.py"}, "they name and choose one"
 
 
 @pytest.mark.parametrize(

@@ -1,19 +1,17 @@
-"""What is known of a script's steps, and the division that follows from it."""
+"""What is known of a script's steps, and the names of the divisions."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Final, Literal, NamedTuple
+from typing import Final, Literal
 
 from ..encoding import Message
-from .reasons import Cause, Reason, because
 
 # The divisions. With the last two, the machines share each step.
 EPOCHS: Final = "epochs"
 BATCHES: Final = "batches"
 SLICES: Final = "slices"
 DEFAULT_DIVISION: Final = EPOCHS
-_SHORT_TRAINING: Final = 2000
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,38 +58,6 @@ class Recipe(Message):
         return f"batch size {self.batch_size or 'unknown'}, accumulation {self.micro_batches}, world size {self.ranks}"
 
 
-class Choice(NamedTuple):
-    division: str
-    reason: Reason | None = None
-
-
 def may_change_loss(division: str, recipe: Recipe) -> bool:
     """Return whether this division may compute another loss than the script alone."""
     return division == SLICES and recipe.slices > 1 and not recipe.is_mean
-
-
-def choose(wanted: str, recipe: Recipe, machines: int) -> Choice:
-    """Return the division. ``wanted`` is the value of ``--divide``, or a division that is fixed already."""
-    has_one_for_each = recipe.micro_batches >= machines
-    if wanted == "steps":
-        return Choice(BATCHES if has_one_for_each or not recipe.can_slice else SLICES)
-    if wanted != "auto":
-        return Choice(wanted)
-    if recipe.checkpoint == "divided":
-        return Choice(EPOCHS, because(Cause.DIVIDED_CHECKPOINT))
-    if has_one_for_each:
-        cause = Cause.HAS_PROMPTS if recipe.generates else Cause.ACCUMULATES
-        return Choice(BATCHES, because(cause, recipe.framework, recipe.micro_batches))
-    if not recipe.framework:
-        return Choice(EPOCHS, because(Cause.NO_FRAMEWORK))
-    if not recipe.is_mean:
-        return Choice(EPOCHS, because(Cause.UNKNOWN_LOSS, recipe.framework))
-    if recipe.micro_batches * recipe.slices < machines:
-        return Choice(EPOCHS, because(Cause.FEW_MICRO_BATCHES, recipe.framework))
-    if recipe.last_step:
-        return Choice(SLICES, because(Cause.ENDS_BY_STEPS))
-    if recipe.steps < _SHORT_TRAINING:
-        return Choice(SLICES, because(Cause.SHORT_TRAINING))
-    if recipe.checkpoint:
-        return Choice(SLICES, because(Cause.WHOLE_CHECKPOINT))
-    return Choice(EPOCHS, because(Cause.LONG_TRAINING))

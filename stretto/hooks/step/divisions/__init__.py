@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from ...settings import Settings
-from ...shared.recipes import BATCHES, SLICES, Recipe, choose
+from ...shared.division_choice import choose
+from ...shared.recipes import BATCHES, SLICES, Recipe
 from .epochs import EpochDivision
 from .interface import RankDivision
 from .micro_batches import MicroBatchDivision

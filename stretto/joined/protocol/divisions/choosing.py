@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from stretto.errors import Disagreement, UsageError
+from stretto.hooks.shared.division_choice import Choice, choose
 from stretto.hooks.shared.reasons import Cause, because
-from stretto.hooks.shared.recipes import EPOCHS, Choice, choose
+from stretto.hooks.shared.recipes import EPOCHS
 from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.status import Participant
 
