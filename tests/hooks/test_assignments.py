@@ -44,12 +44,14 @@ def test_a_machine_has_something_in_each_step_and_its_part_on_average(speeds, ba
         ({"micro_batches": 4}, "batches"),
         ({"micro_batches": 4, "checkpoint": "divided"}, "epochs"),
         ({"micro_batches": 2, "slices": 2, "is_mean": True, "steps": 500}, "slices"),
-        ({"slices": 8, "is_mean": True, "steps": 9000, "last_step": 9000}, "slices"),
-        ({"slices": 8, "is_mean": True, "steps": 9000}, "epochs"),
-        ({"slices": 8, "steps": 500}, "epochs"),
-        ({"slices": 3, "is_mean": True, "steps": 500}, "epochs"),
+        ({"slices": 8, "is_mean": True, "steps": 9000}, "slices"),
+        ({"slices": 3, "is_mean": True}, "slices"),
+        ({"micro_batches": 2, "slices": 8}, "batches"),
+        ({"slices": 8}, "epochs"),
+        ({"is_mean": True}, "epochs"),
     ],
     ids=str,
 )
-def test_the_default_slices_only_a_mean_loss_in_a_training_that_needs_its_steps(known, division):
-    assert choose("auto", Recipe(framework="Trainer", **known), 4).division == division
+@pytest.mark.parametrize("framework", ["Trainer", ""])
+def test_the_default_shares_all_steps_that_can_be_shared(framework, known, division):
+    assert choose("auto", Recipe(framework=framework, **known), 4).division == division

@@ -260,7 +260,9 @@ def test_a_sliced_loader_yields_all_samples_to_a_pass_that_only_reads():
         return sorted(torch.cat(list(loader)).tolist())
 
     settings = Settings(machine=0, machines=2, options=Options(), address="", division="slices", fractions=(0.5, 0.5))
-    assert run(script, controller=StepController(settings)).result == DATA
+    controller = StepController(settings)
+    controller.training.end_first_steps(controller.training.recipe, has_told_length=False)
+    assert run(script, controller=controller).result == DATA
 
 
 def test_a_pass_that_accumulates_gradients_or_that_a_framework_loads_ahead_stays_divided():

@@ -26,6 +26,7 @@ CALLS = {
 def after(*calls, division="batches"):
     two_machines = {"machine": 0, "machines": 2, "fractions": (0.5, 0.5), "all_reduces": True}
     controller = StepController(Settings(options=Options(), address="", division=division, **two_machines))
+    controller.training.end_first_steps(controller.training.recipe, has_told_length=False)
     controller.counter.begin_training()
     for call in calls:
         CALLS[call](controller)

@@ -186,6 +186,10 @@ class RankData:
         self._bookmark.loaded_steps = global_step - self._progress.steps
         self._resumes.on_resume()
 
+    def before_sync(self) -> None:
+        """Call it before :meth:`describe`. At the first sync point, the recipe is complete."""
+        self.controller.training.end_first_steps(self.recipe, has_told_length=self.has_divided_loader)
+
     def on_sync(self, order: DataOrder | None, shortfall: Shortfall | None = None) -> None:
         """Note that the machines have compared their data, and follow what the run says about this shard."""
         self.comparisons.on_sync()

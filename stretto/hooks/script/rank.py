@@ -418,6 +418,7 @@ class Rank:
                 self.own_state.check_restart(has_checkpoint=self._has_loaded_state)
             if self._controller.syncs.needs_full_sync:
                 self.own_state.check_files()
+            self._data.before_sync()
             arrival = self._describe(is_in_step=not before_save)
             needs_mirrors = arrival.needs_full_sync and len(self._optimizers) > 1
             mirrors = keeping_mirrors(self._modules, model.tensors.living.values()) if needs_mirrors else nullcontext()

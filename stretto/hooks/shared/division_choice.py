@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from dataclasses import replace
+from typing import NamedTuple
 
 from .reasons import Cause, Reason, because
 from .recipes import BATCHES, EPOCHS, SLICES, Recipe
-
-_SHORT_TRAINING: Final = 2000
 
 
 class Choice(NamedTuple):
@@ -16,27 +15,29 @@ class Choice(NamedTuple):
 
 
 def choose(wanted: str, recipe: Recipe, machines: int) -> Choice:
-    """Return the division. ``wanted`` is the value of ``--divide``, or a division that is fixed already."""
+    """Return the division for a complete recipe. ``wanted`` is the value of ``--divide``, or a fixed division."""
     has_one_for_each = recipe.micro_batches >= machines
     if wanted == "steps":
-        return Choice(BATCHES if has_one_for_each or not recipe.can_slice else SLICES)
+        has_only_micro_batches = not recipe.framework and recipe.micro_batches > 1 and recipe.slices == 1
+        return Choice(BATCHES if has_one_for_each or has_only_micro_batches or not recipe.can_slice else SLICES)
     if wanted != "auto":
         return Choice(wanted)
     if recipe.checkpoint == "divided":
         return Choice(EPOCHS, because(Cause.DIVIDED_CHECKPOINT))
-    if has_one_for_each:
+    has_slices = recipe.can_slice and recipe.slices > 1
+    if has_slices and recipe.is_mean and not has_one_for_each:
+        return Choice(SLICES, because(Cause.SEPARABLE_LOSS))
+    if has_one_for_each or recipe.micro_batches > 1:
         cause = Cause.HAS_PROMPTS if recipe.generates else Cause.ACCUMULATES
-        return Choice(BATCHES, because(cause, recipe.framework, recipe.micro_batches))
-    if not recipe.framework:
-        return Choice(EPOCHS, because(Cause.NO_FRAMEWORK))
-    if not recipe.is_mean:
-        return Choice(EPOCHS, because(Cause.UNKNOWN_LOSS, recipe.framework))
-    if recipe.micro_batches * recipe.slices < machines:
-        return Choice(EPOCHS, because(Cause.FEW_MICRO_BATCHES, recipe.framework))
-    if recipe.last_step:
-        return Choice(SLICES, because(Cause.ENDS_BY_STEPS))
-    if recipe.steps < _SHORT_TRAINING:
-        return Choice(SLICES, because(Cause.SHORT_TRAINING))
-    if recipe.checkpoint:
-        return Choice(SLICES, because(Cause.WHOLE_CHECKPOINT))
-    return Choice(EPOCHS, because(Cause.LONG_TRAINING))
+        return Choice(BATCHES, because(cause, recipe.framework or "the script", recipe.micro_batches))
+    return Choice(EPOCHS, because(Cause.UNKNOWN_LOSS if has_slices else Cause.NO_SLICES))
+
+
+def choose_at_start(wanted: str, recipe: Recipe, machines: int) -> str:
+    """Return the division of the first steps, which show the rest of the recipe.
+
+    These steps are shared unless that is ruled out already. Batches stay whole until the loss is known.
+    """
+    at_best = replace(recipe, is_mean=True, slices=recipe.slices if recipe.batch_size else machines)
+    division = choose(wanted, at_best, machines).division
+    return BATCHES if division == SLICES and not recipe.is_mean else division

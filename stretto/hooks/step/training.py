@@ -30,8 +30,8 @@ class ScriptTraining:
 
     @property
     def wanted_division(self) -> RankDivision:
-        """The division that suits the recipe. If the rank begins with another one, the run restarts the commands."""
-        return choose_division(self._settings, self.recipe)
+        """The division that suits what is known so far. If the rank has another one, the run restarts the commands."""
+        return choose_division(self._settings, self.recipe, is_complete=False)
 
     @property
     def runs_whole_loop(self) -> bool:
@@ -45,8 +45,18 @@ class ScriptTraining:
         self.recipe = recipe
         if self._division_of_run is not None:
             self.division = choose_later_division(self._division_of_run, self._settings, recipe)
-        elif not has_told_length or self.division.shards_epochs == self.wanted_division.shards_epochs:
-            self.division = self.wanted_division
+        else:
+            self._change_division(self.wanted_division, has_told_length=has_told_length)
+
+    def end_first_steps(self, shown: Recipe, *, has_told_length: bool) -> None:
+        """Choose the division by all that the script has shown. Call it before the first sync point."""
+        if self._division_of_run is None:
+            wanted = choose_division(self._settings, shown, is_complete=True)
+            self._change_division(wanted, has_told_length=has_told_length)
+
+    def _change_division(self, wanted: RankDivision, *, has_told_length: bool) -> None:
+        if not has_told_length or self.division.shards_epochs == wanted.shards_epochs:
+            self.division = wanted
 
     def settle_division(self) -> None:
         """Call it after each sync point. At the first one, the run has accepted the division."""

@@ -170,6 +170,10 @@ class OptimizerStateCopied(NamedTuple):
     """The active replicas have the optimizer state of one of them."""
 
 
+class AllReducesForgotten(NamedTuple):
+    """The scripts have all-reduced their first steps, and go on with a division that has no all-reduce."""
+
+
 # The changes of mode
 
 
@@ -225,7 +229,9 @@ _RoundChange: TypeAlias = (
     | RatesScaled
 )
 _DataChange: TypeAlias = LastStepNamed | InputsCompared | DatasetsSeen | LedgerUpdated | SharingUpdated | CountRestarted
-_AllReduceChange: TypeAlias = StepReduced | GradientsJudged | UnknownLossSliced | DeviationFound | OptimizerStateCopied
+_AllReduceChange: TypeAlias = (
+    StepReduced | GradientsJudged | UnknownLossSliced | DeviationFound | OptimizerStateCopied | AllReducesForgotten
+)
 _ModeChange: TypeAlias = (
     AllReduceTimed | BitsChosen | ObstacleFound | LocalStepsBegun | ProbePostponed | LinkRecovered | LocalStepsEnded
 )
@@ -336,6 +342,8 @@ def _change_all_reduce(state: RunState, event: _AllReduceChange) -> RunState:
             own = replace(own, deviation=own.deviation or reason, optimizers_differ=own.optimizers_differ or differ)
         case GradientsJudged(usual_norm, suspects):
             own = replace(own, usual_norm=usual_norm, suspects=suspects)
+        case AllReducesForgotten():
+            own = AllReduceState()
         case UnknownLossSliced():
             own = replace(own, slices_unknown_loss=True)
         case OptimizerStateCopied():

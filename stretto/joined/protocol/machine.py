@@ -365,6 +365,8 @@ class Machine:
             self._close_script()
             self.state = apply(self.state, events.CommandsRestarted())
             return
+        elif not division_of(self._weights.config).allows_all_reduce:
+            self.state = apply(self.state, events.AllReducesForgotten())
         if not participants:
             return
         if self.script is not None:

@@ -41,6 +41,7 @@ class StepLoop:
         self._recipe = replace(toy.recipe, is_mean=True)
         self._controller = command.controller
         self._controller.training.adopt_recipe(toy.recipe, has_told_length=False)
+        self._controller.training.end_first_steps(self._recipe, has_told_length=False)
         if toy.hides_gradients:
             self._controller.all_reduce.give_up("the toy")
         self._is_sliced = self._controller.division.cuts_batches

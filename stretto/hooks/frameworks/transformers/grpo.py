@@ -71,6 +71,8 @@ def share_prompts(
         if groups < controller.training.machines:
             least = math.ceil(controller.training.machines * args.num_generations / args.train_batch_size)
             remedy = f"raise gradient_accumulation_steps to at least {least}, so that each GPU gets a prompt"
+    elif recipe.micro_batches < controller.training.machines:
+        recipe = replace(recipe, micro_batches=1, can_slice=False)
     context.data.on_recipe(recipe, loader)
     division = controller.division if controller.syncs.has_synced else controller.training.wanted_division
     if recipe.generates and division.plans_steps:

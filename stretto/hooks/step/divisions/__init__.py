@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from ...settings import Settings
-from ...shared.division_choice import choose
+from ...shared.division_choice import choose, choose_at_start
 from ...shared.recipes import BATCHES, SLICES, Recipe
 from .epochs import EpochDivision
 from .interface import RankDivision
@@ -18,9 +18,12 @@ _ALL: Final[tuple[RankDivision, ...]] = (EpochDivision(), MicroBatchDivision(), 
 DIVISIONS: Final = {division.name: division for division in _ALL}
 
 
-def choose_division(settings: Settings, recipe: Recipe) -> RankDivision:
-    """Return the run's division if that is fixed, and otherwise the one that suits this recipe."""
-    return DIVISIONS[choose(settings.division or settings.options.divide, recipe, settings.machines).division]
+def choose_division(settings: Settings, recipe: Recipe, *, is_complete: bool) -> RankDivision:
+    """Return the division that suits the run and this recipe, which the script's first steps make complete."""
+    wanted = settings.division or settings.options.divide
+    if is_complete:
+        return DIVISIONS[choose(wanted, recipe, settings.machines).division]
+    return DIVISIONS[choose_at_start(wanted, recipe, settings.machines)]
 
 
 def choose_later_division(of_run: RankDivision, settings: Settings, recipe: Recipe) -> RankDivision:

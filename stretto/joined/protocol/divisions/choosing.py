@@ -39,7 +39,7 @@ def settle_division(config: RunConfig, participants: Sequence[Participant]) -> C
         return Choice(EPOCHS, because(Cause.DIVIDED_LAST_RUN))
     if recipe.micro_batches * recipe.slices < 2:
         raise UsageError(
-            "the machines cannot share the steps of this script. That needs a framework that accumulates gradients, or "
+            "the machines cannot share the steps of this script. That needs a loop that accumulates gradients, or "
             "a DataLoader that draws several samples by index for each batch. Use --divide epochs, with local steps"
         )
     return choice

@@ -9,15 +9,12 @@ from stretto.hooks.shared.reasons import Cause, Reason
 _SENTENCES: Final = {
     Cause.ACCUMULATES: "{} accumulates {} micro-batches",
     Cause.HAS_PROMPTS: "{} has {} of them in a step, for each of its GPUs",
-    Cause.NO_FRAMEWORK: "no framework accumulates gradients",
-    Cause.FEW_MICRO_BATCHES: "{} accumulates fewer micro-batches than there are machines",
-    Cause.UNKNOWN_LOSS: (
-        "{} accumulates fewer micro-batches than there are machines, and slices of a batch might change its loss"
-    ),
-    Cause.ENDS_BY_STEPS: "the loss is a mean and the training ends by steps",
-    Cause.SHORT_TRAINING: "the loss is a mean and the training is short",
-    Cause.LONG_TRAINING: "the training is long and accumulates few micro-batches",
-    Cause.WHOLE_CHECKPOINT: "the loss is a mean and the checkpoint has whole epochs",
+    Cause.SEPARABLE_LOSS: "the loss treats each sample on its own",
+    Cause.NO_SLICES: "a step has no micro-batches to share, and no batch that can be sliced",
+    Cause.UNKNOWN_LOSS: "a step has no micro-batches to share, and slices of its batch might change the loss",
+    Cause.OWN_DATA: "each script draws or generates data of its own",
+    Cause.FAILED_SHARING: "the scripts failed in their first shared steps, as with a hard-coded batch size",
+    Cause.FASTER_EPOCHS: "that is about {:.1f} times as fast as sharing the steps",
     Cause.DIVIDED_CHECKPOINT: "the epochs of the checkpoint had fewer steps, as divided ones have",
     Cause.DIVIDED_LAST_RUN: "the scripts resume in a folder whose last run did so",
     Cause.UNEQUAL_STEPS: "machine {} has {}, and machine {} has {}",
