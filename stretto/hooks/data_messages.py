@@ -90,6 +90,7 @@ class DataState(Message):
         max_shortening: how many times fewer steps any number of machines can make of it; 0 if that is not known.
         division: the division by which the script trains.
         read_ahead: the steps whose slices a loader cuts in advance.
+        keeps_orders: whether its loaders shuffle with the script's own generator.
     """
 
     fingerprints: dict[str, str] = field(default_factory=dict)
@@ -108,6 +109,7 @@ class DataState(Message):
     division: str = DEFAULT_DIVISION
     recipe: Recipe = field(default_factory=Recipe)
     read_ahead: int = 0
+    keeps_orders: bool = False
 
     @property
     def slices_unknown_loss(self) -> bool:
@@ -120,7 +122,8 @@ class DataOrder(Message):
 
     Attributes:
         epoch, position: leave out what lies before.
-        seed: that of the run's order in this epoch, from which the later orders follow.
+        seed: that of the run's order in this epoch, from which the later orders follow. They no longer follow from
+            the script's own generator, whatever the epoch.
     """
 
     epoch: int

@@ -142,6 +142,7 @@ class OwnHistory(Message):
         is_in_step: whether the sync point was in the optimizer step, and so before the step of any scheduler.
         callbacks, schedules: the attributes of its callbacks, and of its schedulers and parameter groups, as JSON.
         roots: the folders from which its callbacks' files are copied. An empty text stands for none.
+        shuffle: with shared steps, its order of samples and its global generators, as JSON.
     """
 
     is_in_step: bool
@@ -149,6 +150,7 @@ class OwnHistory(Message):
     schedules: str
     roots: tuple[str, ...] = ()
     files: tuple[CallbackFile, ...] = ()
+    shuffle: str = ""
 
     @property
     def exceeds_checkpoint(self) -> bool:

@@ -55,6 +55,7 @@ class Settings(Message):
         address: the Unix socket of the machine process.
         shares: for each machine, its part of the data as a small whole number; empty if all parts are equal.
         fills_shares: whether equal shares get the same number of batches.
+        keeps_shuffle: whether shared steps keep the script's shuffle.
         division: the run's, if that is fixed.
         fractions: of a shared step, until the run assigns them anew.
         all_reduces: whether shared steps begin by all-reducing their gradients.
@@ -71,6 +72,7 @@ class Settings(Message):
     address: str
     shares: tuple[int, ...] = ()
     fills_shares: bool = False
+    keeps_shuffle: bool = True
     division: str = ""
     fractions: tuple[float, ...] = ()
     all_reduces: bool = False

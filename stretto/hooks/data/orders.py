@@ -7,6 +7,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from torch import Tensor
+
 from .backlog import Backlog
 from .random_streams import RandomStreams, common_seed
 
@@ -72,6 +74,10 @@ class Order:
     seeds: Seeds | None = None
     """None if the seed is given."""
     seed: int | None = None
+    drawn_from: Tensor | None = None
+    """The state of the script's own generator, if the order follows from that instead of the seed."""
+    redraw: Callable[[Tensor | None], None] = field(default=lambda drawn_from: None)
+    """Replaces the unread part of a permutation with that of such a state, or else with that of the seed."""
     digest: str | None = None
     """None until the start of the order has been read."""
     later_digests: dict[int, str] = field(default_factory=dict)

@@ -37,6 +37,8 @@ class _Patches:
         """The loaders inside Accelerate's loaders, and their passes. Accelerate's loaders count the batches."""
         self._own_seeds = WeakKeyDictionary[Any, int]()
         """Those that Accelerate's seedable samplers have on one machine, and so with shared steps."""
+        self._given_generators = WeakSet[RandomSampler]()
+        """The samplers that have no generator on one machine. The division may be open when they are prepared."""
         self._subclasses = WeakSet[type]()
 
     def _wrap(self, original: Callable[..., Any], replacement: Callable[..., Any]) -> Callable[..., Any]:
@@ -100,7 +102,7 @@ class _Patches:
     def _random_split(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """In the set-up the script's own stream is common, and gives the same split as without Stretto."""
         streams = self._loaders.seat.streams
-        if streams.is_common():
+        if streams.is_common() or (streams.keeps_all and streams.keeps_orders):
             return original(*args, **kwargs)
         with CommonState(streams, streams.take_common_seed()):
             return original(*args, **kwargs)
@@ -117,7 +119,9 @@ class _Patches:
         sampler = sampler_of(dataloader)
         streams = self._loaders.seat.streams
         lacks_generator = isinstance(sampler, RandomSampler) and sampler.generator is None
-        if lacks_generator and self._loaders.sources.choice != "own" and not streams.keeps_orders:
+        is_kept = streams.demands_orders and (streams.keeps_orders or streams.may_keep_orders)
+        if lacks_generator and self._loaders.sources.choice != "own" and not is_kept:
+            self._given_generators.add(sampler)
             sampler.generator = torch.Generator(torch.get_default_device()).manual_seed(streams.take_common_seed())
         prepared = original(dataloader, *args, **kwargs)
         if getattr(seedable := sampler_of(prepared), "initial_seed", None) == torch.initial_seed():
@@ -131,6 +135,8 @@ class _Patches:
         self._prepared[inner] = None
         for sampler, seed in self._own_seeds.items() if self._loaders.seat.controller.division.is_in_lockstep else ():
             sampler.initial_seed = seed
+        while self._given_generators and self._loaders.seat.streams.may_keep_orders:
+            self._given_generators.pop().generator = None
         for batch in original(loader):
             current = current or _adopt(self._prepared[inner], loader)
             if current is not None:

@@ -3,6 +3,9 @@
 PyTorch's generator keeps its seed beside its state, only to answer ``torch.initial_seed()``. Here the state is the
 machine's own stream, and that seed is the common stream. So ``torch.manual_seed()`` sets both streams, and a
 checkpoint with ``torch.get_rng_state()`` saves both, without a patch.
+
+Shared steps keep the script's own stream for as long as all machines draw the same from it. The common stream advances
+meanwhile, so that it can take over.
 """
 
 from __future__ import annotations
@@ -19,6 +22,8 @@ import torch
 
 from ..shared.devices import accelerator_in_use
 from ..shared.seeds import derive_seed
+from ..shared.torch_internals import has_process_group
+from ..step.training import ScriptTraining
 from .optional_numpy import HAS_NUMPY, np
 from .thread_generator import ThreadGenerator
 
@@ -73,13 +78,18 @@ class RandomStreams:
     """Owns the global generators of PyTorch, NumPy and Python.
 
     Args:
-        keeps_orders: leave PyTorch's CPU generator alone for as long as only loaders draw from it. They then shuffle as
-            they do on one machine.
+        training: if this shares its steps, the loaders shuffle as they do on one machine.
+        demands_orders: they also do so with several ranks, and if they are endless.
     """
 
-    def __init__(self, machine: int, *, keeps_orders: bool = False) -> None:
+    def __init__(self, machine: int, training: ScriptTraining | None = None, *, demands_orders: bool = False) -> None:
         self._machine = machine
-        self.keeps_orders = keeps_orders
+        self._training = training
+        self.demands_orders = demands_orders
+        self._has_given_up = False
+        """Whether PyTorch's CPU generator is known to differ among the machines."""
+        self._steps_draw = False
+        """Whether anything but a loader draws from that generator."""
         self._explained: set[int] = set()
         """The states in which the last step, or a loader since then, has left that generator."""
         self._seed_of_script = 0
@@ -89,6 +99,8 @@ class RandomStreams:
         """How often the script was found to have seeded or restored PyTorch's generator."""
         self._separated = False
         self._is_paused = False
+        self._postponed: list[int] | None = None
+        """The seeds that the generators would have got, had they not stayed the script's own."""
         self._set_up: list[int] = []
         """A number from each generator at the end of the first set-up."""
         self._seedings_of_set_up = 0
@@ -106,13 +118,51 @@ class RandomStreams:
         """Never held while the script's code runs. A forked process gets a new one."""
         return self._locks.setdefault(os.getpid(), threading.RLock())
 
+    # The script's stream
+
+    @property
+    def keeps_all(self) -> bool:
+        """Whether all generators stay the script's own, whoever draws from them."""
+        return self._training is not None and self._training.runs_whole_loop
+
+    @property
+    def may_keep_orders(self) -> bool:
+        """Whether the steps are shared, by one rank. Only the first rank's generator can be copied to a replica."""
+        if self._training is None or not self._training.division.is_in_lockstep:
+            return False
+        return not has_process_group() or torch.distributed.get_world_size() == 1  # noqa: TID251
+
+    @property
+    def keeps_orders(self) -> bool:
+        """Whether PyTorch's CPU generator is still the script's own, and its samplers draw from it."""
+        is_equal = not self._has_given_up and (self.keeps_all or not self._steps_draw)
+        return is_equal and (self.demands_orders or self.may_keep_orders)
+
+    def give_up_orders(self) -> None:
+        """From now on, the orders follow from the common stream."""
+        self._is_paused |= self.keeps_orders
+        self._has_given_up = True
+        if not self.is_common():
+            self._write(_read_seed())
+
+    def adopt(self, state: torch.Tensor | None, *, keeps_orders: bool) -> None:
+        """Continue with the leader's ``state`` of PyTorch's CPU generator, if that is the script's own."""
+        if keeps_orders:
+            self._has_given_up = False
+            self._steps_draw &= self.keeps_all
+        else:
+            self.give_up_orders()
+        if state is not None:
+            torch.set_rng_state(torch.cat([torch.get_rng_state()[:8], state[8:]]))
+            self._explained = {_digest_state()}
+
     # This machine's stream
 
     def on_step(self) -> None:
         """Give this machine its own stream: at the first step, and after the script has seeded or restored it."""
         if self.keeps_orders:
             state = _digest_state()
-            self.keeps_orders = state in self._explained
+            self._steps_draw |= state not in self._explained
             self._explained = {state}
             self._is_paused |= not self.keeps_orders
         if self.is_common():
@@ -120,6 +170,11 @@ class RandomStreams:
             self._separate()
         elif self._is_paused:
             self._separate()
+
+    def on_sync(self) -> None:
+        """The first sync point may end the steps that all machines compute in full."""
+        if self._postponed is not None and not (self.keeps_all or self.is_common()):
+            self._seed(self._postponed)
 
     def note_loader(self) -> None:
         """A loader may have drawn from PyTorch's generator."""
@@ -173,6 +228,9 @@ class RandomStreams:
         return [*drawn, torch.get_device_module(kind).initial_seed()] if kind else drawn
 
     def _seed(self, seeds: list[int]) -> None:
+        self._postponed = seeds if self.keeps_all else None
+        if self.keeps_all:
+            return
         python, numpy, cpu, *device = seeds
         with self._lock:
             if self._borrowers:
@@ -198,7 +256,7 @@ class RandomStreams:
                 self._separated = False
                 self._seedings += 1
                 self._seed_of_script = seed
-                self.keeps_orders &= torch.initial_seed() // _WORD != _MARK
+                self._has_given_up |= torch.initial_seed() // _WORD == _MARK
                 self.restored |= not self._has_stepped and seed // _WORD == _MARK
             self._write(common := common_seed(seed))
             return common

@@ -27,6 +27,7 @@ from .loaders import Loaders
 from .passes import DataProgress, Pass, Place
 from .random_streams import RandomStreams, is_pool_worker, seed_process
 from .shards import Seat
+from .shuffle_state import ShuffleState
 from .slices import Slices
 from .sources import Sources
 from .turns import Turns
@@ -45,7 +46,8 @@ class RankData:
         is_trusted: the option ``--trust-data``.
         shares: the parts of the data, by machine; empty if they are equal.
         controller: says whether the machines share steps; None divides epochs.
-        keeps_orders: see :class:`RandomStreams`.
+        keeps_shuffle: whether shared steps keep the script's shuffle.
+        demands_orders: see :class:`RandomStreams`.
         fills_shares: see :attr:`Seat.fills`.
     """
 
@@ -60,7 +62,8 @@ class RankData:
         is_trusted: bool = False,
         shares: tuple[int, ...] = (),
         controller: StepController | None = None,
-        keeps_orders: bool = False,
+        keeps_shuffle: bool = True,
+        demands_orders: bool = False,
         fills_shares: bool = False,
     ) -> None:
         self._seed = seed
@@ -70,9 +73,9 @@ class RankData:
             Settings(machine=machine, machines=machines, options=Options(), address="")
         )
         shard = Turns(machine, shares or [1] * machines)
-        self._seat = Seat(
-            machine, machines, RandomStreams(machine, keeps_orders=keeps_orders), shard, self.controller, fills_shares
-        )
+        training = self.controller.training if keeps_shuffle else None
+        streams = RandomStreams(machine, training, demands_orders=demands_orders)
+        self._seat = Seat(machine, machines, streams, shard, self.controller, fills_shares)
         self._sources = Sources(self._choice, self._seat.streams)
         self._progress = DataProgress()
         self._evaluated = 0
@@ -82,6 +85,7 @@ class RankData:
         self.on_epoch_end: Callable[[], None] = lambda: None
         """Called on all ranks when the script asks the training pass for a batch after its last one."""
         self._watch = Watch(self._seat, self._sources, self._progress)
+        self.shuffle = ShuffleState(self._seat, self._progress, self._watch)
         say = Notes(say).say_once
         self._choices = ChoiceChecks(self._seat, self._sources, self._progress, say, is_trusted=is_trusted)
         self._resumes = ResumeChecks(self._seat, self._progress, self._bookmark, say, is_trusted=is_trusted)
@@ -99,7 +103,8 @@ class RankData:
             is_trusted=options.trusts_data,
             shares=settings.shares,
             controller=StepController(settings),
-            keeps_orders=options.gradient_bits is not None,
+            keeps_shuffle=settings.keeps_shuffle,
+            demands_orders=options.gradient_bits is not None,
             fills_shares=settings.fills_shares,
         )
 
@@ -197,8 +202,16 @@ class RankData:
         self._bookmark.hand_on(shortfall)
         if order is not None and order.seed is None:
             self._bookmark.follow(order)
-        elif order is not None and order.epoch == self._progress.epoch and self._watch.adopt_seed(order.seed):
-            self.comparisons.on_adopted_seed()
+        elif order is not None:
+            self._follow_seed(order)
+        self._seat.streams.on_sync()
+
+    def _follow_seed(self, order: DataOrder) -> None:
+        self._seat.streams.give_up_orders()
+        if order.epoch == self._progress.epoch:
+            if self._watch.adopt_seed(order.seed):
+                self.comparisons.on_adopted_seed()
+            self._watch.leave_own_shuffle()
 
     def describe(self) -> DataState:
         """Return what the machines compare and count."""
@@ -218,6 +231,7 @@ class RankData:
             reading=self._bookmark.reading,
             division=self.controller.division.name,
             recipe=self.recipe,
+            keeps_orders=self.keeps_orders,
             read_ahead=self.slices.read_ahead,
         )
 

@@ -12,6 +12,7 @@ from itertools import chain, islice, repeat
 from numbers import Integral
 from typing import Any, Final
 
+import torch
 from torch.utils.data import BatchSampler, DistributedSampler, Sampler
 
 from ..shared.errors import UsageError
@@ -219,15 +220,21 @@ class _SampleShard:
     def __iter__(self) -> Iterator[Any]:
         streams = self.seat.streams
         seed = self.order.take_seed()
-        with nullcontext() if streams.keeps_orders and is_main_thread() else CommonState(streams, seed):
+        is_kept = streams.keeps_orders and is_main_thread() and (self.order.seeds is not None or streams.demands_orders)
+        state = torch.get_rng_state() if is_kept else None
+        with nullcontext() if is_kept else CommonState(streams, seed):
             indices = iter(self.sampler)
             head = list(islice(indices, HEAD))
         streams.note_loader()
+        uses_global_generator = getattr(self.sampler, "generator", False) is None
+        self.order.drawn_from = state if uses_global_generator else None
         self.order.digest = digest(len(self.sampler), summarize(head))
         first: Sequence[Any] = head
         if len(self.sampler) <= MAX_SAMPLES and _is_permutation(self.sampler, head):
             # (RandomSampler draws again when it is asked for one index more, which must not happen any earlier)
             first = self.order.arrange([*head, *islice(indices, len(self.sampler) - len(head))])
+            if uses_global_generator and not self.seat.has_shard:
+                self.order.redraw = self._redraw
         last = None
         for last, is_own in self.seat.turns.label(chain(first, indices)):
             if is_own:
@@ -236,6 +243,18 @@ class _SampleShard:
                 self.order.withhold(last)
         if len(self) > self.seat.turns.count(len(self.sampler)):
             yield self.order.fill_with(last)
+
+    def _redraw(self, state: torch.Tensor | None) -> None:
+        with CommonState(self.seat.streams, self.order.seed or 0):
+            if state is not None:
+                torch.set_rng_state(state)
+            indices = list(self.sampler)
+        unread: Any = self.order.indices  # (the pass iterates over this very object)
+        if len(unread) == len(indices):
+            for position, index in enumerate(indices):
+                unread[position] = index
+            self.order.drawn_from = state
+            self.order.digest = digest(len(indices), summarize(indices[:HEAD]))
 
 
 @dataclass

@@ -64,6 +64,12 @@ class Watch:
         self._seat.streams.on_epoch(seed)
         return True
 
+    def leave_own_shuffle(self) -> None:
+        """The script's generator gives the machines different orders, so the rest of this one follows from its seed."""
+        current = self._progress.leading
+        if current is not None and self._seat.streams.may_keep_orders:
+            current.order.redraw(None)
+
     def pause_after(self, current: Pass) -> None:
         if self._progress.may_end_training(current):
             self._seat.streams.pause(self._progress.epoch, current.finished)

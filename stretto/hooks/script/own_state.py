@@ -16,6 +16,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, Final, Protocol
 
+from ..data.shuffle_state import ShuffleState
 from ..leader_messages import OwnHistory, TrainingHistory
 from ..shared.logging import logger
 from ..shared.reasons import Cause, because
@@ -67,8 +68,10 @@ class OwnState:
         wait_for_files: Callable[[], None],
         output: str,
         *,
+        shuffle: ShuffleState | None = None,
         is_restarted: bool = False,
     ) -> None:
+        self._shuffle = shuffle
         self._controller = controller
         self._schedules = schedules
         self._output = output
@@ -133,6 +136,7 @@ class OwnState:
             schedules=json.dumps(self._schedules.describe()),
             roots=self._roots,
             files=() if self._objects is None else self._files.describe(self._roots, self._objects.folders),
+            shuffle="" if self._shuffle is None else self._shuffle.describe(),
         )
 
     def describe_callbacks(self) -> str:
@@ -219,6 +223,8 @@ class OwnState:
         self._files.expect(history.files, self._roots)
         if here > there:
             self._controller.training.note_deviation(because(Cause.LACKS_STATE, f"the exact state of step {step:,}"))
+        elif self._shuffle is not None:
+            self._shuffle.adopt(history.shuffle)
 
     def adopt_callbacks(self, leading: str) -> None:
         self._watch()

@@ -99,6 +99,7 @@ class Rank:
             self._schedule_states,
             self.wait_for_checkpoints,
             output,
+            shuffle=data.shuffle,
             is_restarted=self.leader.is_restarted,
         )
         self.history = RankHistory(data.controller, self.leader, self.own_state)

@@ -27,6 +27,7 @@ class RunConfig(Struct, kw_only=True):
         shares: each machine's part of the data; empty if all parts are equal.
         has_given_shares: whether ``--share`` has set them.
         fills_shares: whether equal shares get the same number of batches. In earlier releases, they did not.
+        keeps_shuffle: whether shared steps keep the script's shuffle. In earlier releases, that needed an option.
         division: empty until the scripts have shown what ``--divide`` means for them.
         shape: the batch size, accumulation and world size of a shared step; see
             :class:`~stretto.hooks.shared.recipes.Recipe`.
@@ -40,6 +41,7 @@ class RunConfig(Struct, kw_only=True):
     shares: tuple[int, ...] = ()
     has_given_shares: bool = False
     fills_shares: bool = False
+    keeps_shuffle: bool = True
     division: str = ""
     shape: str = ""
     strategy: str = ""

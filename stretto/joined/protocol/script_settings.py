@@ -17,6 +17,7 @@ def settings_for(
         machines=config.machines,
         shares=config.shares,
         fills_shares=config.fills_shares,
+        keeps_shuffle=config.keeps_shuffle,
         options=config.options,
         address=address,
         store_port=store_port,

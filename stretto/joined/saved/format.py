@@ -31,6 +31,7 @@ class SavedConfig(Struct):
     shares: tuple[int, ...] = ()
     has_given_shares: bool = False
     fills_shares: bool = False
+    keeps_shuffle: bool = False
     division: str = ""
     shape: str = ""
     strategy: str = ""
@@ -223,6 +224,7 @@ class SavedOwnHistory(Struct):
     schedules: str
     roots: tuple[str, ...] = ()
     files: tuple[SavedCallbackFile, ...] = ()
+    shuffle: str = ""
 
 
 class SavedHistory(Struct):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -12,6 +12,8 @@ from stretto.joined.protocol.plan import Plan
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.sharing import Sharing
 from stretto.joined.protocol.status import Participant, Status
+
+_NO_EPOCH: Final = -1
 
 
 class StepTally(NamedTuple):
@@ -50,26 +52,41 @@ def settle(state: RunState, plan: Plan, survivors: Collection[int | None]) -> Sh
 
 def compare_orders(sharing: Sharing, active: Sequence[Participant], *, is_synchronous: bool) -> Sharing:
     """Return the sharing with the seeds that scripts need to get the run's order of samples."""
-    # A script that has resumed without its generators has another order. It gets the run's from its next epoch on.
     first = min(active, key=lambda one: one.machine in sharing.returned)
     if (leading := first.report.data.reading) is None:
         return sharing
     # Scripts that have made every step together need no regular epochs to be at the same place.
     are_in_lockstep = is_synchronous and not (sharing.returned or first.report.data.has_other_data)
     is_comparable = are_in_lockstep or leading.is_regular or first.report.data.recipe.counts_steps
-    seeds = {}
+    epochs = {}
+    differ = False
     had_other_data = sharing.had_other_data or not is_comparable
     for one in active:
         if (own := one.report.data.reading) is None or one.global_step != first.global_step:
             continue
         has_other_order = bool(own.order and leading.order) and own.order != leading.order
         had_other_data |= has_other_order or own.position != leading.position
-        if has_other_order and leading.seed is not None:
-            seeds[one.machine] = own.epoch, leading.seed
+        epochs[one.machine] = own.epoch
+        differ |= has_other_order
+    seeds = {}
+    if leading.seed is not None:
+        reseeded = _find_reseeded(active, epochs, differ=differ)
+        seeds = {machine: (epoch, leading.seed) for machine, epoch in reseeded.items()}
     steps = first.report.data.steps_per_epoch
     samples = leading.size / steps if steps and leading.unit == "samples" else 0.0
     epoch = leading.epoch + leading.position / leading.size if leading.size else None
     return replace(sharing, seeds=seeds, had_other_data=had_other_data, samples=samples, epoch=epoch)
+
+
+def _find_reseeded(active: Sequence[Participant], epochs: dict[int, int], *, differ: bool) -> dict[int, int]:
+    """Return the machines that need the run's seed, each with the epoch whose order it replaces.
+
+    If the orders ``differ``, all need it. Scripts can shuffle with their own generator only if all do.
+    """
+    keeping = {one.machine for one in active if one.report.data.keeps_orders and one.machine in epochs}
+    if differ:
+        return epochs
+    return dict.fromkeys(sorted(keeping), _NO_EPOCH) if len(keeping) < len(epochs) else {}
 
 
 def count(final: Status | None, state: RunState, *, is_synchronous: bool) -> StepTally:

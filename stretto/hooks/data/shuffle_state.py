@@ -1,0 +1,74 @@
+"""Gives a script that catches up the leader's order of samples, and the generators from which later orders follow.
+
+The script's own checkpoint does not suffice. It may lack the generators, or be from before an evaluation, whose loader
+draws from them too.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import random
+from typing import Any
+
+import torch
+
+from ..shared.reasons import Cause, because
+from .optional_numpy import HAS_NUMPY, np
+from .passes import DataProgress, Pass
+from .shards import Seat
+from .watch import Watch
+
+
+class ShuffleState:
+    """Describes the shuffle of shared steps as JSON, or replaces it with the leader's of the same step."""
+
+    def __init__(self, seat: Seat, progress: DataProgress, watch: Watch) -> None:
+        self._streams = seat.streams
+        self._training = seat.controller.training
+        self._progress = progress
+        self._watch = watch
+
+    def describe(self) -> str:
+        if not self._streams.may_keep_orders:
+            return ""
+        state: dict[str, Any] = {"keeps_orders": self._streams.keeps_orders}
+        if self._streams.keeps_orders or self._streams.keeps_all:
+            state["torch"] = _to_text(torch.get_rng_state())
+        if self._streams.keeps_all:
+            state["python"] = random.getstate()
+            state["numpy"] = np.random.get_state(legacy=False) if HAS_NUMPY else None
+        if (current := self._progress.leading) is not None and current.order.seed is not None:
+            state["seed"] = current.order.seed
+            if current.order.drawn_from is not None:
+                state["drawn_from"] = _to_text(current.order.drawn_from)
+        return json.dumps(state, default=lambda array: array.tolist())
+
+    def adopt(self, leading: str) -> None:
+        if not leading:
+            return
+        state = json.loads(leading)
+        self._streams.adopt(_from_text(state.get("torch")), keeps_orders=state["keeps_orders"])
+        if "python" in state:
+            version, words, gauss = state["python"]
+            random.setstate((version, tuple(words), gauss))
+        if HAS_NUMPY and state.get("numpy"):
+            np.random.set_state(state["numpy"])
+        if (current := self._progress.leading) is not None and "seed" in state:
+            self._watch.adopt_seed(state["seed"])
+            self._reorder(current, _from_text(state.get("drawn_from")))
+
+    def _reorder(self, current: Pass, drawn_from: torch.Tensor | None) -> None:
+        order = current.order
+        before = order.digest
+        order.redraw(drawn_from)
+        if order.digest != before and order.cursor.read > current.discarded + current.drawn:
+            self._training.note_deviation(because(Cause.LACKS_STATE, "the batches that its loader had read ahead"))
+
+
+def _to_text(state: torch.Tensor) -> str:
+    return base64.b64encode(bytes(state.tolist())).decode()
+
+
+def _from_text(text: str | None) -> torch.Tensor | None:
+    return None if text is None else torch.frombuffer(bytearray(base64.b64decode(text)), dtype=torch.uint8)
