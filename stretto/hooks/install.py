@@ -23,6 +23,7 @@ from . import frameworks
 from .data import RankData
 from .encoding import decode, encode
 from .files.guard import FileGuard, guard_for
+from .loss.install import install_check
 from .restarted_files import CatchUpFiles, guard_compiled_writers
 from .script.modules import Modules
 from .script.rank import Rank
@@ -69,6 +70,8 @@ def install() -> None:
     _call_after(LambdaLR, rank.overflows.add_scheduler, ["__init__"])
     hide_hooks()
     _follow_backward(rank)
+    loss_check = install_check(rank, data, settings, _say)
+    _call_after(Optimizer, lambda _: loss_check.on_optimizer(), ["__init__"])
     _follow_scalers(rank)
     if settings.undo_log is not None:
         _guard_files(guard_for(settings.undo_log), rank, data)

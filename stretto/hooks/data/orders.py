@@ -93,6 +93,8 @@ class Order:
     """The samples of all machines, if they are kept for the backlog of the next epoch."""
     slices: list[float | None] = field(default_factory=list)
     """With shared steps, this machine's part of each batch that the loader has read."""
+    sizes: list[int] = field(default_factory=list)
+    """The number of indices in each of these parts."""
     withheld: list[Any] | None = None
     """What other machines get instead of this one, until the pass shows that it trains."""
 

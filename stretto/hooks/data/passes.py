@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from threading import get_ident
 from typing import Final
@@ -98,6 +99,7 @@ class DataProgress:
         self.samples = ""
         self.forwards = ForwardWatch()
         """Watches what the script does with the last batch of a pass that has not trained."""
+        self.watch_batch: Callable[[Pass, object], None] = lambda *_: None
         self._used: dict[Pass, None] = {}
         self.steps_per_batch = self.batches_per_step = 1
         self.has_other_data = False
@@ -118,6 +120,7 @@ class DataProgress:
         current.drew_with_gradients = torch.is_grad_enabled()
         current.thread = get_ident()
         self._used[current] = None
+        self.watch_batch(current, batch)
 
     def on_training(self) -> None:
         """The script computes gradients or makes a step, so the passes that it has drawn from do not only read."""

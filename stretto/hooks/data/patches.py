@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader, RandomSampler
 from ..shared.import_watch import fall_back, when_imported
 from ..shared.seeds import derive_seed
 from .digests import length_of
+from .empty_slices import fetch
 from .fastai import patch_fastai
 from .loaders import Loaders
 from .passes import Pass
@@ -63,8 +64,16 @@ class _Patches:
         divided = self._wrap(whole, lambda own, loader: self._loaders.index_sampler(loader, own(loader)))
         setattr(DataLoader, "_index_sampler", property(divided))  # noqa: B010
         self._replace(vars(torch.utils.data.dataloader)["_BaseDataLoaderIter"], "__init__", self._construct_iterator)
+        self._patch_fetching()
         self._replace(torch.utils.data.dataset, "random_split", self._random_split)
         torch.utils.data.random_split = torch.utils.data.dataset.random_split
+
+    def _patch_fetching(self) -> None:
+        names = vars(torch.utils.data.dataloader)
+        fetcher = vars(names["_utils"].fetch)["_MapDatasetFetcher"]
+        load = fetcher.fetch
+        setattr(fetcher, "fetch", lambda one, indices: fetch(load, one, indices))  # noqa: B010  (also in data workers)
+        self._replace(names["_BaseDataLoaderIter"], "__next__", lambda own, one: self._loaders.slices.receive(own(one)))
 
     def patch_loader(self, loader_class: type) -> None:
         self._replace(loader_class, "__init__", self._construct)

@@ -143,6 +143,10 @@ class RankData:
         )
         self.name_training(loader)
 
+    def watch_batches(self, callback: Callable[[Pass, object], None]) -> None:
+        """Show it each batch before the script gets that."""
+        self._progress.watch_batch = callback
+
     def name_training(self, loader: object) -> None:
         if isinstance(loader, DataLoader):
             self._sources.name_training(loader)
@@ -242,8 +246,7 @@ class RankData:
         recipe = replace(self.controller.training.recipe, ranks=ranks)
         if (current := self._progress.leading or self._progress.latest) is None:
             return recipe
-        slices = self.slices.count_slices(current.source) if recipe.can_slice else 1
-        return replace(recipe, batch_size=current.batch_size or recipe.batch_size, slices=slices or recipe.slices)
+        return self.slices.complete(replace(recipe, batch_size=current.batch_size or recipe.batch_size), current.source)
 
     @property
     def steps_per_epoch(self) -> int:

@@ -6,29 +6,57 @@ A loader is sliced only once it is known to train. So a pass that computes stati
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
+from typing import Any, Final, NamedTuple
 
 from torch import Tensor
 
+from ..shared.recipes import Recipe
 from ..step.controller import StepController
+from .empty_slices import SliceIndices, Substitute
 from .optional_numpy import HAS_NUMPY, np
 from .orders import Order
 from .passes import DataProgress, Pass
 from .shards import delegate_state
 from .sources import Source
 
+_UNDER_WAY: Final = 4096
+"""No loader reads so many batches ahead."""
+
+
+class Verdict(NamedTuple):
+    """What the test of the loss has found. Batch norm needs ``least_samples`` in a slice."""
+
+    may_cut: bool = True
+    keeps_loss: bool = False
+    obstacle: str = ""
+    least_samples: int = 1
+
 
 class Slices:
-    """The slices that this rank's loaders have cut. ``read_ahead``: the most steps by which one has been ahead."""
+    """The slices that this rank's loaders have cut. The test of the loss writes ``verdict``."""
 
     def __init__(self, controller: StepController, progress: DataProgress) -> None:
         self._controller = controller
         self._progress = progress
         self._passes: dict[Source, Pass] = {}
         self._sizes: dict[Source, int] = {}
-        self.read_ahead = 0
+        self._batches_ahead = 0
+        self._places: dict[int, tuple[list[float | None], int]] = {}  # Of the recent slices, by their keys.
+        self._key = 0
+        self.verdict = Verdict()
+
+    @property
+    def read_ahead(self) -> int:
+        """The most steps by which a loader has been ahead of the script."""
+        if not self._controller.division.cuts_batches:
+            return 0
+        return -(-self._batches_ahead // self._batches_per_step) * self._progress.steps_per_batch
+
+    @property
+    def _batches_per_step(self) -> int:
+        return max(self._controller.training.recipe.micro_batches, self._progress.batches_per_step)
 
     def on_start(self, current: Pass) -> None:
         self._passes = {source: one for source, one in self._passes.items() if not one.finished}
@@ -40,9 +68,31 @@ class Slices:
             return batches
         return _Sampler(batches, partial(self._cut, source, order))
 
-    def count_slices(self, source: Source) -> int:
-        """Return into how many the batches of a source can be cut; 0 if none has been seen that can."""
-        return self._sizes.get(source, 0)
+    def complete(self, recipe: Recipe, source: Source) -> Recipe:
+        """Add to a recipe what the batches of its source and the test of its loss have shown."""
+        samples = self._sizes.get(source, recipe.slices) if recipe.can_slice else 1
+        if recipe.is_known:
+            return replace(recipe, slices=samples)
+        verdict = self.verdict
+        slices = max(1, samples // verdict.least_samples)
+        obstacle = verdict.obstacle
+        if slices == 1 < samples and not obstacle:
+            obstacle = f"its batch norm needs {verdict.least_samples} samples in a slice"
+        return replace(recipe, slices=slices, is_mean=verdict.keeps_loss, loss_obstacle=obstacle)
+
+    def count_indices(self, current: Pass) -> int:
+        """Return those of the last batch that the script has got from a pass; 0 if its batches cannot be cut."""
+        sizes = current.order.sizes
+        number = current.discarded + current.drawn - 1
+        return sizes[number] if current.divided and number < len(sizes) else 0
+
+    def receive(self, batch: Any) -> Any:
+        """Return what a loader has loaded. A batch in place of an empty slice does not count."""
+        if not isinstance(batch, Substitute):
+            return batch
+        fractions, number = self._places[batch.key]
+        fractions[number] = 0.0
+        return batch.batch
 
     @property
     def latest(self) -> float | None:
@@ -61,22 +111,30 @@ class Slices:
             return batch
         current = self._passes.get(source)
         size = self._sizes.setdefault(source, (current.batch_size if current is not None else 0) or len(batch))
-        if not self._controller.division.cuts_batches:
-            order.slices.append(None)
-            return batch
         number, ahead = self._locate(current, order)
-        self.read_ahead = max(self.read_ahead, ahead)
-        step = self._controller.counter.current_step + ahead
-        part = self._controller.orders.assignment_for(step, self._controller.training.recipe.micro_batches)
-        if not source.trains:
+        recipe = self._controller.training.recipe
+        if not (self._controller.division.cuts_batches and source.trains and (recipe.is_known or self.verdict.may_cut)):
             order.slices.append(None)
+            order.sizes.append(len(batch))
             return batch
+        step = self._controller.counter.current_step + ahead
+        part = self._controller.orders.assignment_for(step, recipe.micro_batches)
         own = self._controller.division.cut(part, len(batch), size, number)
         order.slices.append(len(own) / len(batch))
         own = own or range(2)  # (the script needs a batch, and batch norm a pair)
         if order.withheld is not None and (rest := [*batch[: own.start], *batch[own.stop :]]):
             order.withhold(rest)
-        return batch[own.start : own.stop]
+        order.sizes.append(len(indices := batch[own.start : own.stop]))
+        return self._add_whole(indices, batch, order) if isinstance(batch, list) else indices
+
+    def _add_whole(self, indices: list[Any], whole: list[Any], order: Order) -> SliceIndices:
+        self._key += 1
+        self._places[self._key] = (order.slices, len(order.slices) - 1)
+        self._places.pop(self._key - _UNDER_WAY, None)
+        found = SliceIndices(indices)
+        found.whole = whole
+        found.key = self._key
+        return found
 
     def _locate(self, current: Pass | None, order: Order) -> tuple[int, int]:
         """Return the number of the next batch in its epoch, and the steps that come before the step of that batch."""
@@ -86,8 +144,11 @@ class Slices:
             waiting -= current.discarded + current.drawn_at_last_step
         elif current is not None:  # (an endless loader reads on into the next epoch)
             waiting += (current.length or 0) - current.drawn_at_last_step
-        batches = max(self._controller.training.recipe.micro_batches, self._progress.batches_per_step)
-        return number, max(0, waiting) // batches * self._progress.steps_per_batch
+        unread = waiting if current is None else waiting - current.drawn + current.drawn_at_last_step
+        self._batches_ahead = max(self._batches_ahead, unread)
+        if unread <= 0:  # The script asks for this very batch, however many its step has had.
+            return number, 0
+        return number, waiting // self._batches_per_step * self._progress.steps_per_batch
 
 
 def _is_list_of_indices(batch: Any) -> bool:

@@ -27,12 +27,16 @@ class BackwardPasses:
         self.scaler = scaler
         self._unscaled = loss
 
+    def unscale(self, output: object) -> object:
+        """Return what a backward pass begins with, as it was before a ``GradScaler`` multiplied it."""
+        return output if self._unscaled is None else self._unscaled
+
     def count_pass(self) -> None:
         self._since_step += 1
 
     def keep_loss(self, output: object) -> Tensor | None:
         """Return the loss of the pass that begins with ``output``, if it has one."""
-        loss = output if self._unscaled is None else self._unscaled
+        loss = self.unscale(output)
         self._unscaled = None
         if not (isinstance(loss, Tensor) and loss.numel() == 1 and loss.is_floating_point()):
             return None

@@ -53,6 +53,8 @@ class Cause(Message, Enum):
     FOLLOWS_OWN_METRIC = auto()
     CLIPS_EARLY = auto()
     UNCOUNTED_TOKENS = auto()
+    INEXACT_SLICES = auto()
+    SLICED_BATCH_NORM = auto()
     EARLIER_LOCAL_STEPS = auto()
     LACKS_STATE = auto()
 

@@ -24,7 +24,9 @@ class Recipe(Message):
         batch_size: the samples in a micro-batch of one rank; 0 if it is not fixed.
         slices: into how many slices a micro-batch can be cut.
         can_slice: false if the model itself cuts each micro-batch into a fixed number of pieces.
-        is_mean: whether the loss is known to be a mean over independent samples or tokens.
+        is_mean: whether the loss adds up over independent samples or tokens, so that slices keep it.
+        is_known: whether the framework vouches for that and counts the tokens, so that the loss needs no test.
+        loss_obstacle: what the test has found against slices, as a clause.
         generates: whether a micro-batch is a prompt, whose completions the model samples.
         steps: the length of the whole training on one machine; 0 if that is not known.
         last_step: the number of the last step, if the training ends by steps.
@@ -40,6 +42,8 @@ class Recipe(Message):
     can_slice: bool = True
     ranks: int = 1
     is_mean: bool = False
+    is_known: bool = False
+    loss_obstacle: str = ""
     generates: bool = False
     steps: int = 0
     last_step: int | None = None

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 from torch._compile import _disable_dynamo
-from torch.utils import _pytree
+from torch.utils import _python_dispatch, _pytree
+from torch.utils._python_dispatch import TorchDispatchMode as TorchDispatchMode
 
 NormBase: Final = nn.modules.batchnorm._NormBase
 """The base class of all batch norms and instance norms."""
@@ -94,3 +97,30 @@ def multiply_all(tensors: list[Tensor], factor: float) -> None:
     """Multiply in place, with few kernels."""
     if tensors:
         torch._foreach_mul_(tensors, factor)
+
+
+def innermost_dispatch_mode() -> object:
+    """Return the ``TorchDispatchMode`` that this thread has entered last, or None."""
+    return _python_dispatch._get_current_dispatch_mode()
+
+
+@contextmanager
+def without_modes() -> Iterator[None]:
+    """Inside, no mode and no ``__torch_function__`` sees this thread's operations."""
+    with torch._C.DisableTorchFunction(), _python_dispatch._disable_current_modes():
+        yield
+
+
+def name_arguments(operation: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the inputs of an ATen operation by their names, with the defaults."""
+    return {
+        one.name: args[place] if place < len(args) else kwargs.get(one.name, one.default_value)
+        for place, one in enumerate(operation._schema.arguments)
+        if not one.is_out
+    }
+
+
+def has_compiled_functions() -> bool:
+    """Return whether this process has called ``torch.compile``."""
+    backends = getattr(sys.modules.get("torch._dynamo.eval_frame"), "cached_backends", {})
+    return any(map(callable, backends.values()))

@@ -17,6 +17,8 @@ class StepWork:
 
     Attributes:
         plan: None unless an adapter has begun the step.
+        sliced: the fraction of its micro-batch in progress that the loader has cut out.
+        tokens: None if the work counts by its samples.
     """
 
     def __init__(
@@ -27,12 +29,13 @@ class StepWork:
         self._orders = orders
         self._all_reduce = all_reduce
         self.plan: StepPlan | None = None
+        self.sliced: float | None = None
         self._computed: list[int] = []
         self._recomputed: list[int] = []  # Taken over from other machines.
         self._checked: tuple[int, ...] = ()
         self._loss_scale = 1.0
         self._weight = 1.0
-        self._tokens: TokenCount | None = None
+        self.tokens: TokenCount | None = None
 
     # For the adapters and the hooks
 
@@ -53,11 +56,18 @@ class StepWork:
 
     def weigh_by_tokens(self, tokens: TokenCount) -> None:
         """Let this step's work count by its tokens, and not by its samples."""
-        self._tokens = tokens
+        self.tokens = tokens
+
+    def weigh_by_count(self, count: float | None) -> None:
+        """Let the next backward pass count by what its loss is a mean over; with None, by its part of the batch."""
+        self.tokens = None if count is None else TokenCount(count, count)
+        if self.plan is not None and not self._all_reduce.count_turns(self._counter.current_step):
+            self.begin_micro_batch(self.sliced)
 
     def begin_micro_batch(self, sliced: float | None = None) -> None:
         """Choose the loss scale for a micro-batch. ``sliced``: the fraction of it that the loader has cut out."""
         assert self.plan is not None
+        self.sliced = sliced
         if self._all_reduce.is_enabled:
             self._loss_scale = self._training.division.loss_scale(self._own_part, sliced)
         else:
@@ -127,7 +137,7 @@ class StepWork:
             return contribution
         return replace(
             contribution,
-            weight=contribution.weight * (self._weight if self._tokens is None else 1.0) if self._covered else 0.0,
+            weight=contribution.weight * (self._weight if self.tokens is None else 1.0) if self._covered else 0.0,
             micro_batches=self._covered,
             count=self.plan.count,
             checks=self._checked,
@@ -153,4 +163,4 @@ class StepWork:
     @property
     def _own_part(self) -> OwnPart:
         accumulates = self._training.recipe.micro_batches > 1
-        return OwnPart(self._orders.usual_fraction, self.plan, len(self._covered), self._tokens, accumulates)
+        return OwnPart(self._orders.usual_fraction, self.plan, len(self._covered), self.tokens, accumulates)

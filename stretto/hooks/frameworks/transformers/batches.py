@@ -128,7 +128,7 @@ class SharedMicroBatches:
         """``Trainer`` has counted the tokens of only this machine's slices."""
         tokens = self._tokens
         slices = [*(one.sliced for one in self._micro_batches), *self._slices]
-        is_one_mean = plan.count == 1 and tokens.has_labels and self._controller.training.recipe.is_mean
+        is_one_mean = plan.count == 1 and tokens.has_labels and self._controller.training.recipe.is_known
         if None in slices or not (tokens.is_mean_of_step or is_one_mean):
             return
         if tokens.are_equal_on_ranks and len(tokens) == plan.count:

@@ -19,8 +19,8 @@ from ..context import counts_batches_itself
 _TRAINERS_OF_MEANS: Final = ("transformers.trainer", "trl.trainer.sft_trainer", "llamafactory.train.sft.trainer")
 """The modules whose ``compute_loss`` returns the model's loss."""
 CAUSAL_MODELS: Final = ("CausalLM", "LMHeadModel")
-_MEANS_OVER_TOKENS: Final = (*CAUSAL_MODELS, "MaskedLM", "TokenClassification", "Generation")
-_MODELS_OF_MEANS: Final = (*_MEANS_OVER_TOKENS, "Classification", "QuestionAnswering")
+_LANGUAGE_MODELS: Final = (*CAUSAL_MODELS, "Generation")
+"""These need no test of their loss, which could not follow their fused kernels and packed batches."""
 
 
 def read_recipe(trainer: Any, loader: Any, checkpoint: str | None) -> Recipe:
@@ -30,13 +30,15 @@ def read_recipe(trainer: Any, loader: Any, checkpoint: str | None) -> Recipe:
     batches = min(args.gradient_accumulation_steps, length or math.inf)
     last_step = args.max_steps if args.max_steps > 0 else None
     can_slice = args.n_gpu <= 1  # With DataParallel, Trainer expects a piece for each GPU.
+    is_known = has_mean_loss(trainer) and (batches == 1 or _can_weigh_micro_batches(trainer))
     return Recipe(
         framework="Trainer",
         micro_batches=1 if counts_batches_itself(trainer.accelerator) else batches,
         batch_size=args.train_batch_size,
         slices=_count_slices(loader) if can_slice else 1,
         can_slice=can_slice,
-        is_mean=has_mean_loss(trainer) and (batches == 1 or _can_weigh_micro_batches(trainer)),
+        is_mean=is_known,
+        is_known=is_known,
         steps=last_step or math.ceil(args.num_train_epochs * math.ceil(length / batches)),
         last_step=last_step,
         warm_up=int(args.warmup_steps or 0),
@@ -57,17 +59,15 @@ def base_model(trainer: Any) -> Any:
 
 def _can_weigh_micro_batches(trainer: Any) -> bool:
     """A step has one denominator. That is not enough if each of its micro-batches is a mean over its own tokens."""
-    name = type(base_model(trainer)).__name__
-    if name.endswith(CAUSAL_MODELS):
-        return bool(getattr(trainer, "model_accepts_loss_kwargs", False))
-    return not name.endswith(_MEANS_OVER_TOKENS)
+    is_causal = type(base_model(trainer)).__name__.endswith(CAUSAL_MODELS)
+    return is_causal and bool(getattr(trainer, "model_accepts_loss_kwargs", False))
 
 
 def has_mean_loss(trainer: Any) -> bool:
     model = base_model(trainer)
     if trainer.compute_loss.__module__ not in _TRAINERS_OF_MEANS or getattr(trainer, "compute_loss_func", None):
         return False
-    if not (type(model).__module__.startswith("transformers.") and type(model).__name__.endswith(_MODELS_OF_MEANS)):
+    if not (type(model).__module__.startswith("transformers.") and type(model).__name__.endswith(_LANGUAGE_MODELS)):
         return False
     # An input of the model can turn that loss on, too.
     balances_experts = any(getattr(model.config, name, 0) for name in ("output_router_logits", "router_aux_loss_coef"))

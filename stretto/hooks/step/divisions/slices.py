@@ -1,4 +1,4 @@
-"""Slices: each machine computes some samples of each batch. That is right if the loss is a mean over samples or tokens.
+"""Slices: each machine computes some samples of each batch. ``hooks/loss`` tests whether that keeps the loss.
 
 The script takes a slice for a whole batch, so its loss is a mean over the slice. The gradient of the batch is the mean
 of the slices' gradients, weighted by their sizes. A slice gets that weight from two factors: the *loss scale*, by which
@@ -16,13 +16,16 @@ with 30 of the batch's 40 tokens. The loss scale times the weight, divided by th
     ============================  ============  ==========  ===========  ======
     loop                          loss scale    weight      sum          result
     ============================  ============  ==========  ===========  ======
-    plain                         (3/5)/(1/2)   1/2         1/2 + 1/2    3/5
+    plain, mean over samples      (3/5)/(1/2)   1/2         1/2 + 1/2    3/5
+    plain, mean over tokens       1             30          30 + 10      30/40
     framework, mean over samples  3/5           1           1/2 + 1/2    3/5
     framework, mean over tokens   1/2           30/(1/2)    30 + 10      30/40
     ============================  ============  ==========  ===========  ======
 
 A plain loop needs both factors, because each of its backward passes is all-reduced. If it accumulates, every machine's
 ``.grad`` still has the result of the last one. Only weights that add up to 1 leave that part unchanged.
+
+*Tokens* are whatever a tested loss was divided by, which may be samples too. A sum is first scaled like a mean.
 """
 
 from __future__ import annotations
@@ -56,7 +59,7 @@ class SliceDivision:
     def loss_scale(self, own: OwnPart, sliced: float | None) -> float:
         """Return the loss scale. ``sliced`` is the 3/5 of the table, or None until the loader is known to train."""
         if own.plan is None:  # A plain loop. Accelerate's first step has no plan either, and is computed whole.
-            if sliced is None or own.framework_accumulates or not own.usual_fraction:
+            if sliced is None or own.tokens is not None or own.framework_accumulates or not own.usual_fraction:
                 return 1.0
             return sliced / own.usual_fraction
         if not own.plan.assigned or sliced == 0:
@@ -67,6 +70,8 @@ class SliceDivision:
 
     def weigh(self, own: OwnPart) -> Weighting:
         """Return the weight, and this machine's part of the sum."""
+        if own.plan is None and own.tokens is not None:
+            return Weighting(weight=own.tokens.own, fraction=own.usual_fraction, tokens=own.tokens.own)
         if own.plan is None:
             return Weighting(weight=own.usual_fraction, fraction=own.usual_fraction)
         fraction = own.covered / own.plan.count * own.plan.slice_fraction  # Its micro-batches, and its part of each.

@@ -1,0 +1,7 @@
+"""Tests whether slices of a batch keep the script's loss, and finds the weight of each slice.
+
+For a few steps, ``trace`` follows each sample from the loader through the script's operations, by the ``rules`` for its
+``labels``. That shows where samples first meet. Slices keep the loss if they meet only in sums and means, and the loss
+is a linear combination of these ``terms``. In all later steps, ``weights`` reads from the autograd graph what each term
+was divided by. ``check`` decides when to test, and ``weighing`` applies the weights.
+"""

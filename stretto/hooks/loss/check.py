@@ -1,0 +1,209 @@
+"""Decides when a rank tests its loss, and tells its loaders whether they may cut slices."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from threading import get_ident
+from typing import Final
+
+from torch import Tensor
+
+from ..data import RankData
+from ..data.lazy_batches import LazyBatch
+from ..data.passes import Pass
+from ..data.slices import Verdict
+from ..shared.torch_internals import has_compiled_functions, without_modes
+from .batches import Batch, Batches, label_batch
+from .findings import Findings
+from .terms import ObstacleError
+from .trace import Trace
+from .watcher import Watcher
+from .weighing import Weighing, has_several_ranks
+
+_STEPS: Final = 2
+"""The length of a test. Its second step shows what the script carries from batch to batch."""
+_PASSES: Final = 8
+"""A test ends sooner in a loop that accumulates."""
+_PATIENCE: Final = 20
+"""So many steps are traced while a new formula is awaited, as that of a GAN's generator or of a lazy penalty."""
+_REPEATS: Final = frozenset(4**power for power in range(3, 16))
+"""The test is repeated after these steps, since a model may change beneath the same formula."""
+_LEAST_FOR_BATCH_NORM: Final = 16
+
+
+class LossCheck:
+    """The tests of one rank. ``is_forced``: whether the user has asked for slices, whatever the loss."""
+
+    def __init__(self, data: RankData, say: Callable[[str], None], *, is_forced: bool) -> None:
+        self._slices = data.slices
+        self._controller = data.controller
+        self._is_forced = is_forced
+        self._batches = Batches()
+        self._findings = Findings()
+        self._weighing = Weighing(data.controller, say)
+        self._watcher = Watcher()
+        self._thread: int | None = None  # The one that has created the optimizer.
+        self._turn = 0
+        self._steps_left = _STEPS
+        self._passes = 0
+        self._awaits_formula = False
+        self._has_missed_formula = False
+        self._needs_whole_batch = False
+        self._publish()
+
+    @property
+    def _is_needed(self) -> bool:
+        training = self._controller.training
+        recipe = training.recipe
+        if recipe.is_known or not recipe.can_slice or self._findings.obstacle or self._thread is None:
+            return False
+        if self._controller.syncs.has_synced:
+            return training.division.cuts_batches
+        return training.division.is_in_lockstep
+
+    def on_optimizer(self) -> None:
+        """A new optimizer may begin another training, whose batches stay whole until its loss is tested."""
+        self._thread = get_ident()
+        if self._findings.is_complete:
+            self._end_test()
+            self._findings = Findings()
+            self._steps_left = _STEPS
+            self._publish()
+
+    def after_fork(self) -> None:
+        self._watcher.trace = None
+        self._thread = None
+
+    def on_batch(self, current: Pass, content: object) -> None:
+        indices = self._slices.count_indices(current)
+        if not (indices and self._is_needed) or isinstance(content, LazyBatch):
+            return
+        batch = self._batches.add(current.source, content, indices, self._slices.latest)
+        if self._steps_left and batch.samples > 1 and self._may_get_slices:
+            self._watcher.trace = self._watcher.trace or Trace(self._findings.new_data)
+        if get_ident() == self._thread:
+            self._end_batch()
+            self._watcher.update()
+        if self._watcher.trace is not None:
+            with without_modes():
+                self._watcher.trace.add_batch(label_batch(content, batch), batch.samples, indices)
+
+    @property
+    def _may_get_slices(self) -> bool:
+        training = self._controller.training
+        return training.division.cuts_batches or training.recipe.micro_batches < max(2, training.machines)
+
+    def _end_batch(self) -> None:
+        if self._turn and self._watcher.trace is not None:
+            with without_modes():
+                self._watcher.trace.end_batch()
+        self._turn = 0
+
+    def on_step(self) -> None:
+        if self._batches.thread != self._thread:  # (it reads ahead, so its batches do not tell the turns)
+            self._turn = 0
+        if self._steps_left and self._batches.thread is not None:
+            self._steps_left -= 1
+            if not self._steps_left:
+                self._end_test()
+        elif self._controller.counter.current_step in _REPEATS:
+            self._steps_left = _STEPS
+        self._watcher.update()
+
+    @contextmanager
+    def backward(self, loss: object) -> Iterator[None]:
+        """Surround each outermost backward pass with it."""
+        with self._watcher.paused(), ExitStack() as hooks:
+            work = self._controller.work
+            batch = self._batches.find(self._slices.latest if work.plan is None else work.sliced)
+            if batch is not None and self._is_needed:
+                with without_modes():
+                    self._examine(loss, batch, hooks)
+            elif work.plan is None:
+                work.weigh_by_count(None)
+            yield
+        self._turn += 1
+        if self._findings.obstacle or (self._passes >= _PASSES and not self._awaits_formula):
+            self._end_test()
+        self._watcher.update()
+
+    def _examine(self, loss: object, batch: Batch, hooks: ExitStack) -> None:
+        turn = self._turn if self._controller.training.recipe.micro_batches == 1 else 0
+        self._needs_whole_batch &= batch.sliced is not None
+        try:
+            if not (isinstance(loss, Tensor) and loss.numel() == 1 and loss.grad_fn is not None):
+                raise ObstacleError("its backward pass does not begin with a single loss")
+            if self._watcher.trace is not None:
+                self._test(self._watcher.trace, loss, turn, batch)
+            doubt = self._weighing.weigh(self._findings, loss, turn, batch, hooks)
+            if doubt is None:
+                self._await_formula()
+            elif doubt and not (self._findings.is_complete or self._is_forced or has_several_ranks()):
+                raise ObstacleError(doubt)  # (it depends on the data, so several ranks might not agree)
+        except ObstacleError as error:
+            self._refuse(str(error), batch)
+        except (RuntimeError, AttributeError, TypeError) as error:  # (a library may hide what a node has saved)
+            self._refuse(f"the graph of its loss cannot be read ({error})", batch)
+        self._publish()
+
+    def _test(self, trace: Trace, loss: Tensor, turn: int, batch: Batch) -> None:
+        self._passes += 1
+        trace.mark_graph()
+        if trace.failure:
+            raise ObstacleError(f"its samples cannot be followed through {trace.failure}")
+        if not self._can_test(trace, batch):
+            return
+        self._findings.new_data = trace.new_data
+        self._findings.has_batch_norm |= trace.has_batch_norm
+        if (reference := self._findings.add(loss, turn, batch.samples)) is None:
+            return
+        self._needs_whole_batch |= reference.has_sums and batch.sliced is not None
+        if self._awaits_formula:
+            self._awaits_formula = False
+            self._steps_left = 1
+        if batch.sliced is not None and not reference.has_plain_means:
+            self._weighing.doubt("its loss has changed, and the first slices of the new one had estimated weights")
+
+    def _can_test(self, trace: Trace, batch: Batch) -> bool:
+        return min(trace.samples, batch.samples) > 1 and self._watcher.is_watching
+
+    def _await_formula(self) -> None:
+        if self._findings.is_complete and not (self._awaits_formula or self._has_missed_formula):
+            self._awaits_formula = True
+            self._steps_left = _PATIENCE
+
+    def _refuse(self, obstacle: str, batch: Batch) -> None:
+        self._findings.obstacle = obstacle
+        self._awaits_formula = False
+        if self._controller.work.plan is None:
+            self._controller.work.weigh_by_count(None)
+        if batch.sliced is not None:
+            self._weighing.doubt(obstacle)
+        if self._controller.syncs.has_synced and not self._is_forced:
+            self._weighing.say_once(f"From now on, each machine computes whole batches, because {obstacle}.")
+
+    def _end_test(self) -> None:
+        if self._awaits_formula:
+            self._has_missed_formula = True
+            self._weighing.doubt("some steps had another loss, which could not be tested")
+        if self._passes and not self._findings.has_samples:
+            self._findings.obstacle = self._findings.obstacle or "its loss cannot be followed back to its batch"
+        self._awaits_formula = False
+        if not self._findings.is_complete and self._findings.has_sums and has_compiled_functions():
+            self._needs_whole_batch = True  # It shows whether the compiler hides the sum.
+        self._findings.is_complete = True
+        self._watcher.trace = None
+        self._steps_left = 0
+        self._passes = 0
+        self._publish()
+
+    def _publish(self) -> None:
+        found = self._findings
+        keeps_loss = found.has_samples and not found.obstacle
+        self._slices.verdict = Verdict(
+            may_cut=found.is_complete and (keeps_loss or self._is_forced) and not self._needs_whole_batch,
+            keeps_loss=keeps_loss,
+            obstacle=found.obstacle,
+            least_samples=_LEAST_FOR_BATCH_NORM if found.has_batch_norm and not self._is_forced else 1,
+        )

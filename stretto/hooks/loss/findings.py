@@ -1,0 +1,63 @@
+"""What the tests have shown about the losses of one training."""
+
+from __future__ import annotations
+
+from torch import Tensor
+
+from .terms import Formula, Term, find_formula, is_compiled, read_terms
+from .weights import Reference
+
+
+class Findings:
+    """The tested losses. A batch may have several backward passes, as in a GAN, and ``turn`` numbers them.
+
+    Attributes:
+        obstacle: why slices would change a loss; empty if nothing was found.
+        is_complete: whether the first test has ended.
+        has_samples: whether a loss was seen to depend on the samples.
+        new_data: see :class:`~.trace.Trace`.
+    """
+
+    def __init__(self) -> None:
+        self._losses: dict[int, dict[Formula, Reference]] = {}
+        self.obstacle = ""
+        self.is_complete = False
+        self.has_samples = False
+        self.has_batch_norm = False
+        self.new_data: set[object] | None = None
+
+    @property
+    def has_several_turns(self) -> bool:
+        return len(self._losses) > 1
+
+    @property
+    def has_sums(self) -> bool:
+        return any(one.has_sums for known in self._losses.values() for one in known.values())
+
+    def add(self, loss: Tensor, turn: int, samples: int) -> Reference | None:
+        """Test a loss that a trace has marked. Return its reference, if it has a new formula.
+
+        Raises:
+            ObstacleError: slices would change it.
+        """
+        formula = find_formula(loss)
+        terms = read_terms(loss, formula) or []
+        known = self._losses.setdefault(turn, {})
+        is_unlabeled = not terms and turn == 0  # The script may have drawn its batch before the trace began.
+        found = self.match(loss, turn)
+        if is_unlabeled or (found is not None and len(found[1]) >= len(terms)):
+            return None
+        self.has_samples |= bool(terms)
+        known[formula] = Reference(terms, samples)
+        return known[formula]
+
+    def match(self, loss: Tensor, turn: int) -> tuple[Reference, list[Term]] | None:
+        """Return the terms of a loss with their reference, if its formula was tested."""
+        for formula, reference in reversed(self._losses.get(turn, {}).items()):
+            if (terms := read_terms(loss, formula)) is not None:
+                return reference, terms
+        return None
+
+    def match_compiled(self, loss: Tensor, turn: int) -> list[Reference]:
+        """Return the tested losses that this one may be, if ``torch.compile`` hides its formula."""
+        return list(self._losses.get(turn, {}).values()) if is_compiled(loss) else []

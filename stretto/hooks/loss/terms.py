@@ -1,0 +1,178 @@
+"""Reads a loss from the top of its autograd graph, as a linear combination of sums and means over samples."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+
+from .trace import MARK, Mark
+
+_REDUCTIONS: Final = re.compile(r"Sum|Mean|NllLoss(2D)?|(Mse|SmoothL1|Huber|\w+Margin)Loss|BinaryCrossEntropy\w*")
+_LINEAR: Final = re.compile(
+    r"Add|Sub|Rsub|Neg|Mul|Div|Sum|Mean|Stack|Cat|Select|ToCopy|Clone|Alias|View|UnsafeView|Squeeze|Unsqueeze"
+)
+_IDENTITIES: Final = ("_DDPSink", "BackwardHookFunction", "Alias")
+_MEAN: Final = 1  # ATen's number for reduction="mean".
+
+
+class ObstacleError(Exception):
+    """Slices would change the loss. The message is a clause that says why."""
+
+
+@dataclass(frozen=True)
+class Formula:
+    """A node of a tested loss. It has no ``operands`` if it reduces over the samples, or does not depend on them."""
+
+    name: str
+    operands: tuple[Formula | None, ...] = ()
+    reduces: bool = False
+    divides_by_count: bool = False
+    is_ragged: bool = field(default=False, compare=False)
+
+
+@dataclass(frozen=True)
+class Term:
+    """A reduction over the samples in one step's loss.
+
+    Attributes:
+        size: the elements that it gets.
+        items: those that are not ignored, or the sum of their class weights.
+        is_ragged: whether one sample may have more items than another.
+        counts: the sums over samples that it is divided by, as far as the graph tells. A mean has its items here.
+        factors: all other numbers that it is multiplied by.
+    """
+
+    node: Any
+    size: int
+    items: float
+    is_ragged: bool
+    counts: tuple[float, ...]
+    factors: tuple[float, ...]
+
+    @property
+    def is_masked(self) -> bool:
+        """Whether the samples may count unequally."""
+        return self.is_ragged or any(count != self.size for count in self.counts)
+
+
+def find_formula(loss: Tensor) -> Formula:
+    """Return the formula of a loss that a trace has marked.
+
+    Raises:
+        ObstacleError: it is no linear combination of sums and means.
+    """
+    return _find_formula(_skip_identities(loss.grad_fn, loss.output_nr))
+
+
+def _find_formula(node: Any) -> Formula:
+    name = _name(node)
+    mark: Mark | None = node.metadata.get(MARK)
+    if mark is None:
+        if _has_marks(node):
+            raise ObstacleError(f"its loss cannot be followed through {name}")
+        return Formula(name)  # A penalty on the weights.
+    if not mark.mixed_by:
+        raise ObstacleError("its loss is put together from single samples")
+    if mark.items and _REDUCTIONS.fullmatch(name):
+        if not (all(mark.items) or mark.is_selected):
+            raise ObstacleError("its loss treats samples by their position in the batch")
+        return Formula(name, reduces=True, is_ragged=mark.is_selected or len(set(mark.items)) > 1)
+    operands = _list_operands(node)
+    divides_by_count = name == "Div" and mark.has_count
+    is_nonlinear = name in ("Mul", "Div") and (mark.has_statistic or (name == "Div" and any(operands[1:])))
+    if not _LINEAR.fullmatch(name) or mark.items or (is_nonlinear and not divides_by_count):
+        raise ObstacleError(f"its loss combines the samples of a batch (in {mark.mixed_by}, then {name})")
+    found = tuple(one and _find_formula(one) for one in operands)
+    if name == "Mul" and len(found) == 2 and all(found):
+        raise ObstacleError("its loss multiplies two terms that both have gradients")
+    return Formula(name, found, divides_by_count=divides_by_count)
+
+
+def _has_marks(root: Any) -> bool:
+    seen = {root}
+    waiting = [root]
+    while waiting:
+        if MARK in (node := waiting.pop()).metadata:
+            return True
+        new = {one for one, _ in node.next_functions if one is not None} - seen
+        seen |= new
+        waiting += new
+    return False
+
+
+def read_terms(loss: Tensor, formula: Formula) -> list[Term] | None:
+    """Return the terms of a loss; None if it has another formula. That waits for the device, if it has a count."""
+    root = _skip_identities(loss.grad_fn, loss.output_nr)
+    return list(_read_terms(root, formula, (), ())) if _matches(root, formula) else None
+
+
+def is_compiled(loss: Tensor) -> bool:
+    """Return whether ``torch.compile`` hides a part of the formula."""
+    waiting = [_skip_identities(loss.grad_fn, loss.output_nr)]
+    while waiting:
+        if (name := _name(node := waiting.pop())) == "CompiledFunction":
+            return True
+        if _LINEAR.fullmatch(name) and not _REDUCTIONS.fullmatch(name):
+            waiting += filter(None, _list_operands(node))
+    return False
+
+
+def _matches(node: Any, formula: Formula | None) -> bool:
+    if node is None or formula is None:
+        return node is formula
+    if _name(node) != formula.name or not formula.operands:
+        return _name(node) == formula.name
+    operands = _list_operands(node)
+    return len(operands) == len(formula.operands) and all(map(_matches, operands, formula.operands))
+
+
+def _read_terms(node: Any, formula: Formula, counts: tuple[float, ...], factors: tuple[float, ...]) -> Iterator[Term]:
+    if formula.reduces:
+        size, items = _count_items(node, formula.name)
+        is_mean = formula.name == "Mean" or _saved(node, "reduction") == _MEAN
+        yield Term(
+            node, size, items, formula.is_ragged or items != size, (*counts, items) if is_mean else counts, factors
+        )
+    if not formula.operands:
+        return
+    if formula.name in ("Mul", "Div"):
+        constant = _saved(node, "other" if formula.operands[0] else "self")
+        value = abs(float(constant.float().abs().mean() if getattr(constant, "ndim", 0) else constant))
+        if formula.divides_by_count:
+            counts = (*counts, value)
+        else:
+            factors = (*factors, 1 / value if formula.name == "Div" and value else value)
+    for operand, inner in zip(_list_operands(node), formula.operands, strict=True):
+        if inner is not None:
+            yield from _read_terms(operand, inner, counts, factors)
+
+
+def _count_items(node: Any, name: str) -> tuple[int, float]:
+    if name.startswith("NllLoss"):
+        return _saved(node, "target").numel(), float(_saved(node, "total_weight"))
+    size = math.prod(_saved(node, "self_sym_sizes") if name in ("Sum", "Mean") else _saved(node, "self").shape)
+    return size, size
+
+
+def _saved(node: Any, name: str) -> Any:
+    return getattr(node, f"_saved_{name}", None)
+
+
+def _name(node: Any) -> str:
+    return re.sub(r"Backward\d*$", "", type(node).__name__)
+
+
+def _list_operands(node: Any) -> list[Any]:
+    return [_skip_identities(*edge) for edge in node.next_functions]
+
+
+def _skip_identities(node: Any, output: int) -> Any:
+    while _name(node) in _IDENTITIES:
+        node, output = node.next_functions[output]
+    return node

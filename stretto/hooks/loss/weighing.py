@@ -1,0 +1,133 @@
+"""Gives the loss of each slice its weight, and withdraws the claim of the same model where that is not exact."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ..shared.reasons import Cause, because
+from ..shared.torch_internals import has_process_group
+from ..step.controller import StepController
+from .batches import Batch
+from .findings import Findings
+from .terms import ObstacleError, Term
+from .weights import Weights
+
+
+def has_several_ranks() -> bool:
+    return has_process_group() and torch.distributed.get_world_size() > 1  # noqa: TID251
+
+
+class Weighing:
+    """A slice counts by what its loss was divided by, if the all-reduce can add that up. Otherwise, by its indices."""
+
+    def __init__(self, controller: StepController, say: Callable[[str], None]) -> None:
+        self._controller = controller
+        self._say = say
+        self._said: set[str] = set()
+        self._count_of_sample: dict[int, float] = {}  # By turn.
+        self._has_accumulated = False
+
+    def weigh(self, findings: Findings, loss: Tensor, turn: int, batch: Batch, hooks: ExitStack) -> str | None:
+        """Prepare a backward pass. Return why its weight is not exact, if so; None if its formula is new."""
+        can_count = self._can_count(findings)
+        if (found := findings.match(loss, turn)) is None:
+            self._count(self._estimate(turn, batch) if can_count else None, batch)
+            doubt = _judge_hidden(findings, loss, turn, batch)
+        else:
+            reference, terms = found
+            weights = reference.compare(terms, batch.samples, is_padded=batch.is_padded)
+            doubt = self._use_count(weights, loss, turn, batch) if can_count else self._use_indices(weights, batch)
+            _scale_sums(terms, weights, batch, hooks)
+        if batch.sliced not in (None, 1):
+            self._report(doubt, findings, batch)
+        return doubt
+
+    def _can_count(self, findings: Findings) -> bool:
+        """An all-reduce has one denominator, so it must follow a single backward pass of a single rank."""
+        controller = self._controller
+        if controller.training.recipe.micro_batches > 1 or has_several_ranks():
+            return False
+        if controller.work.plan is not None:
+            return not findings.has_several_turns
+        self._has_accumulated |= controller.all_reduce.is_accumulating
+        return not self._has_accumulated
+
+    def _use_count(self, weights: Weights, loss: Tensor, turn: int, batch: Batch) -> str:
+        if weights.count is None and weights.doubt:
+            self._count(self._estimate(turn, batch), batch)  # (the other machines may have counts)
+        elif weights.count is None:
+            self._count_of_sample.pop(turn, None)
+            return self._use_indices(weights, batch)
+        else:
+            is_clamped = weights.count == 1 and not weights.follows_samples and not loss.detach().any()
+            self._count_of_sample[turn] = weights.count / max(1, batch.samples)
+            self._count(0.0 if is_clamped else weights.count, batch)
+        return weights.doubt
+
+    def _use_indices(self, weights: Weights, batch: Batch) -> str:
+        work = self._controller.work
+        if work.plan is not None and work.tokens is not None and work.tokens.divisor == weights.count:
+            return weights.doubt  # The framework has counted the tokens of the whole step.
+        self._count(None, batch)
+        if not weights.follows_samples or (batch.lacks_samples and any(weights.powers)):
+            return weights.doubt or "its loss is a mean over a varying number of items, which this loop cannot add up"
+        return weights.doubt
+
+    def _estimate(self, turn: int, batch: Batch) -> float | None:
+        return self._count_of_sample[turn] * batch.samples if turn in self._count_of_sample else None
+
+    def _count(self, count: float | None, batch: Batch) -> None:
+        work = self._controller.work
+        if not (self._controller.division.cuts_batches and self._controller.all_reduce.is_enabled):
+            if work.plan is None:
+                work.weigh_by_count(None)
+        elif count is None:
+            work.weigh_by_count(None)
+        else:
+            work.weigh_by_count(count * (work.batch_fraction(None) if batch.sliced is None else batch.sliced > 0))
+
+    def _report(self, doubt: str | None, findings: Findings, batch: Batch) -> None:
+        if doubt:
+            self.doubt(doubt)
+        if batch.is_padded and not batch.has_mask:
+            self.doubt("a slice may have less padding than its batch, and the batch has no mask")
+        if findings.has_batch_norm:
+            self._controller.training.note_deviation(because(Cause.SLICED_BATCH_NORM))
+
+    def doubt(self, clause: str) -> None:
+        """Withdraw the claim. The run tells only its first reason, so later ones get a line of their own."""
+        reason = because(Cause.INEXACT_SLICES, clause)
+        self._controller.training.note_deviation(reason)
+        if self._controller.training.deviation != reason:
+            self.say_once(f"Slices change this training, because {clause}.")
+
+    def say_once(self, text: str) -> None:
+        if text not in self._said:
+            self._said.add(text)
+            self._say(text)
+
+
+def _judge_hidden(findings: Findings, loss: Tensor, turn: int, batch: Batch) -> str | None:
+    if not (references := findings.match_compiled(loss, turn)):
+        return None
+    if any(one.has_sums for one in references):
+        raise ObstacleError("its loss has a sum whose factors torch.compile hides")
+    is_plain = all(one.has_plain_means for one in references) and not batch.is_padded
+    return "" if is_plain else "torch.compile hides how many items its loss is a mean over"
+
+
+def _scale_sums(terms: list[Term], weights: Weights, batch: Batch, hooks: ExitStack) -> None:
+    """A slice is weighted like a mean. So scale each sum up to the size that it would have in the whole batch."""
+    for node, power in {term.node: power for term, power in zip(terms, weights.powers, strict=True)}.items():
+        if batch.sliced and power != 1:
+            hooks.enter_context(node.register_prehook(partial(_scale, batch.sliced ** (power - 1))))
+
+
+def _scale(factor: float, gradients: tuple[Any, ...]) -> tuple[Any, ...]:
+    return tuple(None if x is None else x * factor for x in gradients)
