@@ -30,6 +30,8 @@ def choose(wanted: str, recipe: Recipe, machines: int) -> Choice:
     if has_one_for_each or recipe.micro_batches > 1:
         cause = Cause.HAS_PROMPTS if recipe.generates else Cause.ACCUMULATES
         return Choice(BATCHES, because(cause, recipe.framework or "the script", recipe.micro_batches))
+    if recipe.loss_obstacle:
+        return Choice(EPOCHS, because(Cause.INSEPARABLE_LOSS, recipe.loss_obstacle))
     return Choice(EPOCHS, because(Cause.UNKNOWN_LOSS if has_slices else Cause.NO_SLICES))
 
 

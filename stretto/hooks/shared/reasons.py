@@ -15,6 +15,7 @@ class Cause(Message, Enum):
     SEPARABLE_LOSS = auto()
     NO_SLICES = auto()
     UNKNOWN_LOSS = auto()
+    INSEPARABLE_LOSS = auto()
     OWN_DATA = auto()
     FAILED_SHARING = auto()
     FASTER_EPOCHS = auto()

@@ -44,7 +44,7 @@ class ScriptTraining:
         """Change to the division that suits this recipe, unless that would change a ``len()`` that the script has."""
         self.recipe = recipe
         if self._division_of_run is not None:
-            self.division = choose_later_division(self._division_of_run, self._settings, recipe)
+            self.division = choose_later_division(self._division_of_run, recipe)
         else:
             self._change_division(self.wanted_division, has_told_length=has_told_length)
 

@@ -26,7 +26,6 @@ def choose_division(settings: Settings, recipe: Recipe, *, is_complete: bool) ->
     return DIVISIONS[choose_at_start(wanted, recipe, settings.machines)]
 
 
-def choose_later_division(of_run: RankDivision, settings: Settings, recipe: Recipe) -> RankDivision:
-    """Return the division of a later training: the run's, but slices only if its own loss allows them."""
-    may_slice = recipe.can_slice and (recipe.is_mean or settings.options.divide == "steps")
-    return DIVISIONS[BATCHES] if of_run.name == SLICES and not may_slice else of_run
+def choose_later_division(of_run: RankDivision, recipe: Recipe) -> RankDivision:
+    """Return the division of a later training: the run's. Its batches stay whole unless its loss allows slices."""
+    return DIVISIONS[BATCHES] if of_run.name == SLICES and not recipe.can_slice else of_run

@@ -12,6 +12,7 @@ _SENTENCES: Final = {
     Cause.SEPARABLE_LOSS: "the loss treats each sample on its own",
     Cause.NO_SLICES: "a step has no micro-batches to share, and no batch that can be sliced",
     Cause.UNKNOWN_LOSS: "a step has no micro-batches to share, and slices of its batch might change the loss",
+    Cause.INSEPARABLE_LOSS: "the script has no micro-batches to share, and gets no slices: {}",
     Cause.OWN_DATA: "each script draws or generates data of its own",
     Cause.FAILED_SHARING: "the scripts failed in their first shared steps, as with a hard-coded batch size",
     Cause.FASTER_EPOCHS: "that is about {:.1f} times as fast as sharing the steps",
