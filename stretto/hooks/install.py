@@ -30,6 +30,7 @@ from .script.rank import Rank
 from .script.schedules import Schedules
 from .script.store_port import replace_store_ports
 from .script.transparency import hide_hooks
+from .script.unannounced_saves import follow_saves
 from .settings import VARIABLE, Settings
 from .shared.import_watch import when_imported
 from .shared.launcher_pipe import warn_for_all
@@ -73,6 +74,7 @@ def install() -> None:
     loss_check = install_check(rank, data, settings, _say)
     _call_after(Optimizer, lambda _: loss_check.on_optimizer(), ["__init__"])
     _follow_scalers(rank)
+    follow_saves(lambda: rank.saves)
     if settings.undo_log is not None:
         _guard_files(guard_for(settings.undo_log), rank, data)
     frameworks.install(rank, data, settings, _say)

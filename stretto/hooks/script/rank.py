@@ -38,6 +38,7 @@ from .refusals import InnerOptimizers, UpdatesByHand
 from .schedule_states import ScheduleStates
 from .schedules import Schedules
 from .side_effects import SideEffects
+from .unannounced_saves import UnannouncedSaves
 from .work import IntervalTimer, MicroBatchTimer, WorkClock
 
 T = TypeVar("T")
@@ -73,6 +74,7 @@ class Rank:
         self._connection: MachineConnection | None = None
         self._is_linked = True  # False in a process that takes no part, or no longer.
         self._model: RankModel | None = None  # None until the training begins.
+        self.saves: UnannouncedSaves | None = None
         self._has_loaded_state = False
         self._empty_steps = 0  # Before the training, with neither a learning rate nor gradients.
 
@@ -162,6 +164,8 @@ class Rank:
             self.backward.count_pass()
             if self._model is None and not self._settings.parent_has_optimizer and get_worker_info() is None:
                 self._by_hand.check(output, has_optimizer=self._created > 0)
+        if self.saves is not None:
+            self.saves.before_backward()
         self._data.on_backward()
         if self._is_linked and not self.backward.depth:
             self._count_loss(output)
@@ -257,6 +261,8 @@ class Rank:
         self._has_loaded_state = counted > seen or (seen == 0 and any(optimizer.state.values()))
         self._controller.counter.begin_training(loaded_steps=counted if counted > seen else None)
         self._model = RankModel(self._modules, self._connect())
+        if self._connect().ranks == 1:  # (of several ranks, usually only one saves)
+            self.saves = UnannouncedSaves(self._controller, self.leader, self._model.tensors, self.before_save)
 
     def after_step(self, optimizer: Optimizer, *_: object) -> None:
         if optimizer is not self._outermost:
@@ -319,6 +325,8 @@ class Rank:
             controller.all_reduce.is_enabled or controller.orders.is_fast_forwarding
         ):
             self._model.edits.record()
+        if self.saves is not None:
+            self.saves.after_step()
 
     def _tell_observers(self) -> None:
         """Tell all that count or time the steps that one has ended."""

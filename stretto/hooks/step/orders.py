@@ -40,6 +40,11 @@ class RunOrders:
         assignment = assignment_at(self._assignments, self._counter.current_step)
         return self._training.division.fraction_of(assignment, self._training.machine)
 
+    @property
+    def working_machines(self) -> set[int]:
+        """The machines that have a part in the newest assignment."""
+        return {machine for machine, fraction in enumerate(self._assignments[-1].fractions) if fraction}
+
     def fast_forwards(self, step: int) -> bool:
         """Return whether the run has made this step without this script."""
         return step <= self._training.division.fast_forward_until(self.latest)

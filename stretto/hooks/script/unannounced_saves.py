@@ -1,0 +1,116 @@
+"""Gives all machines one model when a plain loop with shared steps evaluates, saves or exits inside an epoch.
+
+No framework announces that, and a script may do it alone, as by its clock. So the scripts first ask each other.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import sys
+from collections.abc import Callable
+from functools import wraps
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+
+from ..data.random_streams import is_main_thread
+from ..shared.import_watch import when_imported
+from ..shared.torch_internals import local_tensor
+from ..step.controller import StepController
+from .leader import Leader
+from .tensors import TrainedTensors
+
+_ROUTINE_STEPS: Final = 8
+"""A script that reads its model more often does so for its training, as for a moving average."""
+_SAMPLED_WEIGHTS: Final = 16
+
+
+class UnannouncedSaves:
+    """Create it when the training of a script with one rank begins. ``sync`` makes a full sync point."""
+
+    def __init__(
+        self, controller: StepController, leader: Leader, tensors: TrainedTensors, sync: Callable[[], None]
+    ) -> None:
+        self._controller = controller
+        self._leader = leader
+        self._tensors = tensors
+        self._sync = sync
+        self._pid = os.getpid()
+        self._read_at = -_ROUTINE_STEPS
+        self._after_step: tuple[int, Tensor] | None = None
+        """None once this step has had its question."""
+        atexit.register(self._before_exit)
+
+    def after_step(self) -> None:
+        training = self._controller.training
+        is_plain = not (training.recipe.framework or training.is_run_by_trainer)
+        is_shared = training.division.is_in_lockstep and self._controller.syncs.has_synced
+        self._after_step = self._sample_weights() if is_plain and is_shared else None
+
+    def before_backward(self) -> None:
+        """The next step has begun, so the machines are no longer at the same place."""
+        self._after_step = None
+
+    def before_read(self) -> None:
+        """Call it before ``eval()`` or ``state_dict()`` of a module."""
+        step = self._controller.counter.global_step
+        is_routine = step - self._read_at < _ROUTINE_STEPS
+        self._read_at = step
+        if not is_routine:
+            self.before_save()
+
+    def before_save(self) -> None:
+        controller = self._controller
+        if self._after_step is None or os.getpid() != self._pid or not is_main_thread():
+            return
+        count, sample = self._after_step
+        self._after_step = None
+        if not (controller.syncs.is_due_before_save and controller.counter.is_step_complete):
+            return
+        if self._has_weights(count, sample) and self._are_all_machines_here():
+            self._sync()
+
+    def _are_all_machines_here(self) -> bool:
+        here = self._leader.gather(f"save after step {self._controller.counter.global_step}", "here")
+        return here.keys() >= self._controller.orders.working_machines
+
+    def _before_exit(self) -> None:
+        """After local steps, an exchange would hide that the script has used other weights for its results."""
+        if self._controller.all_reduce.is_enabled and not hasattr(sys, "last_value"):
+            self.before_save()
+
+    def _has_weights(self, count: int, sample: Tensor) -> bool:
+        """Return False if the script has since dropped, converted or swapped them, as for their moving average."""
+        if (now := self._sample_weights()) is None:
+            return False
+        return (now[0], now[1].dtype, now[1].device) == (count, sample.dtype, sample.device) and now[1].equal(sample)
+
+    def _sample_weights(self) -> tuple[int, Tensor] | None:
+        """Return the number of trained tensors, and some elements of the last one."""
+        if not (living := list(self._tensors.living.values())):
+            return None
+        with torch.no_grad():
+            return len(living), local_tensor(living[-1]).flatten()[:_SAMPLED_WEIGHTS].clone()
+
+
+def follow_saves(find: Callable[[], UnannouncedSaves | None]) -> None:
+    """Patch the functions by which a script turns to its finished model."""
+
+    def call_before(owner: object, name: str, method: Callable[[UnannouncedSaves], None]) -> None:
+        original = getattr(owner, name)
+
+        @wraps(original)
+        def patched(*args: Any, **kwargs: Any) -> Any:
+            if not torch.compiler.is_compiling() and (saves := find()) is not None:
+                method(saves)
+            return original(*args, **kwargs)
+
+        setattr(owner, name, patched)
+
+    for name in ("eval", "state_dict"):
+        call_before(nn.Module, name, UnannouncedSaves.before_read)
+    call_before(torch.serialization, "save", UnannouncedSaves.before_save)
+    torch.save = torch.serialization.save  # (pickle finds a function only if both names agree)
+    when_imported("safetensors.torch", lambda module: call_before(module, "save_file", UnannouncedSaves.before_save))
