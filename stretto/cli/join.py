@@ -96,8 +96,8 @@ class _CommandAfterDashes(click.Command):
     "--divide",
     type=click.Choice(["auto", "steps", "epochs"]),
     help="steps: the machines share each step, so the script keeps its steps and its rates. epochs: each machine "
-    "trains a share of each epoch, in fewer steps. auto: steps where a framework shows that this is safe. [default: "
-    "auto; epochs with --steps, --lr-factor, --divide-schedule, --data own or a strategy with local steps]",
+    "trains a share of each epoch, in fewer steps. auto: steps, unless they cannot be shared or are far slower. "
+    "[default: auto; epochs with --steps, --lr-factor, --divide-schedule, --data own or a strategy with local steps]",
 )
 @click.option(
     "--strategy",
@@ -127,7 +127,7 @@ class _CommandAfterDashes(click.Command):
     "--steps",
     type=click.IntRange(1),
     metavar="N",
-    help="The last optimizer step of a loop of your own, also with Accelerate, that does not end with an epoch. "
+    help="With divided epochs, the last optimizer step of a loop of your own that does not end with an epoch. "
     "That step exchanges weights.",
 )
 @click.option(

@@ -15,7 +15,7 @@ from stretto.joined.protocol.sync import choosing, link_monitor
 def fail_and_recover(patch=setattr):
     """A machine process then rounds from its second all-reduce on, makes local steps after its fourth, and returns."""
     choices = iter([8, 4, choosing.LOCAL_STEPS])
-    patch(choosing, "review", lambda *_: next(choices, 4))
+    patch(link_monitor, "_review_bits", lambda *_: next(choices, 4))
     patch(choosing, "can_return", lambda *_: True)
     for module in (events, link_monitor):
         patch(module, "MIN_INTERVAL", 1)

@@ -18,6 +18,7 @@ class UndoConfig(Message):
         protects_setup: whether the files in ``root`` are results, which the script's set-up must not replace either.
         protects_all: whether that holds for all files, and for appending too.
         is_needed_at_once: false for a script that trains from the beginning, until it falls behind.
+        lists_new_files: whether all commands may yet start again, with another division.
         started: when the command started.
     """
 
@@ -27,4 +28,5 @@ class UndoConfig(Message):
     protects_setup: bool = False
     protects_all: bool = False
     is_needed_at_once: bool = False
+    lists_new_files: bool = False
     started: float = 0.0

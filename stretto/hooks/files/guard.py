@@ -18,9 +18,11 @@ from typing import Any, Final
 from ..encoding import decode_field
 from ..shared.errors import UsageError
 from .config import UndoConfig
+from .new_files import NewFiles
 from .undo_log import UndoLog, detach, walk_files
 
 _EVENTS: Final = frozenset({"open", "os.truncate", "os.remove", "os.rename"})
+_CREATING_EVENTS: Final = frozenset({"open", "os.mkdir", "os.rename"})
 _CACHES: Final = (".cache", "__pycache__", ".triton", "torchinductor_", ".stretto-")
 _SYSTEM: Final = ("/dev/", "/proc/", "/sys/")
 
@@ -37,6 +39,7 @@ class FileGuard:
 
     def __init__(self, log: UndoLog) -> None:
         self.log = log
+        self.new_files = NewFiles(log.config.folder)
         self.since = log.config.started
         self._is_set_up = False
         self.before_change: Callable[[], None] = lambda: None
@@ -83,8 +86,32 @@ class FileGuard:
                 if self.log.config.protects_all:
                     self.log.note_rename(target)
 
+    def list_new_files(self) -> None:
+        """Begin to fill :attr:`new_files`. That alone protects nothing."""
+        sys.addaudithook(self._on_creating_event)
+
+    def _on_creating_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event not in _CREATING_EVENTS or threading.get_ident() in self._paused_threads:
+            return
+        match event, arguments:
+            case "open", (name, _, flags) if flags & os.O_CREAT:
+                self._list_if_new(name)
+            case "os.mkdir", (name, _, folder):
+                self._list_if_new(name, folder)
+            case "os.rename", (source, target, source_folder, target_folder):
+                if self.new_files.has(_resolve(source, source_folder)):
+                    self._list_if_new(target, target_folder)
+
+    def _list_if_new(self, name: object, folder_descriptor: int = -1) -> None:
+        if self.log.config.lists_new_files and isinstance(name, (str, bytes, os.PathLike)):
+            path = _resolve(name, folder_descriptor)
+            if not (os.path.lexists(path) or self._is_cache(path)):
+                with self.paused():
+                    self.new_files.add(path)
+
     def before_write(self, name: object, *, keeps_content: bool = False) -> None:
         """Call it before a file is changed in place. Anything but a path is ignored."""
+        self._list_if_new(name)
         if not self._is_installed or not isinstance(name, (str, bytes, os.PathLike)):
             return
         path = Path(os.path.realpath(os.fsdecode(name)))
@@ -124,9 +151,13 @@ class FileGuard:
         is_inside = path.is_relative_to(self.log.config.root)
         if not (self._is_set_up or self.log.config.protects_all or (is_inside and self.log.config.protects_setup)):
             return False
-        if not is_inside and str(path).startswith(_SYSTEM):
-            return False
-        return not any(part.startswith(_CACHES) for part in os.path.relpath(path, self.log.config.root).split(os.sep))
+        return not self._is_cache(path)
+
+    def _is_cache(self, path: Path) -> bool:
+        root = self.log.config.root
+        if not path.is_relative_to(root) and str(path).startswith(_SYSTEM):
+            return True
+        return any(part.startswith(_CACHES) for part in os.path.relpath(path, root).split(os.sep))
 
 
 def _resolve(name: Any, folder_descriptor: int) -> Path:
@@ -141,6 +172,8 @@ def guard_for(config: UndoConfig) -> FileGuard:
     guard = FileGuard(UndoLog(config))
     if config.is_needed_at_once:
         guard.install()
+    if config.lists_new_files:
+        guard.list_new_files()
     return guard
 
 

@@ -14,6 +14,7 @@ from .config import UndoConfig
 
 ARCHIVE: Final = ".before-restart"
 """The folder in which the user finds the originals that were not put back."""
+DISCARDED: Final = "first-start"
 _UNDONE: Final = "while-catching-up"
 
 
@@ -34,6 +35,12 @@ class UndoLog:
 
     def add_to_archive(self, path: Path) -> None:
         _link_or_copy(path, self._place_in_archive(path))
+
+    def set_aside(self, top: Path) -> None:
+        """Move a file or a folder of a discarded start into the archive."""
+        for path in list(walk_files(top)):
+            move_file(path, self._place_in_archive(path, DISCARDED))
+        remove_empty_folders(top)
 
     def note_rename(self, target: Path) -> None:
         """Call it before originals move to this path, from which :meth:`undo` is to remove them."""

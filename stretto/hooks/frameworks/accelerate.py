@@ -153,7 +153,7 @@ class AccelerateAdapter:
             self._begin_later_training(accelerator)
         self._note(_ACCUMULATE)
         self._controller.all_reduce.set_accumulating(not accelerator.sync_gradients)
-        if self._is_sharing and not self._has_batch:
+        if self._is_sharing and not self._has_batch and accelerator.gradient_accumulation_steps > 1:
             raise UsageError(
                 "the script trains batches that do not come from its loader, as with itertools.cycle(), so they "
                 "cannot be shared; loop over the loader again, or add --divide epochs"

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Final, NamedTuple, TypeAlias
 
-from stretto.hooks.files.undo_log import ARCHIVE
+from stretto.hooks.files.undo_log import ARCHIVE, DISCARDED
 
 OWN: Final = ".stretto-"
 """Begins the names of what is never listed."""
@@ -173,7 +173,8 @@ def describe_replaced(folder: Path) -> str:
 
 def describe_archive(folder: Path) -> str:
     """Return a warning about the files that restarted scripts have replaced in an output folder; empty if none."""
-    if not (names := {os.path.basename(name) for name in list_files(folder / ARCHIVE)}):
+    kept = (name for name in list_files(folder / ARCHIVE) if DISCARDED not in Path(os.fsdecode(name)).parts)
+    if not (names := set(map(os.path.basename, kept))):
         return ""
     return (
         "a restarted script has replaced or lacked files, and may have forgotten its best loss. Compare the result "

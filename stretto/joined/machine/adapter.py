@@ -195,8 +195,7 @@ class AgentWeightExchange:
             order = ExchangeOrder(exchange.fragments, exchange.outer, exchange.admits)
         received = loop.states_received
         if exchange.is_exact and written and not exchange.admits:  # (nothing is left to exchange)
-            with torch.no_grad():
-                loop.local_steps.script.share(written)
+            self.start_from(written)
             written = []
             order = ExchangeOrder(range(0))
         try:
@@ -210,6 +209,10 @@ class AgentWeightExchange:
         finally:
             if (kind := accelerator_in_use()) is not None:
                 torch.get_device_module(kind).empty_cache()  # (the script cannot use what this process keeps)
+
+    def start_from(self, parameters: Sequence[Tensor]) -> None:
+        with torch.no_grad():
+            self._loop.local_steps.script.share(parameters)
 
     def synchronize(self) -> None:
         self._loop.synchronize_weights()

@@ -18,7 +18,9 @@ from stretto.joined.launch import Launch
 from stretto.joined.result.places import folder_of
 
 
-def open_undo_log(launch: Launch, machine: int, *, is_restart: bool, is_dry_run: bool) -> UndoLog:
+def open_undo_log(
+    launch: Launch, machine: int, *, is_restart: bool, is_dry_run: bool, may_start_again: bool = False
+) -> UndoLog:
     """Return the log for the next start of the command.
 
     Raises:
@@ -37,6 +39,7 @@ def open_undo_log(launch: Launch, machine: int, *, is_restart: bool, is_dry_run:
         protects_setup=bool(launch.output),
         protects_all=is_dry_run,
         is_needed_at_once=is_restart or is_dry_run,
+        lists_new_files=may_start_again and not is_dry_run,
         started=time.time(),
     )
     log = UndoLog(config)
@@ -64,6 +67,16 @@ def close_undo_log(log: UndoLog, *, had_nothing_to_train: bool = False) -> None:
         logger.error(_describe_failure(log, e))
     else:
         log.remove()
+
+
+def set_aside(log: UndoLog, paths: Iterable[Path]) -> None:
+    """Move what a discarded start has created out of the way of the next one."""
+    try:
+        for path in paths:
+            log.set_aside(path)
+        return_archive(log)
+    except OSError as e:
+        logger.warning(f"the files of the script's first start cannot be moved ({e}). Check that it resumes from none")
 
 
 def return_archive(log: UndoLog) -> None:

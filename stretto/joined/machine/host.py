@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import time
 from collections.abc import Sequence
@@ -13,11 +14,13 @@ from stretto.core.event_log import EventLog
 from stretto.core.linux import free_memory
 from stretto.core.logging import logger
 from stretto.core.user_messages import CommonWarning, HostWarning, UserMessage, report
+from stretto.hooks.files.undo_log import remove_empty_folders, walk_files
 from stretto.hooks.leader_messages import Briefing
 from stretto.hooks.messages import Buffer
 from stretto.joined.launch import Launch
 from stretto.joined.machine import working_folder
 from stretto.joined.machine.command import names_machine
+from stretto.joined.machine.earlier_files import set_aside
 from stretto.joined.machine.memory import SharedMemory
 from stretto.joined.machine.script import RunningScript
 from stretto.joined.machine.speeds import Speeds
@@ -58,6 +61,8 @@ class ThisHost:
         self._role = Role()
         self._role_file = role_file
         self._state: State = "starting"
+        self._files_of_set_up: list[Path] = []
+        self._former_run = working_folder.load_machines(), not working_folder.has_unfilled_shares()
 
     def now(self) -> float:
         return time.monotonic()
@@ -99,12 +104,32 @@ class ThisHost:
             logger.info(f"this is machine {machine} of machines 0 to {config.machines - 1}")
         if not (config.stages or self.mark):
             self.mark = working_folder.put_mark()
-        if config.stages:
+        if config.stages and briefing.has_begun:
             self._keep_run(machine, config)
         script = RunningScript(self._launch, config, machine, self._memory, briefing)
         script.buffers = self.buffers
         self.script = script
         return script
+
+    @property
+    def has_files_of_first_start(self) -> bool:
+        """Whether the set-up of a discarded start has left any."""
+        return any(map(os.path.lexists, self._files_of_set_up))
+
+    def discard_first_start(self, *, with_set_up: bool = False) -> None:
+        """Clear the way for a new start. What the set-up has created may be a download, and stays at first."""
+        if (script := self.script) is None:
+            return
+        self._files_of_set_up += script.files_of_set_up
+        set_aside(script.undo_log, script.files_of_training)
+        if with_set_up:
+            set_aside(script.undo_log, self._files_of_set_up)
+            self._files_of_set_up = []
+        for path in self._files_of_set_up:
+            if not any(walk_files(path)):
+                remove_empty_folders(path)
+        machines, fills_shares = self._former_run
+        working_folder.save_machines(machines, fills_shares=fills_shares)
 
     @property
     def buffers(self) -> dict[str, Buffer]:

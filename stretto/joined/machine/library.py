@@ -93,6 +93,9 @@ class WeightExchange(Protocol):
             CutOff: the others have gone on without this machine. Call :meth:`join` next.
         """
 
+    def start_from(self, parameters: Sequence[Tensor]) -> None:
+        """Make these parameters, which are equal on all machines, the shared weights, without any momentum."""
+
     def synchronize(self) -> None:
         """Give all machines the same weights."""
 

@@ -201,10 +201,14 @@ class Model:
     # New slots. All machines make these calls together.
 
     def add(self, slots: Sequence[Slot]) -> None:
-        """Make room for new slots. :meth:`begin_exchanging` follows when all machines have their initial values."""
+        """Make room for new slots. :meth:`begin_exchanging` follows when all machines have their initial values.
+
+        If the training has started again, slots may have their room already.
+        """
         if self.slots:
             self._exchange.synchronize()
-        self._allocate(slots)
+        if lacking := [slot for slot in slots if slot not in self.slots]:
+            self._allocate(lacking)
 
     @torch.no_grad()
     def spread(self, slots: Sequence[Slot], holders: Sequence[int]) -> None:
@@ -222,6 +226,11 @@ class Model:
 
     def begin_exchanging(self, slots: Sequence[Slot], *, equalizes: bool) -> None:
         config = self.config
+        known = {slot for stage in config.stages for slot in stage}.intersection(slots)
+        if known:
+            self._exchange.start_from([p for block, p in self._parameters.items() if block.slot in known])
+        if not (slots := [slot for slot in slots if slot not in known]):
+            return
         named = None if config.is_default else config.options.strategy
         strategy = named or default_strategy(len(self._parameters), equalizes=equalizes)
         self.publish(replace(config, strategy=config.strategy or strategy, stages=[*config.stages, list(slots)]))

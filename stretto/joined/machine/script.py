@@ -10,12 +10,14 @@ import time
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import Final
 
 from stretto.core import native, user_messages
 from stretto.core.logging import logger
 from stretto.errors import UsageError
 from stretto.hooks.encoding import decode
+from stretto.hooks.files.new_files import NewFiles
 from stretto.hooks.gradient_messages import Gradients, Proceed, ReadGradients, WriteGradients
 from stretto.hooks.leader_messages import Answer, Briefing, Interrupt, Question, TrainingHistory
 from stretto.hooks.messages import (
@@ -66,6 +68,7 @@ class RunningScript:
         history: what its framework remembered at the last sync point.
         buffers: the latest copies, which each start of the command gets back.
         undo_log: has the originals of the files that this start of the command has replaced.
+        files_of_set_up, files_of_training: what the first start of a default run has created, once it has ended.
         released_at: when its ranks last went on after a sync point or an all-reduce, by ``time.monotonic``.
     """
 
@@ -89,6 +92,8 @@ class RunningScript:
         self._state_holders = StateHolders({}, [])
         self._life = LifeCycle(machine, launch.restarts, time.monotonic)
         self.released_at = time.monotonic()
+        self.files_of_set_up: list[Path] = []
+        self.files_of_training: list[Path] = []
         self.names: dict[str, str] = {}
         self.buffers: dict[str, Buffer] = {}
         self._step_seconds = deque[float](maxlen=_MEASURED_ROUNDS)
@@ -104,7 +109,11 @@ class RunningScript:
             settings = replace(settings, is_dry_run=True, fractions=(1.0,))
         self._memory.reset_steps()
         self.undo_log = open_undo_log(
-            self._launch, self.machine, is_restart=self.briefing.has_begun, is_dry_run=self._is_dry_run
+            self._launch,
+            self.machine,
+            is_restart=self.briefing.has_begun,
+            is_dry_run=self._is_dry_run,
+            may_start_again=self.config.options.divide == "auto" and not self.config.division,
         )
         self._command = Command(
             self._launch, replace(settings, kernels=native.loaded_path(), undo_log=self.undo_log.config)
@@ -200,7 +209,7 @@ class RunningScript:
             if code:
                 self._command.kill()
                 self._mention_shared_files()
-            close_undo_log(self.undo_log, had_nothing_to_train=not (code or self._holders or self._is_dry_run))
+            self._close_undo_log(had_nothing_to_train=not (code or self._holders or self._is_dry_run))
         elif not self._holders and time.monotonic() >= self._search_at:
             self._search_for_escape()
 
@@ -440,7 +449,13 @@ class RunningScript:
         """Leave nothing running."""
         self._command.kill()
         self._ranks.close()
-        close_undo_log(self.undo_log)
+        self._close_undo_log()
+
+    def _close_undo_log(self, *, had_nothing_to_train: bool = False) -> None:
+        of_set_up, of_training = NewFiles(self.undo_log.config.folder).read()
+        self.files_of_set_up += of_set_up
+        self.files_of_training += of_training
+        close_undo_log(self.undo_log, had_nothing_to_train=had_nothing_to_train)
 
 
 def _merge(blocks: Iterable[Block]) -> dict[Slot, tuple[int, int] | None]:

@@ -163,6 +163,13 @@ def have_tolerated_differences(state: RunState, participants: Sequence[Participa
     return False
 
 
+def have_generated_data(participants: Sequence[Participant]) -> bool:
+    """Return whether the scripts begin with different data that may be rollouts."""
+    first = participants[0].report.data.probes
+    probes = (item for one in participants for item in one.report.data.probes.items())
+    return any(probe.may_differ and _compare_datasets(first.get(subject, probe), probe) for subject, probe in probes)
+
+
 def _compare_datasets(one: Probe, other: Probe) -> str | None:
     if one.samples.keys() != other.samples.keys():  # The indices follow from the length.
         return "They have different lengths"

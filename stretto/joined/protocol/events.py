@@ -18,7 +18,7 @@ from stretto.joined.protocol.equal_inputs import Comparison
 from stretto.joined.protocol.ledger import Ledger
 from stretto.joined.protocol.replicas import ReplicaEvent, ReplicaProgress
 from stretto.joined.protocol.run_state import MIN_INTERVAL, Cadence, RunState
-from stretto.joined.protocol.sharing import AllReduceState, Sharing, Suspicion, Timing
+from stretto.joined.protocol.sharing import AllReduceState, Sharing, Suspicion, Timing, Trial
 
 KEPT_TIMINGS: Final = 15
 
@@ -59,6 +59,14 @@ class OptimizerStateRestored(NamedTuple):
 
 class CommandsRestarted(NamedTuple):
     """All commands start again, and the next round is a first one. They repeat what the leader has decided."""
+
+
+class TrialBegun(NamedTuple):
+    trial: Trial | None
+
+
+class TrainingDiscarded(NamedTuple):
+    """All commands start again with another division, and nothing of their training counts."""
 
 
 # The rounds
@@ -217,6 +225,8 @@ _ReplicaChange: TypeAlias = (
     | ValueKept
     | OptimizerStateRestored
     | CommandsRestarted
+    | TrialBegun
+    | TrainingDiscarded
 )
 _RoundChange: TypeAlias = (
     DelayMeasured
@@ -271,6 +281,10 @@ def _change_replicas(state: RunState, event: _ReplicaChange) -> RunState:
             return replace(state, values=state.values | {topic: value})
         case CommandsRestarted():
             return _begin_again(state)
+        case TrialBegun(trial):
+            return replace(state, trial=trial)
+        case TrainingDiscarded():
+            return RunState(delay=state.delay)
         case OptimizerStateRestored(number):
             return replace(state, restored_round=number)
 
@@ -358,6 +372,9 @@ def _change_mode(state: RunState, event: _ModeChange) -> RunState:
             comparable = [x for x in own.timings if x.computing.keys() == timing.computing.keys()]
             own = replace(own, timings=(*comparable, timing)[-KEPT_TIMINGS:])
         case BitsChosen(bits, sizes, seconds):
+            if bits < own.bits:  # A link near a limit is given ever longer, so that the bits do not flap.
+                pause = MIN_INTERVAL * (4 ** min(own.roundings, 4) - 1)
+                own = replace(own, roundings=own.roundings + 1, keeps_rounding_until=own.step + pause)
             own = replace(
                 own,
                 bits=bits,

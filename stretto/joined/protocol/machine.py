@@ -32,7 +32,7 @@ from stretto.joined.protocol import (
     shares,
 )
 from stretto.joined.protocol.disk import Disk, Extras, Saved
-from stretto.joined.protocol.divisions import division_of
+from stretto.joined.protocol.divisions import division_of, fallback
 from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.gathering import CutOff, gather
 from stretto.joined.protocol.ports import GradientBuffer, Group, Host, Script, Weights
@@ -149,6 +149,8 @@ class Machine:
                 self._host.on_script(own.state)
                 try:
                     statuses = self._gather(own)
+                    if self._starts_again(statuses):
+                        continue
                     if attendance.is_over(statuses, self.state):
                         return self._end(statuses)
                     self._train(statuses)
@@ -184,6 +186,40 @@ class Machine:
             self._sync_points.withdraw()
             self._sync_points.script.close()
             self._sync_points = None
+
+    # A new start of all commands
+
+    def _starts_again(self, statuses: Sequence[Status]) -> bool:
+        """End the commands if they must all start again, and return whether they must.
+
+        Raises:
+            StrettoError: a command has ended before the first round.
+        """
+        ended = [status for status in statuses if status.state in ("finished", "failed")]
+        if ended and not self.state.round:
+            if not any(gather(self._group, self._host.has_files_of_first_start, bool).values()):
+                raise ended_early(ended[0])
+            self._say("the scripts start once more, without the files that their first start has created")
+            self._close_script()
+            self._host.discard_first_start(with_set_up=True)
+            self.state = apply(self.state, events.CommandsRestarted())
+            return True
+        if (reason := fallback.find_reason(self._weights.config, self.state, statuses)) is None:
+            return False
+        self._discard_training()
+        assert self.state.trial is not None
+        self._start.fall_back(reason, self.state.trial)
+        self.state = apply(self.state, events.TrainingDiscarded())
+        return True
+
+    def _discard_training(self) -> None:
+        self._close_script()
+        self._host.discard_first_start()
+        self._disk.advance(RunState)
+        self._disk.adopt(Extras({}, {}))
+        self._notices = Notices(self._say)
+        self._progress = Progress(self._host.now, self._host.show)
+        self._rounds = Rounds(self._host, self._group, self._weights, self._notices)
 
     # The statuses
 
@@ -236,8 +272,6 @@ class Machine:
         for status in statuses:
             if status.error:
                 raise UsageError(status.error)
-            if status.state in ("finished", "failed") and not self._weights.slots:
-                raise ended_early(status)
         division_of(self._weights.config).check_updates(self.state, statuses)
         self.state = agreement.measure(self.state, statuses)
         stalled = attendance.find_stalled(statuses, self.state)
@@ -252,10 +286,16 @@ class Machine:
         sender = next((status.label for status in statuses if not status.lacks_state), None)
         if sender is None:
             raise NetworkError("all machines that knew how far the run is were lost; start the run again")
-        own = [(self.state, self._progress.recall(), self._disk.extras)] if sender == self._group.label else []
-        found = gather(self._group, own, list[tuple[RunState, History, Extras]])
+        config = self._weights.config
+        own = []
+        if sender == self._group.label:
+            own.append((self.state, config.division, config.machines, self._progress.recall(), self._disk.extras))
+        found = gather(self._group, own, list[tuple[RunState, str, int, History, Extras]])
         if sender in found:
-            self.state, history, extras = found[sender][0]
+            self.state, division, machines, history, extras = found[sender][0]
+            if division != config.division:  # The training has started again while this machine was away.
+                self._discard_training()
+                self._weights.publish(replace(config, division=division, machines=machines))
             if self._lacks_state:
                 self._progress.adopt(history)
                 self._disk.adopt(extras)
@@ -355,7 +395,7 @@ class Machine:
             self._say(
                 f"the run continues from the script's checkpoint of step {first.global_step - first.report.steps:,}"
             )
-        if self._weights.slots:
+        if self.state.round:
             if not self.state.datasets:  # The run was resumed.
                 self.state = data_checks.remember_datasets(self.state, participants[:1])
             participants = [one for one in participants if self._fits(one)]
@@ -363,10 +403,14 @@ class Machine:
             # The commands start again, with another division or batch size.
             self._has_missed_retry = False
             self._close_script()
+            self._host.discard_first_start()
             self.state = apply(self.state, events.CommandsRestarted())
             return
         elif not division_of(self._weights.config).allows_all_reduce:
             self.state = apply(self.state, events.AllReducesForgotten())
+        else:
+            trial = fallback.begin_trial(self._weights.config, self.state, participants)
+            self.state = apply(self.state, events.TrialBegun(trial))
         if not participants:
             return
         if self.script is not None:

@@ -78,7 +78,7 @@ class Rounds:
             state = give_up_early(state, participants)
         state = self._division.prepare(state, statuses, participants)
         participants = furthest_first(participants, state)
-        new = find_new_slots(participants, self._weights.slots)
+        new = find_new_slots(participants, self._weights.slots if state.round else ())
         plan = self._division.plan(state, statuses, participants, new)
         plan = self._mode(state).amend(state, plan, statuses, [*self._weights.slots, *new])
 
@@ -241,7 +241,7 @@ class Rounds:
     ) -> None:
         """Give all machines the initial values of new slots."""
         weights = self._weights
-        is_start = not weights.slots
+        is_start = not state.round
         slots = list(new)
         weights.add(slots)
         matching = {one.machine: matching_slots(one.report, new) for one in plan.participants}

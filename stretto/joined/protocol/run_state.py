@@ -14,7 +14,7 @@ from stretto.joined.protocol.equal_inputs import Comparison
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.ledger import Ledger
 from stretto.joined.protocol.replicas import ReplicaProgress
-from stretto.joined.protocol.sharing import AllReduceState, Sharing
+from stretto.joined.protocol.sharing import AllReduceState, Sharing, Trial
 
 MIN_INTERVAL: Final = 16
 """The fewest steps between two outer steps of the default strategy; see ``Steady``."""
@@ -115,6 +115,7 @@ class RunState(Struct, frozen=True, kw_only=True):
         has_several_datasets: whether a script has trained on more than one. Then some may lack their samples.
         last_step: the last step of the training, if the leader's framework has named it.
         sharing: the progress in shared steps.
+        trial: None if the division is final. It is not saved, so a saved run keeps its division.
         restored_round: the round before which all waiting scripts have got the saved optimizer state.
         decisions: those of the leader that lie ahead, and all stops and retries.
         values: by topic, those of the leader that a restarted script needs again, such as the values of a trial.
@@ -145,6 +146,7 @@ class RunState(Struct, frozen=True, kw_only=True):
     restored_round: int = 0
     decisions: tuple[Decision, ...] = ()
     values: dict[str, str] = {}
+    trial: Trial | None = None
     sharing: Sharing = Sharing()
     all_reduce: AllReduceState = AllReduceState()
 

@@ -52,7 +52,7 @@ def assign_machines(statuses: Sequence[Status], machines: int) -> dict[int, int]
     """
     holders: dict[int, int] = {}
     for status in statuses:
-        if status.machine is not None:
+        if status.machine is not None and status.machine < machines:
             holders.setdefault(status.machine, status.label)
     for status in statuses:
         if status.label < machines and status.label not in holders.values():

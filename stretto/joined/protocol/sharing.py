@@ -52,6 +52,20 @@ class Sharing(Struct, frozen=True, kw_only=True):
         return total
 
 
+class Trial(Struct, frozen=True, kw_only=True):
+    """What the default remembers of the first steps, while it may still change from shared steps to divided epochs.
+
+    Attributes:
+        machines: how many the run had then. Added ones would get no shard.
+        whole_seconds: the time of a step whose batches were whole; 0 if it is not known.
+        last_doubtful_step: up to this one, a failure of all scripts is blamed on the sharing.
+    """
+
+    machines: int
+    whole_seconds: float
+    last_doubtful_step: int
+
+
 class Timing(Struct, frozen=True):
     """The seconds of one all-reduce, and those that each machine has computed for it.
 
@@ -82,6 +96,7 @@ class AllReduceState(Struct, frozen=True, kw_only=True):
         sizes, seconds: by bits, the bytes of the gradients, and the time of an all-reduce if that is estimated.
         timings: the latest measurements with the present machines and bits.
         rounded_steps: how many steps were rounded, by bits.
+        roundings, keeps_rounding_until: how often the bits were lowered, and the step before which they do not rise.
         obstacle: why the next round changes to local steps, or why an earlier one has. None again once it is gone.
         until: during local steps, the last step that had an all-reduce.
         probe_step: during local steps on a slow link, when it is probed next.
@@ -101,6 +116,8 @@ class AllReduceState(Struct, frozen=True, kw_only=True):
     seconds: dict[int, float] = {}
     timings: tuple[Timing, ...] = ()
     rounded_steps: dict[int, int] = {}
+    roundings: int = 0
+    keeps_rounding_until: int = 0
     obstacle: Reason | None = None
     until: int | None = None
     probe_step: int | None = None

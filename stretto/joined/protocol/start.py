@@ -12,13 +12,14 @@ from stretto.errors import StrettoError, UsageError
 from stretto.hooks.settings import Options
 from stretto.hooks.shared.reasons import Reason
 from stretto.joined.protocol import checks, events, frozen, shares
-from stretto.joined.protocol.divisions import division_of, settle_division
+from stretto.joined.protocol.divisions import division_of, fallback, settle_division
 from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.ports import Group, Host, Script, Weights
 from stretto.joined.protocol.reporting.reasons import explain, since
 from stretto.joined.protocol.run_state import RunState
 from stretto.joined.protocol.shares import Speed
+from stretto.joined.protocol.sharing import Trial
 from stretto.joined.protocol.status import Participant, Status
 
 _TIMED_GATHERS: Final = 4
@@ -34,7 +35,7 @@ class Start:
         self._say = say
         self._speeds: list[Speed] = []
         self._reason: Reason | None = None
-        """Why the division was chosen. It outlasts a restart of the scripts."""
+        """Why the division was chosen, until a line has said so."""
 
     def agree(self) -> RunState:
         """Adopt the options of the first machine, fix the shares, and return the first state of the run."""
@@ -85,18 +86,29 @@ class Start:
         return True
 
     def _keeps_division(self, participants: Sequence[Participant]) -> bool:
-        # A script may have taken the length of its loader before its framework has shown the recipe.
+        # A script has the whole length of its loader by now, so it cannot change to divided epochs.
         choice = settle_division(self._weights.config, participants)
         shape = participants[0].report.data.recipe.shape
         self._reason = choice.reason or self._reason
         self._weights.publish(replace(self._weights.config, division=choice.division, shape=shape))
         if all(one.report.data.division == choice.division for one in participants):
             return True
+        self._announce_restart()
+        return False
+
+    def fall_back(self, reason: Reason, trial: Trial) -> None:
+        """Change from shared steps to divided epochs. The commands start again, and :meth:`check` follows."""
+        self._reason = reason
+        self._weights.publish(fallback.with_divided_epochs(self._weights.config, trial))
+        self._announce_restart()
+
+    def _announce_restart(self) -> None:
         division = division_of(self._weights.config)
         self._say(
-            f"the scripts start again, to {division.activity}. Next time, --divide {division.option} saves this restart"
+            f"the scripts start again, to {division.activity}{since(self._reason)}. Next time, --divide "
+            f"{division.option} saves this restart"
         )
-        return False
+        self._reason = None
 
     def _keeps_shares(self) -> bool:
         # A script finds its place in the data and in its schedule by the length of its loader.

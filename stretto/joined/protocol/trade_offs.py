@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from stretto.hooks.data_messages import DataState
+from stretto.hooks.shared.recipes import Recipe
 
 _LEAST_SAVED_SECONDS: Final = 60.0
 _LEAST_STEPS_LEFT: Final = 100
@@ -33,12 +34,15 @@ def is_worth_another_model(saved_per_step: float, steps_left: float) -> bool:
     return saved_per_step * steps_left >= _LEAST_SAVED_SECONDS
 
 
+def needs_its_steps(recipe: Recipe) -> bool:
+    """Return whether divided epochs are known to harm this training much, or not to end it sooner."""
+    return bool(0 < recipe.steps < _SHORT_TRAINING or recipe.last_step or recipe.checkpoint or recipe.generates)
+
+
 def may_divide_epochs(data: DataState, machines: int) -> bool:
     """Return whether the default considers divided epochs for a training whose steps can be shared."""
-    recipe = data.recipe
-    ends_by_epochs = data.is_divided and not recipe.last_step and data.steps_per_epoch < _ENDLESS_EPOCH
-    needs_its_steps = 0 < recipe.steps < _SHORT_TRAINING or bool(recipe.checkpoint) or recipe.generates
-    return ends_by_epochs and not needs_its_steps and recipe.micro_batches < machines
+    has_epochs = data.is_divided and data.steps_per_epoch < _ENDLESS_EPOCH
+    return has_epochs and not needs_its_steps(data.recipe) and data.recipe.micro_batches < machines
 
 
 def prefers_epochs(shared: float, divided: float, steps_left: float) -> bool:

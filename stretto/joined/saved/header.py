@@ -142,12 +142,14 @@ def _from_saved(value: Any) -> Any:
             "bits": 0,
             "seconds": {},
             "timings": (),
+            "roundings": 0,
+            "keeps_rounding_until": 0,
             "usual_norm": 0.0,
             "suspects": {},
             "slices_unknown_loss": False,
         }
     elif isinstance(value, saved.SavedState):
-        given |= {"datasets": (), "has_several_datasets": False, "restored_round": 0}
+        given |= {"datasets": (), "has_several_datasets": False, "restored_round": 0, "trial": None}
     elif isinstance(value, saved.SavedStateTensor):
         given |= {"checksum": 0, "is_averaged": False}
     elif isinstance(value, saved.SavedHistory):

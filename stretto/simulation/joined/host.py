@@ -42,6 +42,7 @@ class ToyHost:
         self._observer = observer
         self.name = f"process {process.uid}"
         self.mark = ""
+        self.has_files_of_first_start = False
         self.speaks_for_all = True
         self.lines: list[str] = []
         self.script: ToyScript | None = None
@@ -84,10 +85,15 @@ class ToyHost:
         command = ToyCommand(
             self._process, training, settings_for(config, machine, briefing), self._files, self._timer.notify
         )
-        loop = StepLoop(command, steps, training.shared) if training.shared else EpochLoop(command, steps)
+        shared = training.shared if command.controller.division.is_in_lockstep else None
+        loop = StepLoop(command, steps, shared) if shared else EpochLoop(command, steps)
         command.run(loop.run())
         self._observer.commands.append(command)
         return command
+
+    def discard_first_start(self, *, with_set_up: bool = False) -> None:
+        self._files.checkpoint = None
+        self._observer.on_discarded_training()
 
     def keep_speed(self, machine: int, config: RunConfig, measured: float) -> None:
         """No later run reads it."""

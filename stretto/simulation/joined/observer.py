@@ -47,11 +47,17 @@ class Observer:
         self.last_met: dict[str, set[str]] = {}
         self.has_begun_anew = False
         self.has_dropped_run = False
+        self.has_discarded_training = False
         self._by_machine: dict[str, list[Snapshot]] = {}
         self._sent = np.zeros((COUNTING, training.cells), bool)
 
     def on_dropped_run(self) -> None:
         self.has_dropped_run = True
+
+    def on_discarded_training(self) -> None:
+        """The machines start again with divided epochs. The cells of their shared steps must not count."""
+        self.has_discarded_training = True
+        self.commands = [command for command in self.commands if not command.controller.division.is_in_lockstep]
 
     def before_gather(self, snapshot: Snapshot) -> int:
         """Return the number of this snapshot."""

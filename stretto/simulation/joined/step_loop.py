@@ -38,7 +38,7 @@ class StepLoop:
         self._all_steps = steps
         self._toy = toy
         self._size = self._training.batches[0]
-        self._recipe = replace(toy.recipe, is_mean=True)
+        self._recipe = replace(toy.recipe, is_mean=True, steps=toy.planned_steps)
         self._controller = command.controller
         self._controller.training.adopt_recipe(toy.recipe, has_told_length=False)
         self._controller.training.end_first_steps(self._recipe, has_told_length=False)

@@ -52,6 +52,8 @@ class ToySteps:
         sends_early: whether it offers its gradients before they are final. It then has several buckets.
         read_ahead: the steps whose slices its loader cuts in advance.
         fast_forward_seconds: for a step that the run has made.
+        planned_steps: the length that it tells the run; 0 for none. It stops early, as only long ones change modes.
+        divide: the value of ``--divide``.
         saves_only_weights: whether it begins with its first step again when it resumes.
     """
 
@@ -61,6 +63,8 @@ class ToySteps:
     read_ahead: int = 0
     fast_forward_seconds: float = 0.005
     hides_gradients: bool = False
+    planned_steps: int = 1_000_000
+    divide: str = "steps"
     saves_only_weights: bool = False
 
     @property
@@ -128,7 +132,7 @@ class ToyTraining:
         options = Options(
             strategy=self.strategy,
             last_step=None if self.is_divided else self.steps_of(0),
-            divide="steps" if self.shared else "epochs",
+            divide=self.shared.divide if self.shared else "epochs",
         )
         strategy = _EXACT if self.is_exact and (self.strategy is None or options.gradient_bits) else ""
         return RunConfig(options=options, machines=len(self.shares), strategy=strategy)

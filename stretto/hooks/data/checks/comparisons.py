@@ -111,8 +111,10 @@ class Comparisons:
             samples, source.follows_indices = probe(loader, self._seat.streams)
         except Exception as e:  # the dataset may need other keys than numbers
             return f"reading them by number raises {type(e).__name__}. If a reading uses a sample up, add --trust-data"
-        # The data with which a framework begins its shared steps are no rollouts, whenever the loader was made.
-        is_fixed = source.is_named and self._seat.controller.division.is_in_lockstep and not self._progress.steps
+        # The data with which a trainer or an accumulation begins are no rollouts, whenever the loader was made.
+        training = self._seat.controller.training
+        is_regular = training.recipe.counts_steps or training.recipe.micro_batches > 1
+        is_fixed = source.is_named and is_regular and training.division.is_in_lockstep and not self._progress.steps
         self._unsent[source] = Probe(
             samples, source.may_be_generated and not is_fixed, split_digest(dataset_of(loader))
         )

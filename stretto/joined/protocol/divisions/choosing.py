@@ -8,6 +8,7 @@ from stretto.errors import Disagreement, UsageError
 from stretto.hooks.shared.division_choice import Choice, choose
 from stretto.hooks.shared.reasons import Cause, because
 from stretto.hooks.shared.recipes import EPOCHS
+from stretto.joined.protocol import data_checks, trade_offs
 from stretto.joined.protocol.run_state import RunConfig
 from stretto.joined.protocol.status import Participant
 
@@ -37,12 +38,24 @@ def settle_division(config: RunConfig, participants: Sequence[Participant]) -> C
         )
     if wanted == "auto" and not recipe.checkpoint and any(map(_resumes_divided_epochs, participants)):
         return Choice(EPOCHS, because(Cause.DIVIDED_LAST_RUN))
+    if wanted == "auto" and (cause := _find_obstacle(participants, config.machines)):
+        return Choice(EPOCHS, because(cause))
     if recipe.micro_batches * recipe.slices < 2:
         raise UsageError(
             "the machines cannot share the steps of this script. That needs a loop that accumulates gradients, or "
             "a DataLoader that draws several samples by index for each batch. Use --divide epochs, with local steps"
         )
     return choice
+
+
+def _find_obstacle(participants: Sequence[Participant], machines: int) -> Cause | None:
+    """Return why shared steps would not train the script's model. A framework's recipe may need them all the same."""
+    recipe = participants[0].report.data.recipe
+    if recipe.framework and (recipe.micro_batches >= machines or trade_offs.needs_its_steps(recipe)):
+        return None
+    if any(one.report.hides_gradients for one in participants):
+        return Cause.HIDDEN_GRADIENTS
+    return Cause.OWN_DATA if data_checks.have_generated_data(participants) else None
 
 
 def _resumes_divided_epochs(one: Participant) -> bool:

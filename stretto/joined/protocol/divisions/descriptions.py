@@ -14,7 +14,7 @@ _LONG_WARM_UP: Final = 0.2
 def describe_epochs(report: Report, why: str, config: RunConfig) -> str:
     data = report.data
     if not data.is_divided:
-        return ""
+        return f"the machines do not share their steps{why}" if why else ""
     loader = f" of {data.reading.loader}" if data.reading else ""
     return f"the machines divide each epoch{loader}{why}. {_describe_harm(data, config)}"
 
@@ -35,10 +35,14 @@ def describe_slices(report: Report, why: str) -> str:
 
 def _add_caveats_of_shared_steps(line: str, report: Report) -> str:
     recipe = report.data.recipe
-    if recipe.micro_batches > 1 and not recipe.counts_steps:
+    if recipe.micro_batches > 1 and not recipe.framework:
+        line += ". Each machine runs the whole loop, and the training losses that it prints are estimates"
+    elif recipe.micro_batches > 1 and not recipe.counts_steps:
         line += ". Its loop gets only this machine's micro-batches, so it must count its steps by sync_gradients"
     if report.has_loaded_state and not (recipe.checkpoint or report.former_machines):
         line += ". If its checkpoint is of a run that has divided epochs, stop, and add --divide epochs"
+    elif report.former_machines > 1 and not recipe.counts_steps:
+        line += ". If it resumes the last run in this folder, which has divided epochs, stop, and add --divide epochs"
     return line
 
 
@@ -55,23 +59,23 @@ def _advise_shared_steps(data: DataState, machines: int) -> str:
         return "--divide steps keeps the steps, and suits a loss that is a mean over independent samples"
     if can_slice or recipe.micro_batches > 1:
         return "--divide steps keeps the recipe"
-    where = "" if recipe.framework else " under Trainer, Accelerate or Lightning"
+    where = "" if recipe.framework or recipe.ranks == 1 else " under Trainer, Accelerate or Lightning"
     return f"accumulating {machines} micro-batches{where} lets them share steps"
 
 
 def _describe_harm(data: DataState, config: RunConfig) -> str:
     recipe = data.recipe
     machines = config.machines
-    remedy = _advise_shared_steps(data, machines)
+    # The default has tried shared steps already.
+    remedy = "" if config.options.divide == "auto" else f", or: {_advise_shared_steps(data, machines)}"
     if recipe.last_step:
         return (
             f"Each script still makes its {recipe.last_step:,} steps, so the training ends no sooner, and sees "
-            f"{machines} times the data. Set {-(-recipe.last_step // machines):,} steps instead, or: {remedy}"
+            f"{machines} times the data. Set {-(-recipe.last_step // machines):,} steps instead{remedy}"
         )
     if recipe.steps and (part := recipe.warm_up * machines / recipe.steps) > _LONG_WARM_UP:
         return (
             f"The warm-up then takes {min(1.0, part):.0%} of the training. Set {max(1, recipe.warm_up // machines):,} "
-            f"warm-up steps instead, or: {remedy}"
+            f"warm-up steps instead{remedy}"
         )
-    harm = "Schedules and means that use len(dataset) or fixed steps do not follow"
-    return f"{harm}; {remedy}" if config.options.divide == "auto" else harm
+    return "Schedules and means that use len(dataset) or fixed steps do not follow"

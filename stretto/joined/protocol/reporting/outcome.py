@@ -18,6 +18,8 @@ def describe_tally(tally: EpochTally | StepTally, final: Status | None, state: R
     """Say how much of the data was trained. ``final`` is the machine with the final model, if a script has finished."""
     if isinstance(tally, EpochTally):
         line = _describe_epochs(tally, config)
+        if final is not None and config.options.divide == "auto":
+            line += "; the steps were not shared, so the model differs from that of one machine"
         return f"{line}; at first, the machines trained the same batches" if state.inputs.was_equal else line
     line = _describe_steps(tally, state)
     return line if final is None else f"{line}; {describe_model(state, config)}"

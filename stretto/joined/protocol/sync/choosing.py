@@ -15,6 +15,7 @@ from stretto.hooks.gradient_messages import Gradients
 from stretto.hooks.shared.tiles import BUCKETS, EXACT, Precision
 from stretto.joined.protocol.events import KEPT_TIMINGS
 from stretto.joined.protocol.sharing import Timing
+from stretto.joined.protocol.trade_offs import is_worth_another_model
 
 LEAST_BITS: Final = 4
 LOCAL_STEPS: Final = 0
@@ -140,6 +141,21 @@ def review(timings: Sequence[Timing], bits: int, sizes: Mapping[int, int], delay
         return max(chosen, min(LEAST_BITS, choose(costs, on_average)))
     at_worst = AllReduceCosts.from_timing(sizes, sizes[bits], worst.exchange, delay, worst.hidden)
     return max(bits, choose(at_worst, min(max(timing.computing.values()) for timing in timings), _CLEARLY_FASTER))
+
+
+def estimate_best(timings: Sequence[Timing], bits: int, sizes: Mapping[int, int], delay: float) -> AllReduceCosts:
+    """Return the costs by the quickest all-reduce, which other programs on the machines have disturbed least."""
+    best = min(timings, key=lambda timing: timing.exchange)
+    return AllReduceCosts.from_timing(sizes, sizes[bits], best.exchange, delay, best.hidden)
+
+
+def limit_to_worthwhile(bits: int, wanted: int, costs: AllReduceCosts, all_reduces_left: int) -> int:
+    """Return the ``wanted`` bits, unless local steps or the first rounding would save only seconds."""
+    if wanted == LOCAL_STEPS and is_worth_another_model(costs.seconds(LEAST_BITS), all_reduces_left):
+        return LOCAL_STEPS
+    wanted = max(wanted, LEAST_BITS)
+    saved = costs.seconds(EXACT) - costs.seconds(wanted)
+    return wanted if bits != EXACT or is_worth_another_model(saved, all_reduces_left) else EXACT
 
 
 def _is_urgent(costs: AllReduceCosts) -> bool:

@@ -19,6 +19,7 @@ from stretto.joined.protocol.status import Participant, Status
 from stretto.joined.protocol.sync import choosing
 from stretto.joined.protocol.sync.choosing import LEAST_BITS, LOCAL_STEPS, AllReduceCosts
 from stretto.joined.protocol.sync.contributions import Offers
+from stretto.joined.protocol.trade_offs import expect_steps_left, is_worth_another_model
 
 _UNPROBED_BYTES: Final = 1 << 20
 # A probe grows by this factor between these sizes, until it takes this long beyond many times the delays.
@@ -28,6 +29,8 @@ _MAX_BYTES: Final = 16 << 20
 _PROBE_SECONDS: Final = 0.25
 _PROBE_DELAYS: Final = 10
 _TILE_NUMEL: Final = 64
+_SUDDEN_JAM: Final = 100
+"""A link that has only just become slow is taken to stay so for this many all-reduces."""
 _PROBING: Final = 0.01
 """The part of the time of local steps that probes may take."""
 
@@ -61,9 +64,11 @@ class LinkMonitor:
             return apply(state, events.BitsChosen(bits or EXACT, sizes, {}))
         costs, _ = self._probe(sizes, state.delay)
         self._gradients.note_link(state.delay, costs.rate)
-        state = apply(state, _choose(choosing.choose_first(costs), costs))
+        left = _count_all_reduces_left(state)
+        bits = choosing.limit_to_worthwhile(EXACT, choosing.choose_first(costs), costs, left)
+        state = apply(state, _choose(bits, costs))
         computing = max(offer.seconds for offer in offers.values())
-        if choosing.is_hopeless(costs, computing):
+        if choosing.is_hopeless(costs, computing) and is_worth_another_model(costs.seconds(LEAST_BITS), left):
             return apply(state, _blame_link(costs, computing))
         return state
 
@@ -80,7 +85,7 @@ class LinkMonitor:
         own = state.all_reduce
         sizes = choosing.limit_rounding(own.sizes, own.turns)
         costs, computing = choosing.estimate(own.timings[-choosing.FEW_TIMINGS :], own.bits, sizes, state.delay)
-        bits = self._options().gradient_bits or choosing.review(own.timings, own.bits, sizes, state.delay)
+        bits = self._options().gradient_bits or _review_bits(state, sizes)
         if bits == LOCAL_STEPS:
             return apply(state, _choose(own.bits, costs), _blame_link(costs, computing))
         turns = max(own.turns, *(offer.turn + 1 for offer in offers.values()))
@@ -117,6 +122,27 @@ class LinkMonitor:
             if seconds > _PROBE_SECONDS + _PROBE_DELAYS * delay:
                 break
         return AllReduceCosts.from_timing(sizes, nbytes, seconds, delay), total
+
+
+def _review_bits(state: RunState, sizes: Mapping[int, int]) -> int:
+    own = state.all_reduce
+    wanted = choosing.review(own.timings, own.bits, sizes, state.delay)
+    if wanted >= own.bits:
+        return wanted if own.step >= own.keeps_rounding_until else own.bits
+    left = _count_all_reduces_left(state)
+    lasting = choosing.estimate_best(own.timings, own.bits, sizes, state.delay)
+    recent = choosing.estimate_best(own.timings[-choosing.FEW_TIMINGS :], own.bits, sizes, state.delay)
+    return min(
+        choosing.limit_to_worthwhile(own.bits, wanted, lasting, left),
+        choosing.limit_to_worthwhile(own.bits, wanted, recent, min(left, _SUDDEN_JAM)),
+    )
+
+
+def _count_all_reduces_left(state: RunState) -> int:
+    """Only the first round tells the length of a training. Until then, a choice is for one interval."""
+    own = state.all_reduce
+    step = max(own.step, state.global_step)
+    return own.turns * (expect_steps_left(step, state.last_step) if state.round else MIN_INTERVAL)
 
 
 def _count_bytes(offers: Offers) -> dict[int, int]:

@@ -1,0 +1,81 @@
+"""Plain loops that know nothing of Stretto: ``python default_scripts.py LOOP MACHINE NAME=VALUE...``."""
+
+import ast
+import os
+import signal
+import sys
+from itertools import islice
+from pathlib import Path
+
+import torch
+from torch import nn
+from torch.utils.data import DataLoader
+
+MACHINE = sys.argv[2]
+BATCH = 64
+
+
+def set_up(*layers):
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(8, 8), *layers, nn.Tanh(), nn.Linear(8, 1))
+    return model, torch.optim.SGD(model.parameters(), 0.05), DataLoader(torch.randn(40 * BATCH, 8), BATCH, True)
+
+
+def update(optimizer, outputs, targets):
+    optimizer.zero_grad()
+    nn.functional.mse_loss(outputs, targets).backward()
+    optimizer.step()
+
+
+def fixed_batch_size(writes_settings=False):
+    """It insists on a new output folder, and would resume from any weights that it finds."""
+    (output := Path(f"out-{MACHINE}")).mkdir()
+    if writes_settings:
+        (output / "settings").write_text("defaults")
+    model, optimizer, loader = set_up()
+    assert not Path(f"last-{MACHINE}").exists()
+    for x in loader:
+        update(optimizer, model(x), x[:, :1].reshape(BATCH, 1))
+        torch.save(model.state_dict(), f"partial-{MACHINE}")
+        Path(f"partial-{MACHINE}").replace(f"last-{MACHINE}")
+    torch.save({"weights": model.state_dict()}, f"{MACHINE}.pt")
+
+
+def ends_inside_epoch(saves=True):
+    """Machine 1 also saves once on its own, as by its clock."""
+    model, optimizer, loader = set_up(nn.BatchNorm1d(8))
+    for step, x in enumerate(islice(loader, 23)):
+        update(optimizer, model(x), x[:, :1])
+        if (MACHINE, step) == ("1", 6):
+            torch.save(model.state_dict(), "early.pt")
+    if saves:
+        torch.save({"weights": model.state_dict()}, f"{MACHINE}.pt")
+    sys.kept_model = model  # (as a global variable would be)
+
+
+def own_gradients():
+    model, optimizer, loader = set_up()
+    for x in loader:
+        gradients = torch.autograd.grad(model(x).square().mean(), list(model.parameters()))
+        for parameter, gradient in zip(model.parameters(), gradients, strict=True):
+            parameter.grad = gradient
+        optimizer.step()
+
+
+def without_loader(accumulate=1, has_own_data=False):
+    model, optimizer, _ = set_up()
+    generator = torch.Generator().manual_seed(int(MACHINE)) if has_own_data else None
+    for _ in range(20):
+        optimizer.zero_grad()
+        for _ in range(accumulate):
+            model(torch.randn(4, 8, generator=generator)).square().mean().backward()
+        optimizer.step()
+
+
+if "FORKED" in os.environ:  # (a fork runs no sitecustomize, and has the handlers of its parent)
+    from stretto.hooks.install import install
+
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    install()
+arguments = {name: ast.literal_eval(value) for name, value in (word.split("=") for word in sys.argv[3:])}
+globals()[sys.argv[1]](**arguments)

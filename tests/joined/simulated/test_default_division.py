@@ -1,0 +1,70 @@
+"""The default keeps the script's training, unless sharing it fails, or another model saves much time."""
+
+from dataclasses import replace
+
+import pytest
+from joined_clusters import FAR, run
+from test_shared_steps_faults import PLAIN, TRAINER, said, sharing
+
+from stretto.simulation import Fault
+from stretto.simulation.joined.shared_samples import ONE_MACHINE
+from stretto.simulation.joined.step_loop import StepLoop
+
+pytestmark = pytest.mark.slow
+
+ANOTHER_MODEL = "the steps were not shared, so the model differs"
+
+
+def by_default(shared, planned_steps, steps=24, machines=2):
+    return sharing(machines, replace(shared, divide="auto", planned_steps=planned_steps), steps, strategy=None)
+
+
+@pytest.mark.parametrize("planned_steps", [24, 0], ids=["known length", "unknown length"])
+def test_a_slow_link_that_costs_only_seconds_changes_nothing(planned_steps):
+    text = said(run(by_default(PLAIN, planned_steps), seed=FAR))
+    assert ONE_MACHINE in text and "from step" not in text
+
+
+def test_a_long_training_on_a_fast_link_shares_its_steps():
+    assert "have shared 24 steps" in said(run(by_default(PLAIN, 100_000)))
+
+
+@pytest.mark.parametrize(("planned_steps", "steps"), [(100_000, 24), (0, 240)], ids=["known length", "unknown length"])
+def test_a_long_training_on_a_slow_link_starts_again_with_divided_epochs(planned_steps, steps):
+    cluster = run(by_default(PLAIN, planned_steps, steps), seed=FAR)
+    assert "times as fast as sharing the steps" in said(cluster) and ANOTHER_MODEL in said(cluster)
+    first_cell = min(command.cells[0] for command in cluster.observer.commands)
+    assert first_cell > 0 and not cluster.observer.commands[0].weights[:, :first_cell].any()
+
+
+@pytest.mark.parametrize(
+    "training", [by_default(PLAIN, 1000), by_default(TRAINER, 100_000)], ids=["few steps", "micro-batches"]
+)
+def test_other_trainings_on_a_slow_link_keep_their_steps(training):
+    assert "they made local steps" in said(run(training, seed=FAR))
+
+
+def fail_in_step(monkeypatch, failing):
+    train = StepLoop._train
+
+    def fail(loop, step):
+        if step == failing:
+            yield 0.1
+            loop._command.end(1)
+        yield from train(loop, step)
+
+    monkeypatch.setattr(StepLoop, "_train", fail)
+
+
+@pytest.mark.parametrize(
+    "faults", [(), (Fault(1.3, "cut", (2,), 12.0),), (Fault(1.3, "add", (0,)),)], ids=["calm", "cut off", "added"]
+)
+def test_scripts_that_fail_on_their_first_slices_divide_their_epochs(monkeypatch, faults):
+    fail_in_step(monkeypatch, 5)
+    text = said(run(by_default(PLAIN, 0, steps=40, machines=3), *faults))
+    assert "failed in their first shared steps" in text and ANOTHER_MODEL in text
+
+
+def test_a_later_failure_is_not_blamed_on_the_slices(monkeypatch):
+    fail_in_step(monkeypatch, 12)
+    assert run(by_default(PLAIN, 0), Fault(1.0, "hang", (0,), 0.1)).outcome == "all scripts failed"

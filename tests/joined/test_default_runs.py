@@ -1,0 +1,54 @@
+"""Without options, a plain loop shares its steps and ends anywhere. One that cannot share them still runs."""
+
+from functools import partial
+from pathlib import Path
+
+import pytest
+import torch
+from test_joined_runs import join as join
+
+pytestmark = [pytest.mark.network, pytest.mark.slow]
+ANOTHER_MODEL = "the steps were not shared, so the model differs"
+
+
+@pytest.fixture
+def run(join):
+    return partial(join, file=str(Path(__file__).with_name("default_scripts.py")))
+
+
+@pytest.mark.parametrize("writes_settings", [False, True])
+def test_a_script_that_fails_on_slices_gets_the_training_of_divided_epochs(run, monkeypatch, writes_settings):
+    ended = run("fixed_batch_size", writes_settings=writes_settings)
+    assert ended.code == 0 and "failed in their first shared steps" in ended.said and ANOTHER_MODEL in ended.said
+    assert ("start once more" in ended.said) == writes_settings and "the last training" not in ended.said
+    assert list(Path().glob(".before-restart/*/first-start/last-0"))
+    weights = torch.load("0.pt")
+    Path("named").mkdir()
+    monkeypatch.chdir("named")
+    assert run("fixed_batch_size", "--divide=epochs").code == 0
+    torch.testing.assert_close(weights, torch.load("0.pt"), atol=0.02, rtol=0)  # (the rounds follow the clock)
+
+
+@pytest.mark.parametrize("options", [(), ("--strategy=diloco(8)",)], ids=["all-reduce", "local steps"])
+def test_a_loop_that_saves_inside_an_epoch_saves_one_model(run, options):
+    ended = run("ends_inside_epoch", "--divide=steps", *options)
+    assert ended.code == 0 and ended.has_one_model() and "missed no sample" in ended.said
+
+
+def test_a_loop_that_only_exits_inside_an_epoch_ends_with_one_model(run):
+    assert "all machines have the final model" in run("ends_inside_epoch", "--divide=steps", saves=False).said
+
+
+def test_a_loop_that_sets_its_own_gradients_divides_its_epochs(run):
+    ended = run("own_gradients")
+    assert ended.code == 0 and "after 20 steps on each" in ended.said and ANOTHER_MODEL in ended.said
+
+
+def test_a_loop_with_nothing_to_share_or_divide_does_not_start_again(run):
+    ended = run("without_loader")
+    assert ended.code == 0 and "start again" not in ended.said and ANOTHER_MODEL in ended.said
+
+
+def test_a_loop_that_accumulates_data_of_its_own_trains_all_of_it(run):
+    ended = run("without_loader", accumulate=2, has_own_data=True)
+    assert ended.code == 0 and "data of its own" in ended.said and ANOTHER_MODEL in ended.said
