@@ -77,6 +77,7 @@ def _measure(case: Case) -> tuple[float, float, float]:
         [f"--share={1 / seconds}", "--", sys.executable, busy.__file__, *map(str, (case.model, seconds, case.steps))]
         for seconds in case.seconds
     ]
+    arguments[0].insert(0, "--divide=epochs")
     memory: list[float] = []
     with Laboratory(len(arguments), rate=case.rate, delay=case.delay) as lab:
         for pair in combinations(range(1, lab.hosts), 2):

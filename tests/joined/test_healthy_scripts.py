@@ -53,7 +53,7 @@ def test_five_images_end_with_one_model_and_without_a_round_for_each_epoch(healt
 @pytest.mark.proof
 def test_a_checkpoint_resumes_with_the_lengths_that_it_was_made_with(healthy):
     def length(resumes):
-        ended = healthy("resuming", resumes=resumes)
+        ended = healthy("resuming", "--divide=auto" if resumes else "--divide=epochs", resumes=resumes)
         assert ended.code == 0
         return ended.saved(1)["length"]
 

@@ -60,6 +60,11 @@ def join(monkeypatch, tmp_path, capfd):
     return run
 
 
+@pytest.fixture
+def divide_epochs(join):
+    return lambda script, *options, **arguments: join(script, "--divide=epochs", *options, **arguments)
+
+
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("machines", "arguments"),
@@ -110,7 +115,7 @@ def test_the_event_log_has_the_training_of_the_scripts(join, monkeypatch, tmp_pa
 
 def test_an_evaluation_after_each_short_epoch_does_not_count_as_steps(join, monkeypatch, tmp_path):
     monkeypatch.setenv("STRETTO_TRACE", str(log := tmp_path / "events.jsonl"))
-    assert join("evaluating").code == 0
+    assert join("evaluating", "--divide=epochs").code == 0
     run = Run("")
     assert all(map(run.add_line, log.read_bytes().splitlines()))
     assert all(row.speed > 0.1 for row in run.snapshot().joined.now.machines), "with it, 16 samples take 1,000 s"
@@ -326,7 +331,7 @@ def test_a_frozen_base_is_compared_in_all_shards_of_fsdp(join):
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(("option", "factor"), [("--strategy=auto", 2**0.5), ("--lr-factor=3", 3), (EXACT, 1)])
 def test_steps_have_the_factor_and_the_script_keeps_its_learning_rate(join, option, factor):
-    saved = join("constant_gradient", option).saved(0)
+    saved = join("constant_gradient", "--divide=epochs", option).saved(0)
     assert saved["moves"][41] == pytest.approx(factor, rel=1e-3) and saved["lr"] == 1
 
 

@@ -25,14 +25,14 @@ def _scripts_and_overlapped_rounds(monkeypatch):
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("ranks", [None, (1, 2)], ids=str)
 def test_all_that_training_changes_is_equal_after_a_pass_and_constants_stay(join, ranks):
-    ended = join("with_followers", ranks=ranks)
+    ended = join("with_followers", "--divide=epochs", ranks=ranks)
     assert ended.code == 0 and ended.has_one_model() and EQUAL in ended.said
     saved = ended.saved(1)
     assert (saved["weights"]["0.codes"][0], saved["weights"]["0.queue"][0], saved["constant"]) == (15, 10, 1)
 
 
 def test_a_moving_average_has_nothing_of_initial_weights_that_the_run_has_replaced(join):
-    ended = join("averaging_from_other_weights")
+    ended = join("averaging_from_other_weights", "--divide=epochs")
     assert ended.has_one_model() and abs(ended.saved(0)["weights"]["2.bias"]) < 1
 
 
@@ -48,7 +48,7 @@ def test_models_are_called_equal_only_if_they_were_at_the_exit(join, how, reason
 @pytest.mark.parametrize("has_loader", [False, True])
 @pytest.mark.parametrize("kind", ["critic", "skips first", "skips last", "in backward"])
 def test_the_last_iteration_exchanges(join, kind, has_loader):
-    ended = join("irregular", *([] if has_loader else ["--steps=12"]), kind=kind, has_loader=has_loader)
+    ended = join("irregular", "--divide=epochs" if has_loader else "--steps=12", kind=kind, has_loader=has_loader)
     assert ended.code == 0 and ended.has_one_model() and EQUAL in ended.said
 
 
@@ -63,7 +63,7 @@ def test_a_step_counts_as_skipped_only_if_all_ranks_have_skipped_it(join, monkey
 
 def test_machines_end_a_pass_together_although_only_one_trains_its_generator_last(join, monkeypatch):
     monkeypatch.setattr("stretto.hooks.data.shards.Seat.fills", False)  # as in a run of an earlier release
-    ended = join("with_clamped_critic")
+    ended = join("with_clamped_critic", "--divide=epochs")
     assert ended.has_one_model() and EQUAL in ended.said and "lacks" not in ended.said
 
 
@@ -76,7 +76,7 @@ def test_an_option_that_was_given_is_not_advised(join):
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 def test_pruned_weights_stay_zero(join, dtype):
-    ended = join("pruning", dtype=dtype)
+    ended = join("pruning", "--divide=epochs", dtype=dtype)
     assert ended.has_one_model() and not ended.saved(1)["weights"]["0.weight"].triu(1).any()
 
 

@@ -100,7 +100,7 @@ def test_the_run_ends_with_its_data_although_no_script_makes_all_its_steps(join,
     monkeypatch.setattr("stretto.joined.machine.model.default_strategy", lambda *_, **__: strategy)
     monkeypatch.setattr("stretto.joined.protocol.sync.cadence.choose", lambda *_, **__: Cadence(4, parts))
     monkeypatch.setattr("test_joined_runs.SCRIPTS", __file__)
-    ended = join("train")
+    ended = join("train", "--divide=epochs")
     assert ended.code == 0 and Path("killed-0").exists()
     found = re.search(r"(\d+) samples were trained (\d+) repeated and (\d+) missed", ended.said.replace(",", ""))
     trained, repeated, missed = map(int, found.groups())

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 from msgspec.structs import replace
+from test_joined_runs import divide_epochs as divide_epochs
 from test_joined_runs import join as join
 from torch.distributed.tensor import Shard
 
@@ -42,57 +43,59 @@ def files(monkeypatch, tmp_path):
 @pytest.mark.parametrize(
     ("options", "unfreezes"), [((), False), ((), True), (("--strategy=diloco(4)",), False)], ids=str
 )
-def test_a_machine_without_a_state_gets_the_exact_weights_and_momentum_of_another(join, files, options, unfreezes):
-    assert join("train", *options, "--restarts=0", fails_at=40, unfreezes=unfreezes).code == 1
+def test_a_machine_without_a_state_gets_the_exact_weights_and_momentum_of_another(
+    divide_epochs, files, options, unfreezes
+):
+    assert divide_epochs("train", *options, "--restarts=0", fails_at=40, unfreezes=unfreezes).code == 1
     before = read_run(files[1])
     files[0].write_bytes(b"damaged")
-    assert "continues from its saved state" in join("train", *options, fails_at=0).said
+    assert "continues from its saved state" in divide_epochs("train", *options, fails_at=0).said
     after = read_run(files[0])
     assert any(x.any() for x in before.tensors[len(before.header.blocks) :])
     assert after.header.state == before.header.state and after.header.state.global_step > 16
     torch.testing.assert_close(after.tensors, before.tensors, rtol=0, atol=0)
 
 
-def test_a_run_of_the_first_format_is_exported_and_continued(join, files):
+def test_a_run_of_the_first_format_is_exported_and_continued(divide_epochs, files):
     shutil.copy(FORMAT_1, files[0])
     with pytest.raises(SystemExit, match="0"):
         main(["weights", "exported"])
-    ended = join("train")
+    ended = divide_epochs("train")
     assert ended.code == 0 and "momentum begins at zero" not in ended.said
     torch.testing.assert_close(ended.saved(1), read_tensors(Path("exported"))[0], rtol=0, atol=0)
 
 
 @pytest.mark.proof
-def test_another_model_is_refused_and_the_saved_weights_stay(join, files):
+def test_another_model_is_refused_and_the_saved_weights_stay(divide_epochs, files):
     shutil.copy(FORMAT_1, files[0])
-    ended = join("train", width=9)
+    ended = divide_epochs("train", width=9)
     assert ended.code and "train different tensors" in ended.said
     torch.testing.assert_close(read_run(files[0]).tensors, read_run(FORMAT_1).tensors)
 
 
 @pytest.mark.proof
-def test_machines_with_full_disks_warn_once_and_train_on(join, monkeypatch):
+def test_machines_with_full_disks_warn_once_and_train_on(divide_epochs, monkeypatch):
     def fail(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr("stretto.joined.machine.saving.write_run", fail)
     monkeypatch.setattr("stretto.joined.machine.saving._POLL_SECONDS", 0.001)
-    ended = join("train")
+    ended = divide_epochs("train")
     assert (ended.code, ended.said.count("cannot save the run")) == (0, 2)
 
 
 @pytest.mark.proof
-def test_the_first_machine_gets_the_leaders_files_before_it_starts_again_and_at_the_end(join):
-    assert join("train", "--output=out-{machine}", "--strategy=local_sgd(4)", machines=3, loses=0).code == 0
+def test_the_first_machine_gets_the_leaders_files_before_it_starts_again_and_at_the_end(divide_epochs):
+    assert divide_epochs("train", "--output=out-{machine}", "--strategy=local_sgd(4)", machines=3, loses=0).code == 0
     assert torch.load("back.pt") == ["by-0", "by-1"]
     assert Path("out-0/model.pt").read_bytes() == Path("out-1/model.pt").read_bytes()
 
 
-def test_a_trial_whose_script_saves_no_model_in_the_output_folder_keeps_the_final_weights(join, monkeypatch):
+def test_a_trial_whose_script_saves_no_model_in_the_output_folder_keeps_the_final_weights(divide_epochs, monkeypatch):
     monkeypatch.delenv(RUN_VARIABLE)
     Path("other").mkdir()
     shutil.copy(FORMAT_1, "other/earlier checkpoint")
-    assert "other lacks the final model" in join("train", "--output=other", "--steps=64").said
+    assert "other lacks the final model" in divide_epochs("train", "--output=other", "--steps=64").said
     with pytest.raises(SystemExit, match="0"):
         main(["weights", "exported"])
     torch.testing.assert_close(read_tensors(Path("exported"))[0], torch.load("out-0/model.pt"), rtol=0, atol=0)
@@ -119,16 +122,16 @@ def test_shards_are_put_together_and_equal_names_are_kept_apart():
     assert {name: x.tolist() for name, x in named.items()} == {"w": [1, 0], "bias@b": [2], "bias@c": [3], "@d@0/2": [4]}
 
 
-def test_a_run_of_the_first_format_continues_at_its_position_in_the_data(join, files):
+def test_a_run_of_the_first_format_continues_at_its_position_in_the_data(divide_epochs, files):
     shutil.copy(FORMAT_1_DATA, files[0])
-    ended = join("epoch")
+    ended = divide_epochs("epoch")
     assert ended.code == 0 and "rough estimate" not in ended.said
     assert [len(torch.load(f"seen-{machine}.pt")) for machine in range(2)] == [2 * 4 + 256 - 156] * 2
 
 
-def test_a_run_whose_states_are_all_damaged_does_not_start_anew(join, files):
+def test_a_run_whose_states_are_all_damaged_does_not_start_anew(divide_epochs, files):
     files[1].write_bytes(b"damaged")
-    ended = join("train")
+    ended = divide_epochs("train")
     assert ended.code == DataError.exit_code and "no machine can read" in ended.said and not Path("out-0").exists()
     assert "last checkpoint" not in ended.said
 
@@ -158,17 +161,19 @@ def test_a_machine_that_is_blocked_inside_a_round_saves_unless_the_round_goes_on
     assert [read_run(path).header for path in files[0].parent.iterdir()] == [saved.header] * (not goes_on)
 
 
-def test_the_statistics_of_batch_norm_are_exported_and_continued(join, files):
-    assert join("epoch", "--restarts=0", fails_at=40).code == 1
+def test_the_statistics_of_batch_norm_are_exported_and_continued(divide_epochs, files):
+    assert divide_epochs("epoch", "--restarts=0", fails_at=40).code == 1
     files[1].unlink()
     with pytest.raises(SystemExit, match="0"):
         main(["weights", "exported"])
     exported = read_tensors(Path("exported"))[0]
     assert exported["0.running_mean"].min() > 6
-    torch.testing.assert_close(join("epoch", "--restarts=0", fails_at=3).saved("restarted-1"), exported, rtol=0, atol=0)
+    torch.testing.assert_close(
+        divide_epochs("epoch", "--restarts=0", fails_at=3).saved("restarted-1"), exported, rtol=0, atol=0
+    )
 
 
 @pytest.mark.proof
-def test_a_machine_that_returns_gets_the_statistics_of_batch_norm_with_the_weights(join):
-    ended = join("epoch", "--strategy=local_sgd(4)", loses=1)
+def test_a_machine_that_returns_gets_the_statistics_of_batch_norm_with_the_weights(divide_epochs):
+    ended = divide_epochs("epoch", "--strategy=local_sgd(4)", loses=1)
     assert ended.code == 0 and ended.saved("restarted-1")["0.num_batches_tracked"] > 2

@@ -68,7 +68,8 @@ def test_a_trainer_survives_the_replacement_of_each_host_and_a_power_cut(tmp_pat
     samples = 3 * 1200 * BATCH
     with open_lab(tmp_path, "abcdef") as lab:
         shutil.copy(SCRIPT, lab.hosts.work("laptop"))
-        words, begun = ("--hosts=a,b,c", "--folder=~/work", "--copy", "--output=out", *command(samples)), time.time()
+        words = ("--hosts=a,b,c", "--folder=~/work", "--copy", "--output=out", "--divide=epochs", *command(samples))
+        begun = time.time()
         launcher = lab.start("join", *words)
         saved_at = cut_at = 0.0
         if not is_calm:
@@ -166,7 +167,7 @@ def test_invited_containers_continue_after_a_power_cut_and_a_stop_and_the_model_
 
         def start_both(*options):
             own = ("--machines=2", f"--address={lab.hosts.address('a')}:41100", "--output=out", *options)
-            first = start("a", "join", *own, *command(2 * 400 * BATCH))
+            first = start("a", "join", *own, "--divide=epochs", *command(2 * 400 * BATCH))
             wait_until(lambda: "stretto://" in lab.output)
             second = start("b", "join", re.search(r"stretto://\S+", lab.output)[0], *command(2 * 400 * BATCH))
             wait_for_steps(lab, "ab", 60)
