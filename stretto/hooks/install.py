@@ -72,7 +72,7 @@ def install() -> None:
     hide_hooks()
     _follow_backward(rank)
     loss_check = install_check(rank, data, settings, _say)
-    _call_after(Optimizer, lambda _: loss_check.on_optimizer(), ["__init__"])
+    _call_after(Optimizer, loss_check.on_optimizer, ["__init__"])
     _follow_scalers(rank)
     follow_saves(lambda: rank.saves)
     if settings.undo_log is not None:

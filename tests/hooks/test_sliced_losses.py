@@ -17,6 +17,7 @@ from stretto.hooks.loss.check import LossCheck
 from stretto.hooks.loss.labels import StorageLabels
 from stretto.hooks.messages import Resume
 from stretto.hooks.settings import Options, Settings
+from stretto.hooks.shared.errors import UsageError
 from stretto.hooks.shared.reasons import Cause
 from stretto.hooks.shared.torch_internals import innermost_dispatch_mode
 from stretto.hooks.step.optimizer_calls import ParameterSet
@@ -69,7 +70,7 @@ class Machine:
             self.data.install()
             self.data.watch_batches(self.check.on_batch)
             self.data.on_optimizer()
-            self.check.on_optimizer()
+            self.check.on_optimizer(None)
             self.controller.counter.begin_training()
             try:
                 for loss in script.losses(self._step):
@@ -187,7 +188,6 @@ KEPT = {
     "top k of each sample": lambda m, b: errors(m, b).topk(2).values.mean(),
     "pairs": lambda m, b: -F.logsigmoid(torch.sub(*m(torch.cat([b.x, -b.x])).chunk(2))).mean(),
     "CTC": lambda m, b: F.ctc_loss(m(b.x).transpose(0, 1).log_softmax(2), b.y[:, None], [5] * len(b.y), [1] * len(b.y)),
-    "data from Python": lambda m, b: m(torch.tensor(b.x.tolist())).square().sum(),
     "in place": in_place,
     "graphs": pool_graphs,
     "gradient penalty": gradient_penalty,
@@ -309,6 +309,16 @@ def pad(samples):
 def test_a_mean_that_includes_padding_gets_no_claim():
     machine = Machine(Script(lambda m, b: errors(m, b).mean(), collate_fn=pad), 0)
     assert "includes padding" in (machine.recipe.loss_obstacle or machine.deviation.details[0])
+
+
+def test_samples_that_pass_through_python_get_slices_but_no_claim():
+    machine = Machine(Script(lambda m, b: m(torch.tensor(b.x.tolist())).square().mean()), 0)
+    assert machine.recipe.is_mean and "lists or NumPy" in machine.deviation.details[0]
+
+
+def test_a_loop_that_skips_small_batches_is_stopped():
+    with pytest.raises(UsageError, match="has skipped its first 5 slices"):
+        Machine(Script(lambda m, b: classify(m, b) if len(b.x) == BATCH else [], steps=9), 0)
 
 
 def test_padding_without_a_mask_gets_no_claim():

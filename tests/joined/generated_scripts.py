@@ -49,6 +49,7 @@ class Training:
     has_metrics: bool = False
     loss_type: str = "dapo"
     completions: int = 2
+    loss: str = "mean"
 
     @property
     def is_sliced(self):
@@ -98,6 +99,26 @@ def draw(seed):
     return replace(
         training, workers=rng.choice([0, 0, 2]) * (training.order != "stream"), has_metrics=rng.random() < 0.5
     )
+
+
+def draw_sliced(seed):
+    """Return the changes that make a seed's training a loop without accumulation, with one of many losses."""
+    rng = random.Random(f"sliced {seed}")
+    batch = rng.randint(4, 9)
+    return {
+        "loop": rng.choice(["plain", "plain", "plain", "accelerate", "lightning"]),
+        "model": "own",
+        "loss": rng.choice(list(LOSSES)),
+        "masks": rng.random() < 0.6,
+        "accumulate": 1,
+        "optimizers": 1,
+        "batch": batch,
+        "samples": rng.randint(6 * batch, 10 * batch),
+        "order": rng.choice(["shuffled", "sequential", "generator", "buckets"]),
+        "last_step": -1,
+        "failure": rng.choice(["", "", "", "restart", "loss"]),
+        "failure_at": rng.randint(7, 9),
+    }
 
 
 def draw_grpo(seed):
@@ -190,6 +211,20 @@ def make_loader():
 # The model, and what happens to its machine
 
 
+def entropy(logits, labels, **options):
+    return F.cross_entropy(logits.flatten(0, 1), labels.flatten(), **options)
+
+
+LOSSES = {
+    "mean": entropy,
+    "class weights": lambda x, y: entropy(x, y, weight=torch.linspace(0.2, 2, WORDS)),
+    "mask": lambda x, y: entropy(x, y, reduction="none").sum() / (y >= 0).sum(),
+    "sum by a constant": lambda x, y: entropy(x, y, reduction="sum") / (T.batch * LENGTH),
+    "sum by the length": lambda x, y: entropy(x, y, reduction="sum") / len(x) / LENGTH,
+    "sum and mean": lambda x, y: 0.03 * entropy(x, y, reduction="sum") + x.square().mean(),
+}
+
+
 class Own(nn.Sequential):
     def __init__(self):
         super().__init__(nn.Embedding(WORDS, 8), nn.Tanh(), nn.Linear(8, WORDS))
@@ -199,7 +234,7 @@ class Own(nn.Sequential):
         logits = super().forward(input_ids).float() - self.teacher
         if T.twist == "teacher":
             self.teacher.lerp_(logits.detach().mean((0, 1)), 0.1)
-        return {"loss": F.cross_entropy(logits.flatten(0, 1), labels.flatten()), "logits": logits}
+        return {"loss": LOSSES[T.loss](logits, labels), "logits": logits}
 
 
 def make_model():

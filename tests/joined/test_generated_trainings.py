@@ -66,12 +66,12 @@ def compare(join, monkeypatch):
 def find_excuse(training, said):
     """Return what the run has said to differ, if this training gives it a reason to."""
     can_recompute = training.loop == "trainer" and not training.is_sliced
-    counts_tokens = training.model == "causal" or (training.model == "tagger" and training.accumulate == 1)
+    counts_tokens = training.model == "causal" or training.accumulate == 1
     excuses = {
         "No other machine can recompute": training.failure == "nan" and not can_recompute,
         WARNING: training.failure and not can_recompute,
         "were far out of line": training.failure == "nan" and training.precision == "scaled",
-        "Slices change batch norm, a mean over tokens": training.is_sliced and training.masks and not counts_tokens,
+        "a mean over a varying number of items": training.is_sliced and training.masks and not counts_tokens,
     }
     return next((text for text, is_allowed in excuses.items() if is_allowed and text in said), None)
 
@@ -86,6 +86,20 @@ def test_a_training_is_that_of_the_script_alone_or_says_what_differs(compare, se
         assert CLAIM not in both.said
     else:
         both.assert_equal()
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_loop_without_accumulation_keeps_its_training_by_default(compare, seed):
+    both = compare("--divide=auto", seed=seed, **generated_scripts.draw_sliced(seed))
+    assert "by slicing" in both.said and "may change this training" not in both.said
+    if both.training.failure and WARNING in both.said:  # A few steps lack a slice.
+        assert CLAIM not in both.said
+        if both.training.precision != "scaled":  # (that slice may be the one that overflows)
+            assert (both.joined["update"] - both.alone["update"]).norm() <= 0.3 * both.alone["update"].norm()
+    else:
+        both.assert_equal()
+        assert CLAIM in both.said
 
 
 @pytest.mark.sampled(1)

@@ -68,7 +68,7 @@ def assert_same_training(joined, expected):
 def test_the_all_reduce_trains_the_model_of_one_machine(share, loop, arguments):
     expected, ended = alone(loop, **arguments), share(loop, ALL_REDUCE, machines=3, **arguments)
     assert ended.code == 0 and ended.has_one_model(3) and "will not be" not in ended.said
-    assert ("was not checked" if "slicing" in ended.said else SAME_MODEL) in ended.said
+    assert SAME_MODEL in ended.said
     assert_same_training(joined := ended.saved(0), expected)
     assert len(samples_of(joined)) < 0.45 * len(samples_of(expected))
     assert joined.get("logged", []) == pytest.approx(expected.get("logged", []), abs=1e-4)

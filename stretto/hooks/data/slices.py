@@ -78,7 +78,8 @@ class Slices:
         obstacle = verdict.obstacle
         if slices == 1 < samples and not obstacle:
             obstacle = f"its batch norm needs {verdict.least_samples} samples in a slice"
-        return replace(recipe, slices=slices, is_mean=verdict.keeps_loss, loss_obstacle=obstacle)
+        is_mean = verdict.keeps_loss and source.trains  # (what list(loader) has read is never cut)
+        return replace(recipe, slices=slices, is_mean=is_mean, loss_obstacle=obstacle)
 
     def count_indices(self, current: Pass) -> int:
         """Return those of the last batch that the script has got from a pass; 0 if its batches cannot be cut."""
@@ -102,9 +103,14 @@ class Slices:
     def find_latest(self, count: int) -> list[float | None]:
         """Return this machine's part of each of the last batches that the script has got; None for a whole one."""
         current = self._progress.latest
+        if current is not None and current.finished and current.steps and self._is_long_past(current):
+            return []  # The script repeats batches that it has kept, as itertools.cycle() does.
         end = 0 if current is None else current.discarded + current.drawn
         found = [] if current is None else current.order.slices[end - count : end]
         return found if len(found) == count and self._controller.division.cuts_batches else []
+
+    def _is_long_past(self, current: Pass) -> bool:
+        return self._progress.steps - current.last_step > self._progress.steps_per_batch
 
     def _cut(self, source: Source, order: Order, batch: Any) -> Any:
         if not _is_list_of_indices(batch):

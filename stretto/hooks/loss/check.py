@@ -8,6 +8,7 @@ from threading import get_ident
 from typing import Final
 
 from torch import Tensor
+from torch.optim import LBFGS
 
 from ..data import RankData
 from ..data.lazy_batches import LazyBatch
@@ -16,6 +17,7 @@ from ..data.slices import Verdict
 from ..shared.torch_internals import has_compiled_functions, without_modes
 from .batches import Batch, Batches, label_batch
 from .findings import Findings
+from .skips import SkippedSlices
 from .terms import ObstacleError
 from .trace import Trace
 from .watcher import Watcher
@@ -41,6 +43,7 @@ class LossCheck:
         self._is_forced = is_forced
         self._batches = Batches()
         self._findings = Findings()
+        self._skips = SkippedSlices()
         self._weighing = Weighing(data.controller, say)
         self._watcher = Watcher()
         self._thread: int | None = None  # The one that has created the optimizer.
@@ -62,14 +65,17 @@ class LossCheck:
             return training.division.cuts_batches
         return training.division.is_in_lockstep
 
-    def on_optimizer(self) -> None:
+    def on_optimizer(self, optimizer: object) -> None:
         """A new optimizer may begin another training, whose batches stay whole until its loss is tested."""
         self._thread = get_ident()
         if self._findings.is_complete:
             self._end_test()
             self._findings = Findings()
             self._steps_left = _STEPS
-            self._publish()
+        if isinstance(optimizer, LBFGS):
+            self._findings.obstacle = "L-BFGS decides by the value of the loss"
+            self._findings.is_complete = True
+        self._publish()
 
     def after_fork(self) -> None:
         self._watcher.trace = None
@@ -80,6 +86,8 @@ class LossCheck:
         if not (indices and self._is_needed) or isinstance(content, LazyBatch):
             return
         batch = self._batches.add(current.source, content, indices, self._slices.latest)
+        if get_ident() == self._thread and not self._controller.training.is_run_by_trainer:
+            self._skips.on_batch(batch, self._controller.training.recipe.micro_batches)
         if self._steps_left and batch.samples > 1 and self._may_get_slices:
             self._watcher.trace = self._watcher.trace or Trace(self._findings.new_data)
         if get_ident() == self._thread:
@@ -130,6 +138,7 @@ class LossCheck:
 
     def _examine(self, loss: object, batch: Batch, hooks: ExitStack) -> None:
         turn = self._turn if self._controller.training.recipe.micro_batches == 1 else 0
+        self._skips.on_backward(batch)
         self._needs_whole_batch &= batch.sliced is not None
         try:
             if not (isinstance(loss, Tensor) and loss.numel() == 1 and loss.grad_fn is not None):

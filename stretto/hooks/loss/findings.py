@@ -5,6 +5,7 @@ from __future__ import annotations
 from torch import Tensor
 
 from .terms import Formula, Term, find_formula, is_compiled, read_terms
+from .trace import MARK
 from .weights import Reference
 
 
@@ -24,6 +25,7 @@ class Findings:
         self.is_complete = False
         self.has_samples = False
         self.has_batch_norm = False
+        self.has_python_data = False
         self.new_data: set[object] | None = None
 
     @property
@@ -48,6 +50,7 @@ class Findings:
         if is_unlabeled or (found is not None and len(found[1]) >= len(terms)):
             return None
         self.has_samples |= bool(terms)
+        self.has_python_data |= any(term.node.metadata[MARK].is_from_python for term in terms)
         known[formula] = Reference(terms, samples)
         return known[formula]
 

@@ -33,6 +33,7 @@ class Mark:
         is_selected: whether a mask has chosen those elements.
         has_statistic: whether it takes a value without a gradient that depends on the samples.
         has_count: whether its last operand is a sum over the samples, without a gradient.
+        is_from_python: whether some of its samples have come through lists or NumPy, where no trace sees them.
     """
 
     mixed_by: str = ""
@@ -40,6 +41,7 @@ class Mark:
     is_selected: bool = False
     has_statistic: bool = False
     has_count: bool = False
+    is_from_python: bool = False
 
 
 @dataclass
@@ -52,6 +54,7 @@ class _Record:
     is_from_model: bool = False
     is_selected: bool = False
     is_count: bool = False
+    is_from_python: bool = False
 
 
 class Trace:
@@ -90,6 +93,7 @@ class Trace:
                 record = self._write(x, labels)
                 record.is_data = True
                 record.mixed_by = ""
+                record.is_from_python = False
 
     def end_batch(self) -> None:
         """What the script keeps of the model's results would come from other samples with slices."""
@@ -158,7 +162,8 @@ class Trace:
         kind = (call.name, x.dim(), x.dtype)
         if is_new and x.dim() and len(x) == self._rows and (self._may_guess or kind in self.new_data):
             self.new_data.add(kind)
-            self._write(x, label_samples(torch.arange(len(x), device="cpu") % self.samples, 0, x.dim()))
+            labels = label_samples(torch.arange(len(x), device="cpu") % self.samples, 0, x.dim())
+            self._write(x, labels).is_from_python = call.name == "lift_fresh"
 
     def _follow_samples(self, call: Call, x: Tensor, sources: list[_Record]) -> None:
         labels, cause = self._label(call, x)
@@ -168,6 +173,7 @@ class Trace:
             mixed_by,
             self._count_items(call) if mixed_by and not earlier else (),
             is_selected=_selects(call) or any(one.is_selected for one in sources),
+            is_from_python=any(one.is_from_python for one in sources),
             has_statistic=self._has_statistic(call),
             has_count=self._is_count(call.arguments.get("other")),
         )
@@ -177,6 +183,7 @@ class Trace:
         record.is_data = True
         record.is_from_model |= any(one.requires_grad or self._find(one).is_from_model for one in call.inputs)
         record.is_selected = mark.is_selected
+        record.is_from_python = mark.is_from_python
         record.is_count = is_count
         self._unmarked.append((x, mark))
 

@@ -97,6 +97,8 @@ class Weighing:
             self.doubt(doubt)
         if batch.is_padded and not batch.has_mask:
             self.doubt("a slice may have less padding than its batch, and the batch has no mask")
+        if findings.has_python_data:
+            self.doubt("the loop makes tensors from lists or NumPy arrays, whose samples could not be followed")
         if findings.has_batch_norm:
             self._controller.training.note_deviation(because(Cause.SLICED_BATCH_NORM))
 
@@ -105,7 +107,7 @@ class Weighing:
         reason = because(Cause.INEXACT_SLICES, clause)
         self._controller.training.note_deviation(reason)
         if self._controller.training.deviation != reason:
-            self.say_once(f"Slices change this training, because {clause}.")
+            self.say_once(f"Slices may change this training, because {clause}.")
 
     def say_once(self, text: str) -> None:
         if text not in self._said:

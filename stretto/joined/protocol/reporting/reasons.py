@@ -47,7 +47,7 @@ _SENTENCES: Final = {
     Cause.FOLLOWS_OWN_METRIC: "a scheduler or early stopping follows {!r}, which covers only one machine's batches",
     Cause.CLIPS_EARLY: "the script clips or edits its gradients while accelerator.sync_gradients is false",
     Cause.UNCOUNTED_TOKENS: "this Trainer does not tell the tokens of a slice, so slices count by their samples",
-    Cause.INEXACT_SLICES: "slices change this training, because {}",
+    Cause.INEXACT_SLICES: "slices may change this training, because {}",
     Cause.SLICED_BATCH_NORM: "batch norm takes its statistics from each machine's slice, as under DDP",
     Cause.WRONG_GRADIENTS: "it computes other gradients than another machine from the same samples; check its hardware",
     Cause.SAVED: "{}",
