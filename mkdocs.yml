@@ -28,6 +28,7 @@ nav:
   - More on joined machines:
       - details/joined-data.md
       - details/shared-steps.md
+      - details/slices.md
       - details/divided-work.md
       - details/joined-history.md
       - details/joined-model.md
