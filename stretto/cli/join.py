@@ -102,7 +102,7 @@ class _CommandAfterDashes(click.Command):
 @click.option(
     "--strategy",
     metavar="TEXT",
-    help="allreduce shares steps, sums their gradients on any link, and keeps the script's shuffle. With "
+    help="allreduce shares steps, and sums their gradients on any link. With "
     "allreduce(codec=scaled_int4) or scaled_int8, they are rounded. A strategy with "
     "local steps, such as diloco, fixes the interval and makes --divide default to epochs; a slow machine then makes "
     "all its steps, and each script that does not lag keeps its own learning rates. Both turn off the default "

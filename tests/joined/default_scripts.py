@@ -62,14 +62,23 @@ def own_gradients():
         optimizer.step()
 
 
-def without_loader(accumulate=1, has_own_data=False):
+def without_loader():
     model, optimizer, _ = set_up()
-    generator = torch.Generator().manual_seed(int(MACHINE)) if has_own_data else None
     for _ in range(20):
-        optimizer.zero_grad()
-        for _ in range(accumulate):
-            model(torch.randn(4, 8, generator=generator)).square().mean().backward()
-        optimizer.step()
+        x = torch.randn(4, 8)
+        update(optimizer, model(x), x[:, :1])
+
+
+def rollouts():
+    model = nn.Linear(8, 1)
+    optimizer = torch.optim.SGD(model.parameters(), 0.05)
+    environment = torch.Generator().manual_seed(int(MACHINE))
+    for _ in range(2):
+        with torch.no_grad():
+            states = torch.randn(8 * BATCH, 8, generator=environment)
+            states += model(states)
+        for x in DataLoader(states, BATCH, True):
+            update(optimizer, model(x), x[:, :1])
 
 
 if "FORKED" in os.environ:  # (a fork runs no sitecustomize, and has the handlers of its parent)

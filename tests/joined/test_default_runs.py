@@ -49,6 +49,6 @@ def test_a_loop_with_nothing_to_share_or_divide_does_not_start_again(run):
     assert ended.code == 0 and "start again" not in ended.said and ANOTHER_MODEL in ended.said
 
 
-def test_a_loop_that_accumulates_data_of_its_own_trains_all_of_it(run):
-    ended = run("without_loader", accumulate=2, has_own_data=True)
+def test_scripts_that_generate_different_data_divide_their_epochs(run):
+    ended = run("rollouts")
     assert ended.code == 0 and "data of its own" in ended.said and ANOTHER_MODEL in ended.said

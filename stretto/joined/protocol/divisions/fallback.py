@@ -33,7 +33,8 @@ def begin_trial(config: RunConfig, state: RunState, participants: Sequence[Parti
         return None
     changes_loop = config.division == SLICES or not data.recipe.framework
     # A framework may have divided these steps already. Workers that have loaded ahead hide the time of their data.
-    is_typical = not (data.recipe.framework or data.read_ahead)
+    is_divided = data.recipe.framework and (data.recipe.is_known or data.recipe.micro_batches > 1)
+    is_typical = not (is_divided or data.read_ahead)
     return Trial(
         machines=config.machines,
         whole_seconds=max(one.report.step_seconds for one in participants) if is_typical else 0.0,
@@ -54,8 +55,6 @@ def find_reason(config: RunConfig, state: RunState, statuses: Sequence[Status]) 
         return because(Cause.FAILED_SHARING)
     if len(scripts) < config.machines:
         return None  # A shard would stay untrained.
-    if _have_own_data(state, trial):
-        return because(Cause.OWN_DATA)
     active = [status for status in scripts if is_active(status, state)]
     if active and all(status.report for status in active) and all(s.state in ("stepping", "waiting") for s in scripts):
         return _compare_speeds(config, state, trial, active)
@@ -65,13 +64,6 @@ def find_reason(config: RunConfig, state: RunState, statuses: Sequence[Status]) 
 def _has_failed_at_once(status: Status, trial: Trial) -> bool:
     has_raised = status.state == "failed" and status.exit_code == _EXCEPTION
     return has_raised and status.global_step < trial.last_doubtful_step
-
-
-def _have_own_data(state: RunState, trial: Trial) -> bool:
-    """Return whether the first shared steps have had different inputs, although no script has lost its place."""
-    own = state.all_reduce
-    has_other_inputs = own.deviation == because(Cause.UNEQUAL_DATA) and not state.sharing.had_other_data
-    return has_other_inputs and own.step <= trial.last_doubtful_step
 
 
 def _compare_speeds(config: RunConfig, state: RunState, trial: Trial, active: Sequence[Status]) -> Reason | None:
