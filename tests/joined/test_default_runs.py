@@ -7,6 +7,8 @@ import pytest
 import torch
 from test_joined_runs import join as join
 
+from stretto.joined.protocol.run_state import Cadence
+
 pytestmark = [pytest.mark.network, pytest.mark.slow]
 ANOTHER_MODEL = "the steps were not shared, so the model differs"
 
@@ -18,6 +20,7 @@ def run(join):
 
 @pytest.mark.parametrize("writes_settings", [False, True])
 def test_a_script_that_fails_on_slices_gets_the_training_of_divided_epochs(run, monkeypatch, writes_settings):
+    monkeypatch.setattr("stretto.joined.protocol.sync.cadence.choose", lambda *_, **__: Cadence())
     ended = run("fixed_batch_size", writes_settings=writes_settings)
     assert ended.code == 0 and "failed in their first shared steps" in ended.said and ANOTHER_MODEL in ended.said
     assert ("start once more" in ended.said) == writes_settings and "the last training" not in ended.said
@@ -26,7 +29,7 @@ def test_a_script_that_fails_on_slices_gets_the_training_of_divided_epochs(run, 
     Path("named").mkdir()
     monkeypatch.chdir("named")
     assert run("fixed_batch_size", "--divide=epochs").code == 0
-    torch.testing.assert_close(weights, torch.load("0.pt"), atol=0.02, rtol=0)  # (the rounds follow the clock)
+    torch.testing.assert_close(weights, torch.load("0.pt"), atol=0, rtol=0)
 
 
 @pytest.mark.parametrize("options", [(), ("--strategy=diloco(8)",)], ids=["all-reduce", "local steps"])

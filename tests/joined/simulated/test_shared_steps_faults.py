@@ -109,7 +109,7 @@ def test_a_failure_inside_a_rounded_all_reduce_changes_nothing(fault):
     )
 
 
-JAM = Fault(2.0, "jam", (0,), 12.0, pieces=300)
+JAM = Fault(2.0, "jam", (0,), 12.0, pieces=450)
 
 
 def test_the_all_reduce_returns_when_the_link_recovers():
