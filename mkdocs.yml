@@ -29,6 +29,7 @@ nav:
       - details/joined-data.md
       - details/shared-steps.md
       - details/slices.md
+      - details/accumulating-loops.md
       - details/divided-work.md
       - details/joined-history.md
       - details/joined-model.md

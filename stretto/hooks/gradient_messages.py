@@ -46,6 +46,7 @@ class Gradients(Message):
         loss: its summand of the step's loss.
         seconds: how long it has computed since the last exchange. An early offer expects as long as the last one.
         deviation: why it does not train as it does alone.
+        inputs: from a plain loop now and then, a number for each micro-batch, on which all machines must agree.
         is_early: whether the last backward pass has only begun. The rank writes each bucket once it is finished, reads
             nothing, and makes another offer afterward.
         overlap: in that second offer, if its gradients are still those that it has written.
@@ -72,6 +73,7 @@ class Gradients(Message):
     loss: float = 0.0
     seconds: float = 0.0
     deviation: Reason | None = None
+    inputs: tuple[float, ...] = ()
     is_early: bool = False
     overlap: Overlap | None = None
 

@@ -20,6 +20,7 @@ from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau, S
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from . import frameworks
+from .accumulation.loop import AccumulatingLoop
 from .data import RankData
 from .encoding import decode, encode
 from .files.guard import FileGuard, guard_for
@@ -73,6 +74,7 @@ def install() -> None:
     _follow_backward(rank)
     loss_check = install_check(rank, data, settings, _say)
     _call_after(Optimizer, loss_check.on_optimizer, ["__init__"])
+    AccumulatingLoop(rank, data, settings, _say).install()
     _follow_scalers(rank)
     follow_saves(lambda: rank.saves)
     if settings.undo_log is not None:

@@ -266,6 +266,10 @@ class RankData:
         return self._seat.streams.keeps_orders
 
     @property
+    def streams(self) -> RandomStreams:
+        return self._seat.streams
+
+    @property
     def is_divided(self) -> bool:
         """Whether a divided loader counts the epochs."""
         return self._progress.leading is not None and self._progress.leading.divided

@@ -120,13 +120,17 @@ class GradientExchange:
         return overlap
 
     def complete(
-        self, loss: Tensor | float = 0.0, compute: Callable[[Sequence[int]], Tensor] | None = None
+        self,
+        loss: Tensor | float = 0.0,
+        compute: Callable[[Sequence[int]], Tensor] | None = None,
+        inputs: tuple[float, ...] = (),
     ) -> Tensor | float:
         """Turn the accumulated gradients into those that the optimizer applies, and return the loss of the step.
 
         Args:
             loss: the sum of this rank's scaled losses.
             compute: computes further micro-batches, and returns the sum of their losses.
+            inputs: see :class:`~stretto.hooks.gradient_messages.Gradients`.
         """
         controller = self._controller
         if not controller.all_reduce.is_needed:
@@ -137,13 +141,13 @@ class GradientExchange:
         while True:
             with controller.interruptible():
                 contribution = controller.contribute(can_recompute=can_recompute)
-                answer = self._all_reduce(contribution, float(loss))
+                answer = self._all_reduce(contribution, float(loss), inputs)
                 self._multiply(controller.on_reduced(contribution, answer))
             if compute is None or not answer.recompute:
                 return answer.loss if answer.is_reduced else loss * contribution.mean_factor
             loss = loss + compute(answer.recompute)
 
-    def _all_reduce(self, contribution: Contribution, loss: float) -> Proceed:
+    def _all_reduce(self, contribution: Contribution, loss: float, inputs: tuple[float, ...]) -> Proceed:
         connection = self._connect()
         tiled = TiledGradients(self._optimizers, self._kernels)
         scaler = self._overflows.describe()
@@ -169,6 +173,7 @@ class GradientExchange:
                 overlap=self._confirm_early(tiled, contribution.weight / scale),
                 loss=loss * contribution.weight if contribution.weight else 0.0,
                 deviation=self._controller.training.deviation,
+                inputs=inputs,
                 seconds=self._end_lap(),
                 origin=self._find_origin(tiled),
                 content=tiled.digest_gradients() if connection.ranks > 1 else 0,

@@ -61,6 +61,8 @@ class Rank:
         self._schedules = schedules
         self._learning_rates = LearningRates(settings.options.lr_factor)
         self._step_callbacks: list[Callable[[], None]] = []
+        self._update_callbacks: list[Callable[[], None]] = []
+        self._first_sync_callbacks: list[Callable[[], None]] = []
         self.clock = WorkClock()
         self._interval = IntervalTimer(self.clock)
         self.leader = Leader(settings, data.controller, self.clock)
@@ -127,6 +129,27 @@ class Rank:
     def add_step_callback(self, callback: Callable[[], None]) -> None:
         self._step_callbacks.append(callback)
 
+    def add_update_callback(self, callback: Callable[[], None]) -> None:
+        """Call it before each ``optimizer.step()``."""
+        self._update_callbacks.append(callback)
+
+    def add_first_sync_callback(self, callback: Callable[[], None]) -> None:
+        """Call it before the run learns the recipe."""
+        self._first_sync_callbacks.append(callback)
+
+    @property
+    def optimizers(self) -> list[Optimizer]:
+        return list(self._optimizers)
+
+    @property
+    def is_training(self) -> bool:
+        """Whether this process has an optimizer, and takes part in the run."""
+        return self._is_linked and bool(self._optimizers) and get_worker_info() is None
+
+    @property
+    def is_in_optimizer(self) -> bool:
+        return self._outermost is not None
+
     def _save_step(self, _: Optimizer, state: dict[str, Any]) -> None:
         controller = self._controller
         if (
@@ -172,6 +195,11 @@ class Rank:
             self.gradients.begin_backward()
         self.backward.depth += 1
 
+    def skip_backward(self) -> None:
+        """Count a backward pass that another machine computes."""
+        self.backward.count_pass()
+        self._data.on_backward()
+
     def _count_loss(self, output: object) -> None:
         if (loss := self.backward.keep_loss(output)) is not None:
             fraction = self._controller.work.batch_fraction(self._data.slices.latest)
@@ -215,6 +243,8 @@ class Rank:
     def before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> None:
         if not self._is_linked:
             return
+        for callback in self._update_callbacks:
+            callback()
         self._calls += 1
         self.add_optimizer(optimizer)
         parameters = self._find_parameter_set(optimizer)
@@ -420,6 +450,8 @@ class Rank:
     # Each sync point
 
     def _sync(self, model: RankModel, *, before_save: bool = False) -> None:
+        while self._first_sync_callbacks:
+            self._first_sync_callbacks.pop()()
         with self._controller.interruptible():
             self._controller.begin_sync(before_save=before_save)
             self.history.on_sync()

@@ -48,6 +48,7 @@ class Cause(Message, Enum):
     COUNTS_MICRO_BATCHES = auto()
     CHANGES_WITH_MICRO_BATCHES = auto()
     MISMATCHED_MICRO_BATCHES = auto()
+    UNEQUAL_INPUTS = auto()
     UNREDUCED_STEP = auto()
     DOUBTFUL_GRADIENTS = auto()
     EMPTY_BATCH = auto()

@@ -10,6 +10,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 from torch._compile import _disable_dynamo
+from torch._guards import CompileContext
 from torch.utils import _python_dispatch, _pytree
 from torch.utils._python_dispatch import TorchDispatchMode as TorchDispatchMode
 
@@ -86,6 +87,25 @@ def count_writes(x: Tensor) -> int:
 def never_compiled(function: Callable[..., Any]) -> Callable[..., Any]:
     """Return ``torch.compiler.disable(function)``, but import the compiler only at the first call."""
     return _disable_dynamo(lambda *args, **kwargs: function(*args, **kwargs))  # noqa: PLW0108  (it takes no method)
+
+
+def is_tracing() -> bool:
+    """Return whether the compiler is at work, also while it looks at the inputs of a function."""
+    return torch.compiler.is_compiling() or CompileContext.try_get() is not None
+
+
+without_subclasses: Final = torch._C.DisableTorchFunctionSubclass
+"""A context in which the ``__torch_function__`` of tensors is ignored."""
+
+
+def swap_contents(x: Tensor, y: Tensor) -> None:
+    """Swap the data and the graphs of two tensors. Unlike ``swap_tensors()``, it accepts weak references."""
+    torch._C._swap_tensor_impl(x, y)
+
+
+def has_hooks(module: nn.Module) -> bool:
+    """Return whether a hook sees the outputs of this module, or their gradients."""
+    return bool(module._forward_hooks or module._backward_hooks or module._backward_pre_hooks)
 
 
 def norm_all(tensors: list[Tensor], dtype: torch.dtype) -> list[Tensor]:

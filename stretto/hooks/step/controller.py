@@ -11,8 +11,9 @@ With four micro-batches on two machines, a framework's adapter and PyTorch's hoo
     begin_sync(), end_sync()        if syncs.is_due: the rank waits while the machines exchange weights
 
 With local steps there is no all-reduce, and the gradients become a mean over this machine's micro-batches. A plain loop
-has no adapter and no plan, so each of its backward passes may end with an all-reduce. A script that saves inside a step
-has a sync point there.
+that accumulates has ``begin_passes``, ``work.begin_pass`` and ``end_passes`` in place of the first three calls. Any
+other has no plan, so each of its backward passes may end with an all-reduce. A script that saves inside a step has a
+sync point there.
 
 The *loss scale* is Stretto's own factor for a machine's part of the work. That of a ``GradScaler`` comes on top.
 """
@@ -67,6 +68,11 @@ class StepController:
         """The division of the present training. It may change, so do not keep it."""
         return self.training.division
 
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the rank is inside an all-reduce or a sync point."""
+        return self._phases.is_waiting
+
     def announce_step(self, number: int, *, needs_full_sync: bool) -> None:
         """Call it when a framework has given the next step this number."""
         if self._has_last_step and not self.division.is_in_lockstep:
@@ -79,6 +85,22 @@ class StepController:
         self._phases.advance(Call.BEGIN_STEP)
         self.counter.set_step_begun(True)
         return self.work.begin(count, scales_loss=scales_loss)
+
+    def begin_passes(self, count: int) -> StepPlan:
+        """Plan the backward passes up to a plain loop's next all-reduce. Its step may have further ones."""
+        self._phases.advance(Call.BEGIN_STEP)
+        self.drop_plan()
+        return self.work.begin(count, scales_loss=False)
+
+    def end_passes(self, count: int) -> None:
+        """Call it before that all-reduce, with the number of passes that the loop has really made."""
+        self._phases.advance(Call.AFTER_BACKWARD)
+        self.work.shorten(count)
+
+    def drop_plan(self) -> None:
+        """Call it before a backward pass that all machines compute."""
+        if self.work.plan is not None:
+            self._clear_work()
 
     def after_backward(self) -> bool:
         """Return whether an all-reduce follows. Without an adapter, any backward pass may be the last of its step."""

@@ -47,12 +47,17 @@ class StepWork:
         """
         assert self.plan is not None
         if ends_step and index + 1 < self.plan.count:  # A stream has ended before the step is full.
-            assigned = range(self.plan.assigned.start, min(self.plan.assigned.stop, index + 1))
-            self.plan = replace(self.plan, count=index + 1, assigned=assigned)
+            self.shorten(index + 1)
         due = {number for number in self.plan.computed[: None if ends_step else -1] if number <= index}
         taken = sorted(due.difference(self._computed))
         self._computed += taken
         return taken
+
+    def begin_pass(self, index: int, *, may_send_early: bool) -> None:
+        """Call it before a plain loop's backward pass of one of this machine's micro-batches."""
+        if may_send_early:
+            self._computed.append(index)
+        self.begin_micro_batch()
 
     def weigh_by_tokens(self, tokens: TokenCount) -> None:
         """Let this step's work count by its tokens, and not by its samples."""
@@ -120,6 +125,11 @@ class StepWork:
         self._recomputed = []
         self._checked = ()
         return self.plan
+
+    def shorten(self, count: int) -> None:
+        assert self.plan is not None
+        assigned = range(self.plan.assigned.start, min(self.plan.assigned.stop, count))
+        self.plan = replace(self.plan, count=count, assigned=assigned)
 
     @property
     def local_factor(self) -> float:

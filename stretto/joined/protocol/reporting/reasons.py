@@ -41,6 +41,10 @@ _SENTENCES: Final = {
     Cause.COUNTS_MICRO_BATCHES: "the script seems to count micro-batches, of which each machine gets fewer",
     Cause.CHANGES_WITH_MICRO_BATCHES: "{} changes with each micro-batch, and each machine computes only some of them",
     Cause.MISMATCHED_MICRO_BATCHES: "step {:,} did not have each of its micro-batches exactly once",
+    Cause.UNEQUAL_INPUTS: (
+        "the scripts had different inputs for the micro-batches of step {:,}. Their data may be random without a seed, "
+        "or they may train by earlier losses, which each machine estimates"
+    ),
     Cause.UNREDUCED_STEP: "the optimizer of step {:,} used gradients that were not all-reduced",
     Cause.DOUBTFUL_GRADIENTS: "the gradients of machine {} were far out of line in several steps up to step {:,}",
     Cause.EMPTY_BATCH: "the loader has yielded None, with which Lightning alone may leave out a step",

@@ -26,6 +26,8 @@ _OUT_OF_LINE: Final = 20.0
 _NORM_DECAY: Final = 0.99
 _AGREEMENT: Final = 0.25
 """A recomputed gradient confirms a large one if it has at least this fraction of its norm."""
+_ROUNDING: Final = 1e-4
+"""Unlike GPUs may prepare the same inputs with this relative difference."""
 # The scores from which a machine is in doubt, is faulty by another's recomputation, and is faulty without one.
 _DOUBTFUL: Final = 3
 _REFUTED: Final = 6
@@ -124,6 +126,12 @@ def is_each_once(offers: Offers) -> bool:
         for index in offer.micro_batches:
             coverage[index] = coverage.get(index, 0.0) + offer.fraction * offer.count / len(offer.micro_batches)
     return all(fraction < 1 or math.isclose(fraction, 1) for fraction in coverage.values())
+
+
+def have_same_inputs(offers: Offers) -> bool:
+    """Return whether scripts that each run the whole loop agree on what its micro-batches are."""
+    by_micro_batch = zip(*(offer.inputs for offer in offers.values() if offer.inputs), strict=False)
+    return all(max(numbers) - min(numbers) < _ROUNDING for numbers in by_micro_batch)
 
 
 def add_fractions(offers: Offers) -> float:

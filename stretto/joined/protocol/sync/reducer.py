@@ -212,6 +212,8 @@ def _count(state: RunState, verdict: contributions.Verdict) -> RunState:
     reasons += [because(Cause.DOUBTFUL_GRADIENTS, machine, step) for machine in verdict.doubtful]
     if not contributions.is_each_once(offers):
         reasons.append(because(Cause.MISMATCHED_MICRO_BATCHES, step))
+    if not contributions.have_same_inputs(offers):
+        reasons.append(because(Cause.UNEQUAL_INPUTS, step))
     reduced = events.StepReduced(
         step, max(offer.turns for offer in offers.values()), contributions.add_fractions(offers)
     )

@@ -1,0 +1,111 @@
+"""What calls have returned in earlier micro-batches. Stand-ins and estimates are modeled on that."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+
+from ..shared.errors import UsageError
+from .nested import leaves, map_leaves, outline
+from .shapes import Shape, ShapeRules
+
+_ENOUGH: Final = 2
+"""A call may be deferred once so many in a row have done nothing but return their results."""
+_MOST_CALLS: Final = 20_000
+
+
+class TensorExample:
+    """A tensor without its data, unless it is a single number."""
+
+    def __init__(self, x: Tensor) -> None:
+        self.shape: Shape = tuple(x.shape)
+        self.requires_grad = x.requires_grad
+        self._dtype = x.dtype
+        self._device = x.device
+        self._number = None if x.ndim else x.detach().clone()
+
+    def imitate(self, shape: Shape | None) -> Tensor:
+        """Return a tensor that takes no memory. Compiled code that reads it behind Python's back finds NaN."""
+        one = torch.full((), torch.nan if self._dtype.is_floating_point else 0, dtype=self._dtype, device=self._device)
+        return one.expand(self.shape if shape is None else shape).detach().requires_grad_(self.requires_grad)
+
+    def estimate(self) -> Tensor:
+        """Return the number. It refuses to be trained on."""
+        assert self._number is not None
+        with torch.enable_grad():
+            source = self._number.clone().requires_grad_(self.requires_grad)
+            if self.requires_grad:
+                source.register_hook(_refuse_gradient)  # type: ignore[no-untyped-call]
+            return source.clone()
+
+
+def _refuse_gradient(_: Tensor) -> None:
+    raise UsageError(
+        "the script calls backward() on a loss of an earlier micro-batch, which another machine has computed. Add the "
+        "losses of a micro-batch before one backward(), or add --divide epochs"
+    )
+
+
+def is_plain(x: object) -> bool:
+    """Return whether a stand-in can take the place of this value."""
+    return type(x) is Tensor and x.layout is torch.strided and not (x.is_nested or x.is_quantized)
+
+
+def is_cache(x: object) -> bool:
+    """Return whether this is a cache of keys and values. Transformers returns one even in a training."""
+    return type(x).__module__.startswith("transformers.") and type(x).__name__.endswith("Cache")
+
+
+def can_imitate(result: Any) -> bool:
+    found = [x for x in leaves(result) if x is not None and not is_cache(x)]
+    return bool(found) and all(map(is_plain, found))
+
+
+def describe(result: Any) -> Any:
+    """Return the containers of a result, with a :class:`TensorExample` for each tensor."""
+    return map_leaves(lambda x: TensorExample(x) if is_plain(x) else None, result)
+
+
+def list_tensors(described: Any) -> list[TensorExample]:
+    return [x for x in leaves(described) if x is not None]
+
+
+@dataclass
+class Example:
+    """The latest ``result`` of a call, and how many calls in a row have had no side effects."""
+
+    result: Any
+    rules: ShapeRules
+    streak: int = 0
+
+
+class Examples:
+    """The examples by the key of their call. A call that splits a tensor has one for each number of pieces."""
+
+    def __init__(self) -> None:
+        self._examples: dict[int, dict[object, Example]] = {}
+
+    def has_seen(self, key: int) -> bool:
+        return key in self._examples
+
+    def learn(self, key: int, sizes: Sequence[int], result: Any, *, is_pure: bool) -> None:
+        if len(self._examples) > _MOST_CALLS:
+            self._examples.clear()
+        shapes = [x.shape for x in list_tensors(result)]
+        form = outline(lambda x: x and (len(x.shape), x.requires_grad), result)
+        example = self._examples.setdefault(key, {}).setdefault(form, Example(result, ShapeRules(sizes, shapes)))
+        example.result = result
+        example.rules.learn(sizes, shapes)
+        example.streak = example.streak + 1 if is_pure else 0
+
+    def find(self, key: int, sizes: Sequence[int] | None, *, is_module: bool) -> Example | None:
+        """Return the example that a call with these sizes will resemble, if that is clear."""
+        found = list(self._examples.get(key, {}).values())
+        pieces = (list,) if is_module else (list, tuple)
+        if len(found) > 1 or any(type(one.result) in pieces for one in found):
+            found = [one for one in found if sizes is not None and one.rules.covers(sizes)]
+        return found[0] if len(found) == 1 and found[0].streak >= _ENOUGH else None

@@ -1,0 +1,142 @@
+"""Catches the outermost calls of modules, and groups them into micro-batches."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from functools import partial
+from threading import get_ident
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from ..shared.torch_internals import has_hooks
+from . import graphs
+from .calls import Call, has_parameters
+from .forward_state import ForwardState
+from .micro_batch import MicroBatch
+from .tracked import Tracked, find_tracked, owner_of, release
+
+
+class Place(NamedTuple):
+    """Where the next micro-batch lies. :class:`MicroBatch` explains the last three fields."""
+
+    number: int
+    seed: int
+    is_foreign: bool
+    is_compared: bool
+
+
+class ForwardPasses:
+    """The micro-batch in progress, and those of the step before, which tell what the script will need.
+
+    Args:
+        begin: called when a micro-batch begins. It returns None while the loop is not shared.
+    """
+
+    def __init__(self, state: ForwardState, begin: Callable[[], Place | None]) -> None:
+        self._state = state
+        self._begin = begin
+        self._current: MicroBatch | None = None
+        self._earlier: dict[int, MicroBatch] = {}
+
+    def install(self) -> None:
+        """Catch the calls of this thread. A forward hook could not keep a module from running."""
+        original = self._original = nn.Module.__call__
+        home = (os.getpid(), get_ident())
+
+        def call(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+            if torch.compiler.is_compiling() or self._state.is_busy or (os.getpid(), get_ident()) != home:
+                return original(module, *args, **kwargs)
+            return self._on_call(module, args, kwargs)
+
+        nn.Module.__call__ = call
+
+    def _on_call(self, module: nn.Module, args: Any, kwargs: Any) -> Any:
+        has_tracked = bool(find_tracked((args, kwargs)))
+        if not (has_tracked or has_parameters(module)):  # Such as a transform in a dataset.
+            return self._original(module, *args, **kwargs)
+        call = Call(partial(self._run, module), args, kwargs, module)
+        trains = torch.is_grad_enabled() and any(p.requires_grad for p in nn.Module.parameters(module))
+        if trains and self._open is None:
+            self._begin_micro_batch()
+        if self._current is None or not (trains or has_tracked):
+            return call.make()
+        self._current.is_inspected |= _is_inspection(module, call)
+        return self._current.on_call(call)
+
+    def _run(self, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+        """Call the module without the patch, so that its children and the compiler do not meet it."""
+        patched = nn.Module.__call__
+        nn.Module.__call__ = self._original
+        try:
+            return self._original(module, *args, **kwargs)
+        finally:
+            nn.Module.__call__ = patched
+
+    @property
+    def _open(self) -> MicroBatch | None:
+        return None if self._current is None or self._current.has_backward else self._current
+
+    def _begin_micro_batch(self) -> None:
+        if self._current is not None:
+            self._current.end()
+            self._current = None
+        if (place := self._begin()) is None:
+            return
+        # What the script needs at this place, it may need after its update, when it can no longer be computed.
+        earlier = self._earlier.get(place.number)
+        need = "" if earlier is None else earlier.need
+        self._state.note_need(need)
+        self._current = self._earlier[place.number] = MicroBatch(
+            self._state,
+            place.seed,
+            is_foreign=place.is_foreign,
+            is_deferred=place.is_foreign and earlier is not None and not need,
+            is_compared=place.is_compared,
+        )
+
+    @property
+    def is_inspected(self) -> bool:
+        return self._open is not None and self._open.is_inspected
+
+    def before_update(self) -> None:
+        """Compute what has had no backward pass, while the weights are those of its calls."""
+        if self._open is not None:
+            self._open.compute()
+
+    def on_backward(self, loss: Tensor, *, is_skipped: bool) -> MicroBatch | None:
+        """End the forward pass of a micro-batch, and return that if it was seen."""
+        if (batch := self._open) is None or self._state.is_busy:
+            self._state.forbid(
+                "the script has several backward passes for one of them, or compiles more than its model"
+            )
+            self.on_whole_backward(loss)
+            batch = None
+        else:
+            batch.on_backward(loss, is_skipped=is_skipped)
+            if batch.is_deferred:
+                return batch
+            if type(loss) is Tracked:
+                owner_of(loss).compute()
+                release(loss)
+        if is_skipped:
+            graphs.free_activations(loss.grad_fn)
+        return batch
+
+    def on_whole_backward(self, arguments: Any) -> None:
+        """Prepare for a backward pass that all machines compute."""
+        for owner in {owner_of(x) for x in find_tracked(arguments)}:
+            owner.hand_over()
+        if (batch := self._open) is not None:
+            batch.hand_over()
+            batch.end()
+            self._current = None
+
+
+def _is_inspection(module: nn.Module, call: Call) -> bool:
+    """Return whether a backward pass may serve an adversarial example, a saliency map or Grad-CAM."""
+    if any(x.requires_grad and x.is_leaf and not isinstance(x, nn.Parameter) for x in call.other_tensors):
+        return True
+    return not module.training and any(map(has_hooks, module.modules()))

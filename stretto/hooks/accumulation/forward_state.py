@@ -1,0 +1,96 @@
+"""What the forward passes of a loop share: their examples, their random streams, and what forbids deferring them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from typing import Final
+
+import torch
+
+from ..shared.devices import accelerator_in_use
+from .examples import Examples
+
+_PATIENCE: Final = 16
+"""A cache may grow, or a script may look at its outputs, in a few micro-batches."""
+
+
+class ForwardState:
+    """The state that outlives a micro-batch.
+
+    Attributes:
+        seeded: returns a context in which the CPU's generators follow a seed.
+        is_busy: whether a module or a backward pass runs. What happens in there is not tracked.
+        can_defer: false for good once something has forbidden it.
+    """
+
+    def __init__(self, seeded: Callable[[int], AbstractContextManager[None]], say: Callable[[str], None]) -> None:
+        self._say = say
+        self._delays = Counter[str]()
+        self._has_explained = False
+        self.seeded = seeded
+        self.examples = Examples()
+        self.is_busy = False
+        self.can_defer = True
+
+    @contextmanager
+    def busy(self) -> Iterator[None]:
+        before = self.is_busy
+        self.is_busy = True
+        try:
+            yield
+        finally:
+            self.is_busy = before
+
+    def forbid(self, reason: str) -> None:
+        self.can_defer = False
+        self._explain(reason)
+
+    def note_side_effect(self, name: str) -> None:
+        self._delays[name] += 1
+        if self._delays[name] == _PATIENCE:
+            self.forbid(f"each of them changes {name}")
+
+    def note_need(self, need: str) -> None:
+        """Count why the script has needed the values of a micro-batch; nothing if it has not."""
+        self._delays[""] = self._delays[""] + 1 if need else 0
+        if self._delays[""] == _PATIENCE:
+            self._explain(need)
+
+    def _explain(self, reason: str) -> None:
+        if not self._has_explained:
+            self._has_explained = True
+            self._say(f"Each machine computes all forward passes, because {reason}.")
+
+
+class MicroBatchRandomness:
+    """The generators of one micro-batch. The script's own must not show whether this machine has computed it."""
+
+    def __init__(self, state: ForwardState, seed: int) -> None:
+        self._cpu = state.seeded(seed)
+        self._kind = accelerator_in_use()
+        self._seed = seed
+        self._device_state: torch.Tensor | None = None
+
+    @contextmanager
+    def active(self) -> Iterator[None]:
+        with self._cpu, self._on_device():
+            yield
+
+    @contextmanager
+    def _on_device(self) -> Iterator[None]:
+        if self._kind is None:
+            yield
+            return
+        device = torch.get_device_module(self._kind)
+        of_script = device.get_rng_state()
+        if self._device_state is None:
+            device.manual_seed(self._seed)
+        else:
+            device.set_rng_state(self._device_state)
+        try:
+            yield
+        finally:
+            self._device_state = device.get_rng_state()
+            device.set_rng_state(of_script)

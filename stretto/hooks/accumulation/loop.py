@@ -1,0 +1,199 @@
+"""The adapter of a plain loop that accumulates. Its first steps are whole, and show their micro-batches."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from functools import partial, wraps
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+
+from ..data import RankData
+from ..data.random_streams import CommonState
+from ..script.gradients import parameters_of
+from ..script.rank import Rank
+from ..settings import Settings
+from ..shared.seeds import derive_seed
+from ..shared.torch_internals import never_compiled
+from ..step.divisions import choose_division
+from .forward_passes import ForwardPasses, Place
+from .forward_state import ForwardState
+from .gradient_reads import GradientReads
+from .sums import OpenSum
+
+_COMPARED_STEPS: Final = 8
+"""The machines compare their inputs in so many first steps, and then once in so many. That waits for the device."""
+
+
+class AccumulatingLoop:
+    """Deals out the backward passes of each step, and closes their sum in time."""
+
+    def __init__(self, rank: Rank, data: RankData, settings: Settings, say: Callable[[str], None]) -> None:
+        self._rank = rank
+        self._data = data
+        self._settings = settings
+        self._controller = data.controller
+        self._state = ForwardState(partial(CommonState, data.streams), say)
+        self._forwards = ForwardPasses(self._state, self._begin_micro_batch)
+        self._reads = GradientReads(self._on_read)
+        self._backward: Callable[..., None] = torch.autograd.backward
+        self._sum: OpenSum | None = None
+        self._expected: int | None = None  # The micro-batches of a step, once they are shared.
+        self._was_deferred = False  # Of the latest micro-batch of another machine.
+        self._passes_in_step = 0
+        self._sums: list[int] = []  # The passes of each sum since the last update.
+        self._updates = deque[list[int]](maxlen=2)
+
+    def install(self) -> None:
+        begin = never_compiled(self._begin_pass)
+        end = never_compiled(ExitStack.close)
+
+        @wraps(self._backward)
+        def backward(*args: Any, **kwargs: Any) -> None:
+            is_skipped, afterward = begin(*args, **kwargs)
+            try:
+                if not is_skipped:
+                    self._backward(*args, **kwargs)
+            finally:
+                end(afterward)
+
+        torch.autograd.backward = backward
+        self._rank.add_update_callback(self._before_update)
+        self._rank.add_step_callback(self._on_step)
+        self._rank.add_first_sync_callback(self._judge)
+
+    @property
+    def _is_in_charge(self) -> bool:
+        """False with several ranks, which must all run the micro-batch after which DDP or FSDP communicates."""
+        return self._controller.training.runs_whole_loop and self._rank.is_training and self._data.recipe.ranks == 1
+
+    # The number of micro-batches
+
+    def _before_update(self) -> None:
+        if self._rank.backward.depth:
+            return
+        self._close_sum()
+        self._forwards.before_update()
+        if self._sums:
+            self._updates.append(self._sums)
+            self._sums = []
+
+    def _judge(self) -> None:
+        """Tell the run what the first steps have accumulated. After ``i % n == 0``, the very first one is short."""
+        if not self._is_in_charge or not self._updates or len(self._updates[-1]) > 1:
+            return
+        counts = {sums[-1] for sums in self._updates}
+        take_turns = len(counts) > 1 and len(self._rank.optimizers) > 1  # A GAN has two passes, and then one.
+        recipe = replace(self._data.recipe, micro_batches=max(counts))
+        if max(counts) > 1 and not take_turns and choose_division(self._settings, recipe, is_complete=True).skips_batches:
+            self._data.on_recipe(recipe)
+            self._expected = max(counts)
+            self._forwards.install()
+
+    def _on_step(self) -> None:
+        """Follow a script that has changed its accumulation."""
+        self._passes_in_step = 0
+        if self._expected is not None and len(counts := {sum(sums) for sums in self._updates}) == 1:
+            self._expected = counts.pop()
+
+    # A micro-batch
+
+    def _begin_micro_batch(self) -> Place | None:
+        if self._expected is None or not self._is_in_charge or self._rank.is_in_optimizer:
+            return None
+        step = self._controller.counter.current_step
+        if self._sum is None:
+            is_foreign = 0 not in self._controller.orders.assignment_for(step, self._expected).micro_batches
+        else:
+            is_foreign = self._sum.skips_next
+        if not is_foreign:
+            if self._was_deferred:
+                self._rank.side_effects.before_micro_batch(None)
+            self._rank.micro_batches.begin()
+        seed = derive_seed(self._data.streams.seed_of_script, step, self._passes_in_step)
+        return Place(self._passes_in_step, seed, is_foreign, step < _COMPARED_STEPS or not step % _COMPARED_STEPS)
+
+    def _begin_pass(self, *args: Any, **kwargs: Any) -> tuple[bool, ExitStack]:
+        """Return whether this backward pass is skipped, and what must follow it."""
+        afterward = ExitStack()
+        if self._rank.backward.depth or not (self._is_in_charge or self._expected):
+            return False, afterward
+        self._passes_in_step += 1
+        is_shared = self._is_in_charge and not (self._rank.is_in_optimizer or self._forwards.is_inspected)
+        if is_shared and _is_ordinary(*args, **kwargs):
+            return afterward.enter_context(self._shared_pass(args[0])), afterward
+        self._close_sum()
+        self._sums.append(1)
+        self._forwards.on_whole_backward((args, kwargs))
+        if self._is_in_charge:
+            self._controller.drop_plan()
+        afterward.enter_context(self._state.busy())
+        return False, afterward
+
+    @contextmanager
+    def _shared_pass(self, loss: Tensor) -> Iterator[bool]:
+        self._reads.stop()
+        current = self._sum = self._sum or OpenSum(self._rank, self._controller, self._expected)
+        is_skipped = current.skips_next
+        batch = None if current.plan is None else self._forwards.on_backward(loss, is_skipped=is_skipped)
+        if is_skipped:
+            self._was_deferred = batch is not None and batch.is_deferred
+            self._rank.skip_backward()
+        elif current.plan is not None:
+            # An early send waits for all machines, so no forward passes may remain.
+            self._controller.work.begin_pass(current.passes, may_send_early=self._was_deferred)
+        current.add(batch)
+        with self._accumulating():
+            yield is_skipped
+        if current.is_full or (current.plan is None and not self._has_plain_gradients()):
+            self._close_sum()
+        else:
+            self._reads.watch()
+
+    @contextmanager
+    def _accumulating(self) -> Iterator[None]:
+        all_reduce = self._controller.all_reduce
+        before = all_reduce.is_accumulating
+        all_reduce.set_accumulating(True)
+        try:
+            with self._state.busy():
+                yield
+        finally:
+            all_reduce.set_accumulating(before)
+
+    def _has_plain_gradients(self) -> bool:
+        """DeepSpeed and FSDP accumulate elsewhere."""
+        return {type(p.grad) for p in parameters_of(self._rank.optimizers) if p.grad is not None} == {Tensor}
+
+    # The sum
+
+    def _on_read(self) -> None:
+        if not (self._state.is_busy or self._controller.is_waiting):
+            never_compiled(self._close_sum)()
+
+    def _close_sum(self) -> None:
+        self._reads.stop()
+        if (current := self._sum) is not None:
+            self._sum = None
+            self._sums.append(current.passes)
+            with self._accumulating():
+                current.close(self._backward)
+
+
+def _is_ordinary(
+    loss: Any = None,
+    /,
+    grad_tensors: Any = None,
+    retain_graph: bool | None = None,
+    create_graph: bool = False,
+    *_: Any,
+    inputs: Any = None,
+    **__: Any,
+) -> bool:
+    """Return whether these arguments of ``torch.autograd.backward()`` only add the gradients of one loss."""
+    is_loss = isinstance(loss, Tensor) and loss.requires_grad and grad_tensors is None
+    return is_loss and inputs is None and not (retain_graph or create_graph)

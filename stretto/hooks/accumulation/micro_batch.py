@@ -1,0 +1,350 @@
+"""The forward pass of one micro-batch: the model's outermost calls, and all that the script derives from them.
+
+A micro-batch that is computed provides examples. One that is *deferred* only records its calls, and returns stand-ins
+that resemble those examples. As soon as the script does anything else with a stand-in, the recorded calls are made,
+and the micro-batch goes on like a computed one. So until ``backward()``, the script sees only true values.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from functools import cached_property, partial
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+
+from ..shared.torch_internals import count_writes, is_tracing, swap_contents
+from . import graphs
+from .calls import Call, name_of
+from .examples import Example, can_imitate, describe, is_cache, is_plain, list_tensors
+from .forward_state import ForwardState, MicroBatchRandomness
+from .module_state import read_state
+from .nested import leaves, map_leaves
+from .tape import Entry, Tape
+from .tracked import Lineage, Slot, Tracked, find_tracked, owner_of, release, released, slot_of, sum_up, track
+
+_ABOUT_SHAPE: Final = {"shape", "size", "numel", "nelement", "__len__"}
+_ABOUT_KIND: Final = {
+    *("dim", "ndim", "ndimension", "dtype", "is_floating_point", "is_complex", "requires_grad", "__hash__"),
+    *("device", "get_device", "is_cpu", "is_cuda", "is_meta", "layout", "is_sparse", "is_nested"),
+}
+_ABOUT_GRADIENT: Final = {"retain_grad", "register_hook"}
+_MOST_CALLS: Final = 5000
+"""More calls without a backward pass are an evaluation outside ``torch.no_grad()``."""
+_UNTRACKED: Final = "the loss depends on the model through a hook, an attribute, compiled code or a custom Function"
+
+
+class MicroBatch:
+    """All from a call of the model until the first one after ``backward()``.
+
+    Args:
+        seed: of its random numbers, on whichever machine it is computed.
+        is_foreign: whether it belongs to another machine.
+        is_compared: whether the machines compare its inputs.
+
+    Attributes:
+        is_inspected: whether the script wants other gradients than those of the parameters.
+        inputs: after ``backward()``, a number that is equal on machines that would compute the same loss.
+    """
+
+    def __init__(
+        self, state: ForwardState, seed: int, *, is_foreign: bool, is_deferred: bool, is_compared: bool
+    ) -> None:
+        self._state = state
+        self._seed = seed
+        self._is_compared = is_compared
+        self._tape = Tape() if is_foreign else None  # None once it lacks a call.
+        self._slots: list[Slot] = []
+        self._signatures = Counter[int]()
+        self._calls = 0
+        self._lessons: list[tuple[Lineage | None, Callable[[], None]]] = []
+        self._model_outputs: list[Any] = []  # Their grad_fn.
+        self._has_other_graphs = False
+        self._loss: tuple[Slot, int] | None = None
+        self._untracked = Lineage([])
+        self._need = ""
+        self._is_over = False
+        self.is_deferred = is_deferred
+        self.has_backward = False
+        self.is_inspected = False
+        self.inputs = 0.0
+
+    @cached_property
+    def _randomness(self) -> MicroBatchRandomness:
+        return MicroBatchRandomness(self._state, self._seed)
+
+    @property
+    def need(self) -> str:
+        """Why the script has needed true values, if it has. Ask when the loop's variables have moved on."""
+        return self._need or ("the script keeps the model's outputs" if self._living else "")
+
+    @property
+    def _living(self) -> list[Tensor]:
+        return [x for slot in self._slots if (x := slot.tensor) is not None]
+
+    # The script's calls
+
+    def on_function(self, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        name = name_of(function)
+        tracked = find_tracked((args, kwargs))
+        if name == "backward" and args[0] is tracked[0] and "gradient" in kwargs:
+            return torch.autograd.backward(args[0], kwargs.pop("gradient"), **kwargs)
+        if is_tracing():
+            self._state.forbid(_UNTRACKED)
+        elif name in _ABOUT_SHAPE and slot_of(tracked[0]).shape is None:
+            self.compute()
+        elif name not in _ABOUT_SHAPE | _ABOUT_KIND and not self._state.is_busy:
+            self.is_inspected |= name in _ABOUT_GRADIENT
+            return self.on_call(Call(function, args, kwargs))
+        elif name not in _ABOUT_SHAPE | _ABOUT_KIND:  # A module has found it inside an object.
+            self.compute()
+        with released(tracked):
+            return function(*args, **kwargs)
+
+    def on_call(self, call: Call) -> Any:
+        self._calls += 1
+        if self._is_over:
+            self.hand_over()
+            return call.make()
+        for owner in {owner_of(x) for x in call.tracked} - {self}:
+            owner.hand_over()
+        self._check(call)
+        if not self._state.can_defer or self._calls > _MOST_CALLS:
+            return self._make_untracked(call)
+        self._borrow_sum(call)
+        if call.target is not None and type(call.target) is not Tracked:
+            self._require("the script copies the model's outputs")
+            with released(call.tracked):
+                return call.make()
+
+        signature = call.find_signature()
+        self._signatures[signature] += 1
+        key = hash((signature, self._signatures[signature]))
+        example = self._state.examples.find(key, call.find_sizes(), is_module=call.module is not None)
+        if example is None:
+            self.compute()
+        lineage = Lineage([slot_of(x).lineage for x in call.tracked], call.sum_up_inputs() if self._is_compared else [])
+        entry = Entry(call, lineage)
+        if example is not None and self.is_deferred:
+            return self._defer(call, key, entry, example)
+        return self._make(call, key, entry, is_known=example is not None)
+
+    def _check(self, call: Call) -> None:
+        """Look for what the recorded calls would not reproduce."""
+        self._has_other_graphs |= any(x.grad_fn is not None for x in call.other_tensors)
+        if not self._state.can_defer:
+            return
+        if call.module is not None and graphs.has_saving_hooks():
+            self._state.forbid("the script checkpoints or offloads activations outside its model")
+        if any(map(is_cache, call.leaves)):
+            self._state.forbid("the script passes a cache to its model")
+        if any(map(_has_untracked_gradient, call.tracked)):
+            self._state.forbid(_UNTRACKED)
+
+    def _borrow_sum(self, call: Call) -> None:
+        """Track the ``total`` of ``total += loss``, so that this addition can wait too."""
+        if is_plain(total := call.target) and not total.ndim and not self.has_backward:
+            slot = Slot(total)
+            slot.initial = total.clone()
+            slot.lineage.inputs += [total.detach().abs()] if self._is_compared else []
+            self._slots.append(slot)
+            track(total, self, slot)
+
+    def _defer(self, call: Call, key: int, entry: Entry, example: Example) -> Any:
+        entry.examples = list_tensors(example.result)
+        shapes = example.rules.predict(call.find_sizes())
+        if call.target is not None:
+            self._note_results(key, entry, [call.target])
+            entry.outputs[0].shape = shapes[0]
+            return None if call.name == "__setitem__" else call.target
+        tensors = [one.imitate(shape) for one, shape in zip(entry.examples, shapes, strict=True)]
+        waiting = iter(tensors)
+        result = map_leaves(lambda x: None if x is None else next(waiting), example.result)
+        self._note_results(key, entry, tensors)
+        for slot, shape, one in zip(entry.outputs, shapes, entry.examples, strict=True):
+            slot.shape = shape
+            if self.has_backward and shape == () and slot.may_estimate:
+                _settle(slot, one.estimate())
+        return result
+
+    def _make(self, call: Call, key: int, entry: Entry, *, is_known: bool) -> Any:
+        sizes = call.find_sizes() or []
+        if not is_known:
+            self._check_for_bypass(call)
+        with released(call.tracked), self._state.busy():
+            result, is_pure = self._make_watched(call, key, is_known=is_known)
+            produced = result if call.target is None else call.target
+            if not can_imitate(produced):
+                self._require(_explain_read(call, has_backward=self.has_backward))
+                return result
+            if call.target is None:
+                result = produced = _separate(result, call.leaves)
+            tensors = list(filter(is_plain, leaves(produced)))
+            lesson = partial(self._state.examples.learn, key, sizes, describe(produced), is_pure=is_pure)
+        self._note_results(key, entry, tensors)
+        with released(tensors):
+            for slot, x in zip(entry.outputs, tensors, strict=True):
+                slot.shape = tuple(x.shape)
+                slot.requires_grad = x.requires_grad
+            if call.module is not None and self._state.examples.has_seen(key):  # (not the graphs of an evaluation)
+                self._model_outputs += [x.grad_fn for x in tensors]
+        if not is_pure:
+            self._tape = None
+        if not self.has_backward:
+            self._lessons.append((None if call.module is None else entry.lineage, lesson))
+        else:
+            self._release_numbers(entry.outputs)
+            if call.module is None:
+                lesson()
+            else:
+                self._require(f"the script passes the model's outputs to {call.name}")
+        return result
+
+    def _make_watched(self, call: Call, key: int, *, is_known: bool) -> tuple[Any, bool]:
+        """Return the result, and whether the call is known to have done nothing else."""
+        is_watched = call.module is not None and not is_known and self._state.examples.has_seen(key)
+        before = _read_effects(call) if is_watched else None
+        with self._randomness.active():
+            result = call.make()
+        if any(isinstance(x, torch.Generator) for x in call.leaves):
+            self._state.note_side_effect("a generator")
+            return result, False
+        if before is None:
+            return result, call.module is None or is_known
+        changed = next((place[0] for place, value in _read_effects(call).items() if before.get(place) != value), None)
+        if changed is not None:
+            self._state.note_side_effect(changed)
+        return result, changed is None
+
+    def _check_for_bypass(self, call: Call) -> None:
+        """Find arguments that derive from the model's forward pass, but not from its tracked outputs."""
+        nodes = graphs.find_nodes(x.grad_fn for x in call.other_tensors)
+        if nodes and not nodes.isdisjoint(graphs.find_nodes(self._model_outputs)):
+            self._state.forbid(_UNTRACKED)
+
+    def _make_untracked(self, call: Call) -> Any:
+        self.hand_over()
+        if self._is_compared and self._calls == 1:
+            self._untracked = Lineage([], call.sum_up_inputs())
+        with self._state.busy():
+            return call.make()
+
+    def _note_results(self, key: int, entry: Entry, tensors: list[Tensor]) -> None:
+        may_estimate = all(slot.may_estimate for slot in entry.inputs)
+        for number, x in enumerate(tensors):
+            if type(x) is not Tracked:
+                self._slots.append(Slot(x))
+                track(x, self, self._slots[-1])
+            slot = slot_of(x)
+            slot.key = hash((key, number))
+            slot.lineage = entry.lineage
+            slot.may_estimate = slot.requires_grad or (entry.module is None and may_estimate)
+            entry.outputs.append(slot)
+        if self._tape is not None:
+            self._tape.entries.append(entry)
+
+    # True values
+
+    def compute(self) -> None:
+        """Give the stand-ins their values."""
+        if self.is_deferred:
+            assert self._tape is not None
+            self.is_deferred = False
+            with self._state.busy(), self._randomness.active():
+                self._tape.fill()
+
+    def _require(self, need: str) -> None:
+        self._need = self._need or need
+        self.compute()
+
+    def hand_over(self) -> None:
+        """Give the script ordinary tensors, since it uses them beyond this micro-batch."""
+        self._require("the script keeps the model's outputs")
+        self._tape = None
+        for x in self._living:
+            release(x)
+
+    def _release_numbers(self, slots: list[Slot]) -> None:
+        for slot in slots:
+            if slot.shape == () and slot.may_estimate and (x := slot.tensor) is not None:
+                release(x)
+
+    # backward(), and afterward
+
+    def on_backward(self, loss: Any, *, is_skipped: bool) -> None:
+        """End the forward pass. Unless the backward pass ``is_skipped``, the loss has its graph afterward."""
+        is_tracked = type(loss) is Tracked and owner_of(loss) is self and not _has_untracked_gradient(loss)
+        if not (is_tracked and is_skipped):
+            self.compute()
+        if not is_tracked and self._calls <= _MOST_CALLS:
+            self._state.forbid(self._need or _UNTRACKED)
+        ancestors = (slot_of(loss).lineage if is_tracked else self._untracked).find_ancestors()
+        self.inputs = sum_up(ancestors)
+        for lineage, lesson in self._lessons:
+            if lineage is None or lineage in ancestors:  # Other calls of modules may be an evaluation.
+                lesson()
+        self._lessons = []
+        self._model_outputs = []
+        self.has_backward = True
+        if is_tracked and self._tape is not None and (self.is_deferred or not self._has_other_graphs):
+            self._loss = (slot_of(loss), len(self._tape.entries))
+        if self._tape is not None and self.is_deferred:
+            for slot, value in self._tape.estimate(ancestors).items():
+                _settle(slot, value)
+        else:
+            self._release_numbers(self._slots)
+
+    @property
+    def can_recompute(self) -> bool:
+        if self._tape is None or self._loss is None or not self._state.can_defer:
+            return False
+        return all(entry.is_unchanged for entry in self._tape.entries)
+
+    def recompute(self) -> Tensor:
+        """Return the loss that the micro-batch has had on its own machine."""
+        assert self._tape is not None and self._loss is not None
+        with self._state.busy(), MicroBatchRandomness(self._state, self._seed).active():
+            return self._tape.recompute(*self._loss)
+
+    def end(self) -> None:
+        """Call it when the next micro-batch begins."""
+        self._is_over = True
+
+
+def _settle(slot: Slot, estimate: Tensor) -> None:
+    if (x := slot.tensor) is not None:
+        release(x)
+        if slot.initial is None:
+            swap_contents(x, estimate.clone())
+        else:
+            x.detach().copy_(estimate.detach())
+
+
+def _has_untracked_gradient(x: Tensor) -> bool:
+    """A custom ``Function`` computes without gradients, and then attaches its own backward pass."""
+    return x.requires_grad and not slot_of(x).requires_grad
+
+
+def _separate(result: Any, arguments: list[Any]) -> Any:
+    """Return a result in which each tensor is a new object, as each stand-in is."""
+    seen = set(map(id, arguments))
+    tensors = list(filter(is_plain, leaves(result)))
+    if len(set(map(id, tensors)) - seen) == len(tensors):
+        return result
+    return map_leaves(lambda x: x.view_as(x) if is_plain(x) else x, result)
+
+
+def _read_effects(call: Call) -> dict[tuple[str, int], object]:
+    assert call.module is not None
+    arguments = [(id(x), isinstance(x, Tensor) and count_writes(x)) for x in leaves(call.arguments)]
+    return {**read_state(call.module), (f"the arguments of {call.name}", 0): arguments}
+
+
+def _explain_read(call: Call, *, has_backward: bool) -> str:
+    if call.module is not None:
+        return f"{call.name} returns other values than plain tensors"
+    if has_backward:
+        return "the script reads more of the model's outputs than their sums and means"
+    return "the script reads the loss or an output before backward(). Reading the loss afterward would save that time"

@@ -1,0 +1,55 @@
+"""Goes through the containers in which a model takes its inputs and returns its outputs.
+
+PyTorch's pytrees know only registered classes, and their reference cycles keep tensors alive.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections import UserDict
+from collections.abc import Callable, Iterator
+from dataclasses import is_dataclass
+from typing import Any
+
+
+def _items(tree: Any) -> list[tuple[Any, Any]] | None:
+    if isinstance(tree, (list, tuple)):
+        return list(enumerate(tree))
+    if isinstance(tree, UserDict):
+        return list(tree.items())
+    if isinstance(tree, dict):  # A model may add attributes to a ModelOutput of Transformers.
+        attributes = getattr(tree, "__dict__", {}).items()
+        return [*tree.items(), *((name, x) for name, x in attributes if name not in tree and x is not None)]
+    if is_dataclass(tree) and not isinstance(tree, type) and not callable(tree) and hasattr(tree, "__dict__"):
+        return list(vars(tree).items())
+    return None
+
+
+def leaves(tree: Any) -> Iterator[Any]:
+    """Yield all that is no container, in the order of :func:`map_leaves`."""
+    if (items := _items(tree)) is None:
+        yield tree
+        return
+    for _, child in items:
+        yield from leaves(child)
+
+
+def map_leaves(function: Callable[[Any], Any], tree: Any) -> Any:
+    """Return a copy of the containers, with ``function(leaf)`` in place of each leaf."""
+    if (items := _items(tree)) is None:
+        return function(tree)
+    children = [map_leaves(function, child) for _, child in items]
+    if isinstance(tree, tuple):
+        return tuple.__new__(type(tree), children) if hasattr(tree, "_fields") else type(tree)(children)
+    result = copy.copy(tree)
+    for (key, _), child in zip(items, children, strict=True):
+        is_item = isinstance(tree, (list, UserDict)) or (isinstance(tree, dict) and key in tree)
+        (result if is_item else vars(result))[key] = child
+    return result
+
+
+def outline(describe: Callable[[Any], object], tree: Any) -> object:
+    """Return a hashable description of the containers and their leaves."""
+    if (items := _items(tree)) is None:
+        return describe(tree)
+    return type(tree), tuple((key, outline(describe, child)) for key, child in items)

@@ -1,0 +1,114 @@
+"""The backward passes that one all-reduce sums. As a rule, these are all of a step."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ..script.gradients import parameters_of
+from ..script.rank import Rank
+from ..shared.torch_internals import norm_all
+from ..step.controller import StepController
+from .micro_batch import MicroBatch
+
+
+class OpenSum:
+    """Gradients that the script has accumulated, and has not yet seen.
+
+    Args:
+        expected: how many micro-batches the machines deal out. None if each computes all of them.
+    """
+
+    def __init__(self, rank: Rank, controller: StepController, expected: int | None) -> None:
+        self._rank = rank
+        self._controller = controller
+        self._parameters = parameters_of(rank.optimizers)
+        self._trained: set[tuple[bool, ...]] = set()
+        self._skipped: dict[int, MicroBatch | None] = {}
+        self._inputs: list[float] = []
+        self._earlier = [] if expected is None else _take_gradients(self._parameters)
+        self.plan = None if expected is None else controller.begin_passes(expected)
+        self.passes = 0
+
+    @property
+    def is_full(self) -> bool:
+        return self.plan is not None and self.passes == self.plan.count
+
+    @property
+    def skips_next(self) -> bool:
+        return self.plan is not None and self.passes not in self.plan.assigned
+
+    def add(self, batch: MicroBatch | None) -> None:
+        """Count the backward pass that begins, or is skipped."""
+        self._trained.add(tuple(p.requires_grad for p in self._parameters))
+        self._inputs.append(0.0 if batch is None else batch.inputs)
+        if self.skips_next:
+            self._skipped[self.passes] = batch
+        self.passes += 1
+
+    def close(self, backward: Callable[[Tensor], None]) -> None:
+        """Give the parameters the gradients of all micro-batches."""
+
+        def take_over(numbers: Sequence[int]) -> Any:
+            for batch in filter(None, map(self._skipped.get, numbers)):
+                backward(batch.recompute())
+            return 0.0
+
+        if self.plan is None and not self._rank.gradients.has_gradients:
+            return
+        if self.plan is not None:
+            self._controller.end_passes(self.passes)
+        _ = self._rank.backward.loss  # Wait for the device, whose time belongs to the step.
+        with self._unfrozen():
+            inputs = tuple(self._inputs) if any(self._inputs) else ()
+            self._rank.gradients.complete(compute=take_over if self._can_recompute() else None, inputs=inputs)
+            if len(self._skipped) == self.passes and all(p.grad is None for p in self._parameters):
+                self._fill_with_zeros()
+        with torch.no_grad():
+            for p, earlier in self._earlier:
+                p.grad = earlier if p.grad is None else p.grad.add_(earlier)
+
+    def _can_recompute(self) -> bool:
+        """A GAN may freeze a model for one of its forward passes, which a recorded call does not show."""
+        if self.plan is None or len(self._trained) > 1:
+            return False
+        return all(batch is not None and batch.can_recompute for batch in self._skipped.values())
+
+    @contextmanager
+    def _unfrozen(self) -> Iterator[None]:
+        """Inside, all parameters count that were trained in any of the passes."""
+        flags = zip(self._parameters, *self._trained, strict=False)
+        frozen = [p for p, *was_trained in flags if any(was_trained) and not p.requires_grad]
+        for p in frozen:
+            p.requires_grad_(True)
+        try:
+            yield
+        finally:
+            for p in frozen:
+                p.requires_grad_(False)
+
+    def _fill_with_zeros(self) -> None:
+        """A script that fast-forwards computes nothing, but its ``GradScaler`` insists on gradients."""
+        for p in self._parameters:
+            if p.requires_grad:
+                p.grad = torch.zeros_like(p)
+
+
+def _take_gradients(parameters: list[Tensor]) -> list[tuple[Tensor, Tensor]]:
+    """Remove and return what an earlier sum has left. All machines have that, so it must not be summed again."""
+    held = [(p, p.grad) for p in parameters if p.grad is not None]
+    if not held or _are_zero([gradient for _, gradient in held]):
+        return []
+    for p, _ in held:
+        p.grad = None
+    return [(p, gradient.clone()) for p, gradient in held]  # (DDP may reuse their memory)
+
+
+def _are_zero(gradients: list[Tensor]) -> bool:
+    if any(x.is_sparse or x.is_complex() or x.dtype == torch.float64 for x in gradients):
+        return False
+    return not torch.stack([x.to(gradients[0].device) for x in norm_all(gradients, torch.float32)]).any()

@@ -1,0 +1,111 @@
+"""The calls of another machine's micro-batch, recorded so that this machine can make them later."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import ExitStack
+
+import torch
+from torch import Tensor
+
+from ..shared.errors import UsageError
+from ..shared.torch_internals import count_writes, swap_contents
+from .calls import Call
+from .examples import TensorExample
+from .nested import leaves, map_leaves
+from .tracked import Lineage, Slot, Tracked, released, slot_of
+
+
+class Entry:
+    """A recorded call, with slots in place of its tracked tensors."""
+
+    def __init__(self, call: Call, lineage: Lineage) -> None:
+        self._function = call.function
+        self._name = call.name
+        self._has_gradients = call.has_gradients
+        self._autocast = call.autocast
+        self._arguments = map_leaves(lambda x: slot_of(x) if type(x) is Tracked else x, call.arguments)
+        self._writes = [(x, count_writes(x)) for x in call.other_tensors]
+        self._was_training = call.module is not None and call.module.training
+        self.module = call.module
+        self.lineage = lineage
+        self.is_in_place = call.target is not None
+        self.inputs = [slot_of(x) for x in call.tracked]
+        self.outputs: list[Slot] = []
+        self.examples: list[TensorExample] = []
+
+    @property
+    def is_unchanged(self) -> bool:
+        """Whether the script has left its arguments and the mode of its module as they were."""
+        has_mode = self.module is None or self.module.training == self._was_training
+        return has_mode and all(count_writes(x) == writes for x, writes in self._writes)
+
+    def run(self, values: dict[Slot, Tensor]) -> None:
+        """Make the call, and add its results to ``values``."""
+        args, kwargs = map_leaves(lambda x: values[x] if type(x) is Slot else x, self._arguments)
+        with ExitStack() as modes:
+            modes.enter_context(torch.inference_mode(False))
+            modes.enter_context(torch.set_grad_enabled(self._has_gradients))
+            for kind, dtype in self._autocast.items():
+                if dtype is not None or torch.is_autocast_enabled(kind):
+                    modes.enter_context(torch.autocast(kind, dtype, enabled=dtype is not None))
+            result = self._function(*args, **kwargs)
+            if self.is_in_place:
+                return
+            # The model may keep the very tensors that it returns.
+            tensors = [x.view_as(x) for x in leaves(result) if isinstance(x, Tensor)]
+        if len(tensors) != len(self.outputs):
+            raise UsageError(
+                f"{self._name} has returned {len(tensors)} tensors, but {len(self.outputs)} in all similar "
+                "micro-batches, so the machines cannot skip each other's; add --divide epochs"
+            )
+        values.update(zip(self.outputs, tensors, strict=True))
+
+
+class Tape:
+    """The entries of one micro-batch, in their order."""
+
+    def __init__(self) -> None:
+        self.entries: list[Entry] = []
+
+    def _copy_sums(self) -> dict[Slot, Tensor]:
+        inputs = (slot for entry in self.entries for slot in entry.inputs)
+        return {slot: slot.initial.clone() for slot in inputs if slot.initial is not None}
+
+    def fill(self) -> None:
+        """Make all calls, and turn the stand-ins that the script still has into their results."""
+        living = {slot: x for entry in self.entries for slot in entry.outputs if (x := slot.tensor) is not None}
+        values = {slot: living.get(slot, initial) for slot, initial in self._copy_sums().items()}
+        with released(living.values()):
+            for entry in self.entries:
+                entry.run(values)
+                for slot in entry.outputs:
+                    if slot in living and values[slot] is not living[slot]:
+                        swap_contents(living[slot], values[slot])
+                        values[slot] = living[slot]
+                    slot.shape = tuple(values[slot].shape)
+                    slot.requires_grad = values[slot].requires_grad
+
+    def recompute(self, loss: Slot, length: int) -> Tensor:
+        """Return the loss after the first ``length`` calls. The script's tensors stay as they are."""
+        values = self._copy_sums()
+        for entry in self.entries[:length]:
+            entry.run(values)
+        return values[loss]
+
+    def estimate(self, of_loss: Collection[Lineage]) -> dict[Slot, Tensor]:
+        """Return values for the single numbers.
+
+        The loss, its terms, and whatever reduces a larger tensor get their latest computed value. The script's
+        arithmetic on those, such as a running sum, is carried out.
+        """
+        values = self._copy_sums()
+        for entry in self.entries:
+            if entry.module is None and entry.lineage not in of_loss and all(x in values for x in entry.inputs):
+                entry.run(values)
+                continue
+            for slot, example in zip(entry.outputs, entry.examples, strict=True):
+                values.pop(slot, None)
+                if not example.shape and slot.may_estimate:
+                    values[slot] = example.estimate()
+        return values

@@ -1,0 +1,98 @@
+"""A plain loop that accumulates by itself shares its micro-batches, and gets the weights that it has alone."""
+
+import sys
+
+import accumulating_scripts
+import pytest
+import torch
+from support import forked
+from test_generated_trainings import CLAIM, WARNING
+from test_joined_runs import join as join
+
+pytestmark = [pytest.mark.network, pytest.mark.slow]
+FILE = accumulating_scripts.__file__
+EXACT = ("--strategy=allreduce", "--restarts=0")
+
+
+def run_alone(loop):
+    assert forked.ForkedPopen([sys.executable, FILE, loop, "alone"]).wait() == 0
+    return torch.load("alone.pt")
+
+
+def compare(join, loop, *, tolerance=1e-4, **arguments):
+    """Return what the run has said, and the fractions of the forward and backward passes on its average machine."""
+    alone = run_alone(loop)
+    ended = join(loop, *EXACT, file=FILE, **arguments)
+    assert ended.code == 0 and CLAIM in ended.said
+    saved = [ended.saved(machine) for machine in range(1 if arguments else 2)]
+    for one in saved:
+        torch.testing.assert_close(one["weights"], alone["weights"], atol=1e-4, rtol=0)
+        assert one["printed"] == pytest.approx(alone["printed"], abs=tolerance)
+    return ended.said, *(sum(one[name] for one in saved) / len(saved) / alone[name] for name in ("forward", "backward"))
+
+
+@pytest.mark.sampled(4)
+@pytest.mark.parametrize(
+    "loop",
+    [
+        "uneven_steps",
+        "scaled",
+        "two_models",
+        "compiled",
+        "rare_look",
+        "validation_with_gradients",
+        "saliency",
+        "language_model",
+    ],
+)
+def test_two_machines_compute_about_half_of_the_passes(join, loop):
+    if loop == "language_model":
+        pytest.importorskip("transformers")
+    _, forward, backward = compare(join, loop)
+    assert forward < 0.67 and backward < 0.56
+
+
+def test_batches_of_any_length_are_skipped_and_their_printed_numbers_are_close(join):
+    _, forward, _ = compare(join, "padded", tolerance=0.25)
+    assert forward < 0.67
+
+
+@pytest.mark.sampled(4)
+@pytest.mark.parametrize(
+    ("loop", "reason"),
+    [
+        ("decides_by_loss", "reads the loss or an output before backward()"),
+        ("hidden_state", "keeps the model's outputs"),
+        ("keeps_outputs", "keeps the model's outputs"),
+        ("teacher", "changes Centered.center"),
+        ("hooked_features", "through a hook"),
+        ("checkpointed", "checkpoints or offloads"),
+        ("custom_function", "a custom Function"),
+        ("compiled_loss", "compiled code"),
+        ("compiled_step", "compiles more than its model"),
+        ("counts_tokens", "reads more of the model's outputs"),
+        ("gan", "computes all forward passes"),
+    ],
+)
+def test_a_loop_that_needs_its_forward_passes_gets_them_and_is_told_why(join, loop, reason):
+    said, forward, backward = compare(join, loop)
+    assert reason in said and forward > 0.75 and backward < 0.56
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("loop", ["padded", "scaled", "two_models", "decides_by_loss"])
+def test_the_micro_batches_of_a_lost_machine_are_computed_in_the_same_step(join, loop):
+    said, _, backward = compare(join, loop, tolerance=0.25, fails_at=31)
+    assert "missed no sample" in said and backward > 0.7
+
+
+def test_dropout_does_not_depend_on_the_machine_that_computes_a_micro_batch(join):
+    of_two = join("dropout", *EXACT, file=FILE).saved(0)
+    three = join("dropout", *EXACT, file=FILE, machines=3)
+    torch.testing.assert_close(three.saved(0)["weights"], of_two["weights"])
+    assert CLAIM in three.said
+
+
+def test_a_loop_that_trains_on_an_estimate_withdraws_the_claim(join):
+    said = join("follows_earlier_loss", *EXACT, file=FILE).said
+    assert WARNING in said and "earlier losses" in said and CLAIM not in said
