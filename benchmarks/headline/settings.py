@@ -15,6 +15,7 @@ LINKS: Final = {
     FAST: {"rate": "10gbit", "delay": "100us", "queue": "16MiB"},
 }
 LOADING, EVALUATION, GENERATION = "loading", "evaluation", "generation"
+PLAIN: Final = "a plain loop"
 EPOCHS: Final = "no accumulation"
 
 

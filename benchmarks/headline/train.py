@@ -17,8 +17,8 @@ import torch
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
-from benchmarks.headline import ballast, further_work
-from benchmarks.headline.settings import DDP, FAST, TORCHFT, Setting
+from benchmarks.headline import ballast, further_work, train_plain
+from benchmarks.headline.settings import DDP, FAST, PLAIN, TORCHFT, Setting
 from examples import finetune_lora
 
 _DDP_SECONDS: Final = 30
@@ -70,6 +70,9 @@ def _make_trainer(setting: Setting, data: Path, folder: Path) -> Trainer:
 
 def main(setting: Setting, data: Path, folder: Path) -> None:
     folder.mkdir(exist_ok=True)
+    if setting.task.work == PLAIN:
+        train_plain.train(setting.task, folder)
+        return
     trainer, host = _make_trainer(setting, data, folder), int(folder.name)
     trainer.add_callback(_Watch(trainer, setting, folder))
     if setting.system == TORCHFT:
