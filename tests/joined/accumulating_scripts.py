@@ -63,7 +63,7 @@ def train(model, counts=(MICRO_BATCHES,) * STEPS):
 
 
 def simple(model=None, **options):
-    model = model or Model()
+    model = Model() if model is None else model
     for _ in train(model, **options):
         x, y = draw()
         criterion(model(x), y).backward()

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from ..shared.torch_internals import has_hooks
+from ..shared.torch_internals import before_each_compilation, has_hooks
 from . import graphs
 from .calls import Call, has_parameters
 from .forward_state import ForwardState
@@ -52,6 +52,14 @@ class ForwardPasses:
             return self._on_call(module, args, kwargs)
 
         nn.Module.__call__ = call
+        before_each_compilation(self._before_compilation)
+
+    def _before_compilation(self) -> None:
+        """The compiler fails on tracked tensors. A compiled function that gets one is compiled anew."""
+        is_inside_module = self._state.is_busy or nn.Module.__call__ is self._original
+        if not is_inside_module and self._current is not None and self._current.has_tracked:
+            self._state.forbid("the script may pass the model's outputs to compiled code")
+            self._current.hand_over()
 
     def _on_call(self, module: nn.Module, args: Any, kwargs: Any) -> Any:
         has_tracked = bool(find_tracked((args, kwargs)))

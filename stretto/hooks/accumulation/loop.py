@@ -89,7 +89,8 @@ class AccumulatingLoop:
         counts = {sums[-1] for sums in self._updates}
         take_turns = len(counts) > 1 and len(self._rank.optimizers) > 1  # A GAN has two passes, and then one.
         recipe = replace(self._data.recipe, micro_batches=max(counts))
-        if max(counts) > 1 and not take_turns and choose_division(self._settings, recipe, is_complete=True).skips_batches:
+        division = choose_division(self._settings, recipe, is_complete=True)
+        if max(counts) > 1 and not take_turns and division.skips_batches:
             self._data.on_recipe(recipe)
             self._expected = max(counts)
             self._forwards.install()

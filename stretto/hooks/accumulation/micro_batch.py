@@ -15,7 +15,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
-from ..shared.torch_internals import count_writes, is_tracing, swap_contents
+from ..shared.torch_internals import count_writes, swap_contents
 from . import graphs
 from .calls import Call, name_of
 from .examples import Example, can_imitate, describe, is_cache, is_plain, list_tensors
@@ -81,6 +81,10 @@ class MicroBatch:
         return self._need or ("the script keeps the model's outputs" if self._living else "")
 
     @property
+    def has_tracked(self) -> bool:
+        return bool(self._living)
+
+    @property
     def _living(self) -> list[Tensor]:
         return [x for slot in self._slots if (x := slot.tensor) is not None]
 
@@ -91,9 +95,7 @@ class MicroBatch:
         tracked = find_tracked((args, kwargs))
         if name == "backward" and args[0] is tracked[0] and "gradient" in kwargs:
             return torch.autograd.backward(args[0], kwargs.pop("gradient"), **kwargs)
-        if is_tracing():
-            self._state.forbid(_UNTRACKED)
-        elif name in _ABOUT_SHAPE and slot_of(tracked[0]).shape is None:
+        if name in _ABOUT_SHAPE and slot_of(tracked[0]).shape is None:
             self.compute()
         elif name not in _ABOUT_SHAPE | _ABOUT_KIND and not self._state.is_busy:
             self.is_inspected |= name in _ABOUT_GRADIENT

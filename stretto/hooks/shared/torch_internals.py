@@ -94,6 +94,11 @@ def is_tracing() -> bool:
     return torch.compiler.is_compiling() or CompileContext.try_get() is not None
 
 
+def before_each_compilation(callback: Callable[[], None]) -> None:
+    """Call it whenever the compiler begins with a function. The compiler must have been imported."""
+    torch._dynamo.on_compile_start(lambda *_: callback())
+
+
 without_subclasses: Final = torch._C.DisableTorchFunctionSubclass
 """A context in which the ``__torch_function__`` of tensors is ignored."""
 
