@@ -6,43 +6,35 @@ In a clone of Stretto, after ``make test`` has set up ``.venv``:
     .venv/bin/python tests/proofs/joined                 # all programs
     .venv/bin/python tests/proofs/joined yolo timm       # the others keep their results
     .venv/bin/python tests/proofs/joined --joined-only   # compares with the recorded runs on one machine
+    .venv/bin/python tests/proofs/joined --table-only    # takes the results that make proofs-programs has left
 
 The command installs the pinned packages into that folder, with micromamba or conda. It needs root, because it runs each
 program without a network. The logs are in ``runs/``. ``results.json`` beside this file has all counts, and the commit
 of Stretto for each row.
 
 Programs that are no package are read, at the commit in the table, from your clones in the folder's ``sources/``:
-pytorch/examples, karpathy/nanoGPT, karpathy/minGPT, eriklindernoren/PyTorch-GAN, kohya-ss/sd-scripts,
-huggingface/pytorch-image-models and huggingface/diffusers, all on GitHub.
+pytorch/examples, karpathy/nanoGPT, karpathy/build-nanogpt, karpathy/minGPT, jingyaogong/minimind,
+rasbt/LLMs-from-scratch, eriklindernoren/PyTorch-GAN, kohya-ss/sd-scripts, huggingface/pytorch-image-models and
+huggingface/diffusers, all on GitHub. ``.ci/download.py programs`` clones them.
 ``make proofs`` runs the same programs, and tries each way out. In both commands, a missing program is a failure.
 """
 
 import argparse
 import json
 import re
-import shutil
-import subprocess
 import sys
 from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 
-from program_installs import FOLDER, HERE, ROOT, Missing, version
+from program_installs import ROOT, Missing
 from program_recipes import division, find_shortfalls, has_recipe, work
-from program_runs import is_acceptable, run_alone, try_joined
+from program_results import RESULTS, RUNS, measure, read_measured, recorded_alone
+from program_runs import is_acceptable
 from programs import PROGRAMS
 
-RESULTS, PAGE = HERE / "results.json", ROOT / "docs/details/joined-programs.md"
+PAGE = ROOT / "docs/details/joined-programs.md"
 HEAD = "| program | name and version | result | divides | steps | samples of a machine |\n" + "|---" * 6 + "|\n"
-
-
-def measure(name, alone):
-    program, folder = PROGRAMS[name], FOLDER / "runs" / name
-    shutil.rmtree(folder, ignore_errors=True)
-    commit = subprocess.check_output(["git", "-C", ROOT, "log", "-1", "--format=%h", "--", "stretto"], text=True)
-    alone = alone if has_recipe(alone) else run_alone(program, folder / "alone")
-    joined = try_joined(program, folder, alone)
-    return {"version": version(program), "stretto": commit.strip(), "alone": alone, "joined": joined}
 
 
 def describe(alone, results):
@@ -87,13 +79,15 @@ def main():
     )
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"{', '.join(PROGRAMS)} [default: all]")
     parser.add_argument("--joined-only", action="store_true", help="compare with the recorded runs on one machine")
+    parser.add_argument("--table-only", action="store_true", help="run nothing, and take the results of the last runs")
     options = parser.parse_args()
     if unknown := set(options.names) - set(PROGRAMS):
         parser.error(f"there is no program {', '.join(sorted(unknown))}; --help lists the names")
-    earlier, failed = json.loads(RESULTS.read_text()) if options.joined_only else {}, []
+    failed = []
     for name in options.names or PROGRAMS:
         try:
-            result = measure(name, earlier.get(name, {}).get("alone", {}))
+            alone = recorded_alone(name) if options.joined_only else {}
+            result = read_measured(name) if options.table_only else measure(name, alone)
         except (Missing, AssertionError) as error:
             print(f"{name} has no new result: {str(error)[-1500:]}", flush=True)
             failed.append(name)
@@ -102,7 +96,7 @@ def main():
         print(row(name, result), end="", flush=True)
         if not is_acceptable(result["joined"]):
             failed.append(name)
-    return f"failed: {', '.join(failed)}. The logs are in {FOLDER / 'runs'}" if failed else 0
+    return f"failed: {', '.join(failed)}. The logs are in {RUNS}" if failed else 0
 
 
 if __name__ == "__main__":

@@ -2,6 +2,7 @@
 
 import base64
 import json
+import re
 import struct
 
 import numpy as np
@@ -253,3 +254,54 @@ def write_nnunet(folder, cases=20):
         save_image(raw / f"labelsTr/{index}.png", pixels > 64)
     dataset = {"channel_names": {"0": "gray"}, "labels": {"background": 0, "bright": 1}, "file_ending": ".png"}
     (raw / "dataset.json").write_text(json.dumps({**dataset, "numTraining": cases}))
+
+
+def edit(file, old, new):
+    assert old in file.read_text()
+    file.write_text(file.read_text().replace(old, new))
+
+
+def set_constants(file, **values):
+    """Replace the first number that the source gives to each name."""
+    text = file.read_text()
+    for name, value in values.items():
+        text, count = re.subn(rf'^( *"?{name}(?:": | = |: int = ))\d+', rf"\g<1>{value}", text, count=1, flags=re.M)
+        assert count, name
+    file.write_text(text)
+
+
+def use_letters(folder, *names):
+    for name in names:
+        edit(folder / name, "import tiktoken", "import letters as tiktoken")
+
+
+def write_build_nanogpt(folder):
+    """Each row of four tokens repeats the number of its sample. A step has four micro-batches of two rows."""
+    script = folder / "train_gpt2.py"
+    set_constants(script, n_layer=1, n_head=2, n_embd=16, total_batch_size=32, B=2, T=4)
+    set_constants(script, warmup_steps=4, max_steps=EPOCHS * SAMPLES // 8)
+    edit(script, "vocab_size=50304", "vocab_size=256")
+    use_letters(folder, "train_gpt2.py", "hellaswag.py")
+    (folder / "edu_fineweb10B").mkdir()
+    for part, count in PARTS.items():
+        np.save(folder / f"edu_fineweb10B/{part}.npy", np.arange(4 * count + 1) // 4)
+    (folder / "hellaswag").mkdir()
+    (folder / "hellaswag/hellaswag_val.jsonl").write_text(json.dumps({"ctx": "a", "label": 0, "endings": [*"bcde"]}))
+
+
+def write_minimind(folder):
+    """It runs in its folder ``trainer``, from where links lead to the observer's files."""
+    write_language_model(folder)
+    config = folder / "model/tokenizer_config.json"
+    config.write_text(json.dumps(json.loads(config.read_text()) | {"bos_token": "<eos>"}))
+    for name in ("trained", "evaluated"):
+        (folder / "trainer" / name).symlink_to(f"../{name}")
+
+
+def write_llms_from_scratch(folder):
+    """Each row of four letters repeats the number of its sample. The first 90% of the text are the training data."""
+    sizes = {"vocab_size": 256, "context_length": 4, "emb_dim": 16, "n_heads": 2, "n_layers": 1}
+    set_constants(folder / "gpt_train.py", **sizes, num_epochs=2)
+    use_letters(folder, "gpt_train.py", "previous_chapters.py")
+    text = "".join(4 * chr(256 + index) for index in range(round(SAMPLES / 0.9) + 1))
+    (folder / "the-verdict.txt").write_text(text, encoding="utf-8")

@@ -25,8 +25,8 @@ ONE_FINAL_MODEL = "only one machine has the final model"
 DIFFERENT_WEIGHTS = "the machines save different weights"
 NEEDS_OPTIONS = (WARNED_SCHEDULE, ONE_FINAL_MODEL, DIFFERENT_WEIGHTS)
 """No option excuses another fault, such as a crash, a repeated sample, or a missing warning about the schedule."""
-NEEDS_SHARED_STEPS = (*NEEDS_OPTIONS, EVALUATION, SCHEDULE)
-"""With divided epochs, a program that counts steps evaluates less often, and has fewer steps left for its decay."""
+WHOLE_STEPS = 8
+"""All machines may compute these in full: the first two, and those whose batches a loader has read by then."""
 PREPARED = {}
 """For each command that makes inputs, a copy of the working folder after that command."""
 
@@ -100,8 +100,9 @@ class Machine:
         return [sample for batch in self.batches(kind) for sample in batch["samples"]]
 
     def forget_earlier_starts(self):
-        """Keep the notes of the last process, and return the number of samples that earlier processes have trained."""
-        before, last = len(self.samples()), [batch["process"] for batch in self.batches()[-1:]]
+        """Keep the notes of each rank's last process, and return how many samples earlier processes have trained."""
+        before = len(self.samples())
+        last = {batch["rank"]: batch["process"] for batch in self.batches()}.values()
         for kind in ("trained", "evaluated"):
             kept = [json.dumps(batch) + "\n" for batch in self.batches(kind) if batch["process"] in last]
             (self.folder / kind).write_text("".join(kept))
@@ -156,10 +157,24 @@ def count_evaluated(machines):
     return min(map(len, samples))
 
 
+def list_steps(machines):
+    """Return the samples of each shared step. In the first steps and in one of a single sample, a repeat counts once."""
+    first, *others = (machine.samples_by_step() for machine in machines)
+    for other in others:
+        for step, samples in other.items():
+            may_be_whole = step < WHOLE_STEPS or (first[step] | samples).total() == 1
+            is_repeat = machines[0].program.has_epochs or first[step] == samples  # or else they may be equal by chance
+            first[step] = first[step] | samples if may_be_whole and is_repeat else first[step] + samples
+    return [sorted(first[step].elements()) for step in sorted(first)]
+
+
 def tally(machines):
     samples = [sample for machine in machines for sample in machine.samples()]
-    by_step = {batch["step"]: batch["rate"] for machine in machines for batch in machine.batches()}
-    rates = [by_step[step] for step in sorted(by_step)]
+    by_step = defaultdict(list)
+    for machine in machines:
+        for batch in machine.batches():
+            by_step[batch["step"]].append(batch["rate"])
+    rates = [min(by_step[step]) for step in sorted(by_step)]  # minimind sets a rate for each micro-batch
     return {
         "steps": len(rates),
         "work": max(len(machine.samples()) for machine in machines),
@@ -171,6 +186,7 @@ def tally(machines):
         "last rate": round(rates[-1] / max(rates), 2) if any(rates) else None,
         "warm-up": rates.index(max(rates)) if rates else 0,
         "rates": hashlib.sha1(" ".join(f"{rate:.5e}" for rate in rates).encode()).hexdigest()[:8],
+        "order": hashlib.sha1(repr(list_steps(machines)).encode()).hexdigest()[:8],
         "checkpoints": machines[-1].checkpoints(),
     }
 
@@ -187,9 +203,9 @@ def run_joined(program, folder, alone, options=""):
     machines = [Machine(program, folder / str(number)) for number in range(2)]
     command = joining(f"--local 2 {options}", f"env -C ../{{machine}} {program.train}")
     code, output = machines[0].run(command, "train.log")
-    wasted = max(machine.forget_earlier_starts() for machine in machines) if program.shares_steps else 0
+    wasted = max(machine.forget_earlier_starts() for machine in machines) if "scripts start again" in output else 0
     joined = tally(machines)
-    joined["work"] += wasted  # a script that has asked for a length before the division was chosen starts again
+    joined["work"] += wasted
     if code:
         is_refused = program.refusal and program.refusal in output
         return joined | {"verdict": "refused" if is_refused else f"exit code {code}"}
@@ -200,15 +216,15 @@ def run_joined(program, folder, alone, options=""):
 
 
 def find_faults_of_shared_steps(program, machines, alone, joined):
-    """All machines may compute the whole first steps. A sample that both machines train in one step counts once."""
-    a, b = (machine.samples_by_step() for machine in machines)
-    together = {step: a[step] | b[step] for step in sorted(a | b)}
-    samples = [sample for step in together.values() for sample in step.elements()]
+    samples = [sample for step in list_steps(machines) for sample in step]
     distinct = sum(len(set(epoch)) for epoch in split(samples, program.epochs))
-    if (len(samples), distinct) != (alone["trained"], alone["distinct by epoch"]):
+    if len(samples) != alone["trained"] or (program.has_epochs and distinct != alone["distinct by epoch"]):
         yield "samples are repeated or missed"
-    if any(a[step] & b[step] for step in together if step >= program.whole_steps and together[step].total() > 1):
+    a, b = (machine.samples_by_step() for machine in machines)
+    if sum(a[step] == b[step] and a[step].total() > 1 for step in a if step >= WHOLE_STEPS) >= len(a) / 8:
         yield "the machines train the same batches"
+    if program.keeps_batches and joined["order"] != alone["order"]:
+        yield "the steps have other samples than alone"
     if machines[0].weights_in_checkpoints() != machines[1].weights_in_checkpoints():
         yield "the checkpoints of the machines hold different weights"
     yield from find_shortfalls(alone, joined)
@@ -231,32 +247,31 @@ def find_faults_of_own_steps(program, machines, alone, joined):
         yield "the batches have another size"
 
 
+def have_one_model(a, b):
+    """Loading with Transformers takes longer than the training, so equal files are loaded only once."""
+    digest = a.load()
+    first, second = ([file.read_bytes() for file in sorted(one.folder.glob("out/*.safetensors"))] for one in (a, b))
+    return (bool(first) and first == second) or digest == b.load()
+
+
 def find_faults(program, machines, alone, joined):
     find = find_faults_of_shared_steps if shares_steps(alone, joined) else find_faults_of_own_steps
     yield from find(program, machines, alone, joined)
-    if joined["evaluated"] != alone["evaluated"]:
+    if alone["evaluated"] not in (joined["evaluated"], min(len(one.samples("evaluated")) for one in machines)):
         yield EVALUATION
     if alone["last rate"] is not None and abs(joined["last rate"] - alone["last rate"]) > 0.1:
         yield SCHEDULE
     is_only_one = "only machine" in (machines[0].folder / "train.log").read_text()
-    if is_only_one and not program.steps_after_saving:  # the other may be ended before it saves
+    if is_only_one:  # the other may be ended before it saves
         yield ONE_FINAL_MODEL
-    elif len({machine.load() for machine in machines}) > 1 and not program.saves_average:
+    elif not have_one_model(*machines) and not program.saves_average:
         yield DIFFERENT_WEIGHTS
-
-
-def needs_options(program, alone, joined):
-    if "--divide steps" not in program.options:
-        return joined["verdict"] in NEEDS_OPTIONS
-    if joined["verdict"] == "right":
-        return any(find_shortfalls(alone, joined))
-    return all(fault in NEEDS_SHARED_STEPS for fault in joined["verdict"].split("; "))
 
 
 def try_joined(program, folder, alone):
     """Run a program as it is, and with its options if it needs them. Return the results by options."""
     results = {"": run_joined(program, folder / "plain", alone)}
-    if program.options and needs_options(program, alone, results[""]):
+    if program.options and results[""]["verdict"] in NEEDS_OPTIONS:
         results[program.options] = run_joined(program, folder / "options", alone, program.options)
     return results
 

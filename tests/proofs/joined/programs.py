@@ -43,14 +43,12 @@ class Program:
     """Then the program fails unless it saves work and keeps its whole recipe, without an option."""
     epochs: int = EPOCHS
     has_epochs: bool = True
-    whole_steps: int = 1
-    """The first steps, whose batches the loader has read before it is known to train. They cannot be shared."""
+    keeps_batches: bool = False
+    """Then each step must have the samples that it has alone."""
     own_repeats: int = 0
     """The samples that the program itself may repeat, in each epoch and on each machine."""
     saves_average: bool = False
     """Each machine has its own moving average of the weights."""
-    steps_after_saving: bool = False
-    """Then only the saved models count, and not those with which the scripts end."""
 
 
 def showing(imports, weights):
@@ -150,13 +148,50 @@ PROGRAMS = {
             "train.py model.py sample.py configurator.py",
         ),
         "python train.py --dataset=tiny --device=cpu --compile=False --n_layer=1 --n_head=2 --n_embd=16 --block_size=4 "
-        "--batch_size=1 --gradient_accumulation_steps=1 --max_iters=64 --warmup_iters=4 --lr_decay_iters=64 "
+        "--batch_size=1 --gradient_accumulation_steps=4 --max_iters=64 --warmup_iters=4 --lr_decay_iters=64 "
         "--eval_interval=16 --eval_iters=2 --log_interval=50",
         "python sample.py --device=cpu --num_samples=1 --max_new_tokens=4 && " + saved("out/ckpt.pt", "['model']"),
         inputs.write_nanogpt,
-        options="--steps 64",
+        shares_steps=True,
+        keeps_batches=True,
         has_epochs=False,
-        steps_after_saving=True,
+    ),
+    "build-nanogpt": Program(
+        "build-nanogpt",
+        Source("karpathy/build-nanogpt", "6104ab1b53920f6e2159749676073ff7d815c1fa", "train_gpt2.py hellaswag.py"),
+        "python train_gpt2.py",
+        showing(
+            "torch; from argparse import Namespace as GPTConfig",
+            "torch.load('log/model_00095.pt', weights_only=False)['model']",
+        ),
+        inputs.write_build_nanogpt,
+        "rows",
+        shares_steps=True,
+        keeps_batches=True,
+    ),
+    "minimind": Program(
+        "minimind's `train_pretrain.py`",
+        Source("jingyaogong/minimind", "d65ef2c00ebc6082f9df11541e1b191655eddb00", "trainer model dataset"),
+        f"env -C trainer python train_pretrain.py --data_path ../data/train.jsonl --epochs {EPOCHS} --batch_size 2 "
+        "--hidden_size 16 --num_hidden_layers 1 --max_seq_len 8 --num_workers 1",
+        saved("out/pretrain_16.pth"),
+        inputs.write_minimind,
+        shares_steps=True,
+        keeps_batches=True,
+    ),
+    "llms-from-scratch": Program(
+        "LLMs-from-scratch's `gpt_train.py`",
+        Source(
+            "rasbt/LLMs-from-scratch",
+            "28c65cdfbc3338e2e040016eea4b7fdf556e4d57",
+            " ".join(f"ch05/01_main-chapter-code/{name}.py" for name in ("gpt_train", "previous_chapters")),
+        ),
+        "python gpt_train.py",
+        saved("model.pth"),
+        inputs.write_llms_from_scratch,
+        "rows",
+        shares_steps=True,
+        epochs=2,
     ),
     "trl": Program(
         "`trl sft`",
@@ -236,7 +271,7 @@ PROGRAMS = {
         adapter("out/epoch_0/adapter_model.safetensors"),
         inputs.write_torchtune,
         environment="own-loops",
-        options="--divide steps",
+        shares_steps=True,
         epochs=1,
     ),
     "litgpt": Program(
@@ -249,9 +284,8 @@ PROGRAMS = {
         inputs.write_litgpt,
         tally="litgpt",
         environment="own-loops",
-        options="--divide steps",
+        shares_steps=True,
         prepare="python make_litgpt.py",
-        whole_steps=2,
     ),
     "kohya": Program(
         "kohya's `train_network.py`",
@@ -278,9 +312,8 @@ PROGRAMS = {
         adapter("out/checkpoints/last/pretrained_model/model.safetensors"),
         tally="lerobot",
         environment="own-loops",
-        options="--divide steps --steps 100",
+        options="--steps 100",
         prepare="python make_episodes.py",
-        whole_steps=4,
         epochs=1,
         has_epochs=False,
     ),
@@ -374,7 +407,7 @@ PROGRAMS = {
         saved("out/chargpt/model.pt"),
         inputs.write_mingpt,
         "mingpt",
-        options="--steps 501",
+        shares_steps=True,
         has_epochs=False,
     ),
     "stable-baselines": Program(

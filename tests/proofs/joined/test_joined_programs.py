@@ -11,10 +11,10 @@ from dataclasses import replace
 
 import psutil
 import pytest
-from program_inputs import EPOCHS, FIRST_SAMPLE, SAMPLES
-from program_installs import HERE, version
-from program_recipes import division, has_recipe
-from program_runs import PATIENCE, Machine, is_acceptable, joining, run_alone, split_epochs, tally, try_joined
+from program_inputs import EPOCHS, FIRST_SAMPLE, SAMPLES, edit
+from program_recipes import division
+from program_results import RESULTS, RUNS, measure, recorded_alone
+from program_runs import PATIENCE, Machine, is_acceptable, joining, split_epochs, tally
 from programs import PROGRAMS
 from support.ssh_hosts import SshHosts, why_unavailable
 
@@ -46,26 +46,16 @@ def wait_until(condition, machines):
         time.sleep(0.3)
 
 
-def recorded_alone(name):
-    """A pinned program alone does not depend on Stretto, so its tally is not measured again."""
-    recorded = json.loads((HERE / "results.json").read_text()).get(name)
-    if recorded is None:
-        return {}
-    assert recorded["version"] == version(PROGRAMS[name]), f"record this version: python tests/proofs/joined {name}"
-    return recorded["alone"]
-
-
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_the_forecast_names_the_division_of_the_recorded_run(name, tmp_path):
     program = PROGRAMS[name]
-    options, joined = list(json.loads((HERE / "results.json").read_text())[name]["joined"].items())[-1]
+    options, joined = list(json.loads(RESULTS.read_text())[name]["joined"].items())[-1]
     expected = division(recorded_alone(name), joined)
     if expected == "epochs":
         options = ""  # A forecast takes --steps for the length on one machine.
     machine = Machine(program, tmp_path)
-    code, output = machine.run(
-        f"exec {sys.executable} -m stretto plan {options} --json plan.json -- {program.train}", "plan.log"
-    )
+    plan = f"exec {sys.executable} -m stretto plan {options} --network 10gbit,200us --json plan.json"
+    code, output = machine.run(f"{plan} -- {program.train}", "plan.log")
     print(output)
     if code:
         assert joined["verdict"] == "refused" and program.refusal in output
@@ -76,16 +66,9 @@ def test_the_forecast_names_the_division_of_the_recorded_run(name, tmp_path):
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_two_local_machines_train_what_one_trains_or_refuse_the_program(name, tmp_path):
-    if not has_recipe(alone := recorded_alone(name)):
-        alone = run_alone(PROGRAMS[name], tmp_path / "alone")
-    results = try_joined(PROGRAMS[name], tmp_path, alone)
-    assert is_acceptable(results), f"{results}; the logs are in {tmp_path}"
-
-
-def edit(file, old, new):
-    assert old in file.read_text()
-    file.write_text(file.read_text().replace(old, new))
+def test_two_local_machines_train_what_one_trains_or_refuse_the_program(name):
+    results = measure(name, recorded_alone(name))["joined"]
+    assert is_acceptable(results), f"{results}; the logs are in {RUNS / name}"
 
 
 def keep_own_lines(file, machine):
@@ -105,7 +88,7 @@ WAYS_OUT = {
         "--data own",
         lambda at, m: edit(at / "with_opacus.py", "tiny.make_data()", f"list(tiny.make_data())[{m}::2]"),
     ),
-    "ignite": ("", lambda at, m: edit(at / "with_ignite.py", "evaluator.run(d)", "torch.no_grad()(evaluator.run)(d)")),
+    "ignite": ("--divide epochs", lambda at, m: edit(at / "with_ignite.py", "evaluator.run(d)", "torch.no_grad()(evaluator.run)(d)")),
 }
 
 
@@ -122,6 +105,7 @@ def test_the_way_out_of_a_refusal_or_a_warning_gives_one_model_in_half_the_batch
 
 
 SHORT_STEPS = {
+    "nanogpt": "--gradient_accumulation_steps=1",
     "trl": "--gradient_accumulation_steps 2",
     "llama-factory": "per_device_train_batch_size=2 gradient_accumulation_steps=2",
 }

@@ -29,6 +29,7 @@ def shades(channels, mean, deviation):
 PLACES = {  # a module, a method, and how its arguments tell the numbers of the samples
     "tokens": ("torch.nn.modules.sparse", "Embedding.forward", tokens),
     "litgpt": ("torch.nn.modules.sparse", "Embedding.forward", tokens),
+    "rows": ("torch.nn.modules.sparse", "Embedding.forward", lambda _, x: x[:, 0] if x.dim() == 2 else []),
     "prompts": (
         "torch.nn.modules.sparse",
         "Embedding.forward",
@@ -109,6 +110,7 @@ def note(layer, samples):
     step = steps[id(optimizers[-1])] if optimizers else 0
     batch = {
         "process": os.getpid(),
+        "rank": os.environ.get("LOCAL_RANK", "0"),
         "step": step,
         "rate": rate,
         "samples": [round(float(sample)) for sample in samples],
@@ -158,8 +160,17 @@ class Watcher:
         setattr(getattr(module, owner), name, watched)
 
 
+def observe(layer, *args):
+    """A call without values computes nothing. Whoever follows the script's operations must not see the observer's."""
+    torch = sys.modules["torch"]
+    if any(torch.is_tensor(x) and (x.is_meta or hasattr(x, "fake_mode")) for x in args):
+        return
+    with torch._C.DisableTorchFunction(), torch._C._DisableTorchDispatch():
+        note(layer, read(layer, *args))
+
+
 *place, read = PLACES[os.environ["TALLY"]]
 sys.meta_path[:0] = [
-    Watcher(*place, lambda *args: note(args[0], read(*args))),
+    Watcher(*place, observe),
     Watcher("torch.optim.optimizer", "Optimizer.__init__", note_optimizer),
 ]
