@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import os
 import shlex
 import signal
@@ -21,7 +22,7 @@ from stretto.core.quantities import parse_link
 from stretto.errors import UsageError
 from stretto.joined.backup.secret_files import SecretFinder
 from stretto.joined.forecast import text
-from stretto.joined.forecast.advice import recommend
+from stretto.joined.forecast.advice import Recommendation, recommend
 from stretto.joined.forecast.dry_run import profile_command
 from stretto.joined.forecast.estimates import AssumedLink, estimate
 from stretto.joined.forecast.profile import ScriptProfile
@@ -30,6 +31,7 @@ from stretto.launch.process_groups import adopt_orphans
 
 _MACHINES: Final = (2, 4, 8)
 _USUAL_LINKS: Final = ("100mbit,20ms", "1gbit,2ms", "10gbit,200us")
+_HOSTS_HINT: Final = "Below, name your hosts. --copy sends them this folder, and --output FOLDER fetches the result."
 _OPTIONS_OF_RUN: Final = ("divide", "strategy", "data", "trust_data", "steps", "lr_factor", "divide_schedule")
 _SHARED_OPTIONS: Final = [option for option in join.params if option.name in _OPTIONS_OF_RUN]
 
@@ -42,7 +44,10 @@ def plan_join(command: tuple[str, ...], network: str | None, json: str | None, *
     """Forecast what stretto join would gain for COMMAND."""
     _output.check_json(json)
     links = [*map(_read_link, _USUAL_LINKS if network is None else [network])]
+    # Here --steps only tells the length. For stretto join, it also asks for divided epochs.
+    length = given.pop("steps")
     launch = _make_launch(command, defaultdict(lambda: None, given))
+    launch = replace(launch, options=dataclasses.replace(launch.options, last_step=length))
     if launch.options.strategy is not None and launch.options.gradient_bits is None:
         raise UsageError(f"--strategy {given['strategy']}: a forecast knows only the default and allreduce")
     if launch.options.data == "own":
@@ -50,13 +55,16 @@ def plan_join(command: tuple[str, ...], network: str | None, json: str | None, *
     profile = _profile(replace(launch, threads=os.environ.get("OMP_NUM_THREADS")))
     rows = [estimate(profile, machines, link) for link in links for machines in _MACHINES]
     usual = links[len(links) // 2]
-    advice = recommend(profile, [row for row in rows if row.network == usual.name], usual)
-    line = _spell_command(advice.hosts, given, command) if advice.machines else None
-    caveats = list(text.list_caveats(profile, rows))
-    lines = [text.describe_script(profile), "", *text.make_table(rows), "", *caveats, "", advice.text]
-    _output.console(json).print("\n".join([*lines, line] if line else lines))
+    shown = [row for row in rows if row.network == usual.name]
+    advice = recommend(profile, shown, usual)
+    line = _spell_command(advice, given, command)
+    caveats = list(text.list_caveats(profile, shown))
+    hints = [_HOSTS_HINT] if advice.machines else []
+    lines = [text.describe_script(profile), "", *text.make_table(shown), "", *caveats, *hints, "", advice.text, line]
+    _output.console(json).print("\n".join(lines))
+    ending = {"advice": advice.text, "command": line if advice.machines else None}
     result = {"step": profile.step_seconds or None, "steps": profile.steps, "is_length_known": profile.steps_left > 0}
-    _output.write_json(json, result | {"forecasts": rows, "caveats": caveats, "advice": advice.text, "command": line})
+    _output.write_json(json, result | {"forecasts": rows, "caveats": caveats} | ending)
 
 
 def _read_link(name: str) -> AssumedLink:
@@ -79,10 +87,11 @@ def _profile(launch: Launch) -> ScriptProfile:
         return profile_command(launch)
 
 
-def _spell_command(hosts: str, given: dict[str, Any], command: tuple[str, ...]) -> str:
-    words = ["stretto", "join", "--hosts", hosts]
+def _spell_command(advice: Recommendation, given: dict[str, Any], command: tuple[str, ...]) -> str:
+    words = ["stretto", "join", "--hosts", advice.hosts]
     for option in _SHARED_OPTIONS:
-        if value := given[option.name or ""]:
+        if value := given.get(option.name or ""):
             words += [option.opts[0]] if value is True else [option.opts[0], str(value)]
     shown = tuple(map(SecretFinder((), os.environ, command).hide, command))
-    return shlex.join([*words, "--", *shown]) + "  # fill in SECRET" * (shown != command)
+    start = [*words, *advice.options, "--"] if advice.machines else []
+    return shlex.join([*start, *shown]) + "  # fill in SECRET" * (shown != command)

@@ -13,6 +13,7 @@ from test_joined_runs import join as join
 from stretto.cli import main
 from stretto.cli._plan_join import _spell_command, plan_join
 from stretto.cli.plan import plan as plan_command
+from stretto.joined.forecast.advice import Recommendation
 
 pytestmark = [pytest.mark.network, pytest.mark.slow]
 
@@ -43,8 +44,8 @@ def test_a_framework_writes_no_checkpoint_and_starts_no_tracker(plan, script):
     pytest.importorskip("tensorboard")
     found = plan(script)
     assert not files() and ("rough" in found["said"]) == (script == "accelerate"), "its own save ends it"
-    assert [row["division"] == "batches" for row in found["forecasts"]] == [True, True, False] * 3
-    assert found["said"].splitlines()[-1] == (found["command"] or found["advice"])
+    assert {row["division"] for row in found["forecasts"] if row["machines"] <= 4} == {"batches"}
+    assert found["said"].splitlines()[-1].endswith(f"planned_scripts.py {script}")
 
 
 @pytest.mark.parametrize(("accumulation", "steps"), [("1", 3000), ("4", 750)])
@@ -56,6 +57,11 @@ def test_a_plain_loop_is_ended_before_it_replaces_its_model(plan):
     found = plan("plain", options=["--network", "50mbit,10ms"])
     assert not files() and (found["steps"], found["is_length_known"]) == (24, False)
     assert [(row["network"], row["division"]) for row in found["forecasts"]] == [("50mbit,10ms", "epochs")] * 3
+
+
+def test_the_length_of_a_plain_loop_does_not_ask_for_divided_epochs(plan):
+    found = plan("plain", options=["--steps", "1000"])
+    assert found["steps"] == 1000 and {row["division"] for row in found["forecasts"]} == {"slices"}
 
 
 def test_the_saves_of_a_loop_neither_replace_nor_delete_a_checkpoint(plan):
@@ -120,7 +126,7 @@ def test_an_error_takes_the_place_of_the_forecast(plan, script, options, code, e
 @pytest.mark.parametrize("seed", range(1, 25))
 def test_the_forecast_names_the_division_that_the_run_chooses(plan, join, seed):
     machines = 2 if generated_scripts.draw(seed).machines == 2 else 4
-    rows = plan(str(seed), "0", "failure=''", file=generated_scripts.__file__)["forecasts"]
+    rows = plan(str(seed), "0", "failure=''", options=["--steps=100"], file=generated_scripts.__file__)["forecasts"]
     division = next(row["division"] for row in rows if row["machines"] == machines)
     said = join(str(seed), file=generated_scripts.__file__, machines=machines, failure="").said
     assert {"batches": "share the micro-batches", "slices": "by slicing"}.get(division, "divide each epoch") in said
@@ -150,7 +156,7 @@ def test_scripts_and_workloads_keep_their_forms(words, is_command, tmp_path, mon
 
 def test_the_last_line_has_the_options_and_the_quoted_command_but_no_secret():
     given = plan_join.make_context("plan", ["--divide=steps", "--trust-data"]).params
-    line = _spell_command("A,B", given, ("python", "a b.py", "--hub_token", "0123456789"))
+    line = _spell_command(Recommendation("", 2), given, ("python", "a b.py", "--hub_token", "0123456789"))
     start, _, command = line.partition(" -- ")
     assert start == "stretto join --hosts A,B --divide steps --trust-data"
     assert command == "python 'a b.py' --hub_token SECRET  # fill in SECRET"

@@ -18,6 +18,7 @@ from stretto.joined.protocol.sync import choosing
 SLOW = AssumedLink("slow", 12.5e6, 0.02)
 GIGABIT = AssumedLink("gigabit", 125e6, 0.002)
 PLAIN = {"framework": "", "micro_batches": 1, "steps": 0}
+SLICED = PLAIN | {"is_mean": True, "slices": 8}
 
 
 def profile(millions=1, seconds=8.0, repeated=0.0, spread=0.0, turns=1, has_loader=True, options=None, **recipe):
@@ -52,10 +53,14 @@ def rows_of(script, link=GIGABIT):
     ("given", "divisions"),
     [
         ({}, "batches batches batches"),
-        ({"micro_batches": 2}, "batches epochs epochs"),
-        ({"micro_batches": 2, "last_step": 1600}, "batches nothing nothing"),
-        ({"micro_batches": 2, "is_mean": True, "slices": 2}, "batches slices epochs"),
-        ({"micro_batches": 4, "generates": True}, "batches batches refused"),
+        ({"micro_batches": 2}, "batches batches batches"),
+        ({"micro_batches": 2, "steps": 16_000}, "batches epochs epochs"),
+        ({"micro_batches": 2, "last_step": 1600}, "batches batches batches"),
+        ({"micro_batches": 2, "is_mean": True, "slices": 2}, "batches slices slices"),
+        ({"micro_batches": 4, "generates": True}, "batches batches batches"),
+        (SLICED, "slices slices slices"),
+        (SLICED | {"millions": 20, "seconds": 0.1}, "epochs epochs epochs"),
+        (PLAIN | {"micro_batches": 8, "has_loader": False}, "batches batches batches"),
         (PLAIN, "epochs epochs epochs"),
         (PLAIN | {"has_loader": False}, "nothing nothing nothing"),
     ],
@@ -89,11 +94,15 @@ def test_larger_gradients_are_rounded_and_then_give_way_to_local_steps():
     assert rows[1].traffic == 1600 * 2 * 10e6
 
 
-def test_the_all_reduces_before_local_steps_count_in_a_short_training():
-    """They make a step 1.7 times as long, which takes the run all its timings to confirm."""
-    short, brief, long = (estimate(profile(16, seconds=2.0, steps=steps), 2, SLOW) for steps in (12, 64, 6400))
-    assert (short.bits, brief.bits, long.bits) == (4, None, None)
-    assert brief.seconds - 64 * long.seconds / 6400 > 10
+def test_a_short_training_keeps_its_all_reduce():
+    assert [estimate(profile(16, seconds=2.0, steps=steps), 2, SLOW).bits for steps in (8, 64, 6400)] == [32, 4, None]
+
+
+def test_the_advice_names_an_all_reduce_that_gains_where_the_default_trains_another_model():
+    script = profile(52)
+    rows = rows_of(script, SLOW)
+    assert {row.model for row in rows} == {"differs"}
+    assert recommend(script, rows, SLOW).options == ("--strategy", "allreduce(codec=scaled_int4)")
 
 
 def test_a_forecast_follows_the_rules_of_a_run(monkeypatch):
@@ -113,17 +122,17 @@ def test_a_named_all_reduce_stays_exact_whatever_it_costs():
         ({}, 8, "8 machines would be about"),
         ({"micro_batches": 2}, 2, "2 machines would be about 2.0"),
         ({"steps": 10}, 0, "too short"),
-        ({"repeated": 6.0}, 0, "Accumulate 4 times as many"),
-        ({"micro_batches": 1, "last_step": 1600}, 0, "accumulate 2 smaller micro-batches"),
-        (PLAIN, 4, "the model may be worse"),
-        (PLAIN | {"millions": 1, "seconds": 1.0}, 4, "in a training of several minutes or more"),
-        (PLAIN | {"options": {"last_step": 500}}, 0, "--divide steps"),
+        ({"repeated": 6.0}, 0, "so large a batch changes the model"),
+        ({"micro_batches": 1, "last_step": 1600}, 0, "Stay on one machine"),
+        (PLAIN, 4, "another model"),
+        (PLAIN | {"millions": 1, "seconds": 1.0}, 4, "In a training of several minutes or more"),
+        (PLAIN | {"options": {"last_step": 500}}, 0, "Stay on one machine"),
         (PLAIN | {"has_loader": False}, 0, "Stay on one machine"),
         (PLAIN | {"millions": 500, "seconds": 0.01}, 0, "Stay on one machine"),
     ],
     ids=str,
 )
-def test_the_advice_is_a_command_or_one_change_or_to_stay(given, machines, words):
+def test_the_advice_names_the_machines_and_what_becomes_of_the_model(given, machines, words):
     script = profile(**given)
     advice = recommend(script, rows_of(script), GIGABIT)
     assert advice.machines == machines and words in advice.text
@@ -133,3 +142,9 @@ def test_the_speedup_of_slices_is_only_a_bound():
     script = profile(micro_batches=1, slices=8, is_mean=True)
     assert "< 2.0" in "".join(make_table(rows_of(script)))
     assert "a smaller batch" in "".join(list_caveats(script, rows_of(script)))
+
+
+def test_slices_of_batch_norm_are_not_called_the_same_model():
+    script = profile(**SLICED, batch_size=128)
+    assert "slices may change the model" in recommend(script, rows_of(script), GIGABIT).text
+    assert "batch norm" in "".join(list_caveats(script, rows_of(script)))

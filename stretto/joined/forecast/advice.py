@@ -1,4 +1,4 @@
-"""The last lines of a forecast: the command to run, or one change, or to stay on one machine."""
+"""The last lines of a forecast: the command to run, on several machines or on one."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from stretto.hooks.settings import ALLREDUCE_BY_BITS
 from stretto.joined.forecast.estimates import AssumedLink, RunEstimate, estimate
 from stretto.joined.forecast.profile import ScriptProfile
-from stretto.joined.protocol.divisions import can_slice_batches
 
 _WORTH_RENTING: Final = 1.3
 _EFFICIENT: Final = 0.6
@@ -21,13 +21,25 @@ _LEAST_SAVING: Final = 60.0
 _MOST_WITH_LOCAL_STEPS: Final = 4
 """On eight machines, local steps have harmed most models."""
 _LARGER_STEPS: Final = (2, 4, 8, 16)
+_MODELS: Final = {
+    "same": "with the script's own model",
+    "rounded": "with the script's own steps and rounded gradients",
+    "may differ": "but slices may change the model",
+    "differs": "but they would train another model, which may be worse",
+}
 
 
 class Recommendation(NamedTuple):
-    """The advice at the end of a forecast. ``machines`` is 0 unless the command should run as it is."""
+    """The advice at the end of a forecast.
+
+    Attributes:
+        machines: 0 if the command should run alone.
+        options: what ``stretto join`` needs beside the user's own options.
+    """
 
     text: str
     machines: int = 0
+    options: tuple[str, ...] = ()
 
     @property
     def hosts(self) -> str:
@@ -41,61 +53,61 @@ def recommend(profile: ScriptProfile, rows: Sequence[RunEstimate], link: Assumed
         rows: the estimates for this link, with the fewest machines first.
     """
     if not profile.step_seconds:
-        return Recommendation("No step was timed, since the first one ends an epoch. Plan with more data.")
+        return Recommendation("No step was timed, since the first one ends an epoch. Plan with more data, or run:")
     if 0 < profile.steps_left * profile.step_seconds < 2 * _LEAST_SAVING:
-        return Recommendation("Stay on one machine: the training is too short to make up for the start of others.")
+        return Recommendation("Stay on one machine, since the training is too short to make up for starting others:")
+    if best := _find_best([row for row in rows if row.model != "differs"]):
+        return Recommendation(_describe(profile, best), best.machines, _find_options(profile, best))
+    if named := _name_all_reduce(profile, rows, link):
+        return named
+    best = _find_best([row for row in rows if row.bits or row.machines <= _MOST_WITH_LOCAL_STEPS])
+    stay = f"Stay on one machine, since more would gain little or nothing on a link of {link.name}:"
+    lines = _find_accumulation(profile, (best or rows[0]).machines, link), _describe(profile, best) if best else stay
+    return Recommendation("\n".join(filter(None, lines)), best.machines if best else 0)
+
+
+def _find_best(rows: Sequence[RunEstimate]) -> RunEstimate | None:
     gaining = [row for row in rows if (row.speedup or 0) >= _WORTH_RENTING]
-    gaining = [row for row in gaining if row.bits or row.machines <= _MOST_WITH_LOCAL_STEPS]
-    if not gaining:
-        stay = f"Stay on one machine: on a link of {link.name}, more would gain little or nothing."
-        return Recommendation(_find_change(profile, rows[0], link) or stay)
-    gaining = [row for row in gaining if row.model != "differs"] or gaining
+    gaining = [row for row in gaining if row.keeps_training] or gaining
     gaining = [row for row in gaining if not row.is_upper_bound] or gaining
-    best = next((row for row in reversed(gaining) if (row.speedup or 0) >= _EFFICIENT * row.machines), gaining[0])
-    if (best.speedup or 0) < _EFFICIENT * best.machines and (change := _find_change(profile, rows[0], link)):
-        return Recommendation(change)
-    text = f"On a link of {link.name}, {best.machines} machines would be {_describe_speedup(best)}"
-    if not profile.steps_left:
-        text += " in a training of several minutes or more"
-    if best.model != "differs":
-        return Recommendation(f"{text}:", best.machines)
-    sentences = f"{text}, but the model may be worse.", _find_change(profile, best, link), "To run it unchanged:"
-    return Recommendation("\n".join(filter(None, sentences)), best.machines)
+    efficient = [row for row in gaining if (row.speedup or 0) >= _EFFICIENT * row.machines]
+    return next(iter(efficient[-1:] or gaining), None)
+
+
+def _find_options(profile: ScriptProfile, row: RunEstimate) -> tuple[str, ...]:
+    """A run cannot see that a plain loop ends by steps, and might change from slices to divided epochs."""
+    is_open = profile.options.divide == "auto" and profile.division_on(row.machines).shrinks_batches
+    return ("--divide", "steps") if is_open and profile.options.last_step else ()
+
+
+def _name_all_reduce(profile: ScriptProfile, rows: Sequence[RunEstimate], link: AssumedLink) -> Recommendation | None:
+    """The default would give up the script's model. Return the least rounding with which that still comes sooner."""
+    counts = [row.machines for row in rows if profile.division_on(row.machines).allows_all_reduce]
+    for strategy in ALLREDUCE_BY_BITS.values() if profile.options.strategy is None else ():
+        options = dataclasses.replace(profile.options, strategy=strategy, divide="steps")
+        named = (estimate(dataclasses.replace(profile, options=options), machines, link) for machines in counts)
+        if best := _find_best([row for row in named if row.keeps_training]):
+            text = f"The default would train another model, which --strategy prevents.\n{_describe(profile, best)}"
+            return Recommendation(text, best.machines, ("--strategy", strategy))
+    return None
+
+
+def _describe(profile: ScriptProfile, row: RunEstimate) -> str:
+    length = "" if profile.steps_left else "In a training of several minutes or more, "
+    return f"{length}{row.machines} machines would be {_describe_speedup(row)}, {_MODELS[row.model or 'differs']}:"
 
 
 def _describe_speedup(row: RunEstimate) -> str:
     return f"{'up to' if row.is_upper_bound else 'about'} {row.speedup:.1f} times as fast"
 
 
-def _find_change(profile: ScriptProfile, row: RunEstimate, link: AssumedLink) -> str:
-    """Return how these machines could gain with an all-reduce; nothing if no change is known."""
-    data = profile.last.data
-    if row.is_refused or profile.division_on(row.machines).allows_all_reduce:
-        return _find_accumulation(profile, row.machines, link)
-    if not row.divides_nothing and (row.speedup or 0) < _WORTH_RENTING:
-        return ""
-    recipe = data.recipe
-    has_enough_samples = recipe.micro_batches < row.machines <= recipe.micro_batches * recipe.batch_size
-    if recipe.framework and profile.options.divide == "auto" and has_enough_samples:
-        return (
-            f"To let {row.machines} machines share each step, accumulate {row.machines} smaller micro-batches, and "
-            "plan again."
-        )
-    if can_slice_batches(data) or data.recipe.micro_batches > 1:
-        return "To share each step, plan again with --divide steps, if the loss is a mean over independent samples."
-    if recipe.framework and profile.options.divide == "auto":
-        return f"Accumulate {row.machines} micro-batches, if the training tolerates a larger batch, and plan again."
-    return "Stay on one machine: its steps have no batch of a DataLoader to share." * row.divides_nothing
-
-
 def _find_accumulation(profile: ScriptProfile, machines: int, link: AssumedLink) -> str:
-    recipe = profile.last.data.recipe
-    for factor in _LARGER_STEPS if recipe.framework else ():
+    for factor in _LARGER_STEPS if profile.last.data.recipe.micro_batches > 1 else ():
         row = estimate(_accumulate_more(profile, factor), machines, link)
-        if row.model != "differs" and (row.speedup or 0) >= max(_WORTH_RENTING, _EFFICIENT * machines):
+        if row.keeps_training and (row.speedup or 0) >= max(_WORTH_RENTING, _EFFICIENT * machines):
             return (
-                f"Accumulate {factor} times as many micro-batches, if the training tolerates so large a batch: "
-                f"{machines} machines then all-reduce on a link of {link.name}, and are {_describe_speedup(row)}."
+                f"With {factor} times as many micro-batches in a step, {machines} machines would be "
+                f"{_describe_speedup(row)}. But so large a batch changes the model."
             )
     return ""
 

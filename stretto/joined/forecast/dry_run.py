@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import os
 from contextlib import closing
+from dataclasses import replace
 from itertools import pairwise
 from statistics import median_low
 from typing import Final, NamedTuple
@@ -55,12 +56,13 @@ def profile_command(launch: Launch, division: str = "") -> ScriptProfile:
             first = run.wait_for_report()
             if first is None:
                 raise _ended_early(script.exit_code)
-            chosen = settle_division(config, [Participant(0, script.global_step, first)]).division
-            if division or chosen == first.data.division:
-                return run.time_steps(first)
+            chosen = settle_division(config, [Participant(0, script.global_step, first)])
+            if division or chosen.division == first.data.division:
+                return replace(run.time_steps(first), reason=chosen.reason)
     finally:
         os.close(memory.file)
-    return profile_command(launch, chosen)  # (a run would restart the command too)
+    profile = profile_command(launch, chosen.division)  # (a run would restart the command too)
+    return replace(profile, reason=chosen.reason, whole=first.data if profile.timed_division.has_shards else None)
 
 
 def _ended_early(exit_code: int | None) -> StrettoError:

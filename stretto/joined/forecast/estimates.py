@@ -12,6 +12,7 @@ from msgspec import Struct
 
 from stretto.hooks.shared.tiles import BUCKETS, EXACT
 from stretto.joined.forecast.profile import GradientProfile, ScriptProfile
+from stretto.joined.protocol import trade_offs
 from stretto.joined.protocol.checks import count_memory
 from stretto.joined.protocol.events import KEPT_TIMINGS
 from stretto.joined.protocol.layout import count_weights
@@ -34,6 +35,8 @@ _COPY_SECONDS: Final = 2.5e-9
 """For each weight, to write it and to read it back."""
 _USUAL_LENGTH: Final = 2000
 """Intervals may grow with the steps of a training. One of unknown length is taken to have so many."""
+_LONG_TRAINING: Final = 100_000
+"""Whether another model saves enough time is judged by so many steps, if the length is unknown."""
 _PROCESS_BYTES: Final = 500_000_000
 # The probe of the link and the first round, in seconds and in delays
 _START_SECONDS: Final = 2.0
@@ -77,6 +80,10 @@ class RunEstimate(Struct, frozen=True, kw_only=True):
         return self.division == REFUSED
 
     @property
+    def keeps_training(self) -> bool:
+        return self.model in ("same", "rounded")
+
+    @property
     def divides_nothing(self) -> bool:
         return self.division == NOTHING
 
@@ -91,7 +98,7 @@ class _Outcome(NamedTuple):
 
 
 def estimate(profile: ScriptProfile, machines: int, link: AssumedLink) -> RunEstimate:
-    run = _AssumedRun(profile, machines, link)
+    run = _choose_run(profile, machines, link)
     division = run.name_division()
     if division == REFUSED or not profile.step_seconds:
         return RunEstimate(network=link.name, machines=machines, division=division)
@@ -111,10 +118,26 @@ def estimate(profile: ScriptProfile, machines: int, link: AssumedLink) -> RunEst
     )
 
 
+def _choose_run(profile: ScriptProfile, machines: int, link: AssumedLink) -> _AssumedRun:
+    """The default begins with shared steps, and starts again with divided epochs if those are much faster."""
+    shared = _AssumedRun(profile, machines, link)
+    is_open = profile.options.divide == "auto" and not (profile.last_step or profile.first.has_loaded_state)
+    if not is_open or shared.division.has_shards or profile.gradients is None or not profile.step_seconds:
+        return shared
+    if not trade_offs.may_divide_epochs(profile.last.data, machines):
+        return shared
+    options = dataclasses.replace(profile.options, divide="epochs")
+    divided = _AssumedRun(dataclasses.replace(profile, options=options), machines, link)
+    seconds = shared.time_rounded_step(profile.gradients), divided.train().seconds / profile.steps
+    return divided if trade_offs.prefers_epochs(*seconds, profile.steps_left or _LONG_TRAINING) else shared
+
+
 def _judge_model(profile: ScriptProfile, division: str, bits: int | None) -> _Model:
-    if bits is None or profile.last.deviation:
+    if bits is None or profile.deviation:
         return "differs"
     if dataclasses.replace(profile.last.data, division=division).slices_unknown_loss:
+        return "may differ"
+    if profile.has_batch_norm and profile.division_named(division).shrinks_batches:
         return "may differ"
     return "same" if bits == EXACT else "rounded"
 
@@ -169,9 +192,19 @@ class _AssumedRun:
         if not self.division.allows_all_reduce or gradients is None or profile.last.hides_gradients:
             outcome = self._make_local_steps(profile.steps)
         else:
-            outcome = self._share_steps(gradients)
+            outcome = self._share_steps(dataclasses.replace(gradients, turns=self._count_turns(gradients)))
         start = _START_SECONDS + _START_DELAYS * self._delay if profile.steps_left else 0.0
         return outcome._replace(seconds=outcome.seconds + start)
+
+    def time_rounded_step(self, gradients: GradientProfile) -> float:
+        all_reduces = self._count_turns(gradients) * self._time_all_reduce(gradients, LEAST_BITS)
+        return self._compute_step(is_synchronous=True) + all_reduces
+
+    def _count_turns(self, gradients: GradientProfile) -> int:
+        """A plain loop with too few micro-batches for these machines all-reduces the slices of each."""
+        recipe = self._profile.last.data.recipe
+        is_sliced_loop = self.division.shrinks_batches and not recipe.framework
+        return gradients.turns * (recipe.micro_batches if is_sliced_loop else 1)
 
     def _share_steps(self, gradients: GradientProfile) -> _Outcome:
         # A run times some all-reduces before it changes to local steps. They slow a short training noticeably.
@@ -204,15 +237,20 @@ class _AssumedRun:
         """Return the bits of each all-reduce until the choice settles. The last item holds for all later steps."""
         sizes = gradients.allowed_sizes
         costs = AllReduceCosts.on_link(sizes, self._rate, self._delay)
-        if choosing.is_hopeless(costs, computing):
+        left = gradients.turns * (self._profile.steps_left or _LONG_TRAINING)
+        if choosing.is_hopeless(costs, computing) and trade_offs.is_worth_another_model(
+            costs.seconds(LEAST_BITS), left
+        ):
             return [LOCAL_STEPS]
-        bits = choosing.choose_first(costs)
+        bits = choosing.limit_to_worthwhile(EXACT, choosing.choose_first(costs), costs, left)
         chosen = [bits]
         count = 0
         while bits != LOCAL_STEPS and count < KEPT_TIMINGS:
             count += 1
             timing = Timing(self._time_all_reduce(gradients, bits), {0: computing}, self._hide(gradients))
             reviewed = choosing.review([timing] * count, bits, sizes, self._delay)
+            if reviewed < bits:
+                reviewed = choosing.limit_to_worthwhile(bits, reviewed, costs, left)
             if reviewed != bits and reviewed in chosen:
                 return [*chosen, reviewed]
             if reviewed != bits:

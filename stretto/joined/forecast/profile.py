@@ -5,8 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from stretto.hooks.data_messages import DataState
 from stretto.hooks.messages import StepParts
 from stretto.hooks.settings import Options
+from stretto.hooks.shared.reasons import Cause, Reason, because
 from stretto.joined.protocol.divisions import Division, division_of, predict_division
 from stretto.joined.protocol.layout import Slot
 from stretto.joined.protocol.run_state import RunConfig
@@ -49,6 +51,8 @@ class ScriptProfile:
         step_seconds: the mean of the timed steps, without Stretto; 0 if there were none.
         is_warm: whether those were enough, and followed the warm-up.
         gradients: None if it has offered none.
+        reason: why two machines would have this division.
+        whole: the data of a first start with whole epochs, if the command was then restarted to divide them.
     """
 
     options: Options
@@ -59,15 +63,31 @@ class ScriptProfile:
     step_seconds: float
     is_warm: bool
     gradients: GradientProfile | None
+    reason: Reason | None = None
+    whole: DataState | None = None
 
     @property
     def timed_division(self) -> Division:
         """The division by which the script has trained in the dry run."""
-        return division_of(RunConfig(options=self.options, machines=DRY_RUN_MACHINES, division=self.last.data.division))
+        return self.division_named(self.last.data.division)
+
+    def division_named(self, name: str) -> Division:
+        return division_of(RunConfig(options=self.options, machines=DRY_RUN_MACHINES, division=name))
 
     def division_on(self, machines: int) -> Division:
         """Return the division that a run on this number of machines would choose."""
         return predict_division(self.options, machines, Participant(0, self.first_step, self.first))
+
+    @property
+    def has_batch_norm(self) -> bool:
+        """Only batch norm needs several samples in a slice."""
+        recipe = self.last.data.recipe
+        return 1 < recipe.slices < recipe.batch_size or self.last.deviation == because(Cause.SLICED_BATCH_NORM)
+
+    @property
+    def deviation(self) -> Reason | None:
+        """Why even an all-reduce would train another model, apart from batch norm."""
+        return None if self.last.deviation == because(Cause.SLICED_BATCH_NORM) else self.last.deviation
 
     @property
     def parts(self) -> StepParts:
@@ -83,13 +103,15 @@ class ScriptProfile:
 
     @property
     def steps_per_epoch(self) -> int:
+        if self.whole is not None:
+            return self.whole.steps_per_epoch
         data = self.last.data
         return data.steps_per_epoch * (DRY_RUN_MACHINES if self.timed_division.has_shards and data.is_divided else 1)
 
     @property
     def steps_left(self) -> int:
         """The steps that remain; 0 if the length of the training is not known."""
-        return max(0, (self.last_step or self.last.data.recipe.steps) - self.first_step)
+        return max(0, (self.last_step or (self.whole or self.last.data).recipe.steps) - self.first_step)
 
     @property
     def steps(self) -> int:

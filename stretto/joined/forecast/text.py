@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from itertools import groupby
 from typing import Final
 
 from stretto.joined.forecast.estimates import RunEstimate
@@ -38,10 +37,9 @@ def make_table(rows: Sequence[RunEstimate]) -> Iterator[str]:
         padded = (x.ljust(widths[i]) if i in _TEXT_COLUMNS else x.rjust(widths[i]) for i, x in enumerate(cells))
         return "  ".join(padded).rstrip()
 
+    yield f"On a link of {rows[0].network} (--network):"
     yield align(_HEADERS)
-    for network, alike in groupby(rows, lambda row: row.network):
-        yield f"{network}:"
-        yield from (align(_list_cells(row)) for row in alike)
+    yield from (align(_list_cells(row)) for row in rows)
 
 
 def _list_cells(row: RunEstimate) -> tuple[str, ...]:
@@ -61,22 +59,27 @@ def _list_cells(row: RunEstimate) -> tuple[str, ...]:
 
 def list_caveats(profile: ScriptProfile, rows: Sequence[RunEstimate]) -> Iterator[str]:
     yield "Not measured: the script's start, evaluation and saving. Machines are like this one, and reach each other."
-    divisions = [profile.division_on(row.machines) for row in rows if not (row.is_refused or row.divides_nothing)]
+    divisions = [profile.division_named(row.division) for row in rows if not (row.is_refused or row.divides_nothing)]
     is_any_refused = any(row.is_refused for row in rows)
     recipe = profile.last.data.recipe
     if any(row.is_upper_bound for row in rows):
         yield "Not measured, where the speedup has <: a smaller batch. On a GPU, it may take almost as long."
+    if profile.timed_division.has_shards and profile.reason:
+        yield f"The steps cannot be shared, since {explain(profile.reason)}."
+    if any(division.shrinks_batches for division in divisions) and profile.has_batch_norm:
+        yield "With slices, batch norm sees only a part of each batch, as under DDP."
     if any(division.has_shards for division in divisions) and not recipe.steps:
-        yield "Divided epochs gain only if the script ends by epochs. If it ends after N steps, add --steps N."
+        yield "Divided epochs gain only if the script ends by epochs. If it ends after N steps, plan with --steps N."
     if is_any_refused and not recipe.generates:
         yield "Divided epochs cannot resume this checkpoint. For more machines, add --divide steps."
     elif is_any_refused:
         yield f"A step has prompts for only {recipe.micro_batches} machines. For more, accumulate more."
     if any(row.divides_nothing for row in rows):
-        yield "Nothing is divided where a step has too few micro-batches, and shorter epochs would save no steps."
+        yield "Nothing is divided, since shorter epochs would save no steps."
+        yield "If the script divides its batches by WORLD_SIZE, stretto torchrun runs it on several machines."
     if profile.parts.spread * recipe.micro_batches > _UNEVEN * profile.parts.divided > 0:
         yield "The micro-batches take uneven times, and each all-reduce waits for the slowest machine."
-    if profile.last.deviation:
-        yield f"The model differs even with an all-reduce, since {explain(profile.last.deviation)}."
+    if profile.deviation:
+        yield f"The model differs even with an all-reduce, since {explain(profile.deviation)}."
     if profile.step_seconds and not profile.is_warm:
         yield "The times are rough: the script came to a save or to the end of an epoch before it was warm."

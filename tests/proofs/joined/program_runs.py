@@ -158,7 +158,7 @@ def count_evaluated(machines):
 
 
 def list_steps(machines):
-    """Return the samples of each shared step. In the first steps and in one of a single sample, a repeat counts once."""
+    """Return the samples of each shared step. A repeat counts once in the first steps, and in one of one sample."""
     first, *others = (machine.samples_by_step() for machine in machines)
     for other in others:
         for step, samples in other.items():

@@ -49,10 +49,10 @@ def wait_until(condition, machines):
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_the_forecast_names_the_division_of_the_recorded_run(name, tmp_path):
     program = PROGRAMS[name]
-    options, joined = list(json.loads(RESULTS.read_text())[name]["joined"].items())[-1]
+    joined = json.loads(RESULTS.read_text())[name]["joined"][""]
     expected = division(recorded_alone(name), joined)
-    if expected == "epochs":
-        options = ""  # A forecast takes --steps for the length on one machine.
+    # Without its length, a tiny training would be taken for a long one.
+    options = "" if expected == "epochs" else f"--steps {recorded_alone(name)['steps']}"
     machine = Machine(program, tmp_path)
     plan = f"exec {sys.executable} -m stretto plan {options} --network 10gbit,200us --json plan.json"
     code, output = machine.run(f"{plan} -- {program.train}", "plan.log")
@@ -88,7 +88,10 @@ WAYS_OUT = {
         "--data own",
         lambda at, m: edit(at / "with_opacus.py", "tiny.make_data()", f"list(tiny.make_data())[{m}::2]"),
     ),
-    "ignite": ("--divide epochs", lambda at, m: edit(at / "with_ignite.py", "evaluator.run(d)", "torch.no_grad()(evaluator.run)(d)")),
+    "ignite": (
+        "--divide epochs",
+        lambda at, m: edit(at / "with_ignite.py", "evaluator.run(d)", "torch.no_grad()(evaluator.run)(d)"),
+    ),
 }
 
 
