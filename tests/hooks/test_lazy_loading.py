@@ -9,6 +9,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset, Subset
 
 from stretto.hooks.data import RankData
+from stretto.hooks.data.checks.collators import find_dependence
 from stretto.hooks.data.checks.probes import probe
 from stretto.hooks.data.random_streams import RandomStreams
 
@@ -103,3 +104,19 @@ def test_a_collator_with_a_generator_of_its_own_gets_all_batches(collator, evalu
 @pytest.mark.parametrize("collator", [None, _Collator(seed=None, choose=random.choice, draw=np.random.rand)])
 def test_a_collator_that_draws_from_the_global_generators_gets_only_its_own_batches(collator):
     assert _prepare(collator, evaluates=False).source is not None
+
+
+def _find_dependence(draw):
+    loader = DataLoader(range(8), 2, collate_fn=lambda rows: {"rows": torch.tensor(rows), "noise": draw()})
+    return find_dependence(loader, RandomStreams(0))
+
+
+def test_a_generator_in_a_closure_is_found_and_keeps_its_state():
+    generator = random.Random(0)
+    assert "different batches" in _find_dependence(generator.random)
+    assert generator.random() == random.Random(0).random()
+
+
+def test_a_collator_passes_with_the_global_generators_and_not_with_an_error():
+    assert not _find_dependence(_augment)
+    assert "ZeroDivisionError" in _find_dependence(lambda: 1 / 0)

@@ -21,10 +21,12 @@ from torch.utils.data import DataLoader
 
 from ..shared.counters import read_counters
 from ..step.controller import StepController
+from .checks.collators import find_dependence
 from .checks.probes import has_position
 from .lazy_batches import LazyBatch, LazyIterator, can_defer
 from .optional_numpy import HAS_NUMPY, np
 from .passes import Pass
+from .random_streams import RandomStreams
 from .sources import Source, Sources
 
 _Choose: TypeAlias = Callable[[int], range | None]
@@ -54,13 +56,17 @@ class Deferral:
 class LazyLoading:
     """The choice of the batches that this rank loads, while an adapter draws them."""
 
-    def __init__(self, controller: StepController, sources: Sources, say: Callable[[str], None]) -> None:
+    def __init__(
+        self, controller: StepController, sources: Sources, streams: RandomStreams, say: Callable[[str], None]
+    ) -> None:
+        self._streams = streams
         self._controller = controller
         self._sources = sources
         self._say = say
         self._deferral: Deferral | None = None
         self._iterators = WeakSet[LazyIterator]()
         self._collators_count: dict[Source, bool] = {}
+        self._dependences: dict[Source, str] = {}
         self._reasons: set[str] = set()
 
     def prepare(
@@ -129,7 +135,15 @@ class LazyLoading:
         if self._collators_count.get(source):
             self.explain("the collate_fn counts its calls")
             return False
-        return current.divided and (loader.num_workers > 0 or source in self._collators_count)
+        is_ready = current.divided and (loader.num_workers > 0 or source in self._collators_count)
+        return is_ready and self._may_skip_collator(source, loader)
+
+    def _may_skip_collator(self, source: Source, loader: DataLoader[Any]) -> bool:
+        if source not in self._dependences:
+            self._dependences[source] = find_dependence(loader, self._streams)
+        if reason := self._dependences[source]:
+            self.explain(reason)
+        return not reason
 
     def _draw(self, one: _PassIterator) -> Any:
         deferral = self._deferral

@@ -81,7 +81,7 @@ class RankData:
         self._evaluated = 0
         self._bookmark = Bookmark(self._progress, shard)
         self.slices = Slices(self.controller, self._progress)
-        self.loading = LazyLoading(self.controller, self._sources, say)
+        self.loading = LazyLoading(self.controller, self._sources, self._seat.streams, say)
         self.on_epoch_end: Callable[[], None] = lambda: None
         """Called on all ranks when the script asks the training pass for a batch after its last one."""
         self._watch = Watch(self._seat, self._sources, self._progress)

@@ -131,30 +131,33 @@ class _Collate:
     calls: int = 0
 
     def __call__(self, batch: Any) -> _Reading:
-        seed = self.calls % self.period
-        self.calls = self.calls + 1
-        random.seed(seed)
-        if HAS_NUMPY:
-            np.random.seed(seed)
-        torch.default_generator.manual_seed(seed)
+        seed_globally(self.calls % self.period)
+        self.calls += 1
         sample = batch[0] if isinstance(batch, list) and len(batch) == 1 else batch
-        texts = [x for _, x in _fields(sample, "sample") if isinstance(x, str)]
+        texts = [x for _, x in list_fields(sample, "sample") if isinstance(x, str)]
         dataset = getattr(get_worker_info(), "dataset", None) if self.dataset is None else self.dataset
         return _Reading(_measure_sample(sample), texts, [*map(read_counters, _layers(dataset))])
 
 
+def seed_globally(seed: int) -> None:
+    random.seed(seed)
+    if HAS_NUMPY:
+        np.random.seed(seed)
+    torch.default_generator.manual_seed(seed)
+
+
 def _measure_sample(sample: object) -> dict[str, Measure]:
     """Text counts only in samples without numbers, and without its folders. It often is the path of a file."""
-    arrays = islice(((name, x) for name, x in _fields(sample, "sample") if not isinstance(x, str)), _FIELDS)
+    arrays = islice(((name, x) for name, x in list_fields(sample, "sample") if not isinstance(x, str)), _FIELDS)
     if found := {name: _measure(array) for name, array in arrays}:
         return found
-    texts = islice(_fields(sample, "sample"), _FIELDS)
+    texts = islice(list_fields(sample, "sample"), _FIELDS)
     return {
         name: Measure(f"text with checksum {zlib.crc32(ascii(x.rpartition('/')[2]).encode())}") for name, x in texts
     }
 
 
-def _fields(item: Any, name: str) -> Iterator[tuple[str, Any]]:
+def list_fields(item: Any, name: str) -> Iterator[tuple[str, Any]]:
     """Yield the arrays and the texts in a sample."""
     if isinstance(item, str):
         yield name, item
@@ -169,11 +172,11 @@ def _fields(item: Any, name: str) -> Iterator[tuple[str, Any]]:
             yield name, array
     elif isinstance(item, Mapping | list | tuple):
         for key in sorted(item, key=str) if isinstance(item, Mapping) else range(len(item)):
-            yield from _fields(item[key], f"{name}[{key!r}]")
+            yield from list_fields(item[key], f"{name}[{key!r}]")
     elif hasattr(item, "to_dict"):
-        yield from _fields(item.to_dict(), name)
+        yield from list_fields(item.to_dict(), name)
     elif is_dataclass(item):
-        yield from _fields({key: getattr(item, key, None) for key in item.__dataclass_fields__}, name)
+        yield from list_fields({key: getattr(item, key, None) for key in item.__dataclass_fields__}, name)
 
 
 def _is_numbers(item: object) -> bool:
