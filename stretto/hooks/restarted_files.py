@@ -18,6 +18,7 @@ from torch.utils.data import get_worker_info
 
 from .data import RankData
 from .files.guard import FileGuard
+from .files.shared_paths import share_paths
 from .files.undo_log import list_open_files
 from .frameworks.patching import replace
 from .shared.checkpoints import is_checkpoint_name
@@ -122,7 +123,15 @@ def guard_compiled_writers(guard: FileGuard, lacks_weights: Callable[[], bool]) 
         if isinstance(target, (str, os.PathLike)) and lacks_weights() and _has_content(target):
             return None  # The next step would undo it. On a shared disk, it may be the leader's newest file.
         guard.before_write(target)
-        return original(*args, **kwargs)
+        if (sharing := guard.log.config.sharing) is None or target is None:
+            return original(*args, **kwargs)
+
+        def write(name: object) -> Any:
+            if len(args) > 1:
+                return original(args[0], name, *args[2:], **kwargs)
+            return original(*args, **kwargs | {"f" if "f" in kwargs else "filename": name})
+
+        return share_paths(sharing).save(write, target)
 
     def open_hdf5(original: Callable[..., None], file: Any, /, name: Any, *args: Any, **kwargs: Any) -> None:
         if (args[0] if args else kwargs.get("mode")) == "w":

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from stretto.errors import ScriptFailed, UsageError
 from stretto.joined.backup import buckets
-from stretto.joined.launch import Launch
+from stretto.joined.launch import SHARED_PATHS_VARIABLE, Launch
 from stretto.launch.agent_process import Outcome
 from stretto.launch.display import Display
 from stretto.launch.hosts.run import Job, Run
@@ -67,6 +67,8 @@ def run_imitated(
         address = run.start_coordinator(request)
         common = agent_environment(environ, address, machines, 0, secret, "tcp", None, run.folder, options)
         common["OMP_NUM_THREADS"] = launch.threads or "1"
+        (notes := run.folder / "paths").mkdir()
+        common[SHARED_PATHS_VARIABLE] = str(notes)
         for label in range(machines):
             run.start(label, _machine_command(launch), common | {"STRETTO_RANK": str(label), "STRETTO_LOCAL_RANK": "0"})
         try:

@@ -3,8 +3,22 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Final
 
 from ..encoding import Message
+
+CACHES: Final = (".cache", "__pycache__", ".triton", "torchinductor_", ".stretto-")
+"""How the names begin of files and folders that hold no results."""
+SYSTEM_FOLDERS: Final = ("/dev/", "/proc/", "/sys/")
+
+
+@dataclass(frozen=True, kw_only=True)
+class SharingConfig(Message):
+    """Which copy of a command this is, and the ``folder`` in which all copies note what they do to their files."""
+
+    folder: str
+    machine: int
+    machines: int
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -20,6 +34,7 @@ class UndoConfig(Message):
         is_needed_at_once: false for a script that trains from the beginning, until it falls behind.
         lists_new_files: whether all commands may yet start again, with another division.
         started: when the command started.
+        sharing: None unless other copies of the command may write the same paths.
     """
 
     folder: str
@@ -30,3 +45,4 @@ class UndoConfig(Message):
     is_needed_at_once: bool = False
     lists_new_files: bool = False
     started: float = 0.0
+    sharing: SharingConfig | None = None

@@ -17,14 +17,13 @@ from typing import Any, Final
 
 from ..encoding import decode_field
 from ..shared.errors import UsageError
-from .config import UndoConfig
+from .config import CACHES, SYSTEM_FOLDERS, UndoConfig
 from .new_files import NewFiles
+from .shared_paths import share_paths
 from .undo_log import UndoLog, detach, walk_files
 
 _EVENTS: Final = frozenset({"open", "os.truncate", "os.remove", "os.rename"})
 _CREATING_EVENTS: Final = frozenset({"open", "os.mkdir", "os.rename"})
-_CACHES: Final = (".cache", "__pycache__", ".triton", "torchinductor_", ".stretto-")
-_SYSTEM: Final = ("/dev/", "/proc/", "/sys/")
 
 
 class FileGuard:
@@ -155,9 +154,9 @@ class FileGuard:
 
     def _is_cache(self, path: Path) -> bool:
         root = self.log.config.root
-        if not path.is_relative_to(root) and str(path).startswith(_SYSTEM):
+        if not path.is_relative_to(root) and str(path).startswith(SYSTEM_FOLDERS):
             return True
-        return any(part.startswith(_CACHES) for part in os.path.relpath(path, root).split(os.sep))
+        return any(part.startswith(CACHES) for part in os.path.relpath(path, root).split(os.sep))
 
 
 def _resolve(name: Any, folder_descriptor: int) -> Path:
@@ -172,6 +171,8 @@ def guard_for(config: UndoConfig) -> FileGuard:
     guard = FileGuard(UndoLog(config))
     if config.is_needed_at_once:
         guard.install()
+    if config.sharing is not None:
+        share_paths(config.sharing)
     if config.lists_new_files:
         guard.list_new_files()
     return guard

@@ -11,10 +11,11 @@ from pathlib import Path
 
 from stretto.core.logging import logger
 from stretto.errors import DataError
-from stretto.hooks.files.config import UndoConfig
+from stretto.hooks.files.config import SharingConfig, UndoConfig
 from stretto.hooks.files.undo_log import ARCHIVE, UndoLog, move_file, remove_empty_folders, walk_files
 from stretto.joined.files.output_files import OWN, archive_beside
-from stretto.joined.launch import Launch
+from stretto.joined.launch import SHARED_PATHS_VARIABLE, Launch
+from stretto.joined.machine.command import names_machine
 from stretto.joined.result.places import folder_of
 
 
@@ -41,6 +42,7 @@ def open_undo_log(
         is_needed_at_once=is_restart or is_dry_run,
         lists_new_files=may_start_again and not is_dry_run,
         started=time.time(),
+        sharing=_find_sharing(launch, machine),
     )
     log = UndoLog(config)
     try:
@@ -53,6 +55,13 @@ def open_undo_log(
         raise DataError(_describe_failure(log, e)) from e
     log.remove()
     return log
+
+
+def _find_sharing(launch: Launch, machine: int) -> SharingConfig | None:
+    folder = os.environ.get(SHARED_PATHS_VARIABLE)
+    if not folder or names_machine(launch.command):
+        return None
+    return SharingConfig(folder=folder, machine=machine, machines=launch.machines)
 
 
 def close_undo_log(log: UndoLog, *, had_nothing_to_train: bool = False) -> None:

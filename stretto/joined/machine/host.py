@@ -137,7 +137,7 @@ class ThisHost:
 
     def on_training_begun(self, machine: int | None, statuses: Sequence[Status], config: RunConfig) -> None:
         sharing = [s.machine for s in statuses if s.mark not in ("", self.mark) and Path(s.mark).exists()]
-        may_collide = sharing and not names_machine(self._launch.command)
+        may_collide = sharing and self._launch.gpus is None and not names_machine(self._launch.command)
         if may_collide and machine is not None and all(machine < (other or 0) for other in sharing):
             logger.warning(
                 f"machines {machine} and {sharing[0]} share their working folder, and each script takes itself for "

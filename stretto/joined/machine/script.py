@@ -412,8 +412,9 @@ class RunningScript:
         is_imitated = self._launch.gpus is not None
         if is_imitated and self._life.is_first_failure and not names_machine(self._launch.command):
             logger.warning(
-                f"the command of machine {self.machine} has failed. If it works alone, the likely cause is that with "
-                "--local, all machines write the same files; put {machine} into its output path, as in out-{machine}"
+                f"the command of machine {self.machine} has failed. If it works alone, the cause may be that with "
+                "--local, all machines write the same files. Give each its own output, as with out-{machine}, or its "
+                "own copy of the working folder, as with: env -C ../copy-{machine} COMMAND"
             )
 
     def restart_if_failed(self) -> None:
