@@ -50,10 +50,11 @@ class Training:
     loss_type: str = "dapo"
     completions: int = 2
     loss: str = "mean"
+    habit: str = ""
 
     @property
     def is_sliced(self):
-        return self.loop == "plain" or self.accumulate < self.machines
+        return self.accumulate < self.machines
 
     @property
     def steps(self):
@@ -90,7 +91,7 @@ def draw(seed):
         trains_twice=rng.random() < 0.2,
         victim=rng.randrange(machines),
         # A script that fails in its first two steps ends the run. Under Accelerate, the first one is whole.
-        failure_at=rng.randint(7, 9) + (accumulate if loop == "accelerate" else 0),
+        failure_at=rng.randint(7, 9) + (accumulate if loop in ("accelerate", "plain") else 0),
     )
     if rng.random() < 0.3 or (loop == "trainer" and training.order == "stream"):
         training = replace(training, last_step=training.steps - 1)
@@ -118,6 +119,27 @@ def draw_sliced(seed):
         "last_step": -1,
         "failure": rng.choice(["", "", "", "restart", "loss"]),
         "failure_at": rng.randint(7, 9),
+    }
+
+
+def draw_accumulating(seed):
+    """Return the changes that make a seed's training a plain loop with a micro-batch for each machine."""
+    rng = random.Random(f"accumulating {seed}")
+    accumulate = draw(seed).machines + rng.randint(0, 3)
+    batch = rng.randint(1, 3)
+    return {
+        "loop": "plain",
+        "model": rng.choice(["own", "own", "causal"]),
+        "loss": rng.choice(list(LOSSES)),
+        "habit": rng.choice(["", "clips", "prints", "prints first", "has own loss", "spans epochs"]),
+        "accumulate": accumulate,
+        "batch": batch,
+        "samples": rng.randint(6 * batch * accumulate, 9 * batch * accumulate),
+        "order": rng.choice(["shuffled", "shuffled", "generator", "stream", "no loader", "no loader"]),
+        "workers": 0,
+        "last_step": rng.choice([-1, -1, 11]),
+        "failure": rng.choice(["", "", "restart", "loss"]),
+        "failure_at": 4 * accumulate + rng.randint(1, 4),  # (earlier micro-batches cannot be recomputed)
     }
 
 
@@ -183,6 +205,17 @@ class Stream(data.IterableDataset):
         return iter(self.rows)
 
 
+class OwnBatches:
+    """Shuffles with PyTorch's global generator, without a ``DataLoader``."""
+
+    def __init__(self, rows):
+        self.rows = rows
+
+    def __iter__(self):
+        for indices in torch.randperm(len(self.rows)).split(T.batch):
+            yield data.default_collate([self.rows[index] for index in indices])
+
+
 def make_rows(count):
     seed = count + (T.twist == "other data" and IS_BACK)
     generator = torch.Generator().manual_seed(seed)
@@ -194,6 +227,8 @@ def make_rows(count):
 
 def make_loader():
     rows = make_rows(T.samples)
+    if T.order == "no loader":
+        return OwnBatches(rows)
     if T.order == "buckets":
         by_first_word = sorted(range(len(rows)), key=lambda index: int(rows[index]["input_ids"][0]))
         batches = list(data.BatchSampler(by_first_word, T.batch, T.drops_last))
@@ -331,14 +366,26 @@ def plain(model):
     optimizers = make_optimizers(model)
     schedule = make_schedule(optimizers[0])
     scaler = make_scaler()
-    for _ in range(T.epochs):
-        for number, batch in enumerate(loader, 1):
+    length = T.samples // T.batch if T.drops_last else -(-T.samples // T.batch)
+    spans_epochs = T.habit == "spans epochs"
+    for epoch in range(T.epochs):
+        for number, batch in enumerate(loader, 1 + epoch * length * spans_epochs):
             with torch.autocast("cpu", enabled=T.precision == "bfloat16"):
-                loss = model(**batch)["loss"] / T.accumulate
-            scaler.scale(loss).backward()
-            if number % T.accumulate and number < len(loader):
+                outputs = model(**batch)
+                loss = outputs["loss"] / T.accumulate
+                if T.habit == "has own loss":
+                    loss += 0.1 * outputs["logits"].mean(0).square().mean()
+            if T.habit == "prints first":
+                assert loss.item() >= 0
+            scaler.scale(loss).backward(retain_graph=T.habit == "retains graphs")
+            if T.habit == "prints":
+                assert loss.item() >= 0 and (outputs["logits"].argmax(2) == batch["labels"]).float().mean() <= 1
+            if number % T.accumulate and (spans_epochs or number < length):
                 continue
             for optimizer in optimizers:
+                if T.habit == "clips":
+                    scaler.unscale_(optimizer)
+                    nn.utils.clip_grad_norm_(optimizer.param_groups[0]["params"], 0.7)
                 scaler.step(optimizer)
                 optimizer.zero_grad()
             scaler.update()

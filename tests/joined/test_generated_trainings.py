@@ -102,6 +102,14 @@ def test_a_loop_without_accumulation_keeps_its_training_by_default(compare, seed
         assert CLAIM in both.said
 
 
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_loop_that_accumulates_keeps_its_training_by_default_even_if_a_machine_fails(compare, seed):
+    both = compare("--divide=auto", seed=seed, **generated_scripts.draw_accumulating(seed))
+    both.assert_equal()
+    assert CLAIM in both.said and "share the micro-batches" in both.said
+
+
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", SEEDS[:40])
 def test_rounded_gradients_stay_close_to_the_script_alone(compare, seed):
@@ -185,7 +193,8 @@ def test_weights_that_differ_in_a_last_bit_need_no_copy_of_the_optimizer_state(c
 
 @pytest.mark.proof
 def test_a_plain_loop_that_would_round_its_sum_many_times_gets_8_bits(compare):
-    both = compare("--strategy=allreduce(codec=scaled_int4)", loop="plain", accumulate=8, samples=160)
+    changes = {"loop": "plain", "habit": "retains graphs", "accumulate": 8, "samples": 160}
+    both = compare("--strategy=allreduce(codec=scaled_int4)", **changes)
     both.assert_equal(0.05)
     assert "to 8 bits in 19 of the steps" in both.said
 
