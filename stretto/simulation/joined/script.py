@@ -29,6 +29,8 @@ from stretto.simulation.joined.timer import Timer
 
 _Row: TypeAlias = NDArray[np.float32]
 _CODEC_ERROR: Final = 0.01
+_SENT_SIZE: Final = 1.125
+"""What a right cell sends. At 1, the codec changes the scale of a row, so nearly equal cells would round unequally."""
 KILLED: Final = 137
 """The exit code after SIGKILL, which ``signal`` lacks on Windows."""
 
@@ -212,7 +214,7 @@ class ToyScript:
         training = self.command.training
         bucket = list(lay_out(training.tiles, order.precision))[order.bucket]
         [tiles] = bucket.tiles
-        cells = torch.from_numpy(self.command.gradient)[training.bucket_cells[order.bucket]]
+        cells = torch.from_numpy(self.command.gradient)[training.bucket_cells[order.bucket]] * _SENT_SIZE
         raw = torch.empty(order.precision.count_bytes(tiles), dtype=torch.uint8)
         TileCodec(order.precision, native.library()).encode(cells.repeat_interleave(tiles.columns), tiles, raw)
         self._copy([(raw.numpy(), order.offset + bucket.start)], writes=True)
@@ -225,7 +227,7 @@ class ToyScript:
             raw = bytearray(os.pread(self._memory.file, precision.count_bytes(tiles), offset))
             codec = TileCodec(precision, native.library())
             codec.decode(torch.frombuffer(raw, dtype=torch.uint8), tiles, total := torch.empty(tiles.numel))
-            row[:] = total[:: tiles.columns].numpy()
+            row[:] = total[:: tiles.columns].numpy() / _SENT_SIZE
             if precision.rounds(tiles):  # A right cell has 1. Without the codec's error, the weights show any other.
                 row[abs(row - 1) < _CODEC_ERROR] = 1
             row[:] *= factor

@@ -35,6 +35,18 @@ def test_rare_storms_violate_no_guarantee(seed):
     assert run(training, *(x for x in faults if x.kind not in ("late", "split")), seed=seed, saves_every=0).outcome
 
 
+def test_a_sum_that_is_rounded_twice_is_not_taken_for_a_wrong_factor():
+    assert not run_seeds([83], SHARED_STEPS, SimulationOptions("storm", 2, 5)).breaks
+
+
+def test_a_script_that_lags_is_ended_when_the_others_have_finished():
+    lines = []
+    run(TWO, Fault(7.0, "crash", (1,)), log=lines.append, is_divided=False, batches=(64, 64))
+    said = "\n".join(lines)
+    assert "the command of machine 1 is ended, because the training is over" in said
+    assert "on the data of machine 1, which failed or lagged" in said
+
+
 @pytest.mark.proof
 @pytest.mark.parametrize(("machines", "seeds"), [((2, 5), 500), ((6, 16), 20), ((64, 64), 1)])
 @pytest.mark.parametrize("subject", [JOINED, SHARED_STEPS])
