@@ -53,7 +53,8 @@ class _Scaled(BaseCodec):
         codec = TileCodec(Precision(self.bits), native.library())
         for tiles, values, raw in self._split(like, out, received):
             codec.decode(view_bytes_as(raw, torch.float32).view(torch.uint8), tiles, values)
-        if self.nonfinite == "raise" and not is_finite(flat_float32(out)):
+        # The extremes show NaN and infinity too, and need no copy of the tensor.
+        if self.nonfinite == "raise" and like.numel and not is_finite(torch.stack(out.aminmax())):
             raise DamagedPayload(f"{self} has decoded NaN or infinity, which it never encodes")
         return out.view(like.shape), state
 
