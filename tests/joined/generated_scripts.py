@@ -38,6 +38,7 @@ class Training:
     last_step: int = -1
     optimizers: int = 1
     is_adam: bool = False
+    lr_factor: float = 1.0
     evaluates: bool = False
     trains_twice: bool = False
     failure: str = ""
@@ -328,8 +329,8 @@ class Fate:
 def make_optimizers(model):
     groups = [list(model.parameters())[first :: T.optimizers] for first in range(T.optimizers)]
     if T.is_adam:
-        return [torch.optim.AdamW(group, 0.01, eps=1e-2) for group in groups]
-    return [torch.optim.SGD(group, 0.03, momentum=0.8) for group in groups]
+        return [torch.optim.AdamW(group, 0.01 * T.lr_factor, eps=1e-2) for group in groups]
+    return [torch.optim.SGD(group, 0.03 * T.lr_factor, momentum=0.8) for group in groups]
 
 
 def make_schedule(optimizer):

@@ -113,8 +113,9 @@ def test_a_loop_that_accumulates_keeps_its_training_by_default_even_if_a_machine
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", SEEDS[:40])
 def test_rounded_gradients_stay_close_to_the_script_alone(compare, seed):
+    """With their full learning rates, some of the tiny models amplify any small error tenfold, also when alone."""
     bits, rounding = (4, 0.2) if seed % 2 else (8, 0.02)
-    both = compare(f"--strategy=allreduce(codec=scaled_int{bits})", seed=seed)
+    both = compare(f"--strategy=allreduce(codec=scaled_int{bits})", seed=seed, lr_factor=0.2)
     assert CLAIM not in both.said and "drifted" not in both.said
     if not find_excuse(both.training, both.said):
         both.assert_equal(rounding)
@@ -124,7 +125,7 @@ def test_rounded_gradients_stay_close_to_the_script_alone(compare, seed):
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", SEEDS[:40])
 def test_after_local_steps_the_machines_all_reduce_one_model_again(compare, seed, monkeypatch):
-    changing_link.fail_and_recover(monkeypatch.setattr)
+    changing_link.fail_and_recover(monkeypatch.setattr, changing_link.CADENCES[seed % len(changing_link.CADENCES)])
     both = compare("--divide=steps", seed=seed, failure="", epochs=6, last_step=30)
     assert re.search("they make local steps.*on, they all-reduce.*were local steps", both.said, re.DOTALL)
     assert WARNING not in both.said and CLAIM not in both.said and "missed no sample" in both.said

@@ -232,7 +232,7 @@ def test_a_machine_that_fails_rejoins_with_the_rates_of_the_others_and_supplies_
     assert (
         back["moves"].count(pytest.approx(0.25, abs=1e-3)) >= 6 and 1.0 not in back["moves"][2:]
     )  # (its own schedule says 1)
-    assert not Path(f"{victim}.pt").exists() and "no metrics" not in ended.said
+    assert "no metrics" not in ended.said
     if arguments.get("kills") == "machine":
         assert f"machine {victim} has left the run or is lost" in ended.said
         assert f"machine {victim} has joined the run" in ended.said
@@ -240,7 +240,10 @@ def test_a_machine_that_fails_rejoins_with_the_rates_of_the_others_and_supplies_
     further = float(ended.saved(others[0])["weights"].sum()) - (14 + 386 * 0.25)
     assert further > -2.5 and (further < 2.5 or strategy != EXACT)  # (the outer momentum goes further)
     assert f"machines {others[0]}, {others[1]} have the final model" in ended.said
-    assert f"on the data of machine {victim}, which failed or lagged" in ended.said
+    assert f"steps on the data of machine {victim}" in ended.said
+    # A script that lags trains on until the leader's command has exited, so it may reach its own end before that.
+    if f"machine {victim} has ended with another model" not in ended.said:
+        assert "which failed or lagged" in ended.said and not Path(f"{victim}.pt").exists()
 
 
 @pytest.mark.proof
