@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import subprocess
+import shutil
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -12,13 +12,13 @@ from support.federations import connect, server
 from torch import nn
 from torch.nn import functional as F
 
-ARCHIVE = Path(__file__).parents[3] / "shared" / "compat" / "checkpoints-3efc9f3.tar.xz"
+SAVED = Path(__file__).with_name("saved_run")
+"""A server and two clients after four rounds, as commit 3efc9f3 has saved them."""
 
 
 @pytest.mark.network
-@pytest.mark.skipif(not ARCHIVE.exists(), reason="needs the saved runs in ../shared/compat")
 def test_a_saved_server_and_its_clients_continue_as_the_version_that_saved_them(tmp_path: Path) -> None:
-    subprocess.run(["tar", "-xf", ARCHIVE, "-C", tmp_path], check=True)
+    shutil.copytree(SAVED, tmp_path / "federated")
 
     def train(number: int) -> float:
         model = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 1))
