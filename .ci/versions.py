@@ -108,12 +108,23 @@ OLDER_FRAMEWORKS = {
 }
 """What scripts under ``stretto join`` may have. These releases of Lightning import ``pkg_resources``."""
 TESTS_OF_ADAPTERS = "tests/joined/test_older_frameworks.py"
-NEWEST_FRAMEWORKS = ("transformers", "trl", "accelerate", "lightning", "pytorch-lightning", "peft", "datasets")
+NEWEST_FRAMEWORKS = (
+    "transformers",
+    "trl",
+    "accelerate",
+    "lightning",
+    "pytorch-lightning",
+    "peft",
+    "datasets",
+    "optuna",
+)
 TESTS_OF_NEWEST_FRAMEWORKS = (
     TESTS_OF_ADAPTERS,
+    "tests/joined/test_callback_history.py",
     "tests/joined/test_divided_work.py",
     "tests/joined/test_generated_trainings.py",
     "tests/joined/test_one_history.py",
+    "tests/joined/test_restarted_history.py",
 )
 """They compare joined trainings with the script alone, so they also fail if an adapter steps aside."""
 NAMES = (*ENVIRONMENTS, "mixed", *OLDER_FRAMEWORKS, "newest-frameworks")

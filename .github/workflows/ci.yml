@@ -40,7 +40,9 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
+          fetch-depth: 0  # uv cannot install from a shallow clone
           persist-credentials: false
+      - run: git config --system --add safe.directory '*'  # the clone belongs to another user
       - run: apt-get update -qq && apt-get install -yqq --no-install-recommends iproute2
       - uses: mamba-org/setup-micromamba@v2
         with:

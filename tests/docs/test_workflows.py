@@ -87,6 +87,13 @@ def test_each_capability_has_a_test_that_is_no_proof():
     assert not set(capabilities.TESTS.values()) - (defined - proofs)
 
 
+def test_the_trial_of_the_newest_frameworks_installs_all_that_its_tests_ask_for(monkeypatch):
+    monkeypatch.syspath_prepend(ROOT / ".ci")
+    versions = importlib.import_module("versions")
+    text = "".join((ROOT / file).read_text("utf-8") for file in versions.TESTS_OF_NEWEST_FRAMEWORKS)
+    assert set(re.findall(r'importorskip\("(\w+)', text)) <= set(versions.NEWEST_FRAMEWORKS)
+
+
 PROJECT = {
     "stretto/core/base.py": '"""Used by stretto.joined."""',
     "stretto/agent/agent.py": "from stretto.core import base",
