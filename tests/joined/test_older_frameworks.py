@@ -70,6 +70,17 @@ def test_the_other_modes_end_with_one_model(join, loop, options):
         torch.testing.assert_close(ended.saved(0)["weights"], expected["weights"], atol=5e-3, rtol=0)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("loop", "adapter"), [("trainer", "transformers"), ("lightning", "lightning")])
+def test_an_adapter_that_misses_a_private_name_says_so_and_the_machines_still_train(join, loop, adapter, monkeypatch):
+    monkeypatch.setattr(f"stretto.hooks.frameworks.{adapter}.adapter._NEEDED", ["_renamed"])
+    expected = train_alone(loop)
+    ended = join(loop, file=SCRIPTS)
+    assert "has no _renamed, so its training counts as a plain loop" in ended.said
+    assert ended.code == 0 and ended.has_one_model()
+    assert ended.saved(0)["samples"] < 0.6 * expected["samples"]
+
+
 @pytest.mark.proof
 def test_a_trainer_that_steps_inside_its_accumulation_is_stopped(join):
     assert pytest.importorskip("transformers").Trainer

@@ -77,6 +77,7 @@ class LightningAdapter:
             (type(trainer), "_results"),
             (trainer, "_logger_connector._callback_metrics"),
             (sys.modules[type(trainer.fit_loop).__module__], "_request_dataloader"),
+            (sys.modules[f"{_package_of(self._calls)}.callbacks"].ModelCheckpoint, "self._train_time_interval"),
             (self._calls, "_call_callback_hooks"),
             (self._calls, "_call_lightning_module_hook"),
         )
