@@ -173,8 +173,10 @@ def type_in(hosts, line, answer="yes"):
     """Return the exit code and the output of a line on the laptop. Without an answer, it has no terminal."""
     (output := hosts.folder / "output").write_text("")
     user = (sys.executable, "-c", USER, answer) if answer else ()
-    code = hosts.start("laptop", *user, "bash", "-c", f"PATH=~/bin:$PATH; {line}", output=output).wait(PATIENCE)
-    print(said := output.read_text())
+    try:
+        code = hosts.start("laptop", *user, "bash", "-c", f"PATH=~/bin:$PATH; {line}", output=output).wait(PATIENCE)
+    finally:
+        print(said := output.read_text())
     return code, said
 
 

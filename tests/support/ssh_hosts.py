@@ -106,7 +106,8 @@ class SshHosts:
         daemon = 'mount -t tmpfs tmpfs /run && mkdir /run/sshd && exec "$@"'
         if self._user:
             daemon = f"mount --bind {self.folder}/passwd /etc/passwd && {daemon}"
-        options = ("-f", f"{self.folder}/sshd_config", "-o", f"SetEnv=HOME={self.folder / name}")
+        # The hosts share this machine's cores. If each took them all, their threads would spin and wait for each other.
+        options = ("-f", f"{self.folder}/sshd_config", "-o", f"SetEnv=HOME={self.folder / name} OMP_NUM_THREADS=1")
         sshd = shutil.which("sshd", path=_PATH) or "sshd"
         if self.start(name, "sh", "-c", daemon, "sh", sshd, *options, output=self.folder / "sshd.log").wait():
             raise OSError(f"sshd has not started: {(self.folder / 'sshd.log').read_text()}")
@@ -175,7 +176,7 @@ class SshHosts:
             process = subprocess.Popen(
                 [*enter, 'echo "$0" >/proc/sys/kernel/hostname && exec "$@"', name, *command],
                 cwd=self.work(name),
-                env={"HOME": str(self.folder / name), "PATH": _PATH, "LANG": "C.UTF-8"},
+                env={"HOME": str(self.folder / name), "PATH": _PATH, "LANG": "C.UTF-8", "OMP_NUM_THREADS": "1"},
                 stdin=subprocess.DEVNULL,
                 stdout=file,
                 stderr=file,

@@ -23,7 +23,7 @@ from stretto.hooks.settings import VARIABLE, Settings
 from stretto.joined.launch import Launch
 from stretto.joined.machine.escapes import Escape, EscapeSearch, check_no_container
 from stretto.launch.hosts.programs import program_path, terminal_environment
-from stretto.launch.hosts.run_folder import RUN_VARIABLE
+from stretto.launch.hosts.run_folder import RUN_VARIABLE, THREADS_VARIABLE
 from stretto.launch.libraries import with_user_libraries
 
 _STARTUP: Final = Path(__file__).parents[2] / "hooks" / "script" / "startup"
@@ -82,6 +82,8 @@ def _inherited_variables() -> dict[str, str]:
     """The command is no agent, so it gets none of an agent's variables, and not the secret."""
     environ = _without_own(with_user_libraries(os.environ))
     environ.pop("OMP_NUM_THREADS", None)  # (launchers set it for their agents)
+    if threads := os.environ.get(THREADS_VARIABLE):
+        environ["OMP_NUM_THREADS"] = threads
     return environ
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 import sys
 import time
 from typing import Final, Self
@@ -11,7 +12,7 @@ from stretto.core.redaction import redact
 from stretto.core.user_messages import TrainingWaits
 from stretto.launch.agent_process import AgentProcess
 from stretto.launch.hosts.run import AgentState, AgentStatus, HostStatus, Outcome, Run
-from stretto.launch.hosts.run_folder import RUN_VARIABLE, RunFolder
+from stretto.launch.hosts.run_folder import RUN_VARIABLE, THREADS_VARIABLE, RunFolder
 from stretto.launch.hosts.script_files import changed_files
 from stretto.launch.hosts.situation import Situation
 from stretto.launch.local import agent_environment
@@ -188,7 +189,8 @@ class HostAgents:
         ]
         size = max(run.attempt.size, labels.stop)
         extra = {"STRETTO_SUMMARY": "1", "STRETTO_ADDRESS": run.hosts[self._index].address}
-        extra |= {RUN_VARIABLE: run.name} if job.command else {}
+        if job.command:
+            extra |= {RUN_VARIABLE: run.name, THREADS_VARIABLE: os.environ.get("OMP_NUM_THREADS", "")}
         if job.command and (changed := changed_files(run.files)):
             self._write_line(f"stretto: changed since the run began: {', '.join(changed)}", True)
         first = self._first_address(run)

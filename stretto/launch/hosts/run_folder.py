@@ -56,6 +56,8 @@ _OUTGOING: Final = "outgoing"
 SAVE_REQUEST: Final = "save-request"
 RUN_VARIABLE: Final = "STRETTO_RUN_NAME"
 """Tells a machine process of ``stretto join`` in which run's folder it saves."""
+THREADS_VARIABLE: Final = "STRETTO_HOST_THREADS"
+"""Tells it the host's own ``OMP_NUM_THREADS``, which it could not tell from the launcher's default."""
 FIND_RUNS: Final = 'cat "${XDG_STATE_HOME:-$HOME/.local/state}"/stretto/hosts/*/*/run.json 2>/dev/null; true'
 """A shell command that prints all copies of runs on a machine, one a line."""
 _BLOCK_BYTES: Final = 1 << 20

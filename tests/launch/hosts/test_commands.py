@@ -93,6 +93,8 @@ def test_the_quick_start_copies_the_project_to_hosts_trains_and_fetches_the_mode
     monkeypatch.chdir(shutil.copytree(Path(__file__).parents[3] / "examples/tutorial", project.folder / "laptop"))
     (project.folder / "shell").write_text(SHELL.replace("echo Welcome; ", ""))  # (rsync needs a silent shell)
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    with open("plain.py", "a") as script:
+        script.write('import os; assert os.environ["OMP_NUM_THREADS"] == "1"')
     hosts = "127.0.0.1", "localhost"
     folders = [f"--folder={host}={project.folder / host}" for host in hosts]
     command = sys.executable, "plain.py", "--epochs=1"
