@@ -125,7 +125,7 @@ def test_a_checkpoint_moves_from_one_machine_to_several_and_back(share):
 def test_a_resume_that_would_skip_epochs_is_refused(share):
     alone("trainer", accumulate=1)
     arguments = {"accumulate": 1, "resume": "out-alone/checkpoint-88"}
-    assert (ended := share("trainer", **arguments)).code and "add --divide steps" in ended.said
+    assert (ended := share("trainer", "--divide=epochs", **arguments)).code and "add --divide steps" in ended.said
     assert share("trainer", "--divide=steps", **arguments).saved(0)["steps"] == 150
 
 
@@ -137,25 +137,29 @@ def test_a_checkpoint_of_divided_epochs_keeps_its_division(share):
 
 
 @pytest.mark.proof
-def test_a_script_that_has_taken_a_divided_length_starts_again(share):
+def test_a_script_that_takes_its_length_before_its_framework_starts_gets_the_whole_one(share):
     ended = share("trainer", peeks=True)
-    assert "start again" in ended.said and (ended.saved(0)["length"], ended.saved(0)["steps"]) == (75, 30)
+    assert "start again" not in ended.said and (ended.saved(0)["length"], ended.saved(0)["steps"]) == (75, 30)
 
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("loop", "arguments", "reason"),
     [
-        ("accelerate", {"counts_itself": True}, "cannot be shared"),
         ("trainer", {"accumulate": (2, 4)}, "machine 1 has batch size 2, accumulation 4"),
-        ("trainer", {"accumulate": 1, "steps": 20}, "ends no sooner"),
-        ("plain", {}, "no framework accumulates"),
+        ("trainer", {"accumulate": 1, "batch": 1, "steps": 20}, "ends no sooner"),
+        ("plain", {"batch": 1}, "no batch that can be sliced"),
     ],
     ids=str,
 )
 def test_the_default_divides_epochs_where_it_cannot_share_steps_and_says_why(share, loop, arguments, reason):
     ended = share(loop, **arguments)
     assert ended.code == 0 and "divide each epoch" in ended.said and reason in ended.said
+
+
+def test_an_accelerate_loop_that_counts_its_own_batches_keeps_its_training(share):
+    expected = alone("accelerate", counts_itself=True)
+    assert_same_training(share("accelerate", counts_itself=True).saved(0), expected)
 
 
 @pytest.mark.proof

@@ -155,6 +155,16 @@ class _Fitting:
             framework=_NAME, micro_batches=min(_list_accumulations(trainer)), last_step=last_step, counts_steps=True
         )
 
+    def _note_length(self) -> None:
+        """Tell the run how long its first training is. Lightning knows that only once it has its loader."""
+        controller = self._controller
+        if controller.syncs.has_synced or controller.division.shards_epochs:
+            return
+        if 0 < (steps := self._trainer.estimated_stepping_batches) < math.inf:
+            recipe = controller.training.recipe
+            last_step = int(steps) if steps == self._trainer.max_steps else recipe.last_step
+            self._context.data.on_recipe(replace_fields(recipe, steps=int(steps), last_step=last_step))
+
     def _judge_checkpoint(self) -> None:
         """A run that has divided its epochs has made fewer steps than these epochs have."""
         trainer = self._trainer
@@ -175,6 +185,7 @@ class _Fitting:
             return original(owner, optimizer, index, inputs)
         if self._is_first_batch:
             self._is_first_batch = False
+            self._note_length()
             self._judge_checkpoint()
         self._controller.announce_step(
             trainer.global_step + 1, needs_full_sync=trainer.global_step + 1 == trainer.max_steps

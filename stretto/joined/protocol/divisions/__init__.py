@@ -7,7 +7,6 @@ from msgspec.structs import replace
 from stretto.hooks.settings import Options
 from stretto.hooks.shared.recipes import EPOCHS
 from stretto.joined.protocol.divisions.choosing import settle_division as settle_division
-from stretto.joined.protocol.divisions.descriptions import can_slice_batches as can_slice_batches
 from stretto.joined.protocol.divisions.divided_epochs import DividedEpochs
 from stretto.joined.protocol.divisions.interface import Division as Division
 from stretto.joined.protocol.divisions.shared_steps import SharedSteps

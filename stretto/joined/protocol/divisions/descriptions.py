@@ -46,7 +46,7 @@ def _add_caveats_of_shared_steps(line: str, report: Report) -> str:
     return line
 
 
-def can_slice_batches(data: DataState) -> bool:
+def _can_slice_batches(data: DataState) -> bool:
     recipe = data.recipe
     has_indices = data.reading is not None and (data.reading.unit == "samples" or not recipe.framework)
     return recipe.can_slice and (recipe.slices > 1 or (has_indices and recipe.batch_size > 1))
@@ -54,7 +54,7 @@ def can_slice_batches(data: DataState) -> bool:
 
 def _advise_shared_steps(data: DataState, machines: int) -> str:
     recipe = data.recipe
-    can_slice = can_slice_batches(data)
+    can_slice = _can_slice_batches(data)
     if can_slice and recipe.micro_batches < machines and not recipe.is_mean:
         return "--divide steps keeps the steps, and suits a loss that is a mean over independent samples"
     if can_slice or recipe.micro_batches > 1:

@@ -68,7 +68,9 @@ def _has_failed_at_once(status: Status, trial: Trial) -> bool:
 
 def _compare_speeds(config: RunConfig, state: RunState, trial: Trial, active: Sequence[Status]) -> Reason | None:
     participants = find_participants(active, state)
-    if len(config.stages) > 1 or not all(_may_start_again(one, config.machines) for one in participants):
+    if len(config.stages) > 1 or config.options.last_step:
+        return None
+    if not all(_may_start_again(one, config.machines) for one in participants):
         return None
     own = state.all_reduce
     step = participants[0].global_step
