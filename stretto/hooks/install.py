@@ -76,6 +76,7 @@ def install() -> None:
     _call_after(Optimizer, loss_check.on_optimizer, ["__init__"])
     AccumulatingLoop(rank, data, settings, _say).install()
     _follow_scalers(rank)
+    _follow_clipping(rank)
     follow_saves(lambda: rank.saves)
     if settings.undo_log is not None:
         _guard_files(guard_for(settings.undo_log), rank, data)
@@ -118,6 +119,19 @@ def _follow_backward(rank: Rank) -> None:
             after(has_failed=has_failed)
 
     torch.autograd.backward = backward
+
+
+def _follow_clipping(rank: Rank) -> None:
+    original = nn.utils.clip_grad_norm_
+
+    @wraps(original)
+    def clip(parameters: Any, *args: Any, **kwargs: Any) -> Any:
+        parameters = [parameters] if isinstance(parameters, torch.Tensor) else list(parameters)
+        if not torch.compiler.is_compiling():
+            rank.gradients.check_clipping(parameters)
+        return original(parameters, *args, **kwargs)
+
+    nn.utils.clip_grad_norm_ = nn.utils.clip_grad.clip_grad_norm_ = clip
 
 
 def _follow_scale(rank: Rank, kind: Any) -> None:

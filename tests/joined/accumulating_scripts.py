@@ -4,9 +4,11 @@ Like nanoGPT, they draw their batches from PyTorch's global generator.
 """
 
 import ast
+import gc
 import os
 import signal
 import sys
+import weakref
 from collections import Counter
 
 import torch
@@ -148,6 +150,32 @@ def saliency():
         PRINTED.extend(hidden.grad.tolist())
 
 
+def eval_mode():
+    simple(Model().eval())
+
+
+def counts_labels():
+    model = Model()
+    for _ in train(model):
+        x, y = draw()
+        logits = model(x)
+        count = (y > 3).type_as(logits).sum() + logits.new_ones(()) + torch.rand_like(logits).mean()
+        criterion(logits, y).backward()
+        PRINTED.append(count.item())
+
+
+def samples_exports_and_deletes():
+    simple(model := Model())
+    x, _ = draw()
+    torch.manual_seed(1)
+    PRINTED.extend(torch.multinomial(model.eval()(x)[0].div(5).softmax(1), 1).flatten().tolist())
+    torch.jit.trace(model.head, torch.zeros(8))
+    living = weakref.ref(model)
+    MODELS[0] = model = model.head
+    gc.collect()
+    assert living() is None
+
+
 def language_model():
     import transformers
 
@@ -280,6 +308,35 @@ def gan():
 
 def dropout():
     simple(Model(dropout=0.3))
+
+
+def looks_after_update():
+    model = Model()
+    logits = None
+    for number, _ in enumerate(train(model)):
+        if number in (20, 24, 60, 72):
+            PRINTED.append(logits[0, 0].tolist()[0])
+        x, y = draw()
+        logits = model(x)
+        criterion(logits, y).backward()
+
+
+def copies_unnoticed():
+    model = Model()
+    for _ in train(model):
+        x, y = draw()
+        logits = model(x)
+        criterion(logits, y).backward()
+        PRINTED.append(torch.tensor(logits.argmax(2)).tolist())
+
+
+def clips_untrained():
+    model = Model()
+    for number in train(model.head):
+        x, y = draw()
+        criterion(model(x), y).backward()
+        if number == MICRO_BATCHES - 1:
+            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
 
 
 def follows_earlier_loss():

@@ -42,6 +42,9 @@ def compare(join, loop, *, tolerance=1e-4, **arguments):
         "rare_look",
         "validation_with_gradients",
         "saliency",
+        "eval_mode",
+        "counts_labels",
+        "samples_exports_and_deletes",
         "language_model",
     ],
 )
@@ -93,6 +96,27 @@ def test_dropout_does_not_depend_on_the_machine_that_computes_a_micro_batch(join
     assert CLAIM in three.said
 
 
-def test_a_loop_that_trains_on_an_estimate_withdraws_the_claim(join):
-    said = join("follows_earlier_loss", *EXACT, file=FILE).said
-    assert WARNING in said and "earlier losses" in said and CLAIM not in said
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize(
+    ("loop", "reason"), [("follows_earlier_loss", "earlier losses"), ("clips_untrained", "no optimizer holds")]
+)
+def test_a_loop_that_trains_by_what_differs_among_machines_withdraws_the_claim(join, loop, reason):
+    said = join(loop, *EXACT, file=FILE).said
+    assert WARNING in said and reason in said and CLAIM not in said
+
+
+@pytest.mark.proof
+def test_only_the_first_look_after_an_update_comes_too_late_and_says_so(join):
+    alone = run_alone("looks_after_update")
+    ended = join("looks_after_update", *EXACT, file=FILE)
+    assert "that of the updated model" in ended.said
+    for machine in (0, 1):
+        assert (
+            sum(abs(a - b) > 1e-4 for a, b in zip(ended.saved(machine)["printed"], alone["printed"], strict=True)) < 2
+        )
+
+
+@pytest.mark.proof
+def test_a_stand_in_that_is_read_unnoticed_raises_an_error(join):
+    ended = join("copies_unnoticed", *EXACT, file=FILE)
+    assert ended.code and "Write x.detach()" in ended.said

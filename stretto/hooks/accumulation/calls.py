@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from ..shared.devices import accelerator_in_use
+from ..shared.torch_internals import has_hooks
 from .examples import is_plain
 from .nested import leaves, outline
 from .shapes import list_sizes
@@ -37,7 +38,7 @@ def has_parameters(module: nn.Module) -> bool:
 
 
 class Call:
-    """A call that has yet to be made. If it is that of a ``module``, ``function`` calls that."""
+    """A call that has yet to be made. If it is that of a ``module``, ``function`` gets that first."""
 
     def __init__(self, function: Callable[..., Any], args: Any, kwargs: Any, module: nn.Module | None = None) -> None:
         self.function = function
@@ -70,14 +71,14 @@ class Call:
 
     def make(self) -> Any:
         args, kwargs = self.arguments
-        return self.function(*args, **kwargs)
+        return self.function(*args, **kwargs) if self.module is None else self.function(self.module, *args, **kwargs)
 
     def find_signature(self) -> int:
         """Return what it has in common with the same line of the script in other micro-batches."""
         callee: object = self.function
         if self.module is not None:  # A script may create its criterion anew for each batch.
             number = _numbers.setdefault(self.module, next(_next_number)) if has_parameters(self.module) else None
-            callee = (type(self.module), number, self.module.training)
+            callee = (type(self.module), number, self.module.training, sum(map(has_hooks, self.module.modules())))
         return hash((callee, self.has_gradients, *self.autocast.items(), outline(self._describe, self.arguments)))
 
     def _describe(self, x: Any) -> object:

@@ -10,8 +10,10 @@ import torch
 from torch import Tensor
 
 from ..shared.errors import UsageError
+from ..shared.torch_internals import make_without_data
 from .nested import leaves, map_leaves, outline
 from .shapes import Shape, ShapeRules
+from .tracked import Tracked
 
 _ENOUGH: Final = 2
 """A call may be deferred once so many in a row have done nothing but return their results."""
@@ -26,20 +28,27 @@ class TensorExample:
         self.requires_grad = x.requires_grad
         self._dtype = x.dtype
         self._device = x.device
-        self._number = None if x.ndim else x.detach().clone()
+        self.number = None if x.ndim else x.detach().clone()
 
     def imitate(self, shape: Shape | None) -> Tensor:
-        """Return a tensor that takes no memory. Compiled code that reads it behind Python's back finds NaN."""
-        one = torch.full((), torch.nan if self._dtype.is_floating_point else 0, dtype=self._dtype, device=self._device)
-        return one.expand(self.shape if shape is None else shape).detach().requires_grad_(self.requires_grad)
+        """Return a stand-in, which must be tracked at once."""
+        options = {"dtype": self._dtype, "device": self._device, "requires_grad": self.requires_grad}
+        x = make_without_data(Tracked, self.shape if shape is None else shape, **options)
+        x.__class__ = Tensor
+        return x
+
+    def keep_finite(self, earlier: TensorExample) -> None:
+        """An overflow says nothing about other micro-batches."""
+        if self.number is not None and earlier.number is not None and self._dtype.is_floating_point:
+            self.number = self.number.where(self.number.isfinite(), earlier.number)
 
     def estimate(self) -> Tensor:
         """Return the number. It refuses to be trained on."""
-        assert self._number is not None
+        assert self.number is not None
         with torch.enable_grad():
-            source = self._number.clone().requires_grad_(self.requires_grad)
+            source = self.number.clone().requires_grad_(self.requires_grad)
             if self.requires_grad:
-                source.register_hook(_refuse_gradient)  # type: ignore[no-untyped-call]
+                source.register_hook(_refuse_gradient)
             return source.clone()
 
 
@@ -98,6 +107,8 @@ class Examples:
         shapes = [x.shape for x in list_tensors(result)]
         form = outline(lambda x: x and (len(x.shape), x.requires_grad), result)
         example = self._examples.setdefault(key, {}).setdefault(form, Example(result, ShapeRules(sizes, shapes)))
+        for latest, earlier in zip(list_tensors(result), list_tensors(example.result), strict=True):
+            latest.keep_finite(earlier)
         example.result = result
         example.rules.learn(sizes, shapes)
         example.streak = example.streak + 1 if is_pure else 0

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from functools import partial
 from threading import get_ident
 from typing import Any, NamedTuple
 
@@ -40,6 +39,10 @@ class ForwardPasses:
         self._begin = begin
         self._current: MicroBatch | None = None
         self._earlier: dict[int, MicroBatch] = {}
+        self._read_late: set[int] = set()
+        self._trains_in_eval_mode = False
+        self._has_evaluated = False  # With gradients, since the latest micro-batch has begun.
+        self._has_inspected = False  # In such an evaluation.
 
     def install(self) -> None:
         """Catch the calls of this thread. A forward hook could not keep a module from running."""
@@ -51,7 +54,7 @@ class ForwardPasses:
                 return original(module, *args, **kwargs)
             return self._on_call(module, args, kwargs)
 
-        nn.Module.__call__ = call
+        nn.Module.__call__ = call  # type: ignore[method-assign]
         before_each_compilation(self._before_compilation)
 
     def _before_compilation(self) -> None:
@@ -63,11 +66,16 @@ class ForwardPasses:
 
     def _on_call(self, module: nn.Module, args: Any, kwargs: Any) -> Any:
         has_tracked = bool(find_tracked((args, kwargs)))
-        if not (has_tracked or has_parameters(module)):  # Such as a transform in a dataset.
+        is_exporting = torch.jit.is_tracing()  # type: ignore[attr-defined,no-untyped-call]
+        if is_exporting or not (has_tracked or has_parameters(module)):  # (such as a transform in a dataset)
             return self._original(module, *args, **kwargs)
-        call = Call(partial(self._run, module), args, kwargs, module)
+        call = Call(self._run, args, kwargs, module)
         trains = torch.is_grad_enabled() and any(p.requires_grad for p in nn.Module.parameters(module))
         if trains and self._open is None:
+            if not (module.training or has_tracked or self._trains_in_eval_mode):
+                self._has_evaluated = True
+                self._has_inspected |= _is_inspection(module, call)
+                return call.make()
             self._begin_micro_batch()
         if self._current is None or not (trains or has_tracked):
             return call.make()
@@ -77,17 +85,18 @@ class ForwardPasses:
     def _run(self, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
         """Call the module without the patch, so that its children and the compiler do not meet it."""
         patched = nn.Module.__call__
-        nn.Module.__call__ = self._original
+        nn.Module.__call__ = self._original  # type: ignore[method-assign]
         try:
             return self._original(module, *args, **kwargs)
         finally:
-            nn.Module.__call__ = patched
+            nn.Module.__call__ = patched  # type: ignore[method-assign]
 
     @property
     def _open(self) -> MicroBatch | None:
         return None if self._current is None or self._current.has_backward else self._current
 
     def _begin_micro_batch(self) -> None:
+        self._has_evaluated = self._has_inspected = False
         if self._current is not None:
             self._current.end()
             self._current = None
@@ -97,29 +106,34 @@ class ForwardPasses:
         earlier = self._earlier.get(place.number)
         need = "" if earlier is None else earlier.need
         self._state.note_need(need)
+        if earlier is not None and earlier.was_late:
+            self._read_late.add(place.number)
+        is_needed = earlier is None or bool(need) or place.number in self._read_late
         self._current = self._earlier[place.number] = MicroBatch(
             self._state,
             place.seed,
             is_foreign=place.is_foreign,
-            is_deferred=place.is_foreign and earlier is not None and not need,
+            is_deferred=place.is_foreign and not is_needed,
             is_compared=place.is_compared,
         )
 
     @property
     def is_inspected(self) -> bool:
-        return self._open is not None and self._open.is_inspected
+        return self._has_inspected if self._open is None else self._open.is_inspected
 
     def before_update(self) -> None:
         """Compute what has had no backward pass, while the weights are those of its calls."""
         if self._open is not None:
             self._open.compute()
+        self._state.updates += 1
 
     def on_backward(self, loss: Tensor, *, is_skipped: bool) -> MicroBatch | None:
         """End the forward pass of a micro-batch, and return that if it was seen."""
         if (batch := self._open) is None or self._state.is_busy:
-            self._state.forbid(
-                "the script has several backward passes for one of them, or compiles more than its model"
-            )
+            if self._has_evaluated:
+                self._trains_in_eval_mode = True
+            else:
+                self._state.forbid("the script has several backward passes for each, or compiles more than its model")
             self.on_whole_backward(loss)
             batch = None
         else:

@@ -23,6 +23,7 @@ class ForwardState:
         seeded: returns a context in which the CPU's generators follow a seed.
         is_busy: whether a module or a backward pass runs. What happens in there is not tracked.
         can_defer: false for good once something has forbidden it.
+        updates: the calls of ``optimizer.step()``.
     """
 
     def __init__(self, seeded: Callable[[int], AbstractContextManager[None]], say: Callable[[str], None]) -> None:
@@ -33,6 +34,7 @@ class ForwardState:
         self.examples = Examples()
         self.is_busy = False
         self.can_defer = True
+        self.updates = 0
 
     @contextmanager
     def busy(self) -> Iterator[None]:
@@ -57,6 +59,12 @@ class ForwardState:
         self._delays[""] = self._delays[""] + 1 if need else 0
         if self._delays[""] == _PATIENCE:
             self._explain(need)
+
+    def note_late_read(self) -> None:
+        self._say(
+            "The script has read an output of another machine's micro-batch after optimizer.step(), so it got that of "
+            "the updated model. From now on, this machine computes that forward pass in time."
+        )
 
     def _explain(self, reason: str) -> None:
         if not self._has_explained:

@@ -27,7 +27,7 @@ def find_nodes(roots: Iterable[Any]) -> set[Any]:
 def free_activations(root: Any) -> None:
     """Free what a backward pass would free. Otherwise the script's ``loss`` keeps it during the next forward pass."""
     for node in find_nodes([root]):
-        for name in _list_saved(type(node)):
+        for name in _list_saved(node.__class__):
             with suppress(RuntimeError):  # It is None or freed, or checkpointing holds it.
                 for saved in leaves(getattr(node, name)):
                     saved.register_hooks(lambda _: None, _refuse)

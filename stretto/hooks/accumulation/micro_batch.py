@@ -25,11 +25,17 @@ from .nested import leaves, map_leaves
 from .tape import Entry, Tape
 from .tracked import Lineage, Slot, Tracked, find_tracked, owner_of, release, released, slot_of, sum_up, track
 
-_ABOUT_SHAPE: Final = {"shape", "size", "numel", "nelement", "__len__"}
+_ABOUT_SHAPE: Final = {
+    *("shape", "size", "numel", "nelement", "__len__"),
+    *(f"{kind}_like" for kind in ("empty", "zeros", "ones", "full", "rand", "randn")),
+}
 _ABOUT_KIND: Final = {
     *("dim", "ndim", "ndimension", "dtype", "is_floating_point", "is_complex", "requires_grad", "__hash__"),
     *("device", "get_device", "is_cpu", "is_cuda", "is_meta", "layout", "is_sparse", "is_nested"),
+    *(f"new_{kind}" for kind in ("empty", "zeros", "ones", "full", "tensor")),
 }
+_SHAPED_LIKE_OTHER: Final = {"view_as", "reshape_as", "expand_as"}
+_LIKE_OTHER: Final = {"type_as", "to", *_SHAPED_LIKE_OTHER}
 _ABOUT_GRADIENT: Final = {"retain_grad", "register_hook"}
 _MOST_CALLS: Final = 5000
 """More calls without a backward pass are an evaluation outside ``torch.no_grad()``."""
@@ -45,6 +51,7 @@ class MicroBatch:
         is_compared: whether the machines compare its inputs.
 
     Attributes:
+        was_late: whether it had to be computed after the weights had changed.
         is_inspected: whether the script wants other gradients than those of the parameters.
         inputs: after ``backward()``, a number that is equal on machines that would compute the same loss.
     """
@@ -66,6 +73,8 @@ class MicroBatch:
         self._untracked = Lineage([])
         self._need = ""
         self._is_over = False
+        self._updates = state.updates
+        self.was_late = False
         self.is_deferred = is_deferred
         self.has_backward = False
         self.is_inspected = False
@@ -95,14 +104,16 @@ class MicroBatch:
         tracked = find_tracked((args, kwargs))
         if name == "backward" and args[0] is tracked[0] and "gradient" in kwargs:
             return torch.autograd.backward(args[0], kwargs.pop("gradient"), **kwargs)
-        if name in _ABOUT_SHAPE and slot_of(tracked[0]).shape is None:
-            self.compute()
-        elif name not in _ABOUT_SHAPE | _ABOUT_KIND and not self._state.is_busy:
-            self.is_inspected |= name in _ABOUT_GRADIENT
-            return self.on_call(Call(function, args, kwargs))
-        elif name not in _ABOUT_SHAPE | _ABOUT_KIND:  # A module has found it inside an object.
+        if not _ignores_values(name, args, tracked):
+            if not self._state.is_busy:
+                self.is_inspected |= name in _ABOUT_GRADIENT
+                return self.on_call(Call(function, args, kwargs))
+            self.compute()  # A module has found it inside an object.
+        elif name in _ABOUT_SHAPE | _SHAPED_LIKE_OTHER and slot_of(tracked[0]).shape is None:
             self.compute()
         with released(tracked):
+            if self.is_deferred and (name.startswith("new_") or name.endswith("_like") or name in _LIKE_OTHER):
+                args, kwargs = map_leaves(lambda x: _make_template(x) if x is tracked[0] else x, (args, kwargs))
             return function(*args, **kwargs)
 
     def on_call(self, call: Call) -> Any:
@@ -242,7 +253,7 @@ class MicroBatch:
             slot = slot_of(x)
             slot.key = hash((key, number))
             slot.lineage = entry.lineage
-            slot.may_estimate = slot.requires_grad or (entry.module is None and may_estimate)
+            slot.may_estimate = slot.requires_grad or (not entry.is_module and may_estimate)
             entry.outputs.append(slot)
         if self._tape is not None:
             self._tape.entries.append(entry)
@@ -254,6 +265,9 @@ class MicroBatch:
         if self.is_deferred:
             assert self._tape is not None
             self.is_deferred = False
+            self.was_late = self._state.updates > self._updates
+            if self.was_late:
+                self._state.note_late_read()
             with self._state.busy(), self._randomness.active():
                 self._tape.fill()
 
@@ -313,6 +327,16 @@ class MicroBatch:
     def end(self) -> None:
         """Call it when the next micro-batch begins."""
         self._is_over = True
+
+
+def _ignores_values(name: str, args: Any, tracked: list[Tensor]) -> bool:
+    """Return whether a call takes only the shape, the type or the device of its tracked tensor."""
+    is_first = bool(args) and args[0] is tracked[0]
+    return len(tracked) == 1 and name in (_ABOUT_SHAPE | _ABOUT_KIND if is_first else _LIKE_OTHER)
+
+
+def _make_template(stand_in: Tensor) -> Tensor:
+    return torch.empty((), dtype=stand_in.dtype, device=stand_in.device).expand(stand_in.shape)
 
 
 def _settle(slot: Slot, estimate: Tensor) -> None:

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import ExitStack
+from weakref import ref
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from ..shared.errors import UsageError
 from ..shared.torch_internals import count_writes, swap_contents
-from .calls import Call
+from .calls import Call, has_parameters
 from .examples import TensorExample
 from .nested import leaves, map_leaves
 from .tracked import Lineage, Slot, Tracked, released, slot_of
@@ -27,7 +28,8 @@ class Entry:
         self._arguments = map_leaves(lambda x: slot_of(x) if type(x) is Tracked else x, call.arguments)
         self._writes = [(x, count_writes(x)) for x in call.other_tensors]
         self._was_training = call.module is not None and call.module.training
-        self.module = call.module
+        self._module = _refer_to(call.module)
+        self.is_module = call.module is not None
         self.lineage = lineage
         self.is_in_place = call.target is not None
         self.inputs = [slot_of(x) for x in call.tracked]
@@ -37,12 +39,19 @@ class Entry:
     @property
     def is_unchanged(self) -> bool:
         """Whether the script has left its arguments and the mode of its module as they were."""
-        has_mode = self.module is None or self.module.training == self._was_training
+        module = self._module()
+        has_mode = module is None or module.training == self._was_training
         return has_mode and all(count_writes(x) == writes for x, writes in self._writes)
 
     def run(self, values: dict[Slot, Tensor]) -> None:
         """Make the call, and add its results to ``values``."""
         args, kwargs = map_leaves(lambda x: values[x] if type(x) is Slot else x, self._arguments)
+        if self.is_module and self._module() is None:
+            raise UsageError(
+                f"the script has deleted its {self._name}, and then reads an output that another machine has computed; "
+                "read it first"
+            )
+        args = (self._module(), *args) if self.is_module else args
         with ExitStack() as modes:
             modes.enter_context(torch.inference_mode(False))
             modes.enter_context(torch.set_grad_enabled(self._has_gradients))
@@ -60,6 +69,11 @@ class Entry:
                 "micro-batches, so the machines cannot skip each other's; add --divide epochs"
             )
         values.update(zip(self.outputs, tensors, strict=True))
+
+
+def _refer_to(module: nn.Module | None) -> Callable[[], nn.Module | None]:
+    """``del model`` must free its memory. A criterion may exist only for its call."""
+    return ref(module) if module is not None and has_parameters(module) else lambda: module
 
 
 class Tape:
@@ -101,7 +115,7 @@ class Tape:
         """
         values = self._copy_sums()
         for entry in self.entries:
-            if entry.module is None and entry.lineage not in of_loss and all(x in values for x in entry.inputs):
+            if not entry.is_module and entry.lineage not in of_loss and all(x in values for x in entry.inputs):
                 entry.run(values)
                 continue
             for slot, example in zip(entry.outputs, entry.examples, strict=True):

@@ -12,6 +12,7 @@ from weakref import ref
 import torch
 from torch import Tensor
 
+from ..shared.errors import UsageError
 from ..shared.torch_internals import without_subclasses
 from .nested import leaves
 from .shapes import Shape
@@ -38,6 +39,14 @@ class Tracked(Tensor):
                 return owner_of(x).on_function(func, args, kwargs)
         with without_subclasses():
             return func(*args, **kwargs)
+
+    @classmethod
+    def __torch_dispatch__(cls, *_: Any, **__: Any) -> Any:
+        """Only a stand-in comes here, and only if its call has bypassed the method above."""
+        raise UsageError(
+            "another machine has computed this output of the model, and the script takes it in a way that Stretto "
+            "notices too late, such as torch.tensor(x) or Variable(x). Write x.detach(), or add --divide epochs"
+        )
 
 
 @dataclass(eq=False)

@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 
+from ..shared.devices import accelerator_in_use
 from ..shared.reasons import Cause, because
 from .optional_numpy import HAS_NUMPY, np
 from .passes import DataProgress, Pass
@@ -38,6 +39,8 @@ class ShuffleState:
         if self._streams.keeps_all:
             state["python"] = random.getstate()
             state["numpy"] = np.random.get_state(legacy=False) if HAS_NUMPY else None
+            if kind := accelerator_in_use():
+                state[kind] = _to_text(torch.get_device_module(kind).get_rng_state())
         if (current := self._progress.leading) is not None and current.order.seed is not None:
             state["seed"] = current.order.seed
             if current.order.drawn_from is not None:
@@ -54,6 +57,8 @@ class ShuffleState:
             random.setstate((version, tuple(words), gauss))
         if HAS_NUMPY and state.get("numpy"):
             np.random.set_state(state["numpy"])
+        if (kind := accelerator_in_use()) in state:
+            torch.get_device_module(kind).set_rng_state(_from_text(state[kind]))
         if (current := self._progress.leading) is not None and "seed" in state:
             self._watch.adopt_seed(state["seed"])
             self._reorder(current, _from_text(state.get("drawn_from")))

@@ -221,6 +221,12 @@ class GradientExchange:
                 because(Cause.UNREDUCED_STEP, self._controller.counter.current_step)
             )
 
+    def check_clipping(self, parameters: list[Tensor]) -> None:
+        """Check that the norm by which the script clips covers only gradients that the all-reduce reaches."""
+        used = {id(p) for p in parameters if p.grad is not None}
+        if self._controller.all_reduce.is_needed and not used <= set(map(id, parameters_of(self._optimizers))):
+            self._controller.training.note_deviation(because(Cause.CLIPS_UNTRAINED))
+
     def withhold(self, optimizer: Optimizer) -> None:
         """Hide an optimizer's gradients until :meth:`give_back`.
 

@@ -197,6 +197,8 @@ class Rank:
 
     def skip_backward(self) -> None:
         """Count a backward pass that another machine computes."""
+        if self.saves is not None:
+            self.saves.before_backward()
         self.backward.count_pass()
         self._data.on_backward()
 

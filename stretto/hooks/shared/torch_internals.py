@@ -96,7 +96,7 @@ def is_tracing() -> bool:
 
 def before_each_compilation(callback: Callable[[], None]) -> None:
     """Call it whenever the compiler begins with a function. The compiler must have been imported."""
-    torch._dynamo.on_compile_start(lambda *_: callback())
+    torch._dynamo.on_compile_start(lambda *_: callback())  # type: ignore[attr-defined]
 
 
 without_subclasses: Final = torch._C.DisableTorchFunctionSubclass
@@ -106,6 +106,11 @@ without_subclasses: Final = torch._C.DisableTorchFunctionSubclass
 def swap_contents(x: Tensor, y: Tensor) -> None:
     """Swap the data and the graphs of two tensors. Unlike ``swap_tensors()``, it accepts weak references."""
     torch._C._swap_tensor_impl(x, y)
+
+
+def make_without_data(kind: type[Tensor], shape: tuple[int, ...], **options: Any) -> Tensor:
+    """Return a tensor that has no memory. Each operator that gets it calls the ``__torch_dispatch__`` of its class."""
+    return Tensor._make_wrapper_subclass(kind, shape, **options)
 
 
 def has_hooks(module: nn.Module) -> bool:
