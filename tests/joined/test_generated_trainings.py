@@ -150,6 +150,7 @@ def test_the_all_reduce_also_returns_if_a_script_is_lost(compare, failure_at, mo
         {"model": "causal", "masks": True, "accumulate": 1, "batch": 5},
         {"model": "causal", "masks": True, "accumulate": 2, "batch": 5, "machines": 3},
         {"model": "tagger", "masks": True, "accumulate": 1, "batch": 5},
+        {"accumulate": 1, "batch": 5, "ranks": 2, "samples": 50},
         {"twist": "hard sample", "samples": 150},
         {"precision": "scaled", "failure": "restart", "epochs": 5},
         *({"loop": loop, "trains_twice": True} for loop in ("trainer", "accelerate", "lightning")),

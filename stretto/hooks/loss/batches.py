@@ -80,9 +80,11 @@ def label_batch(batch: Any, form: Batch) -> Iterator[tuple[Tensor, Tensor]]:
     """Yield each tensor with its labels. A collator of pairs puts all first halves before all second ones."""
     numbers = torch.arange(form.samples, device="cpu") % form.indices
     nodes = getattr(batch, "batch", None) if hasattr(batch, "num_graphs") else None
-    for x, _, place, siblings in _find_tensors(batch):
+    for x, name, place, siblings in _find_tensors(batch):
         dims = [dim for dim in (form.dim or 0, 0, 1) if x.shape[dim : dim + 1] == (form.samples,)]
-        if form.dim is None and siblings == form.samples:
+        if name == "edge_index":
+            yield x, uniform(NONE)
+        elif form.dim is None and siblings == form.samples:
             yield x, label_samples(numbers[place], 0, 1)
         elif nodes is not None and len(x) == len(nodes):
             yield x, label_samples(nodes, 0, x.dim())
@@ -126,7 +128,7 @@ def _list_fields(value: Any, depth: int) -> Mapping[Any, Any]:
     if isinstance(value, Mapping):
         return value
     if hasattr(value, "num_graphs"):
-        return {key: item for key, item in value.to_dict().items() if key != "edge_index"}
+        return dict(value.to_dict())
     if dataclasses.is_dataclass(value):
         return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
     return {} if depth else getattr(value, "__dict__", {})  # (a sample may refer to its whole corpus)

@@ -88,14 +88,16 @@ class LossCheck:
         batch = self._batches.add(current.source, content, indices, self._slices.latest)
         if get_ident() == self._thread and not self._controller.training.is_run_by_trainer:
             self._skips.on_batch(batch, self._controller.training.recipe.micro_batches)
+        if batch.sliced == 0:
+            self._weighing.on_dummy_batch(is_in_background=get_ident() != self._thread)
         if self._steps_left and batch.samples > 1 and self._may_get_slices:
             self._watcher.trace = self._watcher.trace or Trace(self._findings.new_data)
         if get_ident() == self._thread:
             self._end_batch()
             self._watcher.update()
-        if self._watcher.trace is not None:
+        if (trace := self._watcher.trace) is not None:
             with without_modes():
-                self._watcher.trace.add_batch(label_batch(content, batch), batch.samples, indices)
+                trace.add_batch(label_batch(content, batch), batch.samples, indices)
 
     @property
     def _may_get_slices(self) -> bool:
@@ -202,8 +204,8 @@ class LossCheck:
         if not self._findings.is_complete and self._findings.has_sums and has_compiled_functions():
             self._needs_whole_batch = True  # It shows whether the compiler hides the sum.
         self._findings.is_complete = True
-        self._watcher.trace = None
         self._steps_left = 0
+        self._watcher.trace = None
         self._passes = 0
         self._publish()
 

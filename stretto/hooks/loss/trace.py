@@ -88,12 +88,11 @@ class Trace:
         self._rows = rows
         self.samples = min(rows, indices, DISTINCT)
         self._fewest = min(self._fewest, self.samples)
-        for x, labels in tensors:
-            if _is_dense(x):
-                record = self._write(x, labels)
-                record.is_data = True
-                record.mixed_by = ""
-                record.is_from_python = False
+        dense = [(x, labels) for x, labels in tensors if _is_dense(x)]
+        for x, _ in dense:
+            self._records.pop(x.untyped_storage(), None)  # (the collator may have run under the trace)
+        for x, labels in dense:
+            self._write(x, labels).is_data = True
 
     def end_batch(self) -> None:
         """What the script keeps of the model's results would come from other samples with slices."""

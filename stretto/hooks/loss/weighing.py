@@ -32,6 +32,12 @@ class Weighing:
         self._said: set[str] = set()
         self._count_of_sample: dict[int, float] = {}  # By turn.
         self._has_accumulated = False
+        self._draws_ahead = False
+
+    def on_dummy_batch(self, *, is_in_background: bool) -> None:
+        """Call it for a batch that must not count. If the script draws ahead, another one is left out in its place."""
+        if (is_in_background or self._draws_ahead) and self._controller.all_reduce.is_needed:
+            self.doubt("the loop draws its batches ahead, and one was too small for all machines")
 
     def weigh(self, findings: Findings, loss: Tensor, turn: int, batch: Batch, hooks: ExitStack) -> str | None:
         """Prepare a backward pass. Return why its weight is not exact, if so; None if its formula is new."""
@@ -43,6 +49,7 @@ class Weighing:
             reference, terms = found
             weights = reference.compare(terms, batch.samples, is_padded=batch.is_padded)
             doubt = self._use_count(weights, loss, turn, batch) if can_count else self._use_indices(weights, batch)
+            self._draws_ahead |= weights.has_other_size
             _scale_sums(terms, weights, batch, hooks)
         if batch.sliced not in (None, 1):
             self._report(doubt, findings, batch)

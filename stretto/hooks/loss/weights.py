@@ -23,12 +23,14 @@ class Weights:
         powers: for each term, how often it is divided by that size: 1 for a mean, 0 for a sum.
         count: what all terms are divided by, up to a constant; None if there is no such number.
         follows_samples: whether all that they are divided by is in proportion to the samples.
+        has_other_size: whether its size is not that of the given samples.
         doubt: why no weight gives the loss of the whole batch, if so.
     """
 
     powers: tuple[int, ...]
     count: float | None
     follows_samples: bool
+    has_other_size: bool
     doubt: str
 
 
@@ -59,7 +61,8 @@ class Reference:
             "its loss is a sum with a factor that changes": any(known.has_unknown_factor for known in self._terms),
             "its loss has one term both as a sum and as a mean": _has_conflict(terms, powers),
         }
-        return Weights(powers, count, follows_samples, next((text for text, holds in doubts.items() if holds), ""))
+        doubt = next((text for text, holds in doubts.items() if holds), "")
+        return Weights(powers, count, follows_samples, has_other_size, doubt)
 
 
 def _find_common_count(found: list[list[_Divisor]]) -> float | None:
