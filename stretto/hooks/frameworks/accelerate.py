@@ -203,9 +203,9 @@ class AccelerateAdapter:
                 replace(torch.nn.Module, "state_dict", self._read_weights)
         else:
             self._context.say_once(
-                "Accelerate's micro-batches cannot be shared. That needs one prepared loader, accumulate() and one "
-                "accelerator.backward() for each batch, and optimizers and schedulers that all step when Accelerate "
-                "says"
+                "this Accelerate loop counts as a plain loop. Otherwise it would need one prepared loader, "
+                "accumulate() and one accelerator.backward() for each batch, and optimizers and schedulers that all "
+                "step when Accelerate says"
             )
             self._context.data.on_recipe(Recipe())
 
