@@ -170,6 +170,9 @@ KEPT = {
     "mean by the length": lambda m, b: classify(m, b) / len(b.x),
     "sum and mean": lambda m, b: F.mse_loss(m(b.x), b.x) - 0.5 * m(b.x).exp().sum(),
     "sum and penalty": lambda m, b: errors(m, b).sum() + sum(p.square().sum() for p in m.parameters()),
+    "penalty by the length": lambda m, b: classify(m, b) + 2 * m.weight.square().sum() / len(b.x),
+    "sum and penalty by the length": lambda m, b: (errors(m, b).sum() + m.weight.norm()) / len(b.x),
+    "each sample by a constant": lambda m, b: (errors(m, b) / BATCH).sum(),
     "schedule": lambda m, b: classify(m, b) + 0.1 * b.step * errors(m, b).mean(),
     "stacked": lambda m, b: torch.stack([classify(m, b), errors(m, b).mean(0).sum()]).mean(),
     "tokens": tag,
@@ -235,6 +238,28 @@ def test_any_other_loss_gets_whole_batches(name):
     machine = Machine(Script(CHANGED[name]), 0)
     assert not machine.recipe.is_mean and set(machine.slices) == {None}
     assert machine.recipe.loss_obstacle and "followed through" not in machine.recipe.loss_obstacle
+
+
+@pytest.mark.parametrize("factor", [2, 0.5])
+def test_a_schedule_is_not_taken_for_the_size_of_a_slice(factor):
+    def loss(m, b):
+        weight = factor ** (b.step // 4)
+        return weight * classify(m, b) + errors(m, b).sum() * (weight / len(b.x))
+
+    assert_sliced_exactly(Script(loss, batch=8))
+
+
+@pytest.mark.parametrize(
+    "loss",
+    [
+        lambda m, b: (errors(m, b) / len(b.x)).sum(),
+        lambda m, b: m(b.x / (b.x.max().item() + 1)).square().mean(),
+        lambda m, b: classify(m, b, reduction="mean" if b.step < 4 else "sum"),
+    ],
+    ids=["length beneath the sum", "statistic in Python", "a mean becomes a sum"],
+)
+def test_a_slice_that_may_have_had_a_wrong_gradient_withdraws_the_claim(loss):
+    assert Machine(Script(loss), 0).deviation.cause == Cause.INEXACT_SLICES
 
 
 def make_convnet():
@@ -313,7 +338,7 @@ def test_a_mean_that_includes_padding_gets_no_claim():
 
 def test_samples_that_pass_through_python_get_slices_but_no_claim():
     machine = Machine(Script(lambda m, b: m(torch.tensor(b.x.tolist())).square().mean()), 0)
-    assert machine.recipe.is_mean and "lists or NumPy" in machine.deviation.details[0]
+    assert machine.recipe.is_mean and "Python or NumPy" in machine.deviation.details[0]
 
 
 def test_a_loop_that_skips_small_batches_is_stopped():
@@ -321,9 +346,9 @@ def test_a_loop_that_skips_small_batches_is_stopped():
         Machine(Script(lambda m, b: classify(m, b) if len(b.x) == BATCH else [], steps=9), 0)
 
 
-def test_padding_without_a_mask_gets_no_claim():
+def test_padding_that_follows_the_slice_gets_no_claim():
     machine = Machine(Script(lambda m, b: errors(m, b)[-1].mean(), collate_fn=pad), 0)
-    assert machine.recipe.is_mean and "no mask" in machine.deviation.details[0]
+    assert machine.recipe.is_mean and "less padding" in machine.deviation.details[0]
 
 
 @pytest.mark.parametrize(("batch", "slices"), [(31, 1), (50, 3)])

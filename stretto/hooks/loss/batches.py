@@ -25,7 +25,6 @@ class Batch(NamedTuple):
         dim: that of the samples in the first tensor. None if each is an object of its own.
         shapes: those of its tensors, without that dimension.
         is_padded: whether its loader has yielded other shapes too.
-        has_mask: whether it tells the model what is padding.
     """
 
     indices: int
@@ -34,7 +33,6 @@ class Batch(NamedTuple):
     dim: int | None = None
     shapes: tuple[tuple[int, ...], ...] = ()
     is_padded: bool = False
-    has_mask: bool = False
 
     @property
     def lacks_samples(self) -> bool:
@@ -73,7 +71,7 @@ def _measure(content: Any, asked: Batch, earlier: Batch | None) -> Batch:
     samples = found[0].tensor.shape[dim]
     shapes = tuple((*x.shape[:dim], *x.shape[dim + 1 :]) for x, *_ in found)
     is_padded = earlier is not None and (earlier.is_padded or any(map(operator.ne, shapes, earlier.shapes)))
-    return Batch(asked.indices, samples, asked.sliced, dim, shapes, is_padded, any("mask" in x.name for x in found))
+    return Batch(asked.indices, samples, asked.sliced, dim, shapes, is_padded)
 
 
 def label_batch(batch: Any, form: Batch) -> Iterator[tuple[Tensor, Tensor]]:

@@ -29,7 +29,7 @@ _PASSES: Final = 8
 """A test ends sooner in a loop that accumulates."""
 _PATIENCE: Final = 20
 """So many steps are traced while a new formula is awaited, as that of a GAN's generator or of a lazy penalty."""
-_REPEATS: Final = frozenset(4**power for power in range(3, 16))
+_REPEATS: Final = frozenset(2**power for power in range(6, 32))
 """The test is repeated after these steps, since a model may change beneath the same formula."""
 _LEAST_FOR_BATCH_NORM: Final = 16
 
@@ -87,9 +87,11 @@ class LossCheck:
             return
         batch = self._batches.add(current.source, content, indices, self._slices.latest)
         if get_ident() == self._thread and not self._controller.training.is_run_by_trainer:
-            self._skips.on_batch(batch, self._controller.training.recipe.micro_batches)
+            self._skips.on_batch(current, batch, self._controller.training.recipe.micro_batches)
         if batch.sliced == 0:
             self._weighing.on_dummy_batch(is_in_background=get_ident() != self._thread)
+        if batch.sliced and self._findings.divisors and not self._skips.has_trained:
+            self._steps_left = max(1, self._steps_left)  # The first slice shows whether they are constants.
         if self._steps_left and batch.samples > 1 and self._may_get_slices:
             self._watcher.trace = self._watcher.trace or Trace(self._findings.new_data)
         if get_ident() == self._thread:
@@ -165,6 +167,7 @@ class LossCheck:
             raise ObstacleError(f"its samples cannot be followed through {trace.failure}")
         if not self._can_test(trace, batch):
             return
+        self._findings.compare_divisors(trace.divisors)
         self._findings.new_data = trace.new_data
         self._findings.has_batch_norm |= trace.has_batch_norm
         if (reference := self._findings.add(loss, turn, batch.samples)) is None:

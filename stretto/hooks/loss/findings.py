@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from torch import Tensor
 
-from .terms import Formula, Term, find_formula, is_compiled, read_terms
+from .terms import CombinationError, Formula, ObstacleError, Term, find_formula, is_compiled, read_terms
 from .trace import MARK
 from .weights import Reference
 
@@ -16,7 +16,7 @@ class Findings:
         obstacle: why slices would change a loss; empty if nothing was found.
         is_complete: whether the first test has ended.
         has_samples: whether a loss was seen to depend on the samples.
-        new_data: see :class:`~.trace.Trace`.
+        new_data, divisors: see :class:`~.trace.Trace`.
     """
 
     def __init__(self) -> None:
@@ -26,6 +26,7 @@ class Findings:
         self.has_samples = False
         self.has_batch_norm = False
         self.has_python_data = False
+        self.divisors: set[tuple[float, int]] = set()
         self.new_data: set[object] | None = None
 
     @property
@@ -42,17 +43,32 @@ class Findings:
         Raises:
             ObstacleError: slices would change it.
         """
-        formula = find_formula(loss)
-        terms = read_terms(loss, formula) or []
-        known = self._losses.setdefault(turn, {})
-        is_unlabeled = not terms and turn == 0  # The script may have drawn its batch before the trace began.
         found = self.match(loss, turn)
-        if is_unlabeled or (found is not None and len(found[1]) >= len(terms)):
+        try:
+            formula = find_formula(loss)
+        except ObstacleError as error:
+            if found is None or isinstance(error, CombinationError):
+                raise
             return None
-        self.has_samples |= bool(terms)
-        self.has_python_data |= any(term.node.metadata[MARK].is_from_python for term in terms)
+        terms = read_terms(loss, formula) or []
+        reductions = [term for term in terms if not term.is_penalty]
+        known = self._losses.setdefault(turn, {})
+        is_unlabeled = not reductions and turn == 0  # The script may have drawn its batch before the trace began.
+        if is_unlabeled or (found is not None and sum(not term.is_penalty for term in found[1]) >= len(reductions)):
+            return None
+        self.has_samples |= bool(reductions)
+        self.has_python_data |= any(term.node.metadata[MARK].is_from_python for term in reductions)
         known[formula] = Reference(terms, samples)
         return known[formula]
+
+    def compare_divisors(self, divisors: set[tuple[float, int]]) -> None:
+        """Raise :class:`ObstacleError` if one has followed the size of the batch, as in ``(x / len(x)).sum()``."""
+        known = {value for value, _ in self.divisors}
+        multiples = {value / rows for value, rows in self.divisors}
+        if not self.is_complete:
+            self.divisors |= divisors
+        elif any(value not in known and value / rows in multiples for value, rows in divisors):
+            raise ObstacleError("it divides each sample by the size of the batch")
 
     def match(self, loss: Tensor, turn: int) -> tuple[Reference, list[Term]] | None:
         """Return the terms of a loss with their reference, if its formula was tested."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from ..data.passes import Pass
 from ..shared.errors import UsageError
 from .batches import Batch
 
@@ -15,14 +16,19 @@ class SkippedSlices:
 
     def __init__(self) -> None:
         self._drawn = 0
-        self._has_trained = False
+        self._passes: dict[object, Pass] = {}  # That of the first slice of each source.
+        self.has_trained = False
 
     def on_backward(self, batch: Batch) -> None:
-        self._has_trained |= batch.sliced is not None
+        self.has_trained |= batch.sliced is not None
 
-    def on_batch(self, batch: Batch, micro_batches: int) -> None:
-        self._drawn += batch.sliced is not None
-        if self._drawn > _PATIENCE * micro_batches and not self._has_trained:
+    def on_batch(self, current: Pass, batch: Batch, micro_batches: int) -> None:
+        if self.has_trained or batch.sliced is None:
+            return
+        self._drawn += 1
+        first = self._passes.setdefault(current.source, current)
+        has_left_loop = first is not current and first.steps > 0 and not first.drew_last
+        if has_left_loop or self._drawn > _PATIENCE * micro_batches:
             raise UsageError(
                 f"the script has skipped its first {self._drawn - 1} slices, perhaps because they are smaller than its "
                 "batch size. Let it train batches of any size, or add --divide epochs"

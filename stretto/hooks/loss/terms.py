@@ -24,6 +24,10 @@ class ObstacleError(Exception):
     """Slices would change the loss. The message is a clause that says why."""
 
 
+class CombinationError(ObstacleError):
+    """The loss combines samples. Other obstacles may only be due to the few samples of a slice."""
+
+
 @dataclass(frozen=True)
 class Formula:
     """A node of a tested loss. It has no ``operands`` if it reduces over the samples, or does not depend on them."""
@@ -31,13 +35,14 @@ class Formula:
     name: str
     operands: tuple[Formula | None, ...] = ()
     reduces: bool = False
+    reduction: int | None = None
     divides_by_count: bool = False
     is_ragged: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True)
 class Term:
-    """A reduction over the samples in one step's loss.
+    """A reduction over the samples in one step's loss, or a penalty on the weights.
 
     Attributes:
         size: the elements that it gets.
@@ -53,6 +58,7 @@ class Term:
     is_ragged: bool
     counts: tuple[float, ...]
     factors: tuple[float, ...]
+    is_penalty: bool = False
 
     @property
     def is_masked(self) -> bool:
@@ -75,22 +81,30 @@ def _find_formula(node: Any) -> Formula:
     if mark is None:
         if _has_marks(node):
             raise ObstacleError(f"its loss cannot be followed through {name}")
-        return Formula(name)  # A penalty on the weights.
+        return _find_penalty(node)
     if not mark.mixed_by:
         raise ObstacleError("its loss is put together from single samples")
     if mark.items and _REDUCTIONS.fullmatch(name):
         if not (all(mark.items) or mark.is_selected):
             raise ObstacleError("its loss treats samples by their position in the batch")
-        return Formula(name, reduces=True, is_ragged=mark.is_selected or len(set(mark.items)) > 1)
+        is_ragged = mark.is_selected or len(set(mark.items)) > 1
+        return Formula(name, reduces=True, reduction=_saved(node, "reduction"), is_ragged=is_ragged)
     operands = _list_operands(node)
     divides_by_count = name == "Div" and mark.has_count
     is_nonlinear = name in ("Mul", "Div") and (mark.has_statistic or (name == "Div" and any(operands[1:])))
     if not _LINEAR.fullmatch(name) or mark.items or (is_nonlinear and not divides_by_count):
-        raise ObstacleError(f"its loss combines the samples of a batch (in {mark.mixed_by}, then {name})")
+        raise CombinationError(f"its loss combines the samples of a batch (in {mark.mixed_by}, then {name})")
     found = tuple(one and _find_formula(one) for one in operands)
     if name == "Mul" and len(found) == 2 and all(found):
         raise ObstacleError("its loss multiplies two terms that both have gradients")
     return Formula(name, found, divides_by_count=divides_by_count)
+
+
+def _find_penalty(node: Any) -> Formula:
+    """Return the formula of a penalty on the weights, down to its last factor, which may be ``1 / len(x)``."""
+    operands = _list_operands(node)
+    has_factor = _name(node) in ("Mul", "Div") and operands[0] and not any(operands[1:])
+    return Formula(_name(node), tuple(one and _find_penalty(one) for one in operands) if has_factor else ())
 
 
 def _has_marks(root: Any) -> bool:
@@ -125,6 +139,8 @@ def is_compiled(loss: Tensor) -> bool:
 def _matches(node: Any, formula: Formula | None) -> bool:
     if node is None or formula is None:
         return node is formula
+    if formula.reduces and _saved(node, "reduction") != formula.reduction:
+        return False
     if _name(node) != formula.name or not formula.operands:
         return _name(node) == formula.name
     operands = _list_operands(node)
@@ -134,10 +150,12 @@ def _matches(node: Any, formula: Formula | None) -> bool:
 def _read_terms(node: Any, formula: Formula, counts: tuple[float, ...], factors: tuple[float, ...]) -> Iterator[Term]:
     if formula.reduces:
         size, items = _count_items(node, formula.name)
-        is_mean = formula.name == "Mean" or _saved(node, "reduction") == _MEAN
+        is_mean = formula.name == "Mean" or formula.reduction == _MEAN
         yield Term(
             node, size, items, formula.is_ragged or items != size, (*counts, items) if is_mean else counts, factors
         )
+    elif not formula.operands:
+        yield Term(node, 0, 0, is_ragged=False, counts=counts, factors=factors, is_penalty=True)
     if not formula.operands:
         return
     if formula.name in ("Mul", "Div"):

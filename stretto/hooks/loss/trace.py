@@ -19,7 +19,7 @@ from .labels import DISTINCT, MIXED, NONE, StorageLabels, is_mixed, label_sample
 from .rules import Call, is_elementwise, label_result
 
 MARK: Final = "stretto"
-_NEW_DATA: Final = ("lift_fresh", "rand", "randn", "randint", "normal")
+_NEW_DATA: Final = ("lift_fresh", "rand", "randn", "randint", "normal", "uniform")
 _EPSILON: Final = 1e-3
 
 
@@ -33,7 +33,7 @@ class Mark:
         is_selected: whether a mask has chosen those elements.
         has_statistic: whether it takes a value without a gradient that depends on the samples.
         has_count: whether its last operand is a sum over the samples, without a gradient.
-        is_from_python: whether some of its samples have come through lists or NumPy, where no trace sees them.
+        is_from_python: whether values of the batch may have come through Python, where no trace sees them.
     """
 
     mixed_by: str = ""
@@ -68,6 +68,7 @@ class Trace:
         new_data: the kinds of new tensors that it has taken for samples.
         samples: the number of distinct labels in the latest batch.
         has_batch_norm: whether a batch norm has computed statistics of samples.
+        divisors: the multiples of the batch size that single samples were divided by, each with that size.
         failure: the operation at which it has lost track, if any.
     """
 
@@ -82,10 +83,13 @@ class Trace:
         self._unmarked: list[tuple[Tensor, Mark]] = []
         self.samples = 0
         self.has_batch_norm = False
+        self.divisors: set[tuple[float, int]] = set()
+        self._has_read_batch = False  # Whether the script has a statistic of this batch in Python.
         self.failure = ""
 
     def add_batch(self, tensors: Iterable[tuple[Tensor, Tensor]], rows: int, indices: int) -> None:
         self._rows = rows
+        self._has_read_batch = False
         self.samples = min(rows, indices, DISTINCT)
         self._fewest = min(self._fewest, self.samples)
         dense = [(x, labels) for x, labels in tensors if _is_dense(x)]
@@ -127,6 +131,7 @@ class Trace:
         has_samples = any(one.labels is not None for one in sources)
         if call.name == "local_scalar_dense" and sources[0].mixed_by:
             self._note_number(result, is_count=sources[0].is_count)
+            self._has_read_batch |= not (sources[0].is_from_model or isinstance(result, bool))
         if has_samples and call.operation.namespace.strip("_").startswith("c10d") and "gather" in call.name:
             self._note_gathered(call)
         self.has_batch_norm |= call.uses_batch_statistics
@@ -168,11 +173,14 @@ class Trace:
         labels, cause = self._label(call, x)
         earlier = next((one.mixed_by for one in sources if one.mixed_by), "")
         mixed_by = (earlier or cause) if is_mixed(labels) else ""
+        other = call.arguments.get("other")
+        if call.name == "div" and not earlier and isinstance(other, (int, float)) and not other % self._rows:
+            self.divisors.add((other, self._rows))
         mark = Mark(
             mixed_by,
             self._count_items(call) if mixed_by and not earlier else (),
             is_selected=_selects(call) or any(one.is_selected for one in sources),
-            is_from_python=any(one.is_from_python for one in sources),
+            is_from_python=self._has_read_batch or any(one.is_from_python for one in sources),
             has_statistic=self._has_statistic(call),
             has_count=self._is_count(call.arguments.get("other")),
         )

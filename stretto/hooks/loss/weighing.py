@@ -62,7 +62,8 @@ class Weighing:
             return False
         if controller.work.plan is not None:
             return not findings.has_several_turns
-        self._has_accumulated |= controller.all_reduce.is_accumulating
+        if not controller.training.runs_whole_loop:  # (there, every all-reduce is postponed)
+            self._has_accumulated |= controller.all_reduce.is_accumulating
         return not self._has_accumulated
 
     def _use_count(self, weights: Weights, loss: Tensor, turn: int, batch: Batch) -> str:
@@ -102,10 +103,10 @@ class Weighing:
     def _report(self, doubt: str | None, findings: Findings, batch: Batch) -> None:
         if doubt:
             self.doubt(doubt)
-        if batch.is_padded and not batch.has_mask:
-            self.doubt("a slice may have less padding than its batch, and the batch has no mask")
+        if batch.is_padded:
+            self.doubt("a slice may have less padding than its batch, which matters unless the model ignores it")
         if findings.has_python_data:
-            self.doubt("the loop makes tensors from lists or NumPy arrays, whose samples could not be followed")
+            self.doubt("values of the batch pass through Python or NumPy, where they could not be followed")
         if findings.has_batch_norm:
             self._controller.training.note_deviation(because(Cause.SLICED_BATCH_NORM))
 

@@ -1,7 +1,7 @@
 """Tells sums from means, and finds how much a slice's loss counts.
 
 ``sum / len(x)`` and ``sum / BATCH_SIZE`` look alike in a whole batch. So each step compares the factors of its terms
-with those of the tested batch: one that has followed the number of items makes a mean.
+with those of the batch before: one that has followed the number of items makes a mean.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ class Weights:
     """How a loss depends on the size of its slice.
 
     Attributes:
-        powers: for each term, how often it is divided by that size: 1 for a mean, 0 for a sum.
+        powers: for each term, how often it is divided by that size: 1 for a mean or a penalty, 0 for a sum.
         count: what all terms are divided by, up to a constant; None if there is no such number.
         follows_samples: whether all that they are divided by is in proportion to the samples.
         has_other_size: whether its size is not that of the given samples.
@@ -39,7 +39,7 @@ class Reference:
 
     def __init__(self, terms: list[Term], samples: int) -> None:
         self._terms = [_TermReference(term, samples) for term in terms]
-        self.has_sums = any(len(term.counts) != 1 for term in terms)
+        self.has_sums = any(len(term.counts) != 1 for term in terms if not term.is_penalty)
 
     @property
     def has_plain_means(self) -> bool:
@@ -50,9 +50,11 @@ class Reference:
         """Return the weights of a batch. ``is_padded``: whether its loader's samples change their shape."""
         pairs = list(zip(self._terms, terms, strict=True))
         found = [known.find_divisors(term, samples) for known, term in pairs]
-        powers = tuple(sum(one.power for one in divisors) for divisors in found)
+        pieces = list(zip(terms, found, strict=True))
+        powers = tuple(term.is_penalty + sum(one.power for one in divisors) for term, divisors in pieces)
         follows_samples = all(one.follows_samples for divisors in found for one in divisors)
-        count = _find_common_count(found)
+        divides_penalty = any(divisors for term, divisors in pieces if term.is_penalty)
+        count = None if divides_penalty else _find_common_count([some for term, some in pieces if not term.is_penalty])
         has_other_size = any(known.has_other_size(term, samples) for known, term in pairs)
         doubts = {
             "its loss includes padding, whose length follows the slice": has_other_size and is_padded,
@@ -94,12 +96,10 @@ class _TermReference:
     def __init__(self, term: Term, samples: int) -> None:
         self._samples = samples
         self._size = term.size
-        self._items = term.items
         self._counts = term.counts
-        self._factors = term.factors
+        self._factors = [_Factor(value, samples, term.items) for value in term.factors]
         self.is_masked = term.is_masked
         self.has_unknown_factor = False
-        self._powers: dict[int, int] = {}  # By the index of a factor that follows the size of the batch.
 
     def has_other_size(self, term: Term, samples: int) -> bool:
         """Return whether all elements count, and a sample has more or fewer of them than in the tested batch."""
@@ -109,28 +109,53 @@ class _TermReference:
         found = [(value, tested, 1) for value, tested in zip(term.counts, self._counts, strict=True)]
         self.is_masked |= term.is_masked
         has_changed = False
-        for index, (factor, tested) in enumerate(zip(term.factors, self._factors, strict=True)):
-            if power := self._find_power(index, term, samples):
-                found.append((factor and factor**-power, tested**-power, power))
+        for value, factor in zip(term.factors, self._factors, strict=True):
+            factor.update(value, samples, term.items)
+            if factor.power:
+                found.append((value and value**-factor.power, factor.for_one_sample * self._samples, factor.power))
             else:
-                has_changed |= not _is_close(factor, tested)
-        self.has_unknown_factor = has_changed and sum(power for *_, power in found) != 1  # (a mean may have a schedule)
+                has_changed |= not _is_close(value, factor.tested)
+        may_have_schedule = term.is_penalty or sum(power for *_, power in found) == 1
+        self.has_unknown_factor = has_changed and not may_have_schedule
         return [
             _Divisor(value, tested, _is_close(value * self._samples, tested * samples), power)
             for value, tested, power in found
         ]
 
-    def _find_power(self, index: int, term: Term, samples: int) -> int:
-        factor = term.factors[index]
-        tested = self._factors[index]
-        if not (factor and tested) or _is_close(factor, tested):
-            return self._powers.get(index, 0)
-        for power in (1, -1):
-            growth = (tested / factor) ** power
-            if _is_close(growth * self._samples, samples) or _is_close(growth * self._items, term.items):
-                self._powers[index] = power
-                return power
-        return 0
+
+class _Factor:
+    """A number that a term is multiplied by.
+
+    Attributes:
+        power: 1 if it divides by the size of the batch, -1 if it multiplies by that, and 0 otherwise. Two adjacent
+            batches decide that for good, since a schedule may later pass through any value.
+        for_one_sample: what it would divide or multiply a single sample by.
+    """
+
+    def __init__(self, value: float, samples: int, items: float) -> None:
+        self.tested = value
+        self.power: int | None = None
+        self.for_one_sample = 1.0
+        self._last = (value, samples, items)
+
+    def update(self, value: float, samples: int, items: float) -> None:
+        before, samples_before, items_before = self._last
+        self._last = (value, samples, items)
+        if not (value and before):
+            return
+        growths = [samples / samples_before, *([items / items_before] if items and items_before else [])]
+        fitting = [power for power in (1, -1) if any(_is_close((before / value) ** power, one) for one in growths)]
+        if self.power and self.power not in fitting:  # It includes a schedule.
+            self.for_one_sample = value**-self.power / samples
+        if self.power is not None:
+            return
+        if _is_close(value, before):
+            self.power = None if fitting else 0
+        elif fitting:
+            self.power = fitting[0]
+            self.for_one_sample = before**-self.power / samples_before
+        elif samples == samples_before:
+            self.power = 0
 
 
 def _is_close(a: float, b: float) -> bool:
