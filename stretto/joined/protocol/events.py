@@ -61,7 +61,7 @@ class CommandsRestarted(NamedTuple):
     """All commands start again, and the next round is a first one. They repeat what the leader has decided."""
 
 
-class TrialBegun(NamedTuple):
+class TrialUpdated(NamedTuple):
     trial: Trial | None
 
 
@@ -225,7 +225,7 @@ _ReplicaChange: TypeAlias = (
     | ValueKept
     | OptimizerStateRestored
     | CommandsRestarted
-    | TrialBegun
+    | TrialUpdated
     | TrainingDiscarded
 )
 _RoundChange: TypeAlias = (
@@ -281,7 +281,7 @@ def _change_replicas(state: RunState, event: _ReplicaChange) -> RunState:
             return replace(state, values=state.values | {topic: value})
         case CommandsRestarted():
             return _begin_again(state)
-        case TrialBegun(trial):
+        case TrialUpdated(trial):
             return replace(state, trial=trial)
         case TrainingDiscarded():
             return RunState(delay=state.delay)

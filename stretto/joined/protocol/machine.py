@@ -399,6 +399,8 @@ class Machine:
             if not self.state.datasets:  # The run was resumed.
                 self.state = data_checks.remember_datasets(self.state, participants[:1])
             participants = [one for one in participants if self._fits(one)]
+            if (trial := self.state.trial) is not None:
+                self.state = apply(self.state, events.TrialUpdated(fallback.continue_trial(trial, participants)))
         elif self._has_missed_retry or not self._start.check(statuses, participants, self.script):
             # The commands start again, with another division or batch size.
             self._has_missed_retry = False
@@ -410,7 +412,7 @@ class Machine:
             self.state = apply(self.state, events.AllReducesForgotten())
         else:
             trial = fallback.begin_trial(self._weights.config, self.state, participants)
-            self.state = apply(self.state, events.TrialBegun(trial))
+            self.state = apply(self.state, events.TrialUpdated(trial))
         if not participants:
             return
         if self.script is not None:

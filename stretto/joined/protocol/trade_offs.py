@@ -45,10 +45,15 @@ def may_divide_epochs(data: DataState, machines: int) -> bool:
     return has_epochs and not needs_its_steps(data.recipe) and data.recipe.micro_batches < machines
 
 
-def prefers_epochs(shared: float, divided: float, steps_left: float) -> bool:
+def prefers_epochs(shared: float, divided: float, steps_left: float, steps_made: int = 0) -> bool:
     """Return whether divided epochs are enough faster. Both times are for the samples of one step of the script.
 
+    The ``steps_made`` so far must be repeated.
+
+    >>> prefers_epochs(0.3, 0.1, 400), prefers_epochs(0.3, 0.1, 400, steps_made=400)
+    (True, False)
     >>> prefers_epochs(0.3, 0.1, 1000), prefers_epochs(0.3, 0.1, 100), prefers_epochs(0.3, 0.25, 100_000)
     (True, False, False)
     """
-    return shared >= _LEAST_GAIN_OF_EPOCHS * divided and is_worth_another_model(shared - divided, steps_left)
+    saved = (shared - divided) * steps_left - divided * steps_made
+    return shared >= _LEAST_GAIN_OF_EPOCHS * divided and saved >= _LEAST_SAVED_SECONDS

@@ -42,6 +42,12 @@ def begin_trial(config: RunConfig, state: RunState, participants: Sequence[Parti
     )
 
 
+def continue_trial(trial: Trial, participants: Sequence[Participant]) -> Trial:
+    """Before a later round, remember the quickest steps, so that a busy moment on the machines decides nothing."""
+    seconds = max((one.report.work.seconds for one in participants if one.report.work), default=0.0)
+    return replace(trial, quickest_seconds=seconds) if 0 < seconds < (trial.quickest_seconds or math.inf) else trial
+
+
 def with_divided_epochs(config: RunConfig, trial: Trial) -> RunConfig:
     return replace(config, division=EPOCHS, machines=trial.machines)
 
@@ -86,13 +92,14 @@ def _compare_speeds(config: RunConfig, state: RunState, trial: Trial, active: Se
     else:
         all_reduce = choosing.estimate_best(own.timings, own.bits, own.sizes, state.delay).seconds(choosing.LEAST_BITS)
     computing = max(one.report.work.seconds if one.report.work else one.report.step_seconds for one in participants)
+    computing = min(computing, trial.quickest_seconds or math.inf)
     shared = computing + all_reduce * own.turns
 
     # Both are upper limits: the first steps were cold, and a part of a step takes at least its share of the time.
     whole = min(trial.whole_seconds or math.inf, computing * len(participants))
     costs = cadence.Costs(max(whole, computing), all_reduce, cadence.delays_of_round(state.delay))
     divided = costs.of_step(cadence.choose(costs, steps=steps_left)) / trial.machines
-    if trade_offs.prefers_epochs(shared, divided, math.inf if is_link_too_slow else steps_left):
+    if trade_offs.prefers_epochs(shared, divided, math.inf if is_link_too_slow else steps_left, step):
         return because(Cause.FASTER_EPOCHS, shared / divided)
     return None
 
