@@ -32,7 +32,7 @@ from stretto.joined.protocol import (
     shares,
 )
 from stretto.joined.protocol.disk import Disk, Extras, Saved
-from stretto.joined.protocol.divisions import division_of, fallback
+from stretto.joined.protocol.divisions import begin_trial, continue_trial, division_of, find_reason_for_epochs
 from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.gathering import CutOff, gather
 from stretto.joined.protocol.ports import GradientBuffer, Group, Host, Script, Weights
@@ -204,7 +204,7 @@ class Machine:
             self._host.discard_first_start(with_set_up=True)
             self.state = apply(self.state, events.CommandsRestarted())
             return True
-        if (reason := fallback.find_reason(self._weights.config, self.state, statuses)) is None:
+        if (reason := find_reason_for_epochs(self._weights.config, self.state, statuses)) is None:
             return False
         self._discard_training()
         assert self.state.trial is not None
@@ -400,7 +400,7 @@ class Machine:
                 self.state = data_checks.remember_datasets(self.state, participants[:1])
             participants = [one for one in participants if self._fits(one)]
             if (trial := self.state.trial) is not None:
-                self.state = apply(self.state, events.TrialUpdated(fallback.continue_trial(trial, participants)))
+                self.state = apply(self.state, events.TrialUpdated(continue_trial(trial, participants)))
         elif self._has_missed_retry or not self._start.check(statuses, participants, self.script):
             # The commands start again, with another division or batch size.
             self._has_missed_retry = False
@@ -411,7 +411,7 @@ class Machine:
         elif not division_of(self._weights.config).allows_all_reduce:
             self.state = apply(self.state, events.AllReducesForgotten())
         else:
-            trial = fallback.begin_trial(self._weights.config, self.state, participants)
+            trial = begin_trial(self._weights.config, self.state, participants)
             self.state = apply(self.state, events.TrialUpdated(trial))
         if not participants:
             return

@@ -12,7 +12,7 @@ from stretto.errors import StrettoError, UsageError
 from stretto.hooks.settings import Options
 from stretto.hooks.shared.reasons import Reason
 from stretto.joined.protocol import checks, events, frozen, shares
-from stretto.joined.protocol.divisions import division_of, fallback, settle_division
+from stretto.joined.protocol.divisions import division_of, settle_division, with_divided_epochs
 from stretto.joined.protocol.events import apply
 from stretto.joined.protocol.gathering import gather
 from stretto.joined.protocol.ports import Group, Host, Script, Weights
@@ -99,7 +99,7 @@ class Start:
     def fall_back(self, reason: Reason, trial: Trial) -> None:
         """Change from shared steps to divided epochs. The commands start again, and :meth:`check` follows."""
         self._reason = reason
-        self._weights.publish(fallback.with_divided_epochs(self._weights.config, trial))
+        self._weights.publish(with_divided_epochs(self._weights.config, trial))
         self._announce_restart()
 
     def _announce_restart(self) -> None:

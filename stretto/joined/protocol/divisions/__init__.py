@@ -8,6 +8,10 @@ from stretto.hooks.settings import Options
 from stretto.hooks.shared.recipes import EPOCHS
 from stretto.joined.protocol.divisions.choosing import settle_division as settle_division
 from stretto.joined.protocol.divisions.divided_epochs import DividedEpochs
+from stretto.joined.protocol.divisions.fallback import begin_trial as begin_trial
+from stretto.joined.protocol.divisions.fallback import continue_trial as continue_trial
+from stretto.joined.protocol.divisions.fallback import find_reason_for_epochs as find_reason_for_epochs
+from stretto.joined.protocol.divisions.fallback import with_divided_epochs as with_divided_epochs
 from stretto.joined.protocol.divisions.interface import Division as Division
 from stretto.joined.protocol.divisions.shared_steps import SharedSteps
 from stretto.joined.protocol.divisions.step_tally import StepTally as StepTally

@@ -52,7 +52,7 @@ def with_divided_epochs(config: RunConfig, trial: Trial) -> RunConfig:
     return replace(config, division=EPOCHS, machines=trial.machines)
 
 
-def find_reason(config: RunConfig, state: RunState, statuses: Sequence[Status]) -> Reason | None:
+def find_reason_for_epochs(config: RunConfig, state: RunState, statuses: Sequence[Status]) -> Reason | None:
     """Return why all scripts must now start again with divided epochs, if they must."""
     if (trial := state.trial) is None or any(topic.startswith(ENDING) for topic in state.values):
         return None
