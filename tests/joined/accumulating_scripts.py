@@ -6,6 +6,7 @@ Like nanoGPT, they draw their batches from PyTorch's global generator.
 import ast
 import gc
 import os
+import random
 import signal
 import sys
 import weakref
@@ -148,6 +149,10 @@ def saliency():
         hidden = torch.zeros(8, requires_grad=True)
         model(draw()[0], hidden).sum().backward()
         PRINTED.extend(hidden.grad.tolist())
+
+
+def dropout():
+    simple(Model(dropout=0.3))
 
 
 def eval_mode():
@@ -306,8 +311,11 @@ def gan():
 # Loops that differ from the script alone
 
 
-def dropout():
-    simple(Model(dropout=0.3))
+def much_noise():
+    model = Model()
+    model.embed.register_forward_hook(lambda _, __, x: x + torch.rand(100_000)[:8] * random.random())
+    random.seed(0)
+    simple(model)
 
 
 def looks_after_update():

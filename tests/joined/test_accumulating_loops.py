@@ -42,6 +42,7 @@ def compare(join, loop, *, tolerance=1e-4, **arguments):
         "rare_look",
         "validation_with_gradients",
         "saliency",
+        "dropout",
         "eval_mode",
         "counts_labels",
         "samples_exports_and_deletes",
@@ -83,15 +84,15 @@ def test_a_loop_that_needs_its_forward_passes_gets_them_and_is_told_why(join, lo
 
 
 @pytest.mark.sampled(1)
-@pytest.mark.parametrize("loop", ["padded", "scaled", "two_models", "decides_by_loss"])
+@pytest.mark.parametrize("loop", ["padded", "dropout", "scaled", "two_models", "decides_by_loss"])
 def test_the_micro_batches_of_a_lost_machine_are_computed_in_the_same_step(join, loop):
     said, _, backward = compare(join, loop, tolerance=0.25, fails_at=31)
     assert "missed no sample" in said and backward > 0.7
 
 
-def test_dropout_does_not_depend_on_the_machine_that_computes_a_micro_batch(join):
-    of_two = join("dropout", *EXACT, file=FILE).saved(0)
-    three = join("dropout", *EXACT, file=FILE, machines=3)
+def test_noise_does_not_depend_on_the_machine_that_computes_a_micro_batch(join):
+    of_two = join("much_noise", *EXACT, file=FILE).saved(0)
+    three = join("much_noise", *EXACT, file=FILE, machines=3)
     torch.testing.assert_close(three.saved(0)["weights"], of_two["weights"])
     assert CLAIM in three.said
 

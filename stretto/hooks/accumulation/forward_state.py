@@ -7,10 +7,8 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Final
 
-import torch
-
-from ..shared.devices import accelerator_in_use
 from .examples import Examples
+from .randomness import DrawCounts
 
 _PATIENCE: Final = 16
 """A cache may grow, or a script may look at its outputs, in a few micro-batches."""
@@ -32,6 +30,7 @@ class ForwardState:
         self._has_explained = False
         self.seeded = seeded
         self.examples = Examples()
+        self.draws = DrawCounts()
         self.is_busy = False
         self.can_defer = True
         self.updates = 0
@@ -70,35 +69,3 @@ class ForwardState:
         if not self._has_explained:
             self._has_explained = True
             self._say(f"Each machine computes all forward passes, because {reason}.")
-
-
-class MicroBatchRandomness:
-    """The generators of one micro-batch. The script's own must not show whether this machine has computed it."""
-
-    def __init__(self, state: ForwardState, seed: int) -> None:
-        self._cpu = state.seeded(seed)
-        self._kind = accelerator_in_use()
-        self._seed = seed
-        self._device_state: torch.Tensor | None = None
-
-    @contextmanager
-    def active(self) -> Iterator[None]:
-        with self._cpu, self._on_device():
-            yield
-
-    @contextmanager
-    def _on_device(self) -> Iterator[None]:
-        if self._kind is None:
-            yield
-            return
-        device = torch.get_device_module(self._kind)
-        of_script = device.get_rng_state()
-        if self._device_state is None:
-            device.manual_seed(self._seed)
-        else:
-            device.set_rng_state(self._device_state)
-        try:
-            yield
-        finally:
-            self._device_state = device.get_rng_state()
-            device.set_rng_state(of_script)

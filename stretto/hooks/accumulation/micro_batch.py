@@ -19,9 +19,10 @@ from ..shared.torch_internals import count_writes, swap_contents
 from . import graphs
 from .calls import Call, name_of
 from .examples import Example, can_imitate, describe, is_cache, is_plain, list_tensors
-from .forward_state import ForwardState, MicroBatchRandomness
+from .forward_state import ForwardState
 from .module_state import read_state
 from .nested import leaves, map_leaves
+from .randomness import MicroBatchRandomness, drawing_from
 from .tape import Entry, Tape
 from .tracked import Lineage, Slot, Tracked, find_tracked, owner_of, release, released, slot_of, sum_up, track
 
@@ -82,7 +83,7 @@ class MicroBatch:
 
     @cached_property
     def _randomness(self) -> MicroBatchRandomness:
-        return MicroBatchRandomness(self._state, self._seed)
+        return MicroBatchRandomness(self._state.seeded, self._seed)
 
     @property
     def need(self) -> str:
@@ -139,7 +140,7 @@ class MicroBatch:
         if example is None:
             self.compute()
         lineage = Lineage([slot_of(x).lineage for x in call.tracked], call.sum_up_inputs() if self._is_compared else [])
-        entry = Entry(call, lineage)
+        entry = Entry(call, lineage, self._state.draws.find_start(key))
         if example is not None and self.is_deferred:
             return self._defer(call, key, entry, example)
         return self._make(call, key, entry, is_known=example is not None)
@@ -166,6 +167,7 @@ class MicroBatch:
             track(total, self, slot)
 
     def _defer(self, call: Call, key: int, entry: Entry, example: Example) -> Any:
+        self._state.draws.advance(key, entry.generator_state)
         entry.examples = list_tensors(example.result)
         shapes = example.rules.predict(call.find_sizes())
         if call.target is not None:
@@ -187,7 +189,7 @@ class MicroBatch:
         if not is_known:
             self._check_for_bypass(call)
         with released(call.tracked), self._state.busy():
-            result, is_pure = self._make_watched(call, key, is_known=is_known)
+            result, is_pure = self._make_watched(call, key, entry, is_known=is_known)
             produced = result if call.target is None else call.target
             if not can_imitate(produced):
                 self._require(_explain_read(call, has_backward=self.has_backward))
@@ -215,12 +217,14 @@ class MicroBatch:
                 self._require(f"the script passes the model's outputs to {call.name}")
         return result
 
-    def _make_watched(self, call: Call, key: int, *, is_known: bool) -> tuple[Any, bool]:
+    def _make_watched(self, call: Call, key: int, entry: Entry, *, is_known: bool) -> tuple[Any, bool]:
         """Return the result, and whether the call is known to have done nothing else."""
         is_watched = call.module is not None and not is_known and self._state.examples.has_seen(key)
         before = _read_effects(call) if is_watched else None
-        with self._randomness.active():
+        with self._randomness.active(), drawing_from(entry.generator_state):
             result = call.make()
+            generator_state = torch.get_rng_state()
+        self._state.draws.advance(key, entry.generator_state, generator_state)
         if any(isinstance(x, torch.Generator) for x in call.leaves):
             self._state.note_side_effect("a generator")
             return result, False
@@ -321,7 +325,7 @@ class MicroBatch:
     def recompute(self) -> Tensor:
         """Return the loss that the micro-batch has had on its own machine."""
         assert self._tape is not None and self._loss is not None
-        with self._state.busy(), MicroBatchRandomness(self._state, self._seed).active():
+        with self._state.busy(), MicroBatchRandomness(self._state.seeded, self._seed).active():
             return self._tape.recompute(*self._loss)
 
     def end(self) -> None:

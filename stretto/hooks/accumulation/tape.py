@@ -14,13 +14,14 @@ from ..shared.torch_internals import count_writes, swap_contents
 from .calls import Call, has_parameters
 from .examples import TensorExample
 from .nested import leaves, map_leaves
+from .randomness import drawing_from
 from .tracked import Lineage, Slot, Tracked, released, slot_of
 
 
 class Entry:
     """A recorded call, with slots in place of its tracked tensors."""
 
-    def __init__(self, call: Call, lineage: Lineage) -> None:
+    def __init__(self, call: Call, lineage: Lineage, generator_state: Tensor | None) -> None:
         self._function = call.function
         self._name = call.name
         self._has_gradients = call.has_gradients
@@ -31,6 +32,7 @@ class Entry:
         self._module = _refer_to(call.module)
         self.is_module = call.module is not None
         self.lineage = lineage
+        self.generator_state = generator_state
         self.is_in_place = call.target is not None
         self.inputs = [slot_of(x) for x in call.tracked]
         self.outputs: list[Slot] = []
@@ -52,7 +54,7 @@ class Entry:
                 "read it first"
             )
         args = (self._module(), *args) if self.is_module else args
-        with ExitStack() as modes:
+        with drawing_from(self.generator_state), ExitStack() as modes:
             modes.enter_context(torch.inference_mode(False))
             modes.enter_context(torch.set_grad_enabled(self._has_gradients))
             for kind, dtype in self._autocast.items():
