@@ -273,7 +273,7 @@ def test_the_cause_of_a_failure_follows_the_earlier_output_and_is_in_the_status(
 @pytest.mark.proof
 def test_ctrl_c_reaches_the_commands_of_joined_hosts_as_sigint(project: Project) -> None:
     script = "trap 'echo interrupted >&2; exit' INT; echo $$ > began-{machine}; while :; do sleep 0.1; done"
-    command = [sys.executable, "-m", "stretto", "join", *project.run[1:], "--", "sh", "-c", script]
+    command = [sys.executable, "-m", "stretto", "join", *project.run[1:], "--all-output", "--", "sh", "-c", script]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as launcher:
         project.wait_for_agents()
         launcher.send_signal(signal.SIGINT)
