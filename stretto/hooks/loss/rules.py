@@ -169,7 +169,7 @@ def _find_indices(call: Call) -> tuple[tuple[Any, ...], Tensor]:
     used = [dim for dim, index in enumerate(subscript) if isinstance(index, Tensor)]
     are_adjacent = used[-1] - used[0] < len(used)
     following = dims - 1 - used[-1] if are_adjacent else dims - len(used)
-    return tuple(subscript), labels[(..., *[None] * following)]
+    return tuple(subscript), labels.reshape(*labels.shape, *[1] * following) if following else labels
 
 
 def _index(call: Call, _: Tensor) -> Tensor:
