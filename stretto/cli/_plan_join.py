@@ -90,7 +90,7 @@ def _profile(launch: Launch) -> ScriptProfile:
 def _spell_command(advice: Recommendation, given: dict[str, Any], command: tuple[str, ...]) -> str:
     words = ["stretto", "join", "--hosts", advice.hosts]
     for option in _SHARED_OPTIONS:
-        if value := given.get(option.name or ""):
+        if (value := given.get(option.name or "")) and option.opts[0] not in advice.options:
             words += [option.opts[0]] if value is True else [option.opts[0], str(value)]
     shown = tuple(map(SecretFinder((), os.environ, command).hide, command))
     start = [*words, *advice.options, "--"] if advice.machines else []

@@ -144,6 +144,12 @@ def test_the_speedup_of_slices_is_only_a_bound():
     assert "a smaller batch" in "".join(list_caveats(script, rows_of(script)))
 
 
+@pytest.mark.parametrize(("repeated", "options"), [(0.0, ()), (4.1, ("--divide", "steps"))])
+def test_the_advice_names_shared_steps_only_if_a_run_of_unknown_length_would_leave_them(repeated, options):
+    script = profile(**SLICED, repeated=repeated, options={"last_step": 500})
+    assert recommend(script, rows_of(script), GIGABIT).options == options
+
+
 def test_slices_of_batch_norm_are_not_called_the_same_model():
     script = profile(**SLICED, batch_size=128)
     assert "slices may change the model" in recommend(script, rows_of(script), GIGABIT).text

@@ -16,6 +16,8 @@ from stretto.joined.forecast.profile import ScriptProfile
 _WORTH_RENTING: Final = 1.3
 _EFFICIENT: Final = 0.6
 """The speedup for each machine, below which fewer machines are advised."""
+_WASTEFUL: Final = 0.3
+"""Below this one, they are not advised at all."""
 _LEAST_SAVING: Final = 60.0
 """Starting the hosts and fetching the result take about so many seconds."""
 _MOST_WITH_LOCAL_STEPS: Final = 4
@@ -57,7 +59,7 @@ def recommend(profile: ScriptProfile, rows: Sequence[RunEstimate], link: Assumed
     if 0 < profile.steps_left * profile.step_seconds < 2 * _LEAST_SAVING:
         return Recommendation("Stay on one machine, since the training is too short to make up for starting others:")
     if best := _find_best([row for row in rows if row.model != "differs"]):
-        return Recommendation(_describe(profile, best), best.machines, _find_options(profile, best))
+        return Recommendation(_describe(profile, best), best.machines, _find_options(profile, best, link))
     if named := _name_all_reduce(profile, rows, link):
         return named
     best = _find_best([row for row in rows if row.bits or row.machines <= _MOST_WITH_LOCAL_STEPS])
@@ -67,17 +69,21 @@ def recommend(profile: ScriptProfile, rows: Sequence[RunEstimate], link: Assumed
 
 
 def _find_best(rows: Sequence[RunEstimate]) -> RunEstimate | None:
-    gaining = [row for row in rows if (row.speedup or 0) >= _WORTH_RENTING]
+    gaining = [row for row in rows if (row.speedup or 0) >= max(_WORTH_RENTING, _WASTEFUL * row.machines)]
     gaining = [row for row in gaining if row.keeps_training] or gaining
     gaining = [row for row in gaining if not row.is_upper_bound] or gaining
     efficient = [row for row in gaining if (row.speedup or 0) >= _EFFICIENT * row.machines]
     return next(iter(efficient[-1:] or gaining), None)
 
 
-def _find_options(profile: ScriptProfile, row: RunEstimate) -> tuple[str, ...]:
-    """A run cannot see that a plain loop ends by steps, and might change from slices to divided epochs."""
-    is_open = profile.options.divide == "auto" and profile.division_on(row.machines).shrinks_batches
-    return ("--divide", "steps") if is_open and profile.options.last_step else ()
+def _find_options(profile: ScriptProfile, row: RunEstimate, link: AssumedLink) -> tuple[str, ...]:
+    """A run may not know the length that the forecast knows, and would then change from slices to divided epochs."""
+    data = profile.last.data
+    data = dataclasses.replace(data, recipe=dataclasses.replace(data.recipe, steps=0, last_step=None))
+    options = dataclasses.replace(profile.options, last_step=None)
+    endless = dataclasses.replace(profile, options=options, last=replace(profile.last, data=data))
+    may_change = estimate(endless, row.machines, link).division != row.division
+    return ("--divide", "steps") if may_change and profile.division_named(row.division).shrinks_batches else ()
 
 
 def _name_all_reduce(profile: ScriptProfile, rows: Sequence[RunEstimate], link: AssumedLink) -> Recommendation | None:

@@ -76,6 +76,10 @@ def list_caveats(profile: ScriptProfile, rows: Sequence[RunEstimate]) -> Iterato
         yield f"A step has prompts for only {recipe.micro_batches} machines. For more, accumulate more."
     if any(row.divides_nothing for row in rows):
         yield "Nothing is divided, since shorter epochs would save no steps."
+    repeats_most = not recipe.framework and profile.parts.repeated > profile.parts.divided
+    if repeats_most:
+        yield "Most of a step is spent outside the model, and each machine would repeat that."
+    if repeats_most or any(row.divides_nothing for row in rows):
         yield "If the script divides its batches by WORLD_SIZE, stretto torchrun runs it on several machines."
     if profile.parts.spread * recipe.micro_batches > _UNEVEN * profile.parts.divided > 0:
         yield "The micro-batches take uneven times, and each all-reduce waits for the slowest machine."
