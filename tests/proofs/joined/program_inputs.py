@@ -294,7 +294,7 @@ def write_minimind(folder):
     write_language_model(folder)
     config = folder / "model/tokenizer_config.json"
     config.write_text(json.dumps(json.loads(config.read_text()) | {"bos_token": "<eos>"}))
-    for name in ("trained", "evaluated"):
+    for name in ("trained", "computed", "evaluated"):
         (folder / "trainer" / name).symlink_to(f"../{name}")
 
 

@@ -41,6 +41,7 @@ class Machine:
             "PATH": f"{install(program.environment)}/bin:/usr/sbin:/usr/bin",
             "PYTHONPATH": f"{HERE}/observer:{ROOT}",
             "TALLY": program.tally,
+            "AWAITS_BACKWARD": "1" if program.accumulates else "",
             "OMP_NUM_THREADS": "1",
             "HF_HUB_OFFLINE": "1",
             "HF_HOME": "cache",
@@ -103,7 +104,7 @@ class Machine:
         """Keep the notes of each rank's last process, and return how many samples earlier processes have trained."""
         before = len(self.samples())
         last = {batch["rank"]: batch["process"] for batch in self.batches()}.values()
-        for kind in ("trained", "evaluated"):
+        for kind in ("trained", "computed", "evaluated"):
             kept = [json.dumps(batch) + "\n" for batch in self.batches(kind) if batch["process"] in last]
             (self.folder / kind).write_text("".join(kept))
         return before - len(self.samples())
@@ -177,7 +178,7 @@ def tally(machines):
     rates = [min(by_step[step]) for step in sorted(by_step)]  # minimind sets a rate for each micro-batch
     return {
         "steps": len(rates),
-        "work": max(len(machine.samples()) for machine in machines),
+        "work": max(len(machine.samples("computed") or machine.samples()) for machine in machines),
         "batches": max(len(machine.batches()) for machine in machines),
         "trained": len(samples),
         "distinct": len(set(samples)),

@@ -43,6 +43,8 @@ class Program:
     """Then the program fails unless it saves work and keeps its whole recipe, without an option."""
     epochs: int = EPOCHS
     has_epochs: bool = True
+    accumulates: bool = False
+    """In a loop of its own. A machine may then make a forward pass for another's batch, which counts only as work."""
     keeps_batches: bool = False
     """Then each step must have the samples that it has alone."""
     own_repeats: int = 0
@@ -153,6 +155,7 @@ PROGRAMS = {
         "python sample.py --device=cpu --num_samples=1 --max_new_tokens=4 && " + saved("out/ckpt.pt", "['model']"),
         inputs.write_nanogpt,
         shares_steps=True,
+        accumulates=True,
         keeps_batches=True,
         has_epochs=False,
     ),
@@ -167,6 +170,7 @@ PROGRAMS = {
         inputs.write_build_nanogpt,
         "rows",
         shares_steps=True,
+        accumulates=True,
         keeps_batches=True,
     ),
     "minimind": Program(
@@ -177,6 +181,7 @@ PROGRAMS = {
         saved("out/pretrain_16.pth"),
         inputs.write_minimind,
         shares_steps=True,
+        accumulates=True,
         keeps_batches=True,
     ),
     "llms-from-scratch": Program(
@@ -267,12 +272,13 @@ PROGRAMS = {
         "model.num_kv_heads=2 model.embed_dim=16 model.intermediate_dim=16 model.max_seq_len=32 model.vocab_size=208 "
         "tokenizer.path=tokenizer.model tokenizer.special_tokens_path=special.json checkpointer.checkpoint_dir=model "
         "'checkpointer.checkpoint_files=[model.safetensors]' dataset._component_=torchtune.datasets.instruct_dataset "
-        "dataset.source=json dataset.data_files=answers/train.jsonl lr_scheduler.num_warmup_steps=3",
-        adapter("out/epoch_0/adapter_model.safetensors"),
+        "dataset.source=json dataset.data_files=answers/train.jsonl lr_scheduler.num_warmup_steps=3 epochs=2",
+        adapter("out/epoch_1/adapter_model.safetensors"),
         inputs.write_torchtune,
         environment="own-loops",
         shares_steps=True,
-        epochs=1,
+        accumulates=True,
+        epochs=2,
     ),
     "litgpt": Program(
         "LitGPT with LoRA",
@@ -285,6 +291,7 @@ PROGRAMS = {
         tally="litgpt",
         environment="own-loops",
         shares_steps=True,
+        accumulates=True,
         prepare="python make_litgpt.py",
     ),
     "kohya": Program(

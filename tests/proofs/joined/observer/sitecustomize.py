@@ -3,6 +3,9 @@
 It appends each batch that reaches the model or its loss to the file ``trained`` or ``evaluated`` in the working folder.
 The variable ``TALLY`` names one of ``PLACES``. If the file ``hold`` exists, the training pauses when it has seen the
 number of samples in that file. It continues slowly when the file is removed.
+
+With ``AWAITS_BACKWARD``, a training batch goes to the file ``computed``, and to ``trained`` only if a backward pass
+follows.
 """
 
 import functools
@@ -117,12 +120,31 @@ def note(layer, samples):
     }
     any_mode = os.environ["TALLY"] in ("latents", "litgpt")  # a frozen encoder; a loop that forgets model.train()
     trains = sys.modules["torch"].is_grad_enabled() and (any_mode or getattr(layer, "training", True))
-    with open("trained" if trains else "evaluated", "a") as file:
-        file.write(json.dumps(batch) + "\n")
+    if trains and os.environ["AWAITS_BACKWARD"]:
+        append("computed", batch)
+        await_backward(batch)
+    else:
+        append("trained" if trains else "evaluated", batch)
     while is_held():
         delay[0] = 0.3
         time.sleep(0.1)
     time.sleep(delay[0])
+
+
+def append(name, batch):
+    with open(name, "a") as file:
+        file.write(json.dumps(batch) + "\n")
+
+
+def await_backward(batch):
+    autograd = sys.modules["torch.autograd"]
+
+    def run_backward(*args, **kwargs):
+        autograd._engine_run_backward = autograd.graph._engine_run_backward
+        append("trained", batch)
+        return autograd._engine_run_backward(*args, **kwargs)
+
+    autograd._engine_run_backward = run_backward
 
 
 def is_held():
