@@ -37,7 +37,7 @@ def make_table(rows: Sequence[RunEstimate]) -> Iterator[str]:
         padded = (x.ljust(widths[i]) if i in _TEXT_COLUMNS else x.rjust(widths[i]) for i, x in enumerate(cells))
         return "  ".join(padded).rstrip()
 
-    yield f"On a link of {rows[0].network} (--network):"
+    yield f"On a link of {rows[0].network}:"
     yield align(_HEADERS)
     yield from (align(_list_cells(row)) for row in rows)
 
