@@ -69,7 +69,7 @@ def record(name, result):
     results = json.loads(RESULTS.read_text()) | {name: result}
     names = [name for name in PROGRAMS if name in results]
     RESULTS.write_text("{\n" + ",\n".join(f'"{name}": {json.dumps(results[name])}' for name in names) + "\n}\n")
-    table = HEAD + "".join(row(name, results[name]) for name in names if results[name]["joined"])
+    table = HEAD + "".join(row(name, results[name]) for name in names)
     PAGE.write_text(re.sub(r"(^\|.*\n)+", table, PAGE.read_text(), count=1, flags=re.MULTILINE))
 
 
