@@ -18,6 +18,7 @@ from torch import Tensor
 from ...data.lazy_batches import load, load_all
 from ...shared.errors import UsageError
 from ...shared.reasons import Cause, because
+from ...shared.torch_internals import without_modes
 from ...step.values import StepPlan, TokenCount
 from ..context import AdapterContext
 from ..patching import assigned
@@ -133,7 +134,9 @@ class SharedMicroBatches:
             return
         if tokens.are_equal_on_ranks and len(tokens) == plan.count:
             own = tokens.count(index for index in plan.assigned if slices[index])
-            self._controller.work.weigh_by_tokens(TokenCount(float(tokens.count(range(plan.count))), float(own)))
+            total = tokens.count(range(plan.count))
+            with without_modes():  # (the test of the loss would take this for the script's read)
+                self._controller.work.weigh_by_tokens(TokenCount(float(total), float(own)))
         elif tokens.has_sequences:
             self._controller.training.note_deviation(because(Cause.UNCOUNTED_TOKENS))
 

@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 
 from ...data.lazy_batches import load_all
+from ...shared.torch_internals import without_modes
 from ...step.values import TokenCount
 from ..context import AdapterContext
 from ..patching import replaced
@@ -126,4 +127,5 @@ class Denominator:
 
 
 def _to_number(count: Any) -> float:
-    return count.flatten()[0].item() if isinstance(count, Tensor) else count or 0
+    with without_modes():  # (the test of the loss would take this for the script's read)
+        return count.flatten()[0].item() if isinstance(count, Tensor) else count or 0
