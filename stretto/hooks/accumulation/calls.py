@@ -16,7 +16,7 @@ from ..shared.torch_internals import has_hooks
 from .examples import is_plain
 from .nested import leaves, outline
 from .shapes import list_sizes
-from .tracked import Tracked, find_tracked, slot_of
+from .tracked import Tracked, slot_of
 
 _OPERATORS: Final = ("add", "sub", "mul", "div", "truediv", "floordiv", "mod", "pow", "and", "or", "xor")
 _IN_PLACE: Final = {"__setitem__", *(f"__i{name}__" for name in _OPERATORS)}
@@ -54,7 +54,7 @@ class Call:
 
     @property
     def tracked(self) -> list[Tensor]:
-        return find_tracked(self.leaves)
+        return [x for x in self.leaves if type(x) is Tracked]
 
     @property
     def other_tensors(self) -> list[Tensor]:

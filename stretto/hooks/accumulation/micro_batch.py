@@ -221,7 +221,8 @@ class MicroBatch:
         """Return the result, and whether the call is known to have done nothing else."""
         is_watched = call.module is not None and not is_known and self._state.examples.has_seen(key)
         before = _read_effects(call) if is_watched else None
-        with self._randomness.active(), drawing_from(entry.generator_state):
+        may_draw = call.module is not None or self._state.draws.may_draw(key)  # (swapping generators takes time)
+        with self._randomness.active(on_cpu=may_draw), drawing_from(entry.generator_state):
             result = call.make()
             generator_state = torch.get_rng_state()
         self._state.draws.advance(key, entry.generator_state, generator_state)

@@ -9,10 +9,18 @@ import copy
 from collections import UserDict
 from collections.abc import Callable, Iterator
 from dataclasses import is_dataclass
-from typing import Any
+from typing import Any, Final
+
+from torch import Tensor
+
+_COMMON_LEAVES: Final = (int, float, str, type(None), Tensor)
 
 
 def _items(tree: Any) -> list[tuple[Any, Any]] | None:
+    if issubclass(type(tree), _COMMON_LEAVES):
+        return None
+    if type(tree) is dict:
+        return list(tree.items())
     if isinstance(tree, (list, tuple)):
         return list(enumerate(tree))
     if isinstance(tree, UserDict):

@@ -8,7 +8,7 @@ script's own numbers, and a machine that defers the call skips as many.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Final
 
 import torch
@@ -36,13 +36,16 @@ class DrawCounts:
             return None
         return torch.get_rng_state() if len(counts) < _COUNTED_CALLS or min(counts) == max(counts) > 0 else None
 
+    def may_draw(self, key: int) -> bool:
+        return self._counts.get(key) != [0] * _COUNTED_CALLS
+
     def advance(self, key: int, start: Tensor | None, end: Tensor | None = None) -> None:
         """Move the script's generator past a call. If that was made, it has ended with the state ``end``."""
         if start is None:
             return
         counts = self._counts.get(key, [])
         if end is None or len(counts) == _COUNTED_CALLS:
-            _draw(torch.default_generator, max(counts, default=0))
+            _draw(torch.default_generator, max([0, *counts]))
         else:
             self._counts[key] = [*counts, _count_draws(start, end)]
             torch.set_rng_state(end)
@@ -53,11 +56,11 @@ def _draw(generator: torch.Generator, count: int) -> Tensor:
 
 
 def _count_draws(start: Tensor, end: Tensor) -> int:
-    """Return 0 if they are too many."""
+    """Return -1 if they are too many."""
     if start.equal(end):
         return 0
     windows = _draw(torch.Generator().set_state(start), _MOST_DRAWS).unfold(0, _COMPARED, 1)
-    return int((windows == _draw(torch.Generator().set_state(end), _COMPARED)).all(1).int().argmax())
+    return int((windows == _draw(torch.Generator().set_state(end), _COMPARED)).all(1).int().argmax()) or -1
 
 
 @contextmanager
@@ -83,8 +86,8 @@ class MicroBatchRandomness:
         self._device_state: Tensor | None = None
 
     @contextmanager
-    def active(self) -> Iterator[None]:
-        with self._cpu, self._on_device():
+    def active(self, *, on_cpu: bool = True) -> Iterator[None]:
+        with self._cpu if on_cpu else nullcontext(), self._on_device():
             yield
 
     @contextmanager
