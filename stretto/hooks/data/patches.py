@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Iterator
 from functools import partial, wraps
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 import torch
-from torch.utils.data import DataLoader, RandomSampler
+from torch.utils.data import DataLoader, IterableDataset, RandomSampler, get_worker_info
 
 from ..shared.import_watch import fall_back, when_imported
 from ..shared.seeds import derive_seed
 from .digests import length_of
-from .empty_slices import fetch
+from .empty_slices import SliceIndices, fetch
 from .fastai import patch_fastai
 from .loaders import Loaders
 from .passes import Pass
-from .random_streams import CommonState
+from .random_streams import CommonState, separate_worker
 from .sources import batch_samplers_of, sampler_of
 
 
@@ -72,7 +73,15 @@ class _Patches:
         names = vars(torch.utils.data.dataloader)
         fetcher = vars(names["_utils"].fetch)["_MapDatasetFetcher"]
         load = fetcher.fetch
-        setattr(fetcher, "fetch", lambda one, indices: fetch(load, one, indices))  # noqa: B010  (also in data workers)
+        separated = weakref.WeakSet[Any]()
+
+        def fetch_slice(one: Any, indices: Any) -> Any:
+            if isinstance(indices, SliceIndices) and get_worker_info() is not None and one not in separated:
+                separated.add(one)
+                separate_worker(self._loaders.seat.machine)
+            return fetch(load, one, indices)
+
+        setattr(fetcher, "fetch", fetch_slice)  # noqa: B010  (also in data workers)
         self._replace(names["_BaseDataLoaderIter"], "__next__", lambda own, one: self._loaders.slices.receive(own(one)))
 
     def patch_loader(self, loader_class: type) -> None:
@@ -96,9 +105,14 @@ class _Patches:
         """Give each machine's data workers their own random stream. They start in the set-up, and may persist."""
         original(iterator, loader)
         self._loaders.seat.streams.note_loader()
-        if torch.is_grad_enabled():
+        if torch.is_grad_enabled() and not self._loads_same_batches(loader):
             state = vars(iterator)
             state["_base_seed"] = derive_seed(state["_base_seed"], self._loaders.seat.machine)
+
+    def _loads_same_batches(self, loader: DataLoader[Any]) -> bool:
+        """Return whether its workers keep the script's seeds. They change them if they get a slice after all."""
+        is_indexed = loader.batch_sampler is not None and not isinstance(loader.dataset, IterableDataset)
+        return is_indexed and self._loaders.seat.streams.keeps_all
 
     def _iterate(self, original: Callable[..., Any], loader: DataLoader[Any]) -> Any:
         if loader not in self._prepared:

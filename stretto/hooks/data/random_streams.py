@@ -48,6 +48,15 @@ def seed_process(seed: int) -> None:
         np.random.seed(seed)
 
 
+def separate_worker(machine: int) -> None:
+    """Give a data worker other random numbers than its counterparts on the other machines."""
+    seed = derive_seed(int(torch.randint(_WORD, (), device="cpu")), machine) % _WORD
+    random.seed(seed)
+    torch.default_generator.manual_seed(seed)
+    if HAS_NUMPY:
+        np.random.seed(seed)
+
+
 def _local_rank() -> int:
     """Return the rank that a launcher has set, or else the rank among the children of ``multiprocessing``."""
     if "LOCAL_RANK" in os.environ:
