@@ -183,8 +183,8 @@ def test_a_machine_beyond_what_a_step_can_feed_is_a_spare(share, option):
 
 
 def test_models_that_were_saved_before_the_last_exchange_are_not_called_equal(share):
-    ended = share("saves_inside_loop")
-    assert "name it: --steps 7" in ended.said and "all machines have the final model" not in ended.said
+    ended = share("saves_inside_loop", "--divide=epochs")
+    assert "--steps 7" in ended.said and "all machines have the final model" not in ended.said
 
 
 @pytest.mark.proof

@@ -19,13 +19,13 @@ DIVISION_NAMES = {
     *(type(division).__name__ for division in DIVISIONS.values()),
     *("DIVISIONS", "SharedSteps", "DividedEpochs"),
 }
-OTHER_VALUES = {"status", "report", "row", "plan", "self", "order"}
+OTHER_VALUES = {"status", "report", "row", "plan", "self", "order", "profile.last"}
 """Variables of other types, which have a field or two in common with these states."""
 
 
 def rebuilds(node, kind):
     """Return the fields that a call sets, if it may create a value of this kind or a changed copy of one."""
-    if not isinstance(node, ast.Call):
+    if not isinstance(node, ast.Call) or ast.unparse(node.func) == "dataclasses.replace":  # (it takes no struct)
         return set()
     name = ast.unparse(node.func).rpartition(".")[2]
     fields = {keyword.arg for keyword in node.keywords}

@@ -63,7 +63,7 @@ class LossCheck:
             return False
         if self._controller.syncs.has_synced:
             return training.division.cuts_batches
-        return training.division.is_in_lockstep
+        return training.division.is_in_lockstep and self._may_get_slices
 
     def on_optimizer(self, optimizer: object) -> None:
         """A new optimizer may begin another training, whose batches stay whole until its loss is tested."""
