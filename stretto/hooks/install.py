@@ -24,9 +24,11 @@ from .accumulation.loop import AccumulatingLoop
 from .data import RankData
 from .encoding import decode, encode
 from .files.guard import FileGuard, guard_for
+from .frameworks import patching
 from .loss.install import install_check
 from .restarted_files import CatchUpFiles, guard_compiled_writers
 from .script.modules import Modules
+from .script.plateaus import PlateauMetrics
 from .script.rank import Rank
 from .script.schedules import Schedules
 from .script.store_port import replace_store_ports
@@ -77,6 +79,8 @@ def install() -> None:
     AccumulatingLoop(rank, data, settings, _say).install()
     _follow_scalers(rank)
     _follow_clipping(rank)
+    plateaus = PlateauMetrics(data.controller, rank.leader, lambda: data.recipe.ranks)
+    patching.replace(ReduceLROnPlateau, "step", plateaus.step)
     follow_saves(lambda: rank.saves)
     if settings.undo_log is not None:
         _guard_files(guard_for(settings.undo_log), rank, data)

@@ -155,6 +155,27 @@ def dropout():
     simple(Model(dropout=0.3))
 
 
+class Noise(torch.utils.data.Dataset):
+    def __len__(self):
+        return 3 * STEPS * MICRO_BATCHES
+
+    def __getitem__(self, _):
+        return torch.randint(WORDS, (6,))
+
+
+def augmenting_workers(counts=(MICRO_BATCHES,) * STEPS, batch=3):
+    model = Model()
+    for _, x in zip(
+        train(model, counts), torch.utils.data.DataLoader(Noise(), batch, True, num_workers=1), strict=False
+    ):
+        PRINTED.append(hash(tuple(x[0].tolist())))
+        criterion(model(x), x).backward()
+
+
+def sliced_workers():
+    augmenting_workers([1] * 12, batch=4)
+
+
 def eval_mode():
     simple(Model().eval())
 
@@ -336,6 +357,19 @@ def copies_unnoticed():
         logits = model(x)
         criterion(logits, y).backward()
         PRINTED.append(torch.tensor(logits.argmax(2)).tolist())
+
+
+def plateau_of_training_loss():
+    MODELS.append(model := Model())
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=0, factor=0.9)
+    for _ in range(STEPS):
+        for x, y in draw(), draw():
+            (loss := criterion(model(x), y)).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        plateau.step(loss.item())
+        PRINTED.append(optimizer.param_groups[0]["lr"])
 
 
 def clips_untrained():

@@ -43,6 +43,7 @@ def compare(join, loop, *, tolerance=1e-4, **arguments):
         "validation_with_gradients",
         "saliency",
         "dropout",
+        "augmenting_workers",
         "eval_mode",
         "counts_labels",
         "samples_exports_and_deletes",
@@ -104,6 +105,19 @@ def test_noise_does_not_depend_on_the_machine_that_computes_a_micro_batch(join):
 def test_a_loop_that_trains_by_what_differs_among_machines_withdraws_the_claim(join, loop, reason):
     said = join(loop, *EXACT, file=FILE).said
     assert WARNING in said and reason in said and CLAIM not in said
+
+
+def test_a_scheduler_that_follows_the_training_loss_gets_one_value_and_withdraws_the_claim(join):
+    ended = join("plateau_of_training_loss", *EXACT, file=FILE)
+    assert "It gets their mean" in ended.said and CLAIM not in ended.said
+    assert ended.saved(0)["printed"] == ended.saved(1)["printed"] and ended.saved(0)["printed"][-1] < 0.1
+
+
+@pytest.mark.proof
+def test_data_workers_part_their_random_numbers_once_they_load_slices(join):
+    ended = join("sliced_workers", *EXACT, file=FILE)
+    first, second = (ended.saved(machine)["printed"] for machine in (0, 1))
+    assert first[:2] == second[:2] and set(first[6:]).isdisjoint(second)
 
 
 @pytest.mark.proof

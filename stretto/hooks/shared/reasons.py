@@ -53,6 +53,7 @@ class Cause(Message, Enum):
     DOUBTFUL_GRADIENTS = auto()
     EMPTY_BATCH = auto()
     FOLLOWS_OWN_METRIC = auto()
+    UNEQUAL_METRICS = auto()
     CLIPS_UNTRAINED = auto()
     CLIPS_EARLY = auto()
     UNCOUNTED_TOKENS = auto()
