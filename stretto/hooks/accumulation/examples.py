@@ -59,7 +59,7 @@ def _refuse_gradient(_: Tensor) -> None:
     )
 
 
-def is_plain(x: object) -> bool:
+def is_plain(x: Any) -> bool:
     """Return whether a stand-in can take the place of this value."""
     return type(x) is Tensor and x.layout is torch.strided and not (x.is_nested or x.is_quantized)
 
