@@ -155,6 +155,8 @@ def test_the_all_reduce_also_returns_if_a_script_is_lost(compare, failure_at, mo
         {"precision": "scaled", "failure": "restart", "epochs": 5},
         *({"loop": loop, "trains_twice": True} for loop in ("trainer", "accelerate", "lightning")),
         {"loop": "accelerate", "trains_twice": True, "order": "stream"},
+        {"loop": "plain", "trains_twice": True, "order": "stream"},
+        {"loop": "plain", "trains_twice": True, "optimizers": 2},
         {"loop": "accelerate", "twist": "skips"},
         {"loop": "accelerate", "twist": "saves in backward"},
         {"loop": "lightning", "order": "stream", "samples": 44},

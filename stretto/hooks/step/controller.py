@@ -141,7 +141,7 @@ class StepController:
         self._phases.advance(Call.END_STEP)
         added_steps = self.counter.count_update(parameters)
         self.syncs.on_update(added_steps, epoch)
-        if added_steps:
+        if added_steps or self.training.runs_whole_loop:  # (a plain loop's plan ends with any optimizer)
             self._clear_work()
 
     def abandon_step(self, continue_from: int | None = None) -> None:
