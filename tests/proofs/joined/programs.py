@@ -124,11 +124,12 @@ PROGRAMS = {
     "timm": Program(
         "timm's `train.py`, with its endless loader",
         Source("huggingface/pytorch-image-models", "aa4b5850c1543fa488abf260f18390eda46cf85d", "train.py"),
-        f"python train.py --data-dir images --model test_resnet --img-size 32 -b 4 --epochs {EPOCHS} --warmup-epochs 1 "
+        "python train.py --data-dir images --model test_resnet --img-size 32 -b 64 --epochs 10 --warmup-epochs 1 "
         "--sched-on-updates --smoothing 0 --device cpu -j 1 --use-multi-epochs-loader --output . --experiment out",
         saved("out/last.pth.tar", "['state_dict']"),
         inputs.write_classes,
         "labels",
+        epochs=10,
     ),
     "mnist": Program(
         "PyTorch's MNIST example",
