@@ -214,7 +214,9 @@ class GradientExchange:
         if not self._controller.all_reduce.is_enabled:
             return
         used = {id(p) for p in parameters_of([optimizer]) if p.grad is not None}
-        if not used.issubset(self._reduced or ()):
+        # Opacus replaces .grad by what it makes of the gradients of single samples.
+        has_sample_gradients = any(hasattr(p, "grad_sample") for p in parameters_of([optimizer]))
+        if has_sample_gradients or not used.issubset(self._reduced or ()):
             self._controller.all_reduce.give_up(type(optimizer).__name__)
         elif used and self._controller.all_reduce.is_owed:
             self._controller.training.note_deviation(
