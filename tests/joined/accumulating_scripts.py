@@ -176,6 +176,15 @@ def sliced_workers():
     augmenting_workers([1] * 12, batch=4)
 
 
+def short_batches():
+    model = Model()
+    for number, _ in enumerate(train(model)):
+        x, y = (part[: 3 if number % 11 else 1] for part in draw())
+        logits = model(x)
+        criterion(logits, y).backward()
+        PRINTED.append((logits.argmax(2) >= 0).sum().item())
+
+
 def eval_mode():
     simple(Model().eval())
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final
@@ -41,6 +42,13 @@ class TensorExample:
         """An overflow says nothing about other micro-batches."""
         if self.number is not None and earlier.number is not None and self._dtype.is_floating_point:
             self.number = self.number.where(self.number.isfinite(), earlier.number)
+
+    def scale(self, factor: float) -> TensorExample:
+        """Return the example of a sum over so many times the elements."""
+        scaled = copy.copy(self)
+        if self.number is not None and factor != 1:
+            scaled.number = (self.number * factor).to(self._dtype)
+        return scaled
 
     def estimate(self) -> Tensor:
         """Return the number. It refuses to be trained on."""
@@ -85,11 +93,16 @@ def list_tensors(described: Any) -> list[TensorExample]:
 
 @dataclass
 class Example:
-    """The latest ``result`` of a call, and how many calls in a row have had no side effects."""
+    """The latest ``result`` of a call, and how many calls in a row have had no side effects.
+
+    Attributes:
+        elements: those of its largest argument.
+    """
 
     result: Any
     rules: ShapeRules
     streak: int = 0
+    elements: int = 1
 
 
 class Examples:
@@ -110,6 +123,7 @@ class Examples:
         for latest, earlier in zip(list_tensors(result), list_tensors(example.result), strict=True):
             latest.keep_finite(earlier)
         example.result = result
+        example.elements = max([1, *sizes])
         example.rules.learn(sizes, shapes)
         example.streak = example.streak + 1 if is_pure else 0
 
@@ -119,4 +133,6 @@ class Examples:
         pieces = (list,) if is_module else (list, tuple)
         if len(found) > 1 or any(type(one.result) in pieces for one in found):
             found = [one for one in found if sizes is not None and one.rules.covers(sizes)]
+        if is_module and sizes:  # The short last batch of an epoch must not get the counts of a full one.
+            found = [one for one in found if one.rules.covers(sizes[:1])]
         return found[0] if len(found) == 1 and found[0].streak >= _ENOUGH else None

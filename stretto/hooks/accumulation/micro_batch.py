@@ -169,7 +169,9 @@ class MicroBatch:
     def _defer(self, call: Call, key: int, entry: Entry, example: Example) -> Any:
         self._state.draws.advance(key, entry.generator_state)
         entry.examples = list_tensors(example.result)
-        shapes = example.rules.predict(call.find_sizes())
+        shapes = example.rules.predict(sizes := call.find_sizes())
+        if call.name == "sum" and sizes:
+            entry.examples = [one.scale(max(sizes) / example.elements) for one in entry.examples]
         if call.target is not None:
             self._note_results(key, entry, [call.target])
             entry.outputs[0].shape = shapes[0]

@@ -41,8 +41,8 @@ class ShapeRules:
                 rules.intersection_update(_find_rules(sizes, length))
 
     def covers(self, sizes: Sequence[int]) -> bool:
-        """Return whether these sizes lie among the earlier ones. Beyond them, a model may truncate or round."""
-        return all(low <= size <= high for low, size, high in zip(self._lowest, sizes, self._highest, strict=True))
+        """Return whether these first sizes lie among the earlier ones. Beyond them, a model may truncate or round."""
+        return all(low <= size <= high for low, size, high in zip(self._lowest, sizes, self._highest, strict=False))
 
     def predict(self, sizes: Sequence[int] | None) -> list[Shape | None]:
         """Return the shapes on which all rules agree, and None for the others."""
