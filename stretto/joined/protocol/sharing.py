@@ -26,6 +26,7 @@ class Sharing(Struct, frozen=True, kw_only=True):
         returned: the machines whose scripts have caught up.
         seeds: for those of them that have another order of the data, their own epoch and the leader's seed for it.
         had_other_data: whether a script has had another order, or another count of the steps.
+        has_own_loop: whether the script's own code sees each machine's losses and batches, and may decide by them.
     """
 
     assignments: tuple[Assignment, ...] = ()
@@ -41,6 +42,7 @@ class Sharing(Struct, frozen=True, kw_only=True):
     returned: frozenset[int] = frozenset()
     seeds: dict[int, tuple[int, int]] = {}
     had_other_data: bool = False
+    has_own_loop: bool = False
 
     def work(self, machine: int, after: int, until: int) -> float:
         """Return the sum of a machine's fractions of these steps."""

@@ -29,6 +29,11 @@ def describe_slices(report: Report, why: str) -> str:
     line = f"the machines share each step by slicing its batches{why}"
     if not report.data.recipe.is_mean:
         line += ". Slices change batch norm, a mean over tokens, and a loss that sums or compares samples"
+    if not report.data.recipe.counts_steps:
+        line += (
+            ". The loop counts only this machine's samples, so a training metric that it divides by len(dataset) is "
+            "too small, and a schedule by samples too slow"
+        )
     line += ". On a GPU, a slice may take almost as long as its batch"
     return _add_caveats_of_shared_steps(line, report)
 
@@ -36,7 +41,7 @@ def describe_slices(report: Report, why: str) -> str:
 def _add_caveats_of_shared_steps(line: str, report: Report) -> str:
     recipe = report.data.recipe
     if recipe.micro_batches > 1 and not recipe.framework:
-        line += ". Each machine runs the whole loop, and the training losses that it prints are estimates"
+        line += ". Each machine runs the whole loop, and the training metrics that it prints are estimates"
     elif recipe.micro_batches > 1 and not recipe.counts_steps:
         line += ". Its loop gets only this machine's micro-batches, so it must count its steps by sync_gradients"
     if report.has_loaded_state and not (recipe.checkpoint or report.former_machines):

@@ -121,6 +121,7 @@ class SharedSteps:
         if data_checks.have_tolerated_differences(state, participants):
             sharing = replace(sharing, had_other_data=True)
         recipe = first.report.data.recipe
+        sharing = replace(sharing, has_own_loop=not recipe.counts_steps)
         last_step = recipe.last_step or recipe.steps or None
         return apply(state, events.SharingUpdated(sharing), events.LastStepNamed(last_step))
 

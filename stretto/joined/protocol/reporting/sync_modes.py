@@ -74,6 +74,8 @@ def describe_model(state: RunState, config: RunConfig) -> str:
             f"they all-reduced their {how}. Slices train the script's own model only if its loss is a mean over "
             f"independent samples, which was not checked{offer}"
         )
+    if state.sharing.has_own_loop:
+        offer = f", unless the loop decides by its training loss or by samples that it counts{offer}"
     if counts:
         return f"they all-reduced their {how}, so the training is that of one machine with rounded gradients{offer}"
     return (
