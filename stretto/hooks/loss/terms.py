@@ -14,7 +14,7 @@ from .trace import MARK, Mark
 
 _REDUCTIONS: Final = re.compile(r"Sum|Mean|NllLoss(2D)?|(Mse|SmoothL1|Huber|\w+Margin)Loss|BinaryCrossEntropy\w*")
 _LINEAR: Final = re.compile(
-    r"Add|Sub|Rsub|Neg|Mul|Div|Sum|Mean|Stack|Cat|Select|ToCopy|Clone|Alias|View|UnsafeView|Squeeze|Unsqueeze"
+    r"Add|Sub|Rsub|Neg|Mul|Div|Where|Sum|Mean|Stack|Cat|Select|ToCopy|Clone|Alias|View|UnsafeView|Squeeze|Unsqueeze"
 )
 _IDENTITIES: Final = ("_DDPSink", "BackwardHookFunction", "Alias")
 _MEAN: Final = 1  # ATen's number for reduction="mean".
@@ -91,7 +91,7 @@ def _find_formula(node: Any) -> Formula:
         return Formula(name, reduces=True, reduction=_saved(node, "reduction"), is_ragged=is_ragged)
     operands = _list_operands(node)
     divides_by_count = name == "Div" and mark.has_count
-    is_nonlinear = name in ("Mul", "Div") and (mark.has_statistic or (name == "Div" and any(operands[1:])))
+    is_nonlinear = name in ("Mul", "Div", "Where") and (mark.has_statistic or (name == "Div" and any(operands[1:])))
     if not _LINEAR.fullmatch(name) or mark.items or (is_nonlinear and not divides_by_count):
         raise CombinationError(f"its loss combines the samples of a batch (in {mark.mixed_by}, then {name})")
     found = tuple(one and _find_formula(one) for one in operands)
